@@ -12,8 +12,9 @@ from typing import Any
 from moe_fragment.coordination import FleetError, Lead, Meeting, Member
 from moe_fragment.coordination.network import address_towards
 from moe_fragment.coordination.through import is_store
-from moe_fragment.fabric.door import Door
+from moe_fragment.fabric.door import Door, MissedError
 from moe_fragment.fabric.link import Link
+from moe_fragment.fabric.nccl import Nccl, NcclLink
 from moe_fragment.settings.fabric import FabricConfig
 
 _ADOPTED = "adopted"
@@ -61,6 +62,7 @@ class Membership:
     ) -> None:
         self._config, self._names, self._index, self._rail = config, names, index, rail
         self._streams = streams
+        self._nccl = Nccl() if config.nccl else None
         self._places = (MAIN, *(SIDE,) * side, *(COPIES,) * copies)
         self._lead: Lead | None = None
         if is_store(coordinator):
@@ -155,9 +157,9 @@ class Membership:
             self._config.exchange_timeout_s,
             doubted,
         )
-        return {
+        links = {
             place: {
-                peer: Link(
+                peer: (NcclLink if self._nccl and place == MAIN else Link)(
                     by_place[place],
                     self._names[peer],
                     self._config.heartbeat_timeout_s,
@@ -168,6 +170,20 @@ class Membership:
             }
             for place in self._places
         }
+        if self._nccl is not None:
+            self._agree(self._nccl, links)
+        return links
+
+    def _agree(self, nccl: Nccl, links: dict[int, dict[int, Link]]) -> None:
+        """Have NCCL carry what steps send, where the other end can too."""
+        for peer, link in sorted(links[MAIN].items()):
+            assert isinstance(link, NcclLink)
+            try:
+                link.agree(nccl, first=self._index < peer, timeout_s=self._config.exchange_timeout_s)
+            except (OSError, RuntimeError) as error:
+                for each in (each for by_peer in links.values() for each in by_peer.values()):
+                    each.close()
+                raise MissedError(f"NCCL does not reach cluster {link.name}: {error}", []) from None
 
     def _ways(self, peer: int, place: int) -> int:
         """Connections of a link; copies are to take a small part of it."""

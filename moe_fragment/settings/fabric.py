@@ -53,6 +53,10 @@ class FabricConfig(Section):
     """TCP connections that each rail opens to each other cluster. One carries little over a long way, as it waits for a
     round trip after every few megabytes. Default: what the topology's rates and round trips need, at most 16."""
 
+    nccl: bool = False
+    """Have NCCL carry the large messages of steps between clusters that both have it, for sites that InfiniBand or RoCE
+    joins. Default off: TCP."""
+
     eager_bytes: Size = Field(default=16 * 2**20, alias="eager_size", ge=4096, le=2**30)
     """Has no effect any more, as messages of any size go out at once; accepted for recipes that have it."""
 
@@ -85,6 +89,14 @@ class FabricConfig(Section):
         if not isinstance(data, Mapping) or data.get("through") is None:
             return data
         return {**_THROUGH_A_STORE, **data}
+
+    @model_validator(mode="after")
+    def _connects(self) -> FabricConfig:
+        if self.nccl and self.through is not None:
+            raise FieldError(
+                "nccl", "has no effect with `through`, where clusters do not connect to each other"
+            )
+        return self
 
     @model_validator(mode="after")
     def _chain(self) -> FabricConfig:
