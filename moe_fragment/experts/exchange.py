@@ -71,8 +71,7 @@ class Exchange:
         """Whether a recompute will ask for what arrives."""
         self.arrived: torch.Tensor | None = repeats.arrived if repeats is not None else None
         """Dispatched rows as they came, in host memory, if somebody keeps them."""
-        self.is_recompute = self.arrived is not None
-        """Whether it takes what is kept."""
+        self.is_recompute = repeats is not None
         self.unsent_MD: torch.Tensor | None = None
         """Sums that a recompute sends only if it goes on after them."""
 

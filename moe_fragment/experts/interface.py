@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from moe_fragment.experts.meanwhile import use_the_wait
 from moe_fragment.experts.path import ExpertPath
 from moe_fragment.experts.rows import true_at
 from moe_fragment.experts.turns import give_way
@@ -56,6 +57,7 @@ def cross_cluster_experts_forward(
     give_way()
     sums_MD = cluster_experts(module, *path.dispatch_postprocess(exchange, ticket))
     ticket = path.token_combine(exchange, sums_MD)
+    use_the_wait()
     give_way()
     return path.combine_postprocess(dispatch, exchange, ticket, local_TD)
 

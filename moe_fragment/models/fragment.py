@@ -25,6 +25,7 @@ from moe_fragment.experts import (
     register,
 )
 from moe_fragment.experts.interface import ATTRIBUTE
+from moe_fragment.experts.meanwhile import SHARED_LAST, offer_shared_experts
 from moe_fragment.experts.thrift import Thrift
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.exact_router import use_routers_in_fp32
@@ -375,6 +376,8 @@ def fragment(
             formats=rows,
         )
         setattr(layer.module, ATTRIBUTE, path)
+        if model.config.model_type in SHARED_LAST:
+            offer_shared_experts(model.get_submodule(layer.name.rpartition(".")[0]))
     _use_cross_cluster(model, layers)
     model.fragmented = fragmented
     return model

@@ -10,6 +10,7 @@ expert width.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import (
     Qwen3MoeRotaryEmbedding,
 )
 
+from moe_fragment.experts.meanwhile import meanwhile
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.router import ExactBuffers, FragmentMoeRouter, balance_loss, z_loss
 
@@ -142,12 +144,16 @@ class FragmentMoeBlock(nn.Module):
         if count_load:
             self.gate.count(index_TK, mask_T)
         aux_loss = self.aux_loss(logits_TE, index_TK, hidden_BSD.shape[:2], mask_T) if with_aux else None
-        # The routed experts come last: when a checkpointed layer is recomputed, nothing after their inputs is
-        # needed, and experts in other clusters are not asked for their answers again.
-        shared_BSD = None if self.shared_experts is None else self.shared_experts(hidden_BSD)
-        routed_TD = self.experts(hidden_BSD.reshape(-1, hidden_BSD.shape[-1]), index_TK, weights_TK)
-        mixed_BSD = routed_TD.view_as(hidden_BSD)
-        return mixed_BSD if shared_BSD is None else mixed_BSD + shared_BSD, aux_loss
+        if self.shared_experts is None:
+            return self._routed(hidden_BSD, index_TK, weights_TK), aux_loss
+        # Views that are made here fix the order in which gradients are added, whenever shared experts compute.
+        inputs = hidden_BSD.view_as(hidden_BSD), hidden_BSD.view_as(hidden_BSD)
+        with meanwhile(partial(_shared, self.shared_experts, *inputs)) as shared:
+            return self._routed(hidden_BSD, index_TK, weights_TK) + shared(), aux_loss
+
+    def _routed(self, hidden_BSD: Tensor, index_TK: Tensor, weights_TK: Tensor) -> Tensor:
+        routed_TD: Tensor = self.experts(hidden_BSD.reshape(-1, hidden_BSD.shape[-1]), index_TK, weights_TK)
+        return routed_TD.view_as(hidden_BSD)
 
     def aux_loss(
         self, logits_TE: Tensor, index_TK: Tensor, shape_BS: torch.Size, mask_T: Tensor | None
@@ -158,13 +164,19 @@ class FragmentMoeBlock(nn.Module):
             mask_BS = None if mask_T is None else mask_T.view(shape_BS)
             scores_TE = self.gate.scores(logits_TE)
             if self.gate.held is not None:  # balance among those that can be chosen
-                held = torch.tensor(self.gate.held, device=logits_TE.device).sort().values
+                held = self.gate.held_on(logits_TE.device)
                 scores_TE, index_TK = scores_TE[:, held], torch.searchsorted(held, index_TK)
             scores_BSE, index_BSK = (rows.view(*shape_BS, -1) for rows in (scores_TE, index_TK))
             terms.append(self.balance_coef * balance_loss(scores_BSE, index_BSK, mask_BS))
         if self.z_coef > 0:
             terms.append(self.z_coef * z_loss(logits_TE, mask_T))
         return torch.stack(terms).sum() if terms else None
+
+
+def _shared(mlp: Qwen3MoeMLP, gate_BSD: Tensor, up_BSD: Tensor) -> Tensor:
+    """The MLP, with its input given once for each projection."""
+    found_BSD: Tensor = mlp.down_proj(mlp.act_fn(mlp.gate_proj(gate_BSD)) * mlp.up_proj(up_BSD))
+    return found_BSD
 
 
 class FragmentMoeDecoderLayer(GradientCheckpointingLayer):

@@ -156,6 +156,11 @@ class FragmentMoeRouter(ExactBuffers):
             held or (), self.num_experts, self.n_group
         )
 
+    def held_on(self, device: torch.device) -> Tensor:
+        """`held`, ascending, without a wait for a GPU."""
+        assert self.held is not None
+        return (~self._elsewhere(device)).nonzero_static(size=len(self.held))[:, 0]
+
     def _elsewhere(self, device: torch.device) -> Tensor:
         """[E] bool: the experts not to choose from. Kept where it was needed last: making it waits for a GPU."""
         assert self.held is not None
@@ -183,17 +188,19 @@ class FragmentMoeRouter(ExactBuffers):
         # Inside backward activation checkpointing runs us again.
         if not self.is_counting or torch._C._current_graph_task_id() != -1:
             return
-        self.tokens_per_expert += assignments(index_TK, self.num_experts, token_mask_T).sum(0).to(torch.int64)
+        self.tokens_per_expert += assignments(index_TK, self.num_experts, token_mask_T)
 
     def extra_repr(self) -> str:
         return f"num_experts={self.num_experts}, top_k={self.top_k}, scoring={self.scoring}"
 
 
 def assignments(index_TK: Tensor, num_experts: int, token_mask_T: Tensor | None = None) -> Tensor:
-    """[T, E] fp32: 1 where a non-padding token goes to an expert. Dense: sums are deterministic on GPUs."""
-    chosen_TE = torch.zeros(index_TK.shape[0], num_experts, dtype=torch.float32, device=index_TK.device)
-    chosen_TE.scatter_(1, index_TK, 1.0)
-    return chosen_TE if token_mask_T is None else chosen_TE * token_mask_T[:, None]
+    """[..., E] int64: how many non-padding tokens of [..., T, K] go to each expert; the same in any order of atomics."""
+    counts_TK = torch.ones_like(index_TK)
+    if token_mask_T is not None:
+        counts_TK = counts_TK * token_mask_T[..., None].bool()
+    none_E = index_TK.new_zeros(*index_TK.shape[:-2], num_experts)
+    return none_E.scatter_add_(-1, index_TK.flatten(-2), counts_TK.flatten(-2))
 
 
 def balance_loss(scores_BSE: Tensor, index_BSK: Tensor, token_mask_BS: Tensor | None = None) -> Tensor:
@@ -218,10 +225,7 @@ def balance_loss(scores_BSE: Tensor, index_BSK: Tensor, token_mask_BS: Tensor | 
     """
     batch, length, num_experts = scores_BSE.shape
     share_BSE = scores_BSE / scores_BSE.sum(dim=-1, keepdim=True).clamp(min=_SIGMOID_SUM_EPS)
-    chosen_TE = assignments(
-        index_BSK.flatten(0, 1), num_experts, None if token_mask_BS is None else token_mask_BS.reshape(-1)
-    )
-    chosen_BE = chosen_TE.view(batch, length, num_experts).sum(1).to(share_BSE.dtype)
+    chosen_BE = assignments(index_BSK, num_experts, token_mask_BS).to(share_BSE.dtype)
     if token_mask_BS is None:
         tokens_B = share_BSE.new_full((batch,), length)
     else:

@@ -19,6 +19,10 @@ CASES = {
     "2-pipeline-more-parts-than-sequences": Scenario(
         sizes=(2, 2), accumulation=4, partition=(2, 3), interleave=8
     ),
+    "2-stock-shared-experts": Scenario(model="glm4", checkpointing=True, interleave=2),
+    "1-stock-shared-experts-zero3": Scenario(
+        sizes=(2, 1), model="glm4", zero="zero3-fp32", checkpointing=True
+    ),
     "2-spread-experts": Scenario(sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), interleave=2),
 }
 
