@@ -26,7 +26,7 @@ def compare(where: Any, model: str, length: int, batch: int) -> dict[str, Any] |
     from moe_fragment.schema import FieldError
 
     rows = []
-    for level, exchange in (("exact", ()), ("half", ("tokens",))):
+    for level, exchange in (("exact", ()), ("deep", ("tokens",))):
         job = Job(model=model, sequence_length=length, batch=batch, rows=level)
         try:
             rows += [row for row in plan(job, where, exchange=exchange).rows if not row.too_full]

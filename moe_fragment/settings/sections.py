@@ -16,6 +16,7 @@ from moe_fragment.settings.data import Weight
 from moe_fragment.settings.rows import RowLevel
 
 OptimizerName = Literal["adamw", "muon"]
+MUON_MOMENTUM = 0.95
 
 
 class ModelConfig(Section):
@@ -193,6 +194,8 @@ class TrainConfig(Section):
     """How the learning rate goes from the peak to the end, over `steps`. Default cosine."""
     betas: tuple[float, float] = (0.9, 0.95)
     """The two betas of AdamW. Default (.9, .95), usual for language models."""
+    muon_momentum: float = Field(default=MUON_MOMENTUM, ge=0, lt=1)
+    """Of the matrices that Muon moves. Default .95."""
     eps: float = Field(default=1e-8, gt=0, allow_inf_nan=False)
     """Epsilon of AdamW. Default 1e-8."""
     weight_decay: float = Field(default=0.1, ge=0, allow_inf_nan=False)
@@ -236,3 +239,14 @@ class TrainConfig(Section):
         if self.min_learning_rate > self.learning_rate:
             raise FieldError("min_learning_rate", f"expected at most learning_rate = {self.learning_rate}")
         return self
+
+    @model_validator(mode="after")
+    def _has_muon(self) -> TrainConfig:
+        if self.muon_momentum != MUON_MOMENTUM and self.optimizer != "muon":
+            raise FieldError("muon_momentum", f"has no effect with optimizer: {self.optimizer}")
+        return self
+
+    @property
+    def momentum(self) -> float:
+        """Of most parameters, whichever optimizer moves them."""
+        return self.muon_momentum if self.optimizer == "muon" else self.betas[0]

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from moe_fragment.codecs import Codec
 
 _COMMON = {"strategy", "preset"}
+_MEMORIES = 10
+"""How many times as long as its outer momentum remembers a run is, at least, where that is fitted."""
 
 
 class OuterConfig(Section):
@@ -30,6 +32,9 @@ class OuterConfig(Section):
     """Default .9, or by strategy."""
     nesterov: bool = True
     """Default on."""
+    fit: bool = False
+    """Take the two numbers for those of a long run, and go from them towards plain averaging where merges are few or
+    close together. Default off."""
 
 
 class GuardConfig(Section):
@@ -132,6 +137,8 @@ class SyncConfig(Section):
             )
         if codec.lossless and self.error_feedback is not None:
             raise FieldError("error_feedback", "has no effect without a codec that loses something")
+        if self.outer.fit and not self.outer.momentum:
+            raise FieldError("outer.fit", "has no effect without outer momentum")
         if self.guard is not None and codec.sparse:
             raise FieldError("guard", "cannot tell how far copies are apart from sparse contributions")
         if "divide_by" in self.model_fields_set and not codec.sparse:
@@ -151,6 +158,21 @@ class SyncConfig(Section):
                 f"{self.overlap}: one fragment is under way at a time",
             )
         return self
+
+    def fitted(self, steps: int, inner_momentum: float) -> SyncConfig:
+        """The same with the outer optimizer that `outer.fit` comes to in a run of so many steps.
+
+        Momentum m remembers 1 / (1 - m) merges. Of few it would carry the first, large changes on to the end; and what
+        the inner optimizer still remembers of the last round must not be carried on twice.
+        """
+        given = self.outer
+        if not given.fit:
+            return self
+        momentum = min(given.momentum, max(0.0, 1 - _MEMORIES * self.every / steps))
+        momentum *= 1 - inner_momentum**self.every
+        rate = 1 + (given.learning_rate - 1) * momentum / given.momentum
+        found = {"learning_rate": round(rate, 3), "momentum": round(momentum, 3), "fit": False}
+        return self.model_copy(update={"outer": given.model_copy(update=found)})
 
     def build_codec(self) -> Codec:
         """The codec, which encodes; it needs torch."""

@@ -21,7 +21,7 @@ from moe_fragment.models.fragment import Fragmented, fragment
 from moe_fragment.placement import Placement
 from moe_fragment.settings.deepspeed import MEASURED, is_bf16, partition_method, pipeline_stages
 from moe_fragment.settings.rows import ROW_LEVELS, RowFormats
-from moe_fragment.settings.sections import OptimizerName
+from moe_fragment.settings.sections import MUON_MOMENTUM, OptimizerName
 from moe_fragment.train.cluster_engine import ClusterEngine
 from moe_fragment.train.filling import PartitionAtOnce, Weights, fill, give_back
 from moe_fragment.train.local_experts import LocalExperts
@@ -69,6 +69,7 @@ def build_engine(
     turns: int = 1,
     accumulation: int,
     optimizer: OptimizerName = "adamw",
+    muon_momentum: float = MUON_MOMENTUM,
     learning_rate: float,
     betas: tuple[float, float],
     eps: float,
@@ -89,6 +90,7 @@ def build_engine(
         turns: parts in which micro-batches take turns (`experts.turns`).
         accumulation: micro-batches per step.
         optimizer: `adamw`, or `muon` for matrices inside the layers and AdamW for the rest.
+        muon_momentum: of those matrices.
         learning_rate, betas, eps, weight_decay: of AdamW; the rate is set anew before each step.
 
     Returns:
@@ -137,7 +139,7 @@ def build_engine(
     partitions = config["zero_optimization"]["stage"] == 3
     fill(model, weights, device=device, dtype=dtype, settle=PartitionAtOnce(full) if partitions else None)
     matrices = matrices_of(model, model.fragmented) if optimizer == "muon" else None
-    kind = MuonAdamW if optimizer == "muon" else torch.optim.AdamW
+    kind = partial(MuonAdamW, momentum=muon_momentum) if optimizer == "muon" else torch.optim.AdamW
     optimize = partial(kind, lr=learning_rate, betas=betas, eps=eps)
     parameters = parameter_groups(model, model.fragmented, weight_decay, matrices or ())
     if turns > 1 and part is None:

@@ -17,7 +17,8 @@ from typing import Any
 
 import torch
 
-MOMENTUM = 0.95
+from moe_fragment.settings.sections import MUON_MOMENTUM
+
 NEWTON_SCHULZ_STEPS = 5
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 """Of x, x^3 and x^5: the steepest rise from 0 that leaves what is near 1 between .7 and 1.2."""
@@ -85,6 +86,10 @@ def directions(matrices_NRC: torch.Tensor, *, alike: bool = False) -> torch.Tens
 class MuonAdamW(torch.optim.AdamW):
     """AdamW whose groups marked `TURNED` move by their gradients, which `add_momentum` and `directions` have made."""
 
+    def __init__(self, params: Any, *, momentum: float = MUON_MOMENTUM, **of_adamw: Any) -> None:
+        super().__init__(params, **of_adamw)
+        self._momentum = momentum
+
     @torch.no_grad()
     def add_momentum(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         """Look ahead along the running mean of the gradients, in place; one element does not know of another."""
@@ -92,8 +97,8 @@ class MuonAdamW(torch.optim.AdamW):
         if not state:
             state["step"], state["exp_avg"] = torch.tensor(0.0), torch.zeros_like(gradient)
         state["step"] += 1
-        state["exp_avg"].lerp_(gradient, 1 - MOMENTUM)
-        gradient.lerp_(state["exp_avg"], MOMENTUM)
+        state["exp_avg"].lerp_(gradient, 1 - self._momentum)
+        gradient.lerp_(state["exp_avg"], self._momentum)
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:

@@ -59,17 +59,22 @@ class Trained:
             turns=recipe.experts.interleave,
             accumulation=train.accumulation,
             optimizer=train.optimizer,
+            muon_momentum=train.muon_momentum,
             learning_rate=train.learning_rate,
             betas=train.betas,
             eps=train.eps,
             weight_decay=train.weight_decay,
         )
+        sync = recipe.sync.fitted(train.steps, train.momentum)
+        if recipe.sync.outer.fit:
+            chosen = f"learning rate {sync.outer.learning_rate:g} and momentum {sync.outer.momentum:g}"
+            self.notes.append(("outer", f"the outer optimizer is fitted to this run: {chosen}"))
         self.stepper = Stepper(
             engine,
             fabric,
             expected_tokens=train.batch * recipe.data.sequence_length,
             clip_norm=train.clip_norm,
-            sync=recipe.sync,
+            sync=sync,
             exchange_tokens=recipe.experts.exchange == "tokens",
             exchange_every=recipe.experts.exchange_every,
             router_bias_update_rate=recipe.model.router_bias_update_rate,

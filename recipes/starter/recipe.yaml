@@ -31,7 +31,7 @@ model:
     router_aux_loss_coef: 0.01
   # pretrained: ./my-model # weights to start from (directory or hub name) instead of these two; needs data.tokenizer
   # seed: 1 # of the initial weights; default 0
-  # activation_checkpointing: true # less memory, more traffic: layers are computed again in backward; default false
+  # activation_checkpointing: true # less memory: layers are computed again in backward; default false
   # attention: flash_attention_2 # default sdpa, which every device has
   # router_bias_update_rate: 0 # of stock families that balance by selection biases; default 0.001, 0 leaves them alone
 
@@ -75,7 +75,7 @@ sync: # how the clusters' copies of everything but the experts stay together
   # every: 50 # steps between two syncs; default by strategy
   # codec: int8 # what is sent; or bf16, fp4, [{topk: {k: 64}}, sigma], ...; default fp32
   # error_feedback: 0.95 # decay of what the codec lost, which is sent later; required with 2 bits or less
-  # outer: {learning_rate: 0.7, momentum: 0.9, nesterov: true} # optimizer of the DiLoCos
+  # outer: {learning_rate: 0.7, momentum: 0.9, nesterov: true, fit: true} # of the DiLoCos; fit: less momentum for few merges
   # weights: equal # of clusters in a merge; default tokens: by how many each trained on
   # divide_by: contributors # the mean of sparse contributions is over those that sent a value; default clusters
   # fragments: 4 # synced one after another; default one per layer, 8 at most
@@ -99,6 +99,7 @@ fabric: # how clusters talk
   # exchange_timeout: 30 s # for one message; default 60 s
   # heartbeat_timeout: 10 s # of silence, after which a cluster is gone; default 5 s
   # streams: 4 # TCP connections of each rail to each other cluster; default: what rate and round trip need
+  # nccl: true # carries large messages between clusters that both have it; default false: TCP
   # eager_size: 16 MiB # has no effect any more
   # min_clusters: 2 # that must be left for the run to go on when others are lost; default 1
   # min_clusters_to_start: 2 # that begin when the others have not come within join_timeout; default all
@@ -122,6 +123,7 @@ train:
   # accumulation: 4 # micro-batches per step; default 1
   # schedule: constant # or linear; default cosine
   # betas: [0.9, 0.99] # of AdamW; default [0.9, 0.95]
+  # muon_momentum: 0.8 # of optimizer muon; default 0.95
   # eps: 1e-6 # of AdamW; default 1e-8
   # weight_decay: 0.01 # of matrices; default 0.1
   # clip_norm: 0 # largest norm of the gradient, 0 for any; default 1

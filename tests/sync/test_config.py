@@ -65,6 +65,10 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"codec": "int8", "error_feedback": 1.5}, "sync.error_feedback"),
     ({"codec": "int9"}, "sync.codec"),
     ({"codec": {"int8": {"blocks": 3}}}, "sync.codec"),
+    (
+        {"preset": "sparseloco", "outer": {"fit": True}},
+        "sync.outer.fit: has no effect without outer momentum",
+    ),
     ({"preset": "sparselocco"}, "sync.preset: expected one of sparseloco, streaming_fp4"),
     ({"preset": "sparseloco", "strategy": "local_sgd"}, "sync.strategy: preset sparseloco is one of diloco"),
     ({"strategy": "diloco", "every": 0}, "sync.every"),
@@ -99,3 +103,17 @@ def test_refused(fields: dict[str, Any], sentence: str) -> None:
         SyncConfig(**fields)
     said = explain(caught.value, "", "sync")
     assert said.startswith(sentence), said
+
+
+@pytest.mark.parametrize(
+    ("steps", "every", "rate", "momentum"),
+    [(100_000, 100, 0.7, 0.9), (2_000, 100, 0.833, 0.5), (500, 100, 1.0, 0.0), (100_000, 1, 0.97, 0.09)],
+    ids=["long", "20 merges", "5 merges", "close together"],
+)
+def test_the_outer_optimizer_is_fitted_to_the_merges(
+    steps: int, every: int, rate: float, momentum: float
+) -> None:
+    fitted = SyncConfig(strategy="diloco", every=every, outer={"fit": True}).fitted(steps, 0.9)
+    assert (fitted.outer.learning_rate, fitted.outer.momentum) == (rate, momentum)
+    published = SyncConfig(strategy="diloco", every=every)
+    assert published.fitted(steps, 0.9) == published

@@ -59,12 +59,15 @@ def test_nothing_stays_nothing(orthogonalise: Any) -> None:
     assert orthogonalise(torch.full((1, 5, 7), 1e-30)).isfinite().all()
 
 
-def test_moves_one_matrix_as_torch_does() -> None:
+@pytest.mark.parametrize("options", [{}, {"momentum": 0.5}])
+def test_moves_one_matrix_as_torch_does(options: dict[str, Any]) -> None:
     """`torch.optim.Muon` multiplies in bf16, hence the tolerance."""
     weights = drawn((24, 40))
     theirs, ours = (torch.nn.Parameter(weights.clone()) for _ in range(2))
-    theirs_by = torch.optim.Muon([theirs], lr=0.1, weight_decay=0.1, adjust_lr_fn="match_rms_adamw")
-    ours_by = MuonAdamW([parameter_group([ours], 0.1, turned=True)], lr=0.1)
+    theirs_by = torch.optim.Muon(
+        [theirs], lr=0.1, weight_decay=0.1, adjust_lr_fn="match_rms_adamw", **options
+    )
+    ours_by = MuonAdamW([parameter_group([ours], 0.1, turned=True)], lr=0.1, **options)
     for step in range(4):
         gradient = drawn((24, 40), step)
         theirs.grad, ours.grad = gradient.clone(), gradient

@@ -1,0 +1,37 @@
+# A model that routes as large ones do, eight of 64 experts for each token, and trains in half a minute on two cores.
+# Two clusters hold half of the experts each, and read different text. The sweeps on slow links start from it; its own
+# links are as fast as the machine, since loss does not depend on them.
+name: many-experts
+
+model:
+  architecture: moe_fragment
+  config:
+    hidden_size: 64
+    intermediate_size: 128
+    moe_intermediate_size: 16
+    num_hidden_layers: 2
+    num_attention_heads: 4
+    num_key_value_heads: 2
+    head_dim: 16
+    num_experts: 64
+    num_experts_per_tok: 8
+    qk_norm: true
+    router_aux_loss_coef: 0.01
+
+data:
+  sequence_length: 64
+  eval_sequences: 256
+  mixture:
+    alpha: {prose: 0.8, code: 0.2}
+    beta: {prose: 0.2, code: 0.8}
+
+topology: topologies/two-local.yaml
+
+train:
+  steps: 300
+  batch: 16
+  optimizer: muon
+  learning_rate: 1e-2 # twice as much ends no lower, half of it 6 % higher
+  warmup_steps: 20
+
+deepspeed: ../ds_configs/zero1-fp32.json
