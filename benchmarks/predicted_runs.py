@@ -6,6 +6,7 @@ Everything goes the ordinary way: engine, `Stepper`, fabric, and what the strate
 from __future__ import annotations
 
 import itertools
+import math
 import statistics
 import time
 from collections.abc import Mapping
@@ -38,8 +39,12 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
     from moe_fragment.models.recompute import recompute_layers
     from moe_fragment.placement import place_experts
     from moe_fragment.settings.deepspeed import load_deepspeed_config
+    from moe_fragment.settings.rows import ROW_LEVELS
+    from moe_fragment.settings.sections import ExpertsConfig
     from moe_fragment.sync import SyncConfig
+    from moe_fragment.train.budget import Budget
     from moe_fragment.train.engine import build_engine
+    from moe_fragment.train.position import Position
     from moe_fragment.train.step import Stepper
 
     chosen = MODELS[work.model]
@@ -63,6 +68,9 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         ),
         rank.fabric,
         load_deepspeed_config(fleet.ROOT / "ds_configs/zero1-fp32.json"),
+        rows=ROW_LEVELS[work.rows],
+        turns=work.interleave,
+        fetches=exchange == "weights",
         accumulation=work.micro_batches,
         learning_rate=LEARNING_RATE,
         betas=(0.9, 0.99),
@@ -75,8 +83,12 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         expected_tokens=sum(work.batches) * chosen.sequence,
         clip_norm=1.0,
         sync=SyncConfig.model_validate(sync),
-        exchange_tokens=exchange == "tokens",
+        exchange_tokens=exchange != "local",
+        exchange_every=work.exchange_every,
     )
+    if work.link_bytes:
+        limit = ExpertsConfig(link_bytes=f"{work.link_bytes} B", exchange_every=work.exchange_every)
+        rank.keep["stepper"].budget = Budget(limit, rank.topology, rank.fabric, model.fragmented, Position())
     model.fragmented.route_locally(exchange == "local")
     return parameters
 
@@ -285,8 +297,9 @@ def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
         `step_s`, the median over whole periods; `sent`, bytes per step by source, target and channel; `wan_wait_s`, of
         the rank that waited longest; `others`, the share of the cores that other jobs took.
     """
-    work, every = setting.workload, setting.every
-    warm_up = -(-WARM_UP // every) * every
+    work = setting.workload
+    every = math.lcm(work.exchange_every, 1 if setting.sync == NEVER else setting.every)
+    warm_up = -(-WARM_UP * work.exchange_every // every) * every
     count = max(-(-LEAST_STEPS // every), LEAST_PERIODS) * every
     wiring = Wiring(
         sizes=work.sizes, links=setting.links(), network=network, side=bool(setting.sync.get("overlap"))

@@ -88,6 +88,11 @@ class Workload:
     """Experts per layer that only this cluster holds; all clusters hold the rest."""
     micro_batches: int = 1
     checkpointing: bool = False
+    rows: str = "exact"
+    """As the section `experts` of a recipe has it, like the next three."""
+    link_bytes: int | None = None
+    exchange_every: int = 1
+    interleave: int = 1
     pauses_s: tuple[float, ...] = ()
     """Seconds each cluster's ranks sleep per layer and forward, and twice that in backward: a slower accelerator."""
 
@@ -115,6 +120,8 @@ class Workload:
                 "batch": sum(self.batches),
                 "dtype": "fp32",
                 "activation_checkpointing": self.checkpointing,
+                "rows": self.rows,
+                "link_bytes": self.link_bytes,
             }
         )
 
@@ -168,6 +175,8 @@ class Setting:
             overlap=self.sync.get("overlap", 0),
             codec=WIRE[self.sync.get("codec")],
             exchange=self.exchange,  # type: ignore[arg-type]
+            exchange_every=work.exchange_every,
+            interleave=work.interleave,
             row_codec="fp32",
             micro_batches=work.micro_batches,
         )
@@ -272,6 +281,8 @@ SETTINGS = (
         ("wide local SGD, tokens stay", "500 Mbit/s", "50 ms", LOCAL_SGD),
         ("wide, bf16 gradients, tokens stay", "2 Gbit/s", "10 ms", {"codec": "bf16"}),
     ),
+    *usual(SMALL, "weights", ("weights travel", "100 Mbit/s", "20 ms", {})),
+    *usual(WIDE, "weights", ("wide, weights travel", "2 Gbit/s", "4 ms", LOCAL_SGD)),
     Setting(name="allreduce, jitter", workload=SMALL, bandwidth="100 Mbit/s", rtt="30 ms", jitter="10 ms"),
     Setting(
         name="three, one far",

@@ -12,6 +12,7 @@ import typer
 
 from moe_fragment.commands import Json, Overrides, print_json, shipped_or_file
 from moe_fragment.shipped import shipped
+from moe_fragment.units import parse_size
 
 if TYPE_CHECKING:
     from moe_fragment.planning.shape import ModelShape
@@ -80,7 +81,19 @@ def plan(
         list[str] | None,
         typer.Option(
             metavar="MODE",
-            help="Only this exchange for experts elsewhere: tokens, weights, outputs or local; may be repeated.",
+            help="Only this exchange for experts elsewhere: tokens, weights or local; may be repeated.",
+        ),
+    ] = None,
+    token_rows: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LEVEL", help="Bits of tokens that travel, as experts.rows: exact, safe, half or deep."
+        ),
+    ] = None,
+    link_bytes: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SIZE", help="What they may take of each link in a step, as experts.link_bytes: 500GB."
         ),
     ] = None,
     launchable: Annotated[bool, typer.Option("--launchable", help="Only what launch runs today.")] = False,
@@ -160,6 +173,8 @@ def plan(
         batch=batch,
         tokens=tokens,
         dtype=None if dtype is None else dtype.value,
+        rows=token_rows,
+        link_bytes=None if link_bytes is None else _size(link_bytes),
         streams=streams,
         mfu=mfu,
         own_accelerators=accelerators,
@@ -200,6 +215,13 @@ def plan(
         print_json(plan_json(found))
     else:
         print_plan(found, shown=rows, explain=explain)
+
+
+def _size(text: str) -> float:
+    try:
+        return float(parse_size(text))
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--link-bytes") from None
 
 
 def _describe(config: Mapping[str, Any]) -> ModelShape | None:

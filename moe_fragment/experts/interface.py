@@ -50,6 +50,8 @@ def cross_cluster_experts_forward(
         slots_TK, kept_TK, work = path.keep_local(ids_TK, weights_TK, training=module.training)
         return cluster_experts(module, hidden_TD, slots_TK, kept_TK, work)
     weights_TK = path.keep_present(ids_TK, weights_TK)
+    if path.fetching is not None and module.training:
+        return with_fetched_experts(module, hidden_TD, ids_TK, weights_TK)
     weights_TK, out_TK = path.keep_worthy(ids_TK, weights_TK, training=module.training)
     dispatch = path.dispatch_preprocess(ids_TK, training=module.training, out_TK=out_TK)
     exchange, ticket = path.token_dispatch(dispatch, hidden_TD, weights_TK)
@@ -60,6 +62,21 @@ def cross_cluster_experts_forward(
     use_the_wait()
     give_way()
     return path.combine_postprocess(dispatch, exchange, ticket, local_TD)
+
+
+def with_fetched_experts(
+    module: Any, hidden_TD: torch.Tensor, ids_TK: torch.Tensor, weights_TK: torch.Tensor
+) -> torch.Tensor:
+    """The same sums where experts come to the tokens (`fetching.py`)."""
+    path: ExpertPath = getattr(module, ATTRIBUTE)
+    assert path.fetching is not None
+    exchange, ticket = path.fetching.send(module, hidden_TD)
+    guests_TK, fetched = path.fetching.slots(ids_TK)
+    slots_TK, work, pairs = path.fetch_preprocess(ids_TK, fetched)
+    local_TD = cluster_experts(module, hidden_TD, slots_TK, weights_TK, work)
+    use_the_wait()
+    guests, zero = path.fetching.arrive(module, exchange, ticket)
+    return local_TD + experts(guests, hidden_TD, guests_TK, weights_TK, pairs) + zero
 
 
 def cluster_experts(

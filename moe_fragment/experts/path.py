@@ -16,6 +16,7 @@ import torch
 from moe_fragment.codecs import to_device
 from moe_fragment.experts.counts import counted, kept, recalled
 from moe_fragment.experts.exchange import Exchange
+from moe_fragment.experts.fetching import Fetching
 from moe_fragment.experts.parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.rows import group_rows, wanted_rows
 from moe_fragment.experts.statistics import ExpertStatistics, in_recompute
@@ -119,6 +120,8 @@ class ExpertPath:
         """The clusters whose experts `placement` counts on."""
         self.local_only = False
         """Whether tokens stay: each uses the experts of this cluster among those it chose (`exchange: local`)."""
+        self.fetching: Fetching | None = None
+        """Brings other clusters' experts here in training (`exchange: weights`); None where tokens go to them."""
         self.thrift: Thrift | None = None
         """Which trips to other clusters are left out in training; None for none, or where the router sees to it."""
         self._exchanges: list[weakref.ref[Exchange]] = []
@@ -187,6 +190,21 @@ class ExpertPath:
             return self.local_path.counts(slots_TK)
         return (slots_TK < self.placement.local).sum().view(1)
 
+    def fetch_preprocess(
+        self, ids_TK: torch.Tensor, fetched: torch.Tensor
+    ) -> tuple[torch.Tensor, list[int], int]:
+        """Where experts are fetched: local slots [T, K], what `work` says of them, and the number in `fetched`."""
+        tables = self._tables(ids_TK.device)
+        slots_TK = tables.slot_E[ids_TK]
+        parts = {"work": self.work(slots_TK), "fetched": fetched}
+        if counts := self.statistics.counts:
+            absent_TK = None if tables.absent_E is None else tables.absent_E[ids_TK]
+            parts |= self.statistics.parts(ids_TK, torch.ones_like(ids_TK, dtype=torch.bool), absent_TK)
+        found = counted(**parts)
+        if counts:
+            self.statistics.add(self.layer, found, cluster=self.fabric.cluster)
+        return slots_TK, found["work"], found["fetched"][0]
+
     def dispatch_preprocess(
         self, ids_TK: torch.Tensor, *, training: bool, out_TK: torch.Tensor | None = None
     ) -> Dispatch:
@@ -217,6 +235,15 @@ class ExpertPath:
         self, dispatch: Dispatch, hidden_TD: torch.Tensor, weights_TK: torch.Tensor
     ) -> tuple[Exchange, torch.Tensor]:
         """Start sending; returns the exchange and its ticket."""
+        exchange = self.exchange(hidden_TD, weights_TK, dispatch.formats)
+        rows_ND = hidden_TD.index_select(0, dispatch.token_N)
+        weights_NK = weights_TK.index_select(0, dispatch.token_N) * dispatch.meant_NK
+        return exchange, exchange.token_dispatch(rows_ND, dispatch.ids_NK, weights_NK, dispatch.sent_C)
+
+    def exchange(
+        self, hidden_TD: torch.Tensor, weights_TK: torch.Tensor, formats: RowFormats = ROW_LEVELS["exact"]
+    ) -> Exchange:
+        """The exchange of this forward, for rows and weights like these."""
         new = partial(
             Exchange,
             self.fabric,
@@ -224,7 +251,7 @@ class ExpertPath:
             top_k=weights_TK.shape[1],
             dtype=hidden_TD.dtype,
             weights_dtype=weights_TK.dtype,
-            formats=dispatch.formats,
+            formats=formats,
             where=f"layer {self.index}, micro-batch {self.statistics.micro_batch}",
         )
         if in_recompute():
@@ -235,9 +262,7 @@ class ExpertPath:
             if torch.is_grad_enabled() and not exchange.keeps:
                 self._exchanges = [held for held in self._exchanges if _awaits_backward(held())]
                 self._exchanges.append(weakref.ref(exchange))
-        rows_ND = hidden_TD.index_select(0, dispatch.token_N)
-        weights_NK = weights_TK.index_select(0, dispatch.token_N) * dispatch.meant_NK
-        return exchange, exchange.token_dispatch(rows_ND, dispatch.ids_NK, weights_NK, dispatch.sent_C)
+        return exchange
 
     def _repeated(self) -> Exchange | None:
         """The forward that a recompute repeats, where nobody has kept it: micro-batches go backward in the order in

@@ -3,7 +3,7 @@
 Frames and small messages stay on TCP, so that exchanges are checked, and failures noticed, as on any link. What is
 carried begins and ends in host memory like all else; on its way it passes through the GPUs of both gateways.
 
-How it does not deadlock: each direction has a communicator and a thread of its own, which takes messages in the order of
+How it does not deadlock: each direction has its own communicator and thread, which takes messages in the order of
 their frames. A receive is posted when its frame has come, and that was sent after the body was handed over. Nobody else
 waits inside NCCL: the thread rings a bell that `move` polls beside the TCP connection, and a link that is closed aborts
 its communicators in the background.

@@ -24,6 +24,7 @@ from moe_fragment.experts import (
     LayerPlacement,
     register,
 )
+from moe_fragment.experts.fetching import Fetching, Groups
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.meanwhile import SHARED_LAST, offer_shared_experts
 from moe_fragment.experts.thrift import Thrift
@@ -159,6 +160,13 @@ class Fragmented:
                 path.thrift = thrift
             else:
                 router.thrifty = partial(path.choose_worthy, thrift)
+
+    def fetch_experts(self, groups: Groups) -> None:
+        """Have other clusters' experts come here in training, instead of tokens going there; before DeepSpeed wraps."""
+        for layer in self.layers:
+            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
+            shapes = {attribute: parameter.shape[1:] for attribute, parameter in layer.stacked()}
+            path.fetching = Fetching(path, self.placement, self.held(layer), shapes, groups)
 
     def prefer_home(self, bias: float) -> None:
         """Add this to FragmentMoe's logits of this cluster's experts when they are chosen in training."""

@@ -195,7 +195,7 @@ class FragmentMoeRouter(ExactBuffers):
 
 
 def assignments(index_TK: Tensor, num_experts: int, token_mask_T: Tensor | None = None) -> Tensor:
-    """[..., E] int64: how many non-padding tokens of [..., T, K] go to each expert; the same in any order of atomics."""
+    """[..., E] int64: how many non-padding tokens of [..., T, K] go to each expert, in any order of atomics."""
     counts_TK = torch.ones_like(index_TK)
     if token_mask_T is not None:
         counts_TK = counts_TK * token_mask_T[..., None].bool()

@@ -14,7 +14,6 @@ from pydantic import ValidationError
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 
-from moe_fragment.planning.candidate import ExchangeMode
 from moe_fragment.planning.catalogue.models import find_model, models
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.planner import Plan, PlanObjective, plan
@@ -25,6 +24,7 @@ from moe_fragment.planning.simulator.step import Simulator
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.sites import fleet_of, without_arithmetic
 from moe_fragment.schema import ConfigError, explain, load_json
+from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.topology import Topology
 
 _FRESH_DAYS = 180
@@ -42,6 +42,8 @@ class Question:
     batch: int | None = None
     tokens: float | None = None
     dtype: str | None = None
+    rows: str | None = None
+    link_bytes: float | None = None
     streams: int | None = None
     mfu: float | None = None
     own_accelerators: Path | None = None
@@ -74,6 +76,8 @@ class Question:
             ConfigError: something is missing or wrong; names the option, file and field.
             FieldError: see `planner.plan`.
         """
+        if "outputs" in exchange:
+            raise ConfigError(f"--exchange: {NO_OUTPUTS}")
         for option, given, known in (
             ("--strategy", strategies, PLANNED),
             ("--exchange", exchange, get_args(ExchangeMode)),
@@ -129,7 +133,7 @@ class Question:
         given: dict[str, Any] = {} if self.job is None else self.job.model_dump()
         if self.model is not None:
             given["model"] = self._model(self.model, notes)
-        for field in ("sequence_length", "batch", "tokens", "dtype"):
+        for field in ("sequence_length", "batch", "tokens", "dtype", "rows", "link_bytes"):
             if (value := getattr(self, field)) is not None:
                 given[field] = value
         for field in ("model", "sequence_length", "batch"):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import StrategyName
 
 PlannedStrategy = Literal[StrategyName, "pipeline"]
 """Strategies of recipes, and one that only plans know."""
-ExchangeMode = Literal["tokens", "weights", "outputs", "local"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -20,8 +20,7 @@ class Candidate:
     """How the trunk is synced; ``pipeline``: the layers are split over the clusters instead, activations cross, and
     every cluster holds all experts of its layers (all ``replicated``)."""
     batches: tuple[int, ...]
-    """Sequences per step of each cluster: its share of the job's batch, but for the exchange ``outputs``, where every
-    cluster runs the whole of it."""
+    """Sequences per step of each cluster: its share of the job's batch."""
     pinned: tuple[int, ...]
     """Experts per layer that only this cluster holds."""
     replicated: int = 0
@@ -55,5 +54,5 @@ class Candidate:
 
     @property
     def sequences(self) -> int:
-        """Sequences per step of the whole fleet, each counted once."""
-        return max(self.batches) if self.exchange == "outputs" else sum(self.batches)
+        """Sequences per step of the whole fleet."""
+        return sum(self.batches)

@@ -39,6 +39,8 @@ class LayerTimes:
 
     trunk: PartTimes
     """Attention, norms, router and shared experts of one layer with experts; 0 if there is none."""
+    shared: PartTimes
+    """The part of `trunk` that fills a wait for tokens: shared experts, but for gated ones, which come first."""
     dense: PartTimes
     """One layer without experts; 0 if there is none."""
     expert_row: PartTimes
@@ -88,6 +90,7 @@ def layer_times(job: Job, site: Site, *, tokens: float, updated_parameters: floa
     shape, counts = job.model, count(job.model)
     sparse = shape.num_layers - shape.dense_layers
     attention = attention_flops_per_token(shape, job.sequence_length) / 3 / shape.num_layers
+    shared = 3 * shape.hidden_size * shape.shared_intermediate_size if sparse and not shape.shared_gate else 0
 
     def times(tokens: float, second: float) -> LayerTimes:
         """Seconds of a layer's parts at so many seconds per FLOP."""
@@ -98,6 +101,7 @@ def layer_times(job: Job, site: Site, *, tokens: float, updated_parameters: floa
 
         return LayerTimes(
             trunk=part(counts.one_sparse_layer, tokens, attention if sparse else 0.0),
+            shared=part(shared, tokens),
             dense=part(counts.one_dense_layer, tokens, attention if shape.dense_layers else 0.0),
             expert_row=part(counts.one_expert, 1),
             ends=part(counts.head_matrix + counts.last_norm, tokens),

@@ -155,7 +155,7 @@ def _check_cluster(candidate: Candidate, cluster: int) -> None:
 def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int, cluster: int) -> float:
     """(token, expert) rows that the busiest rank computes per layer with experts and micro-batch.
 
-    Own tokens use pinned experts of other clusters there (`tokens`, `outputs`), and other clusters' tokens those pinned
+    Own tokens use pinned experts of other clusters there (`tokens`), and other clusters' tokens those pinned
     here. Under `local` and `weights`, and where a `pipeline` joins the clusters, every row is computed at home.
 
     Raises:
@@ -185,25 +185,19 @@ def rows_sent(
 ) -> tuple[float, float]:
     """Hidden vectors that cross clusters for one rank, layer and micro-batch, one way: sent, and received.
 
-    One per token and other cluster that holds any of its experts (`tokens`); under `outputs` one weighted sum per token
-    and other cluster. The chance that none of k of E experts is among n: C(E - n, k) / C(E, k).
+    One per token and other cluster that holds any of its experts (`tokens`).
+    The chance that none of k of E experts is among n: C(E - n, k) / C(E, k).
 
     Raises:
         FieldError: as `micro_batch_tokens` and `check_experts`.
     """
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)
-    if (
-        candidate.exchange not in ("tokens", "outputs")
-        or not shape.num_experts
-        or len(candidate.batches) == 1
-    ):
+    if candidate.exchange != "tokens" or not shape.num_experts or len(candidate.batches) == 1:
         return 0.0, 0.0
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     width = stage_ranks(site, candidate) * candidate.micro_batches
     there = sum(uses(shape, pinned) for other, pinned in enumerate(candidate.pinned) if other != cluster)
-    if candidate.exchange == "outputs":
-        return tokens * (len(candidate.batches) - 1.0), tokens * (len(candidate.batches) - 1.0)
     others = (sum(candidate.batches) - candidate.batches[cluster]) * job.sequence_length / width
     return tokens * there, others * uses(shape, candidate.pinned[cluster])
 

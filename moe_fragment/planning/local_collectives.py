@@ -48,7 +48,7 @@ class LocalTimes:
     """Hidden vectors of one micro-batch from a stage to the next, and so their gradients; 0 without a pipeline."""
     fetched_s: float
     """Weights of experts fetched from other clusters to all ranks, and their gradients summed, per step; 0 where none
-    are fetched, or each rank gets its part of them."""
+    are fetched. Nothing hides it."""
     experts_s: float
     """Seconds to a cluster's ranks that hold the experts and back, per layer with experts and forward; as long in
     backward."""
@@ -57,9 +57,7 @@ class LocalTimes:
         """Seconds that ``reduce_s``, ``gather_s`` and ``fetched_s`` add to a step with ``compute_s`` of forward and
         backward."""
         whole = self.reduce_s + self.gather_s
-        return max(
-            self.exposed_share * whole + ZERO3_EXPOSED * self.fetched_s, whole + self.fetched_s - compute_s
-        )
+        return max(self.exposed_share * whole, whole - compute_s) + self.fetched_s
 
 
 def local_collectives(
@@ -106,7 +104,7 @@ def local_collectives(
             raise FieldError(field, f"expected more than 0 for {site.name}, got {rate}")
     shared = 0 if candidate.local_parallel else experts_held * counts.one_expert
     fetches = candidate.exchange == "weights" and len(candidate.batches) > 1
-    elsewhere = shape.num_experts - experts_held if fetches and not candidate.local_parallel else 0
+    elsewhere = shape.num_experts - experts_held if fetches else 0
     reduce_s = gather_s = fetched_s = 0.0
     for stage in unlike(stages(shape, candidate, cluster)):
         ends = counts.embedding if stage.is_first or (stage.is_last and not counts.head) else 0
@@ -119,8 +117,8 @@ def local_collectives(
         if elsewhere:
             one = _all_reduce(site, width, item * elsewhere * counts.one_expert)
             times_each = stage.sparse * candidate.micro_batches / candidate.exchange_every
-            # Gathered for forward and for backward, then reduced: half an all-reduce each.
-            fetched_s = max(fetched_s, 1.5 * times_each * one)
+            # Gathered for each forward, then reduced: half an all-reduce each.
+            fetched_s = max(fetched_s, (2 + job.activation_checkpointing) / 2 * times_each * one)
         times = _zero(candidate, site, width, parts, item)
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times
@@ -132,9 +130,7 @@ def local_collectives(
         exposed_share=zero3_exposed if candidate.zero == 3 else 1.0,
         fetched_s=fetched_s,
         stage_s=hop + (site.local_one_way_s if far else 0.0) if candidate.stages > 1 else 0.0,
-        experts_s=_experts(job, site, candidate, shape.num_experts if fetches else experts_held, cluster)
-        if candidate.local_parallel
-        else 0.0,
+        experts_s=_experts(job, site, candidate, experts_held, cluster) if candidate.local_parallel else 0.0,
     )
 
 

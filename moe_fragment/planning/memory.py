@@ -302,8 +302,9 @@ class _Rank:
         shape, item = self.job.model, self.item
         found = 2 * sum(self.sent) * shape.hidden_size * item
         if self.candidate.exchange == "weights":
-            fetched = 2 * item * (shape.num_experts - self.experts) * self.counts.one_expert
-            found += fetched / self.width if self.candidate.local_parallel else fetched
+            # As gathered and in order; and as stacks, which stay until their backward.
+            stacks = 1 if self.job.activation_checkpointing else stage.in_flight * stage.sparse
+            found += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert
         if self.candidate.local_parallel:
             ranks = self.width * uses(shape, self.alone)
             found += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.hidden_size * item

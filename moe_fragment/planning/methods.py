@@ -13,13 +13,14 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from moe_fragment.planning.candidate import Candidate, ExchangeMode
+from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.planned import SYNCHRONOUS
 from moe_fragment.planning.search.search import Search, railed
 from moe_fragment.planning.search.strategies import FRAGMENTS
 from moe_fragment.planning.simulator import Prediction, predict
+from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import STRATEGIES, StrategyName
 
 

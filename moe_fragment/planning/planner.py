@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Literal, get_args
 
-from moe_fragment.planning.candidate import Candidate, ExchangeMode, PlannedStrategy
+from moe_fragment.planning.candidate import Candidate, PlannedStrategy
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.parameters import count
@@ -17,6 +17,7 @@ from moe_fragment.planning.search.planned import Planned
 from moe_fragment.planning.search.search import Search
 from moe_fragment.planning.search.variants import obstacles
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.units import format_rate
 
 PlanObjective = Literal["fastest", "cheapest"]
@@ -90,6 +91,8 @@ def plan(
             asked for fits the fleet; names what to change.
     """
     check(job, fleet, objective, left_out)
+    if "outputs" in {*map(str, exchange)}:
+        raise FieldError("exchange", NO_OUTPUTS)
     if launchable:
         fleet, unused = _launched(fleet, together=together)
         left_out = {**left_out, **unused}

@@ -17,6 +17,11 @@ from moe_fragment.settings.rows import RowLevel
 
 OptimizerName = Literal["adamw", "muon"]
 MUON_MOMENTUM = 0.95
+ExchangeMode = Literal["tokens", "weights", "local"]
+NO_OUTPUTS = (
+    "outputs is not offered: it sends as many bytes as tokens do, and every cluster computes the trunk for the whole "
+    "batch, so that no fleet was faster with it; take tokens or weights"
+)
 
 
 class ModelConfig(Section):
@@ -64,9 +69,9 @@ class PlacementConfig(Section):
 class ExpertsConfig(Section):
     """The `experts` section: how tokens and experts of different clusters meet."""
 
-    exchange: Literal["tokens", "local"] = "tokens"
-    """`tokens`: they travel to the experts. `local`: they stay, and routing is restricted to the experts of their
-    cluster; in an evaluation they travel. Default tokens."""
+    exchange: ExchangeMode = "tokens"
+    """`tokens`: they travel to the experts. `weights`: experts travel to them. `local`: nothing travels, and routing is
+    restricted to the experts of a token's cluster. In an evaluation tokens travel. Default tokens."""
     exchange_every: Count = 1
     """Steps from one in which tokens travel to the next; those between are as under `local`. Default 1."""
     link_bytes: Size | None = Field(default=None, ge=1)
@@ -88,6 +93,13 @@ class ExpertsConfig(Section):
     otherwise every rank has all of them. Or: cluster to its ranks' shares of the experts, relative to each other. In a
     pipeline it is the ranks of a stage that share its experts. One rank has nobody to share with. Default false."""
 
+    @field_validator("exchange", mode="before")
+    @classmethod
+    def _is_offered(cls, value: Any) -> Any:
+        if value == "outputs":
+            raise ValueError(NO_OUTPUTS)
+        return value
+
     @model_validator(mode="after")
     def _has_exchanges(self) -> ExpertsConfig:
         if self.exchange == "local" and self.exchange_every > 1:
@@ -98,23 +110,28 @@ class ExpertsConfig(Section):
 
     @model_validator(mode="after")
     def _waits(self) -> ExpertsConfig:
-        if self.interleave > 1 and self.exchange == "local":
-            raise FieldError("interleave", "has no effect with exchange: local, where no token is waited for")
+        if self.interleave > 1 and self.exchange != "tokens":
+            raise FieldError(
+                "interleave", f"has no effect with exchange: {self.exchange}, where no token is waited for"
+            )
         return self
 
     @model_validator(mode="after")
     def _rows_travel(self) -> ExpertsConfig:
-        if self.rows != "exact" and self.exchange == "local":
+        if self.rows != "exact" and self.exchange != "tokens":
             raise FieldError(
-                "rows", f"expected exact with exchange: local, where no token travels, got {self.rows}"
+                "rows",
+                f"expected exact with exchange: {self.exchange}, where no token travels, got {self.rows}",
             )
         return self
 
     @model_validator(mode="after")
     def _one_limit(self) -> ExpertsConfig:
         for name in ("link_bytes", "link_share", "home_bias"):
-            if getattr(self, name) and self.exchange == "local":
-                raise FieldError(name, "has no effect with exchange: local, where tokens take nothing")
+            if getattr(self, name) and self.exchange != "tokens":
+                raise FieldError(
+                    name, f"has no effect with exchange: {self.exchange}, where tokens take nothing"
+                )
         if self.link_bytes is not None and self.link_share is not None:
             raise FieldError("link_share", "expected only one of link_bytes and link_share")
         return self

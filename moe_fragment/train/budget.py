@@ -16,7 +16,7 @@ import numpy.typing as npt
 from moe_fragment.experts.thrift import BINS, EDGES, Thrift
 from moe_fragment.fabric import Fabric, Verdict
 from moe_fragment.models.fragment import Fragmented
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.sections import ExpertsConfig
 from moe_fragment.topology import Topology
 from moe_fragment.train.position import Position
 
@@ -33,17 +33,22 @@ class Budget:
     """Of one rank; everything that it decides is the same on all ranks.
 
     Args:
-        recipe: has the limits.
-        topology: of its fleet.
+        config: has the limits.
+        topology: of the fleet.
         fabric: counts what is sent.
         fragmented: the model, whose tokens are to keep to it.
         position: has the prices.
     """
 
     def __init__(
-        self, recipe: Recipe, topology: Topology, fabric: Fabric, fragmented: Fragmented, position: Position
+        self,
+        config: ExpertsConfig,
+        topology: Topology,
+        fabric: Fabric,
+        fragmented: Fragmented,
+        position: Position,
     ) -> None:
-        self._config, self._topology, self._fabric = recipe.experts, topology, fabric
+        self._config, self._topology, self._fabric = config, topology, fabric
         self._position = position
         self._thrift = Thrift(fabric.clusters, fabric.cluster)
         fragmented.save_trips(self._thrift)

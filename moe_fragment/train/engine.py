@@ -67,6 +67,7 @@ def build_engine(
     sample: tuple[int, int] = (1, 128),
     rows: RowFormats = ROW_LEVELS["exact"],
     turns: int = 1,
+    fetches: bool = False,
     accumulation: int,
     optimizer: OptimizerName = "adamw",
     muon_momentum: float = MUON_MOMENTUM,
@@ -88,6 +89,7 @@ def build_engine(
         sample: sequences and tokens per sequence of a micro-batch, where the cut into stages is to be measured.
         rows: how tokens travel between clusters, see `fragment`.
         turns: parts in which micro-batches take turns (`experts.turns`).
+        fetches: whether experts travel instead of tokens (`experts.fetching`).
         accumulation: micro-batches per step.
         optimizer: `adamw`, or `muon` for matrices inside the layers and AdamW for the rest.
         muon_momentum: of those matrices.
@@ -103,7 +105,7 @@ def build_engine(
     import deepspeed
 
     stages = pipeline_stages(config)
-    groups = _stage_groups(fabric.local_ranks, stages) if shares is not None else []
+    groups = _stage_groups(fabric.local_ranks, stages) if shares is not None or fetches else []
     width = fabric.local_ranks // stages
     stage, place = divmod(fabric.local_rank, width)
     parallel = ExpertParallel(place, shares, *groups[stage]) if shares is not None else None
@@ -117,6 +119,8 @@ def build_engine(
             bounds = partition(model, config)
         part = StagePart(model, bounds, stage)
     fragment(model, placement, fabric, parallel, part=part is not None, rows=rows)
+    if fetches:
+        model.fragmented.fetch_experts(groups[stage])
     own: dict[str, Any] = {}
     if stages > 1 and not is_bf16(config):
         # DeepSpeed's own norm takes a collective over all stages for each parameter group, of which a stage may have

@@ -115,7 +115,9 @@ class ClusterRun:
         self._pacing = Pacing(recipe, topology, place, self._fabric, self.position)
         if recipe.experts.is_limited and len(topology.names) > 1:
             fragmented = self.trained.stepper.engine.fragmented
-            self.trained.stepper.budget = Budget(recipe, topology, self._fabric, fragmented, self.position)
+            self.trained.stepper.budget = Budget(
+                recipe.experts, topology, self._fabric, fragmented, self.position
+            )
         self._notice = Notice(directory)
         if place.is_first:
             self._notice.begin()

@@ -96,7 +96,7 @@ class Stepper:
             division by the true number.
         clip_norm: largest gradient norm of the whole model, 0 for none.
         sync: how trunk copies stay together.
-        exchange_tokens: whether tokens travel to other clusters' experts.
+        exchange_tokens: whether tokens meet other clusters' experts, whichever of them travel.
         exchange_every: steps from one in which they do to the next.
         router_bias_update_rate: see `RouterBalance`.
     """

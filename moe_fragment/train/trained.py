@@ -57,6 +57,7 @@ class Trained:
             sample=(share, recipe.data.sequence_length),
             rows=ROW_LEVELS[recipe.experts.rows],
             turns=recipe.experts.interleave,
+            fetches=recipe.experts.exchange == "weights",
             accumulation=train.accumulation,
             optimizer=train.optimizer,
             muon_momentum=train.muon_momentum,
@@ -75,7 +76,7 @@ class Trained:
             expected_tokens=train.batch * recipe.data.sequence_length,
             clip_norm=train.clip_norm,
             sync=sync,
-            exchange_tokens=recipe.experts.exchange == "tokens",
+            exchange_tokens=recipe.experts.exchange != "local",
             exchange_every=recipe.experts.exchange_every,
             router_bias_update_rate=recipe.model.router_bias_update_rate,
         )

@@ -21,9 +21,9 @@ def proposal_for(run: Run, *, budget_bytes: float = 0.0, cost: CopyCost | None =
         )
     if run.placement is None or run.topology is None:
         raise RunLogError(f"{where}: expected placement.json and topology.yaml in the directory of a cluster")
-    if run.recipe.get("experts", {}).get("exchange") == "local":
+    if (exchange := run.recipe.get("experts", {}).get("exchange", "tokens")) != "tokens":
         raise RunLogError(
-            f"{where}: its tokens stay in their clusters (experts.exchange: local), so that none crosses"
+            f"{where}: its tokens stay in their clusters (experts.exchange: {exchange}), so that none crosses"
         )
     return propose(
         run.log,

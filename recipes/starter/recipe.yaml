@@ -59,7 +59,7 @@ placement: # or the file that `moe-fragment place` has written
   # adopted: [beta] # clusters that are gone for long; the others hold their experts too
 
 experts:
-  exchange: tokens # tokens travel to their experts; local: they stay at home
+  exchange: tokens # tokens travel to their experts; weights: experts travel to them; local: both stay at home
   # exchange_every: 10 # steps from one in which they travel to the next, between which they stay; default 1
   # link_bytes: 500 MB # that tokens may take of each link in a step; the trips that add least are left out; default no limit
   # link_share: 0.5 # the same, of what the link carries in a step

@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -37,7 +38,17 @@ from tests.fabric.pair import together
 from tests.patience import patient
 
 KIND = "pretended"
-WAYS = ("plain", "recomputed", "rounded", "local", "thrifty", "thrifty, recomputed", "spread")
+WAYS = (
+    "plain",
+    "recomputed",
+    "rounded",
+    "local",
+    "thrifty",
+    "thrifty, recomputed",
+    "fetched",
+    "fetched, recomputed",
+    "spread",
+)
 FINDS_OUT = ("_local_scalar_dense", "nonzero", "masked_select", "bincount", "_unique2", "unique_dim")
 """Operators whose result, or its size, the host has to learn."""
 waits: Counter[str] = Counter()
@@ -172,6 +183,14 @@ def layer(fabric: Fabric, model: Any, way: str, place: Any) -> list[torch.Tensor
     return [output.detach(), hidden.grad, gate.grad, *(getattr(module, name).grad for name in names)]
 
 
+def fetch(model: Any, way: str) -> None:
+    """Have experts come to their tokens or not; a layer that does stays on its device."""
+    alone = SimpleNamespace(rank=lambda: 0, size=lambda: 1)
+    model.fragmented.fetch_experts((alone, alone))
+    if "fetched" not in way:
+        getattr(model.model.layers[0].mlp.experts, ATTRIBUTE).fetching = None
+
+
 def trunk(fabric: Fabric, place: Any) -> list[torch.Tensor]:
     """A vector that goes to its gateway, and back into the buffers of an optimizer."""
     both = vector.RailVector(fabric, CanonicalVector({"one": 40, "other": 60}), [FlatRun(0, 100, 0, 20)])
@@ -211,7 +230,9 @@ def main() -> None:
     assert all(torch.equal(one.held, other) for one, other in zip(results, expected, strict=True))
     found["trunk"] = {"waits": dict(waits), "error": 0.0}
     for way in WAYS:
+        fetch(model, way)
         expected = layer(fabric, model, way, lambda held: held)
+        fetch(model, way)
         with Accelerator():
             layer(fabric, model, way, There)  # tables go there once
             waits.clear()

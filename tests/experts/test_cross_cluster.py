@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -214,3 +216,31 @@ def test_paths_are_on_every_layer() -> None:
     _, models = fragments("mixtral", "even")
     for model in models.values():
         assert all(hasattr(layer.module, ATTRIBUTE) for layer in model.fragmented.layers)
+
+
+@pytest.mark.parametrize("kind", ["qwen3", "fragment"])
+def test_fetched_experts_are_those_of_the_clusters_that_are_left(kind: str) -> None:
+    """Gradients are those of tokens that travel, before one of three is lost and after."""
+    alone = SimpleNamespace(rank=lambda: 0, size=lambda: 1)
+
+    def gradients(fetches: bool) -> list[torch.Tensor]:
+        clusters, models = fragments(kind, "thirds")
+        for model in models.values() if fetches else ():
+            model.fragmented.fetch_experts((alone, alone))
+
+        def work(fabric: Fabric, step: int) -> int:
+            with fabric.meeting(step) as meeting:
+                models[fabric.cluster].fragmented.reach(meeting.present)
+                loss_of(models[fabric.cluster], tokens_of(fabric.cluster))[1].backward()
+                return meeting.decide().outcome
+
+        assert together(clusters, partial(work, step=0)) == [OK] * 3
+        clusters.pop().close()
+        for step in (1, 1):  # the first may find out that it is gone
+            models[0].zero_grad()
+            outcomes = together(clusters, partial(work, step=step))
+        assert outcomes == [OK] * 2
+        assert clusters[0].present == (0, 1)
+        return [parameter.grad for parameter in models[0].parameters()]
+
+    torch.testing.assert_close(gradients(True), gradients(False), rtol=1e-4, atol=1e-5)

@@ -97,6 +97,12 @@ def test_one_broken_rail_of_two(fleets: Fleets) -> None:
     check_as_if_not(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (1, 5, 8)])
 
 
+def test_weights_that_come_to_one_rank_of_two(fleets: Fleets) -> None:
+    """Ranks go on handing each other what they have of them; in forward, and between two recomputes."""
+    scenario = Scenario(sizes=(2, 2), exchange="weights", checkpointing=True)
+    check_as_if_not(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (0, 2)])
+
+
 def test_three_clusters(fleets: Fleets) -> None:
     """The two clusters that still hear each other discard the step with the third."""
     scenario = Scenario(sizes=(1, 1, 1), layout="thirds")

@@ -193,6 +193,7 @@ def start(rank: Rank, scenario: Scenario) -> Stepper:
         shares=scenario.parallel[rank.place.cluster] or None if scenario.parallel else None,
         rows=ROW_LEVELS[scenario.rows],  # type: ignore[index]
         turns=scenario.interleave,
+        fetches=scenario.exchange == "weights",
         accumulation=scenario.accumulation,
         optimizer=scenario.optimizer,  # type: ignore[arg-type]
         learning_rate=scenario.learning_rate,
@@ -205,7 +206,7 @@ def start(rank: Rank, scenario: Scenario) -> Stepper:
         expected_tokens=EXPECTED_TOKENS,
         clip_norm=scenario.clip_norm,
         sync=SyncConfig(**scenario.sync),
-        exchange_tokens=scenario.exchange == "tokens",
+        exchange_tokens=scenario.exchange != "local",
         exchange_every=scenario.exchange_every,
     )
 

@@ -179,6 +179,8 @@ def test_of_a_good_cluster_and_an_old_one_the_good_one_is_planned(ask: Any, home
         ([*ASKED[2:], "--model", "GPT-9", "--topology", "fleet.yaml"], "expected a model of the catalogue"),
         ([*ASKED[2:], "--model", "none.json", "--topology", "fleet.yaml"], "none.json"),
         ([*ASKED, "--topology", "fleet.yaml", "--strategy", "hope"], "--strategy: expected one of allreduce"),
+        ([*ASKED, "--topology", "fleet.yaml", "--exchange", "outputs"], "--exchange: outputs is not offered"),
+        ([*ASKED, "--topology", "fleet.yaml", "--token-rows", "few"], "rows: expected"),
         ([*ASKED, "--topology", "fleet.yaml", "--exchange", "all"], "--exchange: expected one of tokens"),
         ([*ASKED, "--topology", "fleet.yaml", "--tokens", "nan"], "tokens"),
         ([*ASKED, "--topology", "fleet.yaml", "--tokens", "-1"], "tokens"),

@@ -211,13 +211,14 @@ def test_shares_that_cannot_be(share: float) -> None:
 
 
 def test_fetched_weights_reach_all_ranks() -> None:
-    """However few experts a cluster holds, under ZeRO-3 its ranks gather all of them. Spread over ranks, none is sent
-    again, but tokens go to as many experts."""
+    """However few experts a cluster holds, under ZeRO-3 its ranks gather all of them. Nothing hides that for those that
+    are fetched, and each rank gets all of them also where the cluster's own are spread."""
     ways = {"exchange": "weights", "batches": (32, 32), "zero": 3, "micro_batches": 4}
 
     def of(held: int, **changes: Any) -> LocalTimes:
         candidate = Candidate(strategy="allreduce", pinned=(held, 8 - held), **ways, **changes)
-        return local_collectives(job(), HERE, candidate, experts_held=held, cluster=0)
+        recomputed = job().model_copy(update={"activation_checkpointing": True})
+        return local_collectives(recomputed, HERE, candidate, experts_held=held, cluster=0)
 
     def whole_s(found: LocalTimes) -> float:
         return found.reduce_s + found.gather_s + found.fetched_s
@@ -227,11 +228,9 @@ def test_fetched_weights_reach_all_ranks() -> None:
     assert of(2).fetched_s > of(4).fetched_s > 0.2 * whole_s(everything)
     # Those fetched are gathered by themselves, which doubles the delays.
     assert whole_s(of(2)) == pytest.approx(whole_s(everything), rel=0.03)
-    assert of(4).exposed_s(1e3) == pytest.approx(everything.exposed_s(1e3), rel=0.03)
+    assert of(4).exposed_s(1e3) > of(4).fetched_s
     assert of(4, exchange_every=10).fetched_s == pytest.approx(of(4).fetched_s / 10)
-    spread = of(2, local_parallel=True)
-    assert spread.fetched_s == 0
-    assert spread.experts_s == of(8, local_parallel=True).experts_s
+    assert of(2, local_parallel=True).fetched_s == of(2).fetched_s
 
 
 def test_candidates_that_cannot_be() -> None:

@@ -23,7 +23,6 @@ SYNCHRONOUS = "synchronous"
 MODES = {
     "tokens": "tokens travel",
     "weights": "expert weights travel",
-    "outputs": "expert outputs travel",
     "local": "tokens stay",
 }
 
@@ -112,7 +111,7 @@ class Planned:
 
     @property
     def tokens_per_step(self) -> int:
-        """Tokens of all clusters; where they run the trunk on the same batch it counts once."""
+        """Tokens of all clusters."""
         return self.candidate.sequences * self.job.sequence_length
 
     @property

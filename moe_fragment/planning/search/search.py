@@ -55,7 +55,7 @@ COMPARISONS: tuple[Callable[[Screened], bool], ...] = (
             and len(one.fleet.sites) > 1
             and (one.candidate.exchange, one.candidate.exchange_every) == mode
         )
-        for mode in (("tokens", 1), ("tokens", 10), ("weights", 1), ("outputs", 1), ("local", 1))
+        for mode in (("tokens", 1), ("tokens", 10), ("weights", 1), ("local", 1))
     ),
 )
 """What is simulated in any case, so that a plan can be compared with what people know: the best of each."""
@@ -228,9 +228,7 @@ class Search:
                 )
                 for exchange, every in exchanges(start, experts=experts, top_k=self._job.model.top_k):
                     candidate = replace(start, exchange=exchange, exchange_every=every)
-                    if exchange == "outputs":
-                        candidate = replace(candidate, batches=(self._job.batch,) * len(fleet.sites))
-                    elif exchange == "local":
+                    if exchange == "local":
                         candidate = replace(candidate, batches=split(self._job.batch, speeds, least=1))
                     if candidate not in seen and self._possible(candidate):
                         seen.add(candidate)
@@ -280,7 +278,7 @@ class Search:
 
     def _even(self, fleet: Fleet, candidate: Candidate) -> Candidate:
         """Batches such that clusters take equally long, in whole micro-batches of their ranks."""
-        if candidate.exchange == "outputs" or len(fleet.sites) == 1:
+        if len(fleet.sites) == 1:
             return candidate
         weights = [float(batch) for batch in candidate.batches]
         least = int(candidate.exchange == "local")  # a cluster without a sequence has nothing to do there

@@ -6,10 +6,11 @@ import itertools
 from collections.abc import Iterator
 from dataclasses import replace
 
-from moe_fragment.planning.candidate import Candidate, ExchangeMode
+from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.search.strategies import TRIED
 from moe_fragment.planning.wire import described
-from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
+from moe_fragment.settings.sections import ExchangeMode
+from moe_fragment.settings.strategies import STRATEGIES
 
 CODECS = {described(codec): codec for codec in (None, "bf16", "int8", "int4", "fp4")}
 """The planner's name of a codec, and a recipe's. None of them costs loss that anybody measured (4 bits in 12B
@@ -19,8 +20,6 @@ LEAST_ROUNDS = 4
 """Syncs of a run at least."""
 REPLICATED = (0.0, 0.5, 1.0)
 """Points on the line from all experts pinned to all replicated."""
-LAUNCHED = ("tokens", "local")
-"""Exchange modes that `launch` runs."""
 
 
 def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tuple[ExchangeMode, int]]:
@@ -34,7 +33,6 @@ def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tup
     may_stay = min(candidate.pinned) + candidate.replicated >= top_k
     yield "tokens", 1
     yield "weights", 1
-    yield "outputs", 1
     if may_stay:
         yield "tokens", 10
         yield "weights", 10
@@ -51,10 +49,6 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
     """
     if len(candidate.batches) == 1:
         yield candidate
-        return
-    if candidate.exchange == "outputs":
-        # Clusters run the trunk on the same batch, so that their gradients are equal in every step.
-        yield replace(candidate, strategy=ALL_REDUCE)
         return
     for name, tried in TRIED.items():
         known = STRATEGIES[name]
@@ -82,8 +76,6 @@ def obstacles(candidate: Candidate) -> tuple[str, ...]:
     found = []
     if candidate.strategy == "pipeline":
         found.append("a pipeline across clusters")
-    if candidate.exchange not in LAUNCHED:
-        found.append(f"experts.exchange: {candidate.exchange}")
     if candidate.offload:
         found.append("offloading")
     if not candidate.zero:

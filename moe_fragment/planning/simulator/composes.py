@@ -5,6 +5,7 @@ from __future__ import annotations
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.sections import NO_OUTPUTS
 from moe_fragment.settings.strategies import STRATEGIES
 
 GRADIENT = tuple(name for name, known in STRATEGIES.items() if known.acts == "gradients")
@@ -50,15 +51,8 @@ def check(job: Job, candidate: Candidate) -> None:
         ):
             if value != only:
                 raise FieldError(field, f"expected {only} with {strategy}, got {value}")
-    if exchange == "outputs":
-        if strategy not in GRADIENT:
-            raise FieldError(
-                "exchange", f"expected outputs with one of {', '.join(GRADIENT)}, not {strategy}"
-            )
-        if len(set(candidate.batches)) > 1:
-            raise FieldError(
-                "batches", f"expected one number for all with outputs (one batch), got {candidate.batches}"
-            )
+    if str(exchange) == "outputs":
+        raise FieldError("exchange", NO_OUTPUTS)
     if candidate.interleave > 1 and (exchange != "tokens" or candidate.zero == 3):
         why = f"with {exchange}" if exchange != "tokens" else "with ZeRO-3"
         raise FieldError("interleave", f"expected 1 {why}, got {candidate.interleave}")

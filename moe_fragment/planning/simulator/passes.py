@@ -16,6 +16,7 @@ from moe_fragment.planning.simulator.traffic import LayerTraffic
 
 PassDirection = Literal["F", "B"]
 WORDS: dict[PassDirection, str] = {"F": "forward", "B": "backward"}
+_GUESTS = {"tokens": "guests' experts", "weights": "fetched experts"}
 
 
 def program(stage: int, stages: int, micro_batches: int) -> list[tuple[PassDirection, int]]:
@@ -161,61 +162,45 @@ def _back(what: str, part: np.ndarray) -> Parts:
 
 def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
     """Exchanges of a layer, and what follows them."""
-    trunk, guests = _ahead("trunk", traffic.trunk_s), _ahead("guests' experts", traffic.guest_rows_s)
+    trunk = _ahead("trunk", traffic.trunk_s - traffic.shared_s)
+    shared = _ahead("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     own = _ahead("own experts", traffic.own_rows_s) + _ranks(traffic)
-    match mode:
-        case "tokens":
-            dispatch = LayerExchange("dispatch", Work(trunk), links.messages(traffic.dispatch), Work(own))
-            combine = LayerExchange("combine", Work(guests), links.messages(traffic.combine), Work())
-            return (dispatch, combine), Work()
-        case "weights":
-            # Of the next layer, while this one computes; of a pass's first layer, in the pass before.
-            return (
-                LayerExchange("weights", Work(), links.messages(traffic.weights), Work(trunk + own)),
-            ), Work()
-        case "outputs":
-            return (
-                LayerExchange("outputs", Work(trunk + own), links.messages(traffic.outputs), Work()),
-            ), Work()
-    return (), Work(trunk + _ahead("experts", traffic.home_rows_s) + _ranks(traffic))
+    if mode == "local":
+        return (), Work(trunk + shared + _ahead("experts", traffic.home_rows_s) + _ranks(traffic))
+    guests = Work(_ahead(_GUESTS[mode], traffic.guest_rows_s))
+    if mode == "weights":
+        return (
+            LayerExchange("weights", Work(trunk), links.messages(traffic.weights), Work(own + shared)),
+        ), guests
+    dispatch = LayerExchange("dispatch", Work(trunk), links.messages(traffic.dispatch), Work(own))
+    combine = LayerExchange("combine", guests, links.messages(traffic.combine), Work(shared))
+    return (dispatch, combine), Work()
 
 
 def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
     """Exchanges of a layer, and what follows them."""
-    trunk, again = _back("trunk", traffic.trunk_s), traffic.recomputes
+    trunk, again = _back("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
+    shared = _back("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     trunk_again = again * _again("trunk", traffic.trunk_s)
+    if mode == "local":
+        home_again = again * (_again("experts", traffic.home_rows_s) + _ranks(traffic))
+        home = _back("experts", traffic.home_rows_s) + _ranks(traffic)
+        return (), Work(trunk_again + home_again + home + shared + trunk)
     own = _back("own experts", traffic.own_rows_s) + _ranks(traffic)
     own_again = again * (_again("own experts", traffic.own_rows_s) + _ranks(traffic))
-    match mode:
-        case "tokens":
-            guests, guests_again = (
-                _back("guests' experts", traffic.guest_rows_s),
-                again * _again("guests' experts", traffic.guest_rows_s),
-            )
-            # The layer is recomputed with the tokens that came in its forward.
-            recomputed = Work(trunk_again + own_again + guests_again)
-            answers = links.messages(traffic.combine_gradient)
-            gradients = links.messages(traffic.dispatch_gradient)
-            return (
-                LayerExchange("combine gradient", Work(), answers, recomputed),
-                LayerExchange("dispatch gradient", Work(guests), gradients, Work(own)),
-            ), Work(trunk)
-        case "weights":
-            # Buffers for one layer's weights and gradients: neither is asked for ahead, only its own trunk hides them.
-            fetch = LayerExchange("weights again", Work(), links.messages(traffic.weights), Work(trunk_again))
-            back = LayerExchange(
-                "weight gradients", Work(own_again + own), links.messages(traffic.weights.T), Work(trunk)
-            )
-            return (fetch, back), Work()
-        case "outputs":
-            whole = Work(trunk_again + own_again + own)
-            return (LayerExchange("input gradients", whole, links.messages(traffic.outputs), Work()),), Work(
-                trunk
-            )
-    home_again = again * (_again("experts", traffic.home_rows_s) + _ranks(traffic))
-    return (), Work(
-        trunk_again + home_again + _back("experts", traffic.home_rows_s) + _ranks(traffic) + trunk
-    )
+    guests = _back(_GUESTS[mode], traffic.guest_rows_s)
+    # The layer is recomputed with what came in its forward.
+    recomputed = trunk_again + own_again + again * _again(_GUESTS[mode], traffic.guest_rows_s)
+    if mode == "weights":
+        back = links.messages(traffic.weights.T)
+        return (
+            LayerExchange("weight gradients", Work(recomputed + guests), back, Work(shared + own)),
+        ), Work(trunk)
+    answers, gradients = links.messages(traffic.combine_gradient), links.messages(traffic.dispatch_gradient)
+    return (
+        LayerExchange("combine gradient", Work(), answers, Work(recomputed + shared)),
+        LayerExchange("dispatch gradient", Work(guests), gradients, Work(own)),
+    ), Work(trunk)
 
 
 def _in_turns(

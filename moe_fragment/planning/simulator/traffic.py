@@ -11,17 +11,14 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.compute import layer_times
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import micro_batch_tokens, stage_ranks, stages, uses
+from moe_fragment.planning.layout import micro_batch_tokens, stage_ranks, stages
 from moe_fragment.planning.local_collectives import local_collectives
 from moe_fragment.planning.memory import Memory, memory
 from moe_fragment.planning.parameters import count
 from moe_fragment.planning.simulator.composes import check
 from moe_fragment.planning.state import ITEM_BYTES
-from moe_fragment.planning.wire import wire_bytes
-from moe_fragment.settings.rows import ROW_LEVELS
+from moe_fragment.planning.trips import trip_bytes, trips
 
-ID_BYTES, WEIGHT_BYTES = 2, 4
-"""Bytes per chosen expert of a dispatched row: its id, and its routing weight (fp32)."""
 ACTIVATION_BYTES = 2
 """Bytes per element that crosses from one cluster's stage to the next cluster's: bf16."""
 
@@ -35,12 +32,14 @@ class LayerTraffic:
 
     trunk_s: np.ndarray
     """A layer with experts, without routed experts."""
+    shared_s: np.ndarray
+    """The part of that which is computed while tokens are away."""
     dense_s: np.ndarray
     """A layer without experts."""
     own_rows_s: np.ndarray
     """Rows whose expert is at home."""
     guest_rows_s: np.ndarray
-    """Rows that came from other clusters."""
+    """Rows that came from other clusters, or whose experts did."""
     home_rows_s: np.ndarray
     """All own rows, where none leaves."""
     ends_s: np.ndarray
@@ -61,14 +60,12 @@ class LayerTraffic:
     combine_gradient: np.ndarray
     dispatch_gradient: np.ndarray
     weights: np.ndarray
-    """Weights of remote experts that are used, by who sends them; their gradients go the other way."""
-    outputs: np.ndarray
-    """Partial sums over the experts of each cluster, to all others."""
+    """Weights of pinned experts, by who sends them; their gradients go the other way."""
     activations: float
     """Bytes from one cluster's last stage to the next cluster's first, of a whole micro-batch."""
     domains: tuple[float, ...]
-    """fp32 bytes of what is kept in sync by itself: the trunk, and replicated experts; nothing where all clusters see
-    the same batch (`outputs`), or no parameter has two copies (`pipeline`)."""
+    """fp32 bytes of what is kept in sync by itself: the trunk, and replicated experts; nothing where no parameter has
+    two copies (`pipeline`)."""
     layers: tuple[tuple[int, int], ...]
     """(dense, with experts) of every stage; under the strategy `pipeline`, of all clusters' stages in order."""
     memory: tuple[Memory, ...]
@@ -109,26 +106,15 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     row_s = np.array([found.expert_row for found in times]).T
     pinned = np.array(candidate.pinned, dtype=float)
     own = np.array(tokens, dtype=float) * top_k
-    if candidate.exchange == "outputs":
-        own = own * (pinned + candidate.replicated) / experts
     travels = candidate.exchange == "tokens" and len(sites) > 1
     batch_tokens = np.array(candidate.batches, dtype=float) * job.sequence_length / candidate.micro_batches
     width = np.array([stage_ranks(site, candidate) for site in sites], dtype=float)
-    at_home = own * (pinned + candidate.replicated) / experts if travels else own
-    guests = (batch_tokens.sum() - batch_tokens) * top_k * pinned / experts / width if travels else 0.0 * own
-    away = 1 - np.eye(len(sites))
-    chance = np.array([uses(shape, int(number)) if shape.num_experts else 0.0 for number in pinned])
-    rows = np.outer(batch_tokens, chance) * away * travels
-    item = ITEM_BYTES[job.dtype]
-    channel = wire_bytes(1, candidate.row_codec)
-    copied, summed = ROW_LEVELS[job.rows].row_bytes(shape.hidden_size, channel)
-    weights = top_k * min(WEIGHT_BYTES, item * 2)
-    out = copied + top_k * ID_BYTES + weights
-    if job.link_bytes is not None:
-        sent = rows * (out + copied) + (rows * (2 * summed + weights)).T
-        sent = np.maximum(sent, sent.T) * candidate.micro_batches * (shape.num_layers - shape.dense_layers)
-        rows = rows * np.minimum(1.0, job.link_bytes * candidate.exchange_every / np.maximum(sent, 1.0))
-    used_share = 1 - (1 - min(1.0, top_k / experts)) ** batch_tokens
+    fetches = candidate.exchange == "weights" and len(sites) > 1
+    at_home = own * (pinned + candidate.replicated) / experts if travels or fetches else own
+    guests = (
+        (batch_tokens.sum() - batch_tokens) * top_k * pinned / experts / width if travels else own - at_home
+    )
+    rows, trip = trips(job, candidate)[1] / candidate.micro_batches, trip_bytes(job, candidate)
     layers = tuple(
         (stage.dense, stage.sparse)
         for cluster in (range(len(sites)) if joined else (0,))
@@ -141,10 +127,10 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     ]
     compute_s = np.array(whole_s) / len(layers)
     busy_s = candidate.micro_batches * compute_s
-    held_alike = candidate.exchange == "outputs" or joined
     replicated = 4.0 * counts.experts * candidate.replicated / experts
     return LayerTraffic(
         trunk_s=np.array([found.trunk for found in times]).T,
+        shared_s=np.array([found.shared for found in times]).T,
         dense_s=np.array([found.dense for found in times]).T,
         own_rows_s=at_home * row_s,
         guest_rows_s=guests * row_s,
@@ -155,18 +141,17 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         experts_s=np.array([found.experts_s for found in local]),
         local_s=np.array([found.exposed_s(s) for found, s in zip(local, busy_s, strict=True)]),
         optimizer_s=np.array([found.optimizer_s for found in times]),
-        dispatch=rows * out,
-        combine=(rows * summed).T,
-        combine_gradient=rows * copied,
-        dispatch_gradient=(rows * (summed + weights)).T,
-        weights=np.outer(pinned, used_share) * away * item * counts.one_expert,
-        outputs=np.outer(batch_tokens, np.ones(len(sites))) * away * shape.hidden_size * channel,
+        dispatch=rows * trip.dispatch,
+        combine=rows.T * trip.combine,
+        combine_gradient=rows * trip.combine_gradient,
+        dispatch_gradient=rows.T * trip.dispatch_gradient,
+        weights=pinned[:, None] * (1 - np.eye(len(sites))) * ITEM_BYTES[job.dtype] * counts.one_expert,
         activations=sum(candidate.batches)
         * job.sequence_length
         / candidate.micro_batches
         * shape.hidden_size
         * ACTIVATION_BYTES,
-        domains=() if held_alike else (4.0 * counts.trunk, *((replicated,) if replicated else ())),
+        domains=() if joined else (4.0 * counts.trunk, *((replicated,) if replicated else ())),
         layers=layers,
         memory=tuple(used),
         compute_s=compute_s,

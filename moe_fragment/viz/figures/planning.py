@@ -28,7 +28,6 @@ COLOURS = dict(
         (
             "tokens travel",
             "expert weights travel",
-            "expert outputs travel",
             "tokens stay",
             "all replicated",
             "layers split",

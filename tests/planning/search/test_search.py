@@ -48,8 +48,7 @@ def test_every_row_says_what_it_is(ordinary: Plan) -> None:
         assert row.prediction.step_s > 0
         assert 0 < row.prediction.compute_utilisation <= 1
         assert len(c.batches) == len(row.clusters) == len(row.fleet.sites)
-        if c.exchange != "outputs":
-            assert sum(c.batches) == 256
+        assert sum(c.batches) == 256
         assert sum(c.pinned) + c.replicated == 16
         assert row.usd_per_billion_tokens is not None
         assert row.goodput in (row.goodput_apart, row.goodput_stopped)
@@ -110,10 +109,9 @@ def test_what_people_know_is_compared(ordinary: Plan) -> None:
     kinds = {(row.candidate.strategy, row.candidate.exchange) for row in ordinary.rows}
     assert ("allreduce", "local") in kinds
     assert "pipeline" in {strategy for strategy, _ in kinds}
-    assert {"tokens", "weights", "outputs", "local"} == {exchange for _, exchange in kinds}
+    assert {"tokens", "weights", "local"} == {exchange for _, exchange in kinds}
     assert any(len(row.clusters) == 1 for row in ordinary.rows)
-    marked = {row.candidate.exchange for row in ordinary.rows if row.obstacles}
-    assert {"weights", "outputs"} <= marked
+    assert {row.candidate.strategy for row in ordinary.rows if row.obstacles} == {"pipeline"}
 
 
 def test_asking_twice_gives_the_same(ordinary: Plan) -> None:

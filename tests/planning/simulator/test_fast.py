@@ -75,7 +75,7 @@ CASES: list[tuple[dict[str, object], dict[str, object]]] = [
     ({**STREAMING, "exchange": "local", "stages": 4, "micro_batches": 4}, {"rate": 2e6}),
     ({**STREAMING, "exchange": "weights", "stages": 2, "micro_batches": 4}, {"rate": 1e8}),
     ({"strategy": "diloco", "every": 4, "replicated": 6, "pinned": (6, 6, 6)}, {"rate": 1e7}),
-    ({"strategy": "allreduce", "exchange": "outputs", "micro_batches": 8}, {"rate": 1e8}),
+    ({"strategy": "allreduce", "exchange": "weights", "micro_batches": 8}, {"rate": 1e8}),
 ]
 
 
@@ -84,7 +84,7 @@ CASES: list[tuple[dict[str, object], dict[str, object]]] = [
 def test_fast_engine_is_the_plain_one(
     changes: dict[str, object], network: dict[str, float], uneven: bool
 ) -> None:
-    batches = (32, 32, 32) if not uneven or changes.get("exchange") == "outputs" else (40, 32, 24)
+    batches = (32, 32, 32) if not uneven else (40, 32, 24)
     even = {"batches": batches, "pinned": (8, 8, 8), "row_codec": "int8"}
     how = Candidate(**(even | changes))  # type: ignore[arg-type]
     fleet = fleet_of(uneven=uneven, **network)

@@ -49,7 +49,6 @@ def compute_s(tokens: int, *, rows: float = 1.0) -> float:
     "changes",
     [
         {"exchange": "weights"},
-        {"exchange": "outputs"},
         {"exchange": "local"},
         {"strategy": "decoupled", "exchange": "local", "every": 4, "overlap": 1},
         {"strategy": "parameter_server", "exchange": "local", "every": 4},
@@ -110,10 +109,10 @@ def test_butterfly_swaps_with_one_partner_a_round(clusters: int, links: set[tupl
         assert sent == pytest.approx(whole + framed, abs=0.01), link
 
 
-def test_weights_cross_twice_and_their_gradients_once() -> None:
+def test_weights_and_their_gradients_cross_once() -> None:
     crossing = 4 * EXPERT_BYTES
     found = predict(JOB, instant(fleet_of()), candidate(exchange="weights", micro_batches=2))
-    times = 3 * LAYERS * 2
+    times = 2 * LAYERS * 2
     assert found.wan_bytes[0, 1] == pytest.approx(
         times * (crossing + FRAME_BYTES) + TRUNK_BYTES + 2 * FRAME_BYTES + VERDICT, abs=0.01
     )
@@ -121,36 +120,24 @@ def test_weights_cross_twice_and_their_gradients_once() -> None:
     assert found.step_s == pytest.approx(times * over(crossing) + sync + VERDICT_S)
 
 
-def test_weights_that_few_tokens_use_stay_at_home() -> None:
-    job = JOB.model_copy(update={"sequence_length": 1})
-    found = predict(job, fleet_of(), candidate(exchange="weights", batches=(1, 1)))
-    crossing = 3 * LAYERS * (4 * EXPERT_BYTES * 2 / EXPERTS + FRAME_BYTES)
-    assert found.wan_bytes[0, 1] == pytest.approx(
-        crossing + TRUNK_BYTES + 2 * FRAME_BYTES + VERDICT, abs=0.01
-    )
+def slow_ranks() -> Fleet:
+    """Whatever they compute takes longer than an exchange."""
+    fleet = fleet_of(rate=1e8, one_way_s=0.0)
+    return replace(fleet, sites=tuple(replace(site, flops=1e9) for site in fleet.sites))
 
 
-def test_next_weights_come_while_a_layer_computes() -> None:
-    """Forward hides them; gradients hide behind the trunk's backward, weights of a recompute behind its forward."""
-    slow = fleet_of(rate=1e8, one_way_s=0.0)
-    fleet = replace(slow, sites=tuple(replace(site, flops=1e9) for site in slow.sites))
-    found = predict(JOB, fleet, candidate(exchange="weights"))
-    fetched = LAYERS * (4 * EXPERT_BYTES + FRAME_BYTES) / 1e8
-    assert found.terms["exchange"] == pytest.approx(fetched)
-    recomputed = JOB.model_copy(update={"activation_checkpointing": True})
-    assert predict(recomputed, fleet, candidate(exchange="weights")).terms["exchange"] == 0
+def test_weights_travel_while_the_own_experts_compute() -> None:
+    assert predict(JOB, slow_ranks(), candidate(exchange="weights")).terms["exchange"] == pytest.approx(0)
 
 
-def test_outputs_cross_once_each_way() -> None:
-    how = candidate(exchange="outputs", batches=(8, 8))
-    found = predict(JOB, fleet_of(), how)
-    crossing = TOKENS * 256 * 4
-    assert found.wan_bytes[0, 1] == pytest.approx(2 * LAYERS * (crossing + FRAME_BYTES) + VERDICT, abs=0.01)
-    exchange = 2 * LAYERS * over(crossing)
-    assert found.terms["exchange"] == pytest.approx(exchange)
-    assert found.step_s == pytest.approx(compute_s(TOKENS, rows=0.5) + exchange + VERDICT_S)
-    once = predict(JOB, fleet_of(1), candidate(1))
-    assert found.mfu * found.step_s * 2 == pytest.approx(once.mfu * once.step_s)
+def test_answers_travel_while_shared_experts_compute() -> None:
+    def waits_s(**changes: object) -> float:
+        job = JOB.model_copy(update={"model": JOB.model.model_copy(update=changes)})
+        return predict(job, slow_ranks(), candidate()).terms["exchange"]
+
+    assert waits_s() > 0.01
+    assert waits_s(shared_intermediate_size=256) == pytest.approx(0)
+    assert waits_s(shared_intermediate_size=256, shared_gate=True) == pytest.approx(waits_s())
 
 
 def test_rows_in_fewer_bits() -> None:

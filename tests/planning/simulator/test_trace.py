@@ -18,7 +18,6 @@ from tests.planning.simulator.test_simulator import JOB, candidate, fleet_of
 WAYS = {
     "tokens": candidate(micro_batches=2),
     "weights": candidate(exchange="weights"),
-    "outputs": candidate(exchange="outputs", batches=(8, 8)),
     "stages": candidate(stages=2, micro_batches=4),
     "overlap": candidate(strategy="streaming_diloco", every=4, fragments=2, overlap=1, exchange_every=2),
     "pipeline": candidate(strategy="pipeline", pinned=(0, 0), replicated=8, exchange="local", stages=2),
