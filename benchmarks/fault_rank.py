@@ -109,21 +109,21 @@ def train() -> None:
         from moe_fragment.train.trained import Trained
     home, cluster = Path(os.environ[HOME]), arguments().parse_args().cluster
     moments = Moments(home, cluster)
-    exchange, evaluate, save = Rail.exchange, Trained.evaluate, checkpoint._write_part
+    post, evaluate, save = Rail.post, Trained.evaluate, checkpoint._write_part
     batches, sequences = ClusterRun._batches, ClusterData.sequences
     give, state_of = ArrivalsApart._give, Live.of
     life = psutil.Process(os.getppid()).create_time()  # of the launcher, which all ranks of the cluster have
     at = {"step": 0, "evaluates": 0}
     log = (home / f"{cluster}-{os.environ['LOCAL_RANK']}.reads").open("a", buffering=1)
 
-    def exchanging(rail: Any, kind: str, send_C: Any, channel: str, *more: Any, **options: Any) -> Any:
+    def posting(rail: Any, kind: str, send_C: Any, channel: str, *more: Any, **options: Any) -> Any:
         moment = MERGE if channel == "trunk" else VERDICT if kind == "verdict" else TOKENS
         if at["evaluates"]:
             moment = EVALUATION
         elif channel == "heal":
-            moment = WELCOME if options.get("source") == () else ""  # of those who take part, who gives
+            moment = WELCOME if options.get("to") else ""  # of those who take part, who gives
         moments.reach(moment, rail._sequence + 1)
-        return exchange(rail, kind, send_C, channel, *more, **options)
+        return post(rail, kind, send_C, channel, *more, **options)
 
     def giving(*arguments: Any) -> None:
         moments.reach(WELCOME)
@@ -155,7 +155,7 @@ def train() -> None:
         return sequences(data, start, count)
 
     for owner, name, watched in (
-        (Rail, "exchange", exchanging),
+        (Rail, "post", posting),
         (ArrivalsApart, "_give", giving),
         (Live, "of", staticmethod(telling)),
         (Trained, "evaluate", evaluating),

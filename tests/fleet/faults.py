@@ -102,7 +102,7 @@ def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
     if rail is None:
         yield
         return
-    original = rail.exchange
+    original = rail.post
     here = isinstance(event, Drop) and (event.cluster, event.rank) == (rank.place.cluster, rank.place.rank)
     trail.kinds.clear()
 
@@ -112,11 +112,11 @@ def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
         trail.kinds.append(kind)
         return original(kind, *arguments, **options)
 
-    rail.exchange = watched  # type: ignore[method-assign]
+    rail.post = watched  # type: ignore[method-assign]
     try:
         yield
     finally:
-        rail.exchange = original  # type: ignore[method-assign]
+        rail.post = original  # type: ignore[method-assign]
 
 
 @contextmanager
