@@ -121,7 +121,7 @@ def train() -> None:
         if at["evaluates"]:
             moment = EVALUATION
         elif channel == "heal":
-            moment = WELCOME if options.get("to") else ""  # of those who take part, who gives
+            moment = WELCOME if options.get("to") != () else ""  # of those who take part, who gives
         moments.reach(moment, rail._sequence + 1)
         return post(rail, kind, send_C, channel, *more, **options)
 
