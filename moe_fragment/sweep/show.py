@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.table import Table as RichTable
 from rich.text import Text
 
+from moe_fragment.observe.paired import paired
 from moe_fragment.observe.tables import links_made
 from moe_fragment.sweep.config import Sweep
 from moe_fragment.sweep.table import TABLE_FILE, SweepTable
@@ -49,7 +50,20 @@ def print_table(sweep: Sweep, table: SweepTable, console: Console | None = None)
             cells = [row["status"]]
         shown.add_row(Text(job.label), *cells)
     where = sweep.directory / TABLE_FILE
-    (console or Console()).print(shown, Text(f"all columns: {where}", overflow="fold"))
+    (console or Console()).print(
+        shown, *_against_the_first(rows), Text(f"all columns: {where}", overflow="fold")
+    )
+
+
+def _against_the_first(rows: pd.DataFrame) -> list[RichTable]:
+    """Nothing where no run has two seeds in common with it."""
+    title = Text(f"Loss above {rows['run'].iloc[0]}, at equal seeds")
+    shown = RichTable(
+        "run", "pairs", "mean (95 % interval)", title=title, box=SIMPLE_HEAD, padding=(0, 1, 0, 0)
+    )
+    for name, found in paired(rows).items():
+        shown.add_row(Text(name), str(len(found.by_seed)), str(found))
+    return [shown] if shown.row_count else []
 
 
 def as_json(sweep: Sweep, table: SweepTable) -> dict[str, Any]:
@@ -59,6 +73,10 @@ def as_json(sweep: Sweep, table: SweepTable) -> dict[str, Any]:
         "directory": str(sweep.directory),
         "rows": _records(table.rows),
         "curves": _records(table.curves),
+        "paired": {
+            name: {"pairs": len(found.by_seed), "percent": found.mean, "interval": [*found.interval]}
+            for name, found in paired(table.rows).items()
+        },
     }
 
 

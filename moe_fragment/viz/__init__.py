@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from moe_fragment.viz.views.planning import PlanView
     from moe_fragment.viz.views.sentence import SentenceView
     from moe_fragment.viz.views.traffic import TrafficView
+    from moe_fragment.viz.views.travel import TravelView
 
 __all__ = [
     "CompareView",
@@ -32,6 +33,7 @@ __all__ = [
     "SentenceView",
     "TrafficView",
     "Training",
+    "TravelView",
     "ViewError",
     "write_page",
 ]
@@ -46,6 +48,7 @@ _HOMES = {
     "SentenceView": "moe_fragment.viz.views.sentence",
     "TrafficView": "moe_fragment.viz.views.traffic",
     "Training": "moe_fragment.viz.training",
+    "TravelView": "moe_fragment.viz.views.travel",
     "ViewError": "moe_fragment.viz.errors",
     "write_page": "moe_fragment.viz.page",
 }

@@ -41,7 +41,7 @@ class Line:
     predicted: bool = False
     """Dashed; otherwise it was measured."""
     band: tuple[Floats, Floats] | None = None
-    """Lowest and highest y at each x, over seeds."""
+    """Lowest and highest y at each x, over seeds; of `points` a bar through each."""
     points: bool = False
     """Markers instead of a line."""
     colours: tuple[str, ...] = ()

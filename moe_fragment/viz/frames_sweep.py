@@ -171,7 +171,7 @@ def read_sweep(path: str | Path) -> dict[str, SeededRun]:
     beside = "" if path.is_dir() else f"{start.name}-"
     files = [start.with_suffix(".csv"), *(start.parent / f"{beside}{n}.csv" for n in ("curves", "merges"))]
     table, curves, compared = (
-        _read(file, columns)
+        read_table(file, columns)
         for file, columns in zip(
             files,
             (("run", "seed", "status"), ("run", "seed", *AXES, "eval_loss"), ("run", "seed", "step")),
@@ -196,7 +196,12 @@ def read_sweep(path: str | Path) -> dict[str, SeededRun]:
     }
 
 
-def _read(path: Path, columns: tuple[str, ...]) -> pd.DataFrame:
+def read_table(path: Path, columns: tuple[str, ...]) -> pd.DataFrame:
+    """One of a sweep's files, which has these columns.
+
+    Raises:
+        ViewError: it does not.
+    """
     try:
         found = pd.read_csv(path)
     except OSError as error:

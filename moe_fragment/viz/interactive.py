@@ -28,7 +28,7 @@ from moe_fragment.viz.charts import (
     Timeline,
 )
 from moe_fragment.viz.network import draw_flow, draw_map
-from moe_fragment.viz.specs import SCALE, Spec, faint, nothing
+from moe_fragment.viz.specs import SCALE, Spec, faint, nothing, plain
 from moe_fragment.viz.text import NUMBERS, cells, corners, table_lines
 from moe_fragment.viz.tiles import draw_tiles
 
@@ -100,9 +100,12 @@ def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
         for side in ("xaxis", "yaxis"):
             layout[side]["showticklabels"] = False  # of numbers that stand for nothing
     for line in chart.lines:
-        if line.band is not None:
-            data.append(_band(line, *line.band))
         style: Spec = {"stackgroup": "all"} if chart.stacked else {}
+        if line.band is not None and line.points:
+            below, above = (plain(np.abs(end - line.y)) for end in line.band)
+            style["error_y"] = {"array": above, "arrayminus": below, "color": line.colour, "width": 0}
+        elif line.band is not None:
+            data.append(_band(line, *line.band))
         if line.texts:
             style |= {"text": list(line.texts), "hovertemplate": "%{text}<extra></extra>"}
         if line.keys:

@@ -179,7 +179,9 @@ def _lines(chart: Lines, axes: Axes) -> None:
             axes.scatter(line.x, line.y, c=list(line.colours), s=26, label=line.label, zorder=2)
         else:
             axes.plot(line.x, line.y, **style)
-        if line.band is not None:
+        if line.band is not None and line.points:
+            axes.vlines(line.x, *line.band, color=line.colour, lw=1.2)
+        elif line.band is not None:
             axes.fill_between(line.x, *line.band, color=line.colour, alpha=0.18, lw=0)
     for span in chart.spans:
         axes.axvspan(span.start, span.end, color=span.colour, alpha=palette.SHADED, lw=0, zorder=0)

@@ -98,6 +98,18 @@ def _figures_have_the_colours_of_the_theme(notebook: Notebook) -> None:
             expect(notebook.panel(name).locator(".main-svg").first).to_have_css("background-color", wanted)
 
 
+def test_the_budget_moves(lab: Lab) -> None:
+    recorded = ROOT / "notebooks" / "recorded" / "travel"
+    notebook = lab.open("from moe_fragment.viz import TravelView", f"TravelView({str(recorded)!r})")
+    notebook.run()
+    before = {name: notebook.drawn(name) for name in ("trade", "pairs")}
+    assert "yerror" in before["trade"], "intervals are drawn"
+    notebook.drag("budget", 1)
+    for name, drawn in before.items():
+        notebook.changed(name, drawn)
+    notebook.close()
+
+
 def test_following_shows_what_a_run_writes(lab: Lab, record: Callable[..., Recorded], tmp_path: Path) -> None:
     run = record(tmp_path / "live", clusters=2).write(5)
     notebook = lab.open(IMPORT, f"view = TrafficView({str(run.home)!r}); view")

@@ -2,33 +2,50 @@
 
 from __future__ import annotations
 
+import io
+import math
 from pathlib import Path
 
+import pandas as pd
 import pytest
+from rich.console import Console
 
-from benchmarks.fleet import write_rows
-from benchmarks.paired import compare, interval, losses
-
-
-def test_interval() -> None:
-    """Of 1 to 5, by the book: 3 and 2.776 sqrt(2.5 / 5)."""
-    assert interval([1.0, 2.0, 3.0, 4.0, 5.0]) == pytest.approx((3.0, 1.963), abs=5e-3)
-    assert interval([0.0, 1.0] * 20)[1] == pytest.approx(1.96 * 0.0801, abs=1e-3)
+from moe_fragment.observe.paired import Paired, paired
+from moe_fragment.sweep import build_table, print_table
+from moe_fragment.sweep.show import as_json
+from tests.sweep.sweeps import load, pretend
 
 
-def test_only_equal_seeds_are_compared(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("pairs", "t"), [(2, 12.706), (6, 2.571), (10, 2.262), (40, 2.023)])
+def test_interval(pairs: int, t: float) -> None:
+    """By the book's table."""
+    half = t / math.sqrt(pairs - 1)
+    found = Paired(dict(enumerate([2.0, 4.0] * (pairs // 2))))
+    assert found.interval == pytest.approx((3 - half, 3 + half), abs=1e-3)
+
+
+def test_only_equal_seeds_are_compared() -> None:
     """Seeds that are far apart do not matter, nor do runs that are not complete."""
+    losses = {"often": (1.0, 2.0, 4.0, 9.0), "rare": (1.01, 2.02, 4.04, 9.9), "once": (1.0, math.nan)}
     rows = [
-        {
-            "run": run,
-            "seed": seed,
-            "status": "complete" if (run, seed) != ("rare", 3) else "failed",
-            "eval_loss": loss,
-        }
-        for run, seen in {"often": (1.0, 2.0, 4.0, 9.0), "rare": (1.01, 2.02, 4.04, 9.9)}.items()
+        {"run": run, "seed": seed, "status": "failed" if loss == 9.9 else "complete", "eval_loss": loss}
+        for run, seen in losses.items()
         for seed, loss in enumerate(seen)
     ]
-    write_rows(tmp_path / "table.csv", rows)
-    assert compare(losses(tmp_path), "often").splitlines()[2:] == [
-        "| rare | 3 | 2.357 | +1.00 (+1.00 to +1.00) |"
-    ]
+    assert {name: str(found) for name, found in paired(pd.DataFrame(rows)).items()} == {
+        "rare": "+1.00 % (+1.00 to +1.00)"
+    }
+
+
+def test_a_sweep_ends_with_them(tmp_path: Path) -> None:
+    sweep = load(
+        tmp_path, seeds=[0, 1], runs=[{"name": "free"}, {"name": "half", "set": {"experts.rows": "half"}}]
+    )
+    for job, loss in zip(sweep.jobs, (2.0, 4.0, 2.02, 4.04), strict=True):
+        pretend(job, losses=[loss] * 3, trunk_bytes=100)
+    table, shown = build_table(sweep), io.StringIO()
+    print_table(sweep, table, Console(file=shown))
+    assert "Loss above free" in shown.getvalue()
+    assert "+1.00 % (+1.00 to +1.00)" in shown.getvalue()
+    assert as_json(sweep, table)["paired"]["half"]["percent"] == pytest.approx(1.0)
+    assert set(table.rows["bytes_per_token"]) == {2 * 7 / (5 * 16)}

@@ -1,0 +1,22 @@
+# A trunk in a hundredth of the bytes of an exact sum, on two clusters: docs/experiments/compression.md.
+#
+# The settings were chosen on seed 0, which is left out for that. Less inner momentum is better for the exact sum too.
+name: trunk
+recipe: ../many-experts.yaml
+
+set: {train.learning_rate: 2.0e-2, train.muon_momentum: 0.8, train.betas: [0.8, 0.95]}
+
+seeds: [1, 2, 3, 4, 5, 6]
+
+runs:
+  - {name: exact}
+  - name: sparse
+    set:
+      sync:
+        strategy: diloco
+        every: 2
+        codec: [{topk: {k: 1, block: 8}}, sign]
+        error_feedback: 0.7
+        outer: {learning_rate: 1.7, momentum: 0}
+  - {name: rare, seeds: [1, 2, 3], set: {sync: {strategy: diloco, every: 15, codec: int4}}}
+  - {name: rare-fitted, seeds: [1, 2, 3], set: {sync: {strategy: diloco, every: 15, codec: int4, outer: {fit: true}}}}
