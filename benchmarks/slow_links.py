@@ -6,7 +6,8 @@ of a step, on each link:
 * `DeepSpeed`: `expert_parallel` of its configuration (AutoEP) over the same two ranks, an all-to-all of a row for each
   token and expert; really delayed links only, as it knows no emulated ones.
 * `one by one`: this package, a micro-batch at a time: where its tokens travel, nobody computes.
-* `turns`: the same with `experts.interleave`. `turns, half`: and with `experts.rows: half`.
+* `turns`: the same with `experts.interleave`. `apart`: and without a sum of the trunk's gradient, as between two
+  merges of a DiLoCo. `deep`: and with `experts.rows: deep`.
 * `stay`: `exchange: local`, tokens use the experts of their own cluster.
 
 Links are emulated, or with `--real` delayed for each packet, between two network namespaces (needs root). Both ranks
@@ -35,12 +36,15 @@ from benchmarks.training import (
 WAYS: dict[str, dict[str, Any]] = {
     "one by one": {},
     "turns": {"interleave": 4},
-    "turns, half": {"interleave": 4, "rows": "half"},
+    "turns, apart": {"interleave": 4, "apart": True},
+    "turns, apart, deep": {"interleave": 4, "apart": True, "rows": "deep"},
     "stay": {"stays": True},
 }
 """Arguments of `build_fragmented`."""
 DEEPSPEED = "DeepSpeed"
-CASE = Case(sizes=(1, 1), stage=1, hidden=256, experts=32, top_k=8, layers=4, sequence=256, sequences=8)
+CASE = Case(
+    sizes=(1, 1), stage=1, hidden=256, experts=32, top_k=8, layers=2, sequence=256, sequences=8, balanced=True
+)
 
 
 def measure(mbit_per_s: float, rtt_ms: float, turns: int, *, real: bool) -> list[dict[str, Any]]:
@@ -85,7 +89,7 @@ def take_turns(
                 "over_stay": fleet.median_ratio(wall["stay"], wall[way]),
                 "transfer_s": max(sent) / (mbit_per_s * 1e6 / 8) if sent else None,
                 "exposed": statistics.median(
-                    max(rank.get("wan_wait_s", 0.0) for rank in turn) / took
+                    min(rank.get("wan_wait_s", 0.0) for rank in turn) / took
                     for turn, took in zip(answers, wall[way], strict=True)
                 )
                 if sent
@@ -163,14 +167,14 @@ def main() -> None:
         __doc__,
         """  times ...        tokens per second over those of another way, step by step
   bytes / rate     what the busier rank sends in a step, at the link's rate: the least that it takes
-  waited           part of a step in which a rank waited for the other""",
+  waited           part of a step in which the slower rank waited; the other one also waits for that""",
     )
     parser.add_argument("--real", action="store_true", help="delay packets instead of emulating links")
     parser.add_argument(
         "--rate", type=float, nargs="+", default=[1000, 300, 100], metavar="MBIT", help="(1000 300 100)"
     )
     parser.add_argument("--rtt", type=float, nargs="+", default=[5, 50], metavar="MS", help="(5 50)")
-    parser.add_argument("--turns", type=int, default=5, help="steps of each way that count (5)")
+    parser.add_argument("--turns", type=int, default=3, help="steps of each way that count (3)")
     options = parser.parse_args()
     rows = []
     for rate, rtt in itertools.product(options.rate, options.rtt):

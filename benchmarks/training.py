@@ -37,6 +37,8 @@ class Case:
     sequence: int = 256
     sequences: int = 2
     dtype: str = "fp32"
+    balanced: bool = False
+    """Whether experts are about equally busy, as after training; an untrained router has favourites."""
 
     @property
     def ranks(self) -> int:
@@ -89,7 +91,10 @@ def stock_model(case: Case) -> Any:
         router_aux_loss_coef=0.001,
     )
     config._experts_implementation = "grouped_mm"
-    return Qwen3MoeForCausalLM(config)
+    model = Qwen3MoeForCausalLM(config)
+    if case.balanced:  # routers then see a token's own vector, and not what attention adds to all alike
+        torch.nn.init.normal_(model.model.embed_tokens.weight, std=10.0)
+    return model
 
 
 def batch_of(case: Case, step: int, place: int) -> Any:
@@ -114,6 +119,7 @@ def build_fragmented(
     interleave: int = 1,
     rows: str = "exact",
     stays: bool = False,
+    apart: bool = False,
 ) -> int:
     """Model, engine and stepper of this package; returns the parameters of the whole model.
 
@@ -126,10 +132,12 @@ def build_fragmented(
         partition: how many layers each stage has, or how they are cut.
         interleave, rows: of the recipe's `experts`.
         stays: whether tokens use the experts of their own cluster only.
+        apart: whether steps are those between two merges of a DiLoCo, which sum no gradient.
     """
     from moe_fragment.placement import place_experts
     from moe_fragment.settings.deepspeed import load_deepspeed_config
     from moe_fragment.settings.rows import ROW_LEVELS
+    from moe_fragment.settings.sync import SyncConfig
     from moe_fragment.train.engine import build_engine
     from moe_fragment.train.step import Stepper
 
@@ -155,7 +163,10 @@ def build_fragmented(
         weight_decay=0.1,
     )
     engine.fragmented.route_locally(stays)
-    rank.keep["stepper"] = Stepper(engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM)
+    sync = SyncConfig(strategy="diloco" if apart else "allreduce")
+    rank.keep["stepper"] = Stepper(
+        engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM, sync=sync
+    )
     fleet.forget_peak()
     return parameters
 

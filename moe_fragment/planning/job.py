@@ -33,7 +33,8 @@ class Job(Section):
     """In how many bits tokens travel to experts in other clusters, as a recipe has it."""
     link_bytes: Positive | None = None
     """What they may take of each link in a step, likewise; None for all that they ask for."""
-
+    groups: tuple[Count, Count] = (1, 1)
+    """Groups of experts, and from how many of them a token chooses: `n_group` and `topk_group` of a recipe's model."""
     checkpoint_every: Count = 100
     """Steps between two checkpoints, half of which are repeated when a lost cluster stops all."""
 

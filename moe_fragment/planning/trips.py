@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import comb
 from typing import NamedTuple
 
 import numpy as np
@@ -38,7 +39,7 @@ def trips(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndarray]:
     """Per layer, in a step in which tokens travel: those asked for and those taken, [C, C] by source and target."""
     shape, clusters = job.model, len(candidate.batches)
     travels = candidate.exchange == "tokens" and shape.num_experts
-    chance = [uses(shape, number) if travels else 0.0 for number in candidate.pinned]
+    chance = [_visits(job, candidate, number) if travels else 0.0 for number in candidate.pinned]
     asked = np.outer(candidate.batches, chance) * job.sequence_length * (1 - np.eye(clusters))
     if job.link_bytes is None:
         return asked, asked
@@ -46,3 +47,17 @@ def trips(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndarray]:
     sent = asked * (one.dispatch + one.combine_gradient) + asked.T * (one.combine + one.dispatch_gradient)
     sent = np.maximum(sent, sent.T) * (shape.num_layers - shape.dense_layers)
     return asked, asked * np.minimum(1.0, job.link_bytes * candidate.exchange_every / np.maximum(sent, 1.0))
+
+
+def _visits(job: Job, candidate: Candidate, pinned: int) -> float:
+    """The chance that a token goes to a cluster with so many experts; groups count where no cluster has part of one."""
+    (groups, chosen), top_k = job.groups, job.model.top_k
+    size = job.model.num_experts // groups
+    if chosen >= groups or chosen * size < top_k or any(number % size for number in candidate.pinned):
+        return uses(job.model, pinned)
+    there = pinned // size
+    missing = sum(
+        comb(there, chosen - away) * comb(groups - there, away) * comb(away * size, top_k)
+        for away in range(chosen + 1)
+    )
+    return 1 - missing / (comb(groups, chosen) * comb(chosen * size, top_k))

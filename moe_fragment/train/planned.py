@@ -33,6 +33,10 @@ def job_of(recipe: Recipe) -> Job:
             dtype="bf16" if is_bf16(deepspeed) else "fp32",
             optimizer=train.optimizer,
             activation_checkpointing=recipe.model.activation_checkpointing,
+            groups=(
+                getattr(configuration, "n_group", None) or 1,
+                getattr(configuration, "topk_group", None) or 1,
+            ),
             rows=recipe.experts.rows,
             link_bytes=recipe.experts.link_bytes and float(recipe.experts.link_bytes),
         )

@@ -10,10 +10,16 @@ import torch
 
 from moe_fragment.codecs import RowLayout, VectorLayout
 from moe_fragment.experts.exchange import Exchange
-from moe_fragment.fabric import Fabric
+from moe_fragment.fabric import OK, Fabric
+from moe_fragment.models.fragment import fragment
+from moe_fragment.placement import Placement
 from moe_fragment.settings.rows import ROW_LEVELS, RowFormats, RowLevel
+from moe_fragment.settings.sections import ExpertsConfig
+from moe_fragment.train.budget import Budget
+from moe_fragment.train.position import Position
 from tests.experts.test_cross_cluster import LAYOUTS, fragments
-from tests.fabric.pair import together
+from tests.fabric.pair import NAMES, fabrics, together
+from tests.fleet.harness import topology_of
 from tests.fleet.models import HIDDEN, build
 
 CPU = torch.device("cpu")
@@ -161,3 +167,37 @@ def test_bytes_against_a_row_for_every_expert() -> None:
     assert fewer["safe"] >= 5.3
     assert fewer["half"] >= 7.8
     assert fewer["deep"] >= 10
+
+
+def test_a_budget_on_top_sends_a_twelfth() -> None:
+    """Counted on the links, in a layer of that size whose `deep` rows may take 85 % of what they ask for."""
+    tokens, width, clusters = 512, 2048, fabrics(2)
+    placement = Placement(clusters=NAMES[:2], num_experts=64, layers={0: [[*range(32)], [*range(32, 64)]]})
+    sizes = {"hidden_size": width, "num_hidden_layers": 1, "num_experts": 64, "num_experts_per_tok": 8}
+    models = [
+        fragment(
+            build("fragment", moe_intermediate_size=4, **sizes), placement, fabric, rows=ROW_LEVELS["deep"]
+        )
+        for fabric in clusters
+    ]
+
+    def work(fabric: Fabric) -> float:
+        model, budget = models[fabric.cluster], None
+        hidden = 0.2 * torch.randn(1, tokens, width, generator=torch.Generator().manual_seed(fabric.cluster))
+        for step in range(7):
+            with fabric.meeting(step) as meeting:
+                fabric.meter.drain()
+                if budget:
+                    budget.begin()
+                model.model.layers[0].mlp(hidden.requires_grad_())[0].sum().backward()
+                sent = sum(fabric.meter.sent(("dispatch", "combine")).values())
+                verdict = meeting.decide(OK, budget.numbers() if budget else [sent])
+            if budget:
+                budget.hear(verdict, first=0)
+            else:
+                limit = ExpertsConfig(link_bytes=f"{0.85 * verdict.values_CV[0][0]:.0f} B")
+                budget = Budget(limit, topology_of((1, 1)), fabric, model.fragmented, Position())
+        return sent
+
+    flat = 2 * tokens * 4 * (4 * 2 * width + 10)
+    assert 12 <= flat / sum(together(clusters, work)) < 12.5

@@ -1,4 +1,4 @@
-"""What training apart costs in loss, from published fits; and in tokens, which is what a plan is ranked by.
+"""What training apart costs in loss, from published fits, and a budget for tokens, as measured; and in tokens.
 
 A penalty is relative: .01 is a loss 1 % higher after as many tokens. Not here: penalties of a data mixture that
 differs between clusters, of routing that follows fewer tokens.
@@ -7,12 +7,15 @@ differs between clusters, of routing that follows fewer tokens.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.parameters import count
 from moe_fragment.planning.search.strategies import PUBLISHED
+from moe_fragment.planning.trips import trips
 
 DATA_PARALLEL = (18.129, -0.0953)
 DILOCO = {1: (18.363, -0.0961), 2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (21.051, -0.1018)}
@@ -31,6 +34,8 @@ COMPUTE_EXPONENT = 0.0985 / 2
 UNKNOWN_FACTOR = 2.0
 """Tokens that count as one where nobody published a penalty. A judgement, not a measurement: such a plan has to be
 twice as fast before it is ranked above one whose loss is known."""
+BUDGET = {0.2: 0.047, 0.45: 0.012, 0.65: 0.005, 0.85: 0.0}
+"""Penalty by the part of their trips that a budget leaves to tokens, of a small model: docs/experiments/travel.md."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +56,20 @@ class Penalty:
 
 
 def penalty(job: Job, candidate: Candidate) -> Penalty:
-    """The penalty of a candidate.
+    """The penalty of a candidate."""
+    found = _apart(job, candidate)
+    if job.link_bytes is None or candidate.exchange_every > 1:  # which costs far more
+        return found
+    asked, taken = (each.sum() for each in trips(job, candidate))
+    if taken == asked:
+        return found
+    lost = float(np.interp(taken / asked, [*BUDGET], [*BUDGET.values()]))
+    source = f"{found.source}; tokens take {taken / asked:.0%} of their trips, as measured on a small model"
+    return replace(found, relative=(1 + found.relative) * (1 + lost) - 1, source=source)
+
+
+def _apart(job: Job, candidate: Candidate) -> Penalty:
+    """Of its strategy and exchange.
 
     Dense models' fits at the job's active parameters, which is itself a judgement: nobody published such a fit for
     mixtures of experts.
