@@ -9,9 +9,7 @@ of a vector, w bytes per routing weight and 2 bytes per expert id:
 Of rows that are `safe`, a vector takes D + 2 on its way out (a byte a channel, and two for scales, as D is at most 128)
 and 2 D on its way back.
 
-Recomputing a checkpointed layer of a stock model sends its dispatch once more and nothing else: recompute
-stops at the last tensor that backward needs, which comes before combine. FragmentMoe computes its shared
-experts and router losses after combine, so its recompute repeats the forward's combine as well. The trunk's
+Recomputing a checkpointed layer sends nothing: it takes the rows that came in its forward. The trunk's
 all-reduce sends 2 (C - 1) / C of its fp32 gradient per cluster.
 
 Where a cluster's experts are spread over its ranks, the same rows travel a second time, one per (token, rank): the
@@ -137,14 +135,11 @@ def test_payload_is_the_closed_form(fleets: Fleets, sizes: tuple[int, ...], opti
     weights = TOP_K * (2 if half and scenario.model != "fragment" else 4)
     out_vector, back_vector = (HIDDEN + 2, 2 * HIDDEN) if scenario.rows == "safe" else (vector, vector)
     dispatched = out_vector + TOP_K * ID_BYTES + weights
-    forwards = 2 if scenario.checkpointing else 1
     pairs = [(one, other) for one in range(clusters) for other in range(clusters) if one != other]
     for one, other in pairs:
         out = rows_between(records, layout, one, other)
         back = rows_between(records, layout, other, one)
-        assert counted(records, one, other, "dispatch") == forwards * out * dispatched + back * (
-            back_vector + weights
-        )
+        assert counted(records, one, other, "dispatch") == out * dispatched + back * (back_vector + weights)
         assert counted(records, one, other, "combine") == out * out_vector + back * back_vector
     for cluster in range(clusters):
         expected = sum(

@@ -113,8 +113,8 @@ def test_three_clusters(fleets: Fleets) -> None:
 def test_bf16_with_router_bias_and_recomputation(fleets: Fleets, zero: str) -> None:
     """What a step has counted and accumulated beside gradients is forgotten with it."""
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment", accumulation=3, checkpointing=True)
-    # The first breaks when a layer is about to be run again, for which its rows do not arrive any more.
-    check_as_if_not(fleets, scenario, [Drop(4, cluster=1), Drop(32)])
+    # The first breaks when a layer is about to be run again, the second when loads are summed.
+    check_as_if_not(fleets, scenario, [Drop(4, cluster=1), Drop(26)])
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_recomputed_layers_of_a_pipeline(fleets: Fleets) -> None:
         partition=(2, 3),
         checkpointing=True,
     )
-    check_as_if_not(fleets, scenario, [Drop(2, cluster=1, rank=1), Drop(7, rank=1), Drop(21, cluster=1)])
+    check_as_if_not(fleets, scenario, [Drop(2, cluster=1, rank=1), Drop(7, rank=1), Drop(17, cluster=1)])
 
 
 def test_nan_on_one_stage(fleets: Fleets) -> None:
