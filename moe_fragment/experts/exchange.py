@@ -170,7 +170,7 @@ class _CombineStart(torch.autograd.Function):
         if exchange.arrived is not None:  # of a checkpointed layer
             ctx.save_for_backward(rows_MD.new_empty(0))
         if exchange.is_recompute:
-            exchange.unsent_MD = rows_MD
+            exchange.unsent_MD = rows_MD.detach()  # their graph holds the exchange, and would never be freed
         else:
             exchange.answer(rows_MD)
         return rows_MD.new_empty(0)

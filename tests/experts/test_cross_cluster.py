@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -9,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 
+from moe_fragment.experts.exchange import Exchange
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.fabric import FAILED, OK, Fabric
 from moe_fragment.models.fragment import fragment
@@ -244,3 +247,24 @@ def test_fetched_experts_are_those_of_the_clusters_that_are_left(kind: str) -> N
         return [parameter.grad for parameter in models[0].parameters()]
 
     torch.testing.assert_close(gradients(True), gradients(False), rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("kind", ["qwen3", "fragment"])
+def test_nothing_of_a_recompute_outlives_the_step(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An exchange that is left holds the activations of its layer, and under ZeRO-3 the gathered experts."""
+    alive: weakref.WeakSet[Exchange] = weakref.WeakSet()
+    dispatch = Exchange.token_dispatch
+    monkeypatch.setattr(Exchange, "token_dispatch", lambda one, *rows: alive.add(one) or dispatch(one, *rows))
+    clusters, models = fragments(kind, "even")
+    for model in models.values():
+        recompute_layers(model)
+
+    def work(fabric: Fabric) -> None:
+        fabric.begin_step(0)
+        loss = loss_of(models[fabric.cluster], tokens_of(fabric.cluster))[1]
+        assert alive
+        loss.backward()
+
+    together(clusters, work)
+    gc.collect()
+    assert not alive
