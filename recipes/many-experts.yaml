@@ -33,5 +33,6 @@ train:
   optimizer: muon
   learning_rate: 1e-2 # twice as much ends no lower, half of it 6 % higher
   warmup_steps: 20
+  eval_every: 100
 
 deepspeed: ../ds_configs/zero1-fp32.json

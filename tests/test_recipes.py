@@ -144,7 +144,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "unknown exchange": (
         {"experts": {"exchange": "smoke"}},
-        "experts.exchange: expected 'tokens' or 'local', got 'smoke'",
+        "experts.exchange: expected 'tokens', 'weights' or 'local', got 'smoke'",
     ),
     "unknown rows": (
         {"experts": {"rows": "tiny"}},

@@ -2,7 +2,7 @@
 name: travel-long
 recipe: ../many-experts.yaml
 
-set: {train.steps: 3000, train.checkpoint_every: 500}
+set: {train.steps: 3000, train.eval_every: 500, train.checkpoint_every: 500}
 
 seeds: [0, 1, 2]
 

@@ -83,9 +83,9 @@ def nobody_outlives(home: Path) -> Iterator[None]:
 
 
 def belonging_to(home: Path) -> list[psutil.Process]:
-    """Processes that work in `home`."""
+    """Processes that work in `home`; `info` has their name and command line, also once they have ended."""
     found = []
-    for process in psutil.process_iter():
+    for process in psutil.process_iter(["name", "cmdline"], ad_value=""):
         with contextlib.suppress(psutil.Error, OSError):
             if process.status() != psutil.STATUS_ZOMBIE and Path(process.cwd()) == home:
                 found.append(process)
@@ -137,5 +137,5 @@ def one_rank(home: Path, recipe: Path, name: str, address: str, *more: object) -
 
 def rank_of(home: Path, name: str) -> int:
     """Process id of a rank that a launcher started: `ada0`, or `0` if it has all clusters."""
-    (found,) = [process.pid for process in belonging_to(home) if process.name() == name]
+    (found,) = [process.pid for process in belonging_to(home) if process.info["name"] == name]
     return found

@@ -46,7 +46,7 @@ def wait(ready: Callable[[], Any], *running: Command) -> None:
 
 def ranks(home: Path) -> set[str]:
     """Names of what works there."""
-    return {process.name() for process in belonging_to(home)}
+    return {process.info["name"] for process in belonging_to(home)}
 
 
 @pytest.mark.timeout(LIMIT_S)

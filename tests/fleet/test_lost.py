@@ -49,7 +49,8 @@ def strike(home: Path, cluster: str, how: signal.Signals) -> None:
     (rank,) = (
         process.pid
         for process in belonging_to(home)
-        if process.name() == f"{cluster}0" or {"--local_rank=0", cluster} <= set(process.cmdline())
+        if process.info["name"] == f"{cluster}0"
+        or {"--local_rank=0", cluster} <= set(process.info["cmdline"])
     )
     os.kill(rank, how)
 
