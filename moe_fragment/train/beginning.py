@@ -341,6 +341,7 @@ class Beginning:
             {**(read if merged is None else merged)},
             {**manifest.paces},
             {**manifest.prices},
+            {**manifest.debts},
         )
 
     def _check_fits(self, checkpoint: Checkpoint, *, placed: bool = True) -> None:

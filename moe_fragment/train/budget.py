@@ -2,7 +2,8 @@
 
 Between two clusters there is one price: what a token's trip must be worth, at least (see `Thrift`). Each cluster tells
 with every verdict what it has sent, and what all its trips were worth, taken or not. A verdict is the same everywhere,
-and so are the prices that follow: such that of the last step's trips the allowed part would have been taken.
+and so are the prices that follow: such that of the last step's trips the allowed part would have been taken. What
+steps have taken too much all the same, as the first does, is a debt that the next ones pay back.
 """
 
 from __future__ import annotations
@@ -27,6 +28,10 @@ _PULL = 0.7
 """How much of the way to the right price is gone at once: one step's trips are a sample."""
 _FACTOR = 10.0
 """What the number of trips changes by at most, from one step to the next."""
+_PAYBACK = 10
+"""Steps over which a debt is spread."""
+_DEBTS = (-1.0, 5.0)
+"""Least and most that is carried on: a step aims at half of its budget at least, and a tenth more at most."""
 
 
 class Budget:
@@ -53,7 +58,7 @@ class Budget:
         self._thrift = Thrift(fabric.clusters, fabric.cluster)
         fragmented.save_trips(self._thrift)
         self._sent_before: dict[int, int] = {}
-        self._began_s = time.monotonic()
+        self._began_s: float | None = None
         self._last_s = 0.0
         self._dear: tuple[str, ...] = ()
         """Pairs whose budget is not met at the highest price."""
@@ -69,7 +74,7 @@ class Budget:
     def begin(self) -> None:
         """A step, or another try of it."""
         now_s = time.monotonic()
-        self._last_s, self._began_s = now_s - self._began_s, now_s
+        self._last_s, self._began_s = now_s - (self._began_s or now_s), now_s
         self._sent_before = self._fabric.meter.sent(_CHANNELS)
         own = self._fabric.cluster
         self._thrift.ask_for(
@@ -113,8 +118,10 @@ class Budget:
             if not worths_B.any():  # tokens have stayed
                 continue
             pair = self._pair(one, other)
-            price = next_price(worths_B, self._position.prices.get(pair, 0.0), taken)
-            self._position.prices[pair] = price
+            prices, debts = self._position.prices, self._position.debts
+            if last_s or self._config.link_share is None:  # else nobody knows yet what the budget is
+                debts[pair] = next_debt(debts.get(pair, 0.0), taken)
+            price = prices[pair] = next_price(worths_B, prices.get(pair, 0.0), taken, debts.get(pair, 0.0))
             if price == _MOST and taken > 1:
                 dear.append(pair.replace(" ", " and "))
         self._dear = tuple(dear)
@@ -141,14 +148,21 @@ class Budget:
         )
 
 
-def next_price(worths_B: npt.NDArray, price: float, taken: float) -> float:
+def next_debt(debt: float, taken: float) -> float:
+    """What is owed after a step that has taken so many times its budget."""
+    return float(np.clip(debt + taken - 1, *_DEBTS))
+
+
+def next_price(worths_B: npt.NDArray, price: float, taken: float, debt: float = 0.0) -> float:
     """The price at which the right part of these trips would have been taken.
 
     Args:
         worths_B: how many trips there were, by worth.
         price: what they had to be worth.
         taken: bytes that they took, over those that they may take.
+        debt: see `next_debt`.
     """
+    taken /= 1 - debt / _PAYBACK
     trips = float(worths_B.sum())
     above = trips - np.concatenate([[0.0], np.cumsum(worths_B)])
     now = float(np.interp(price, EDGES, above)) + trips / 1e3

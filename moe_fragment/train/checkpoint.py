@@ -73,6 +73,8 @@ class Manifest:
     """See `Position.paces`."""
     prices: dict[str, float] = field(default_factory=dict)
     """See `Position.prices`."""
+    debts: dict[str, float] = field(default_factory=dict)
+    """See `Position.debts`."""
     optimizer: str = "adamw"
     """Whose moments are in it."""
     absent: list[str] = field(default_factory=list)

@@ -41,6 +41,8 @@ class Live:
     """See `Position.paces`."""
     prices: dict[str, float]
     """See `Position.prices`."""
+    debts: dict[str, float]
+    """See `Position.debts`."""
 
     @staticmethod
     def of(
@@ -66,6 +68,7 @@ class Live:
             common_step,
             position.paces,
             position.prices,
+            position.debts,
         )
 
     def to_json(self) -> dict[str, Any]:

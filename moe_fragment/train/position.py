@@ -23,6 +23,8 @@ class Position:
 
     prices: dict[str, float] = field(default_factory=dict)
     """What trips between two clusters have to be worth, by their names; see `Budget`."""
+    debts: dict[str, float] = field(default_factory=dict)
+    """What their tokens have taken too much so far, in budgets of a step."""
 
     def read_by(self, cluster: str, *, share: int, own_share: int) -> int:
         """What another cluster has taken; if nobody has counted it, as far in its data as this one is in its own.

@@ -123,7 +123,7 @@ class Returning:
             read = theirs.read_by(self._place.cluster, share=batches[own], own_share=batches[donor])
             position.step, position.consumed, position.consumed_by = step, read, {**live.consumed_by}
             position.merged_by = {**live.merged_by}
-            position.paces, position.prices = {**live.paces}, {**live.prices}
+            position.paces, position.prices, position.debts = {**live.paces}, {**live.prices}, {**live.debts}
             self._saver.common_step = live.common_step  # or it would be the first to go here
         if self._stepper.arrivals is not None:
             self._stepper.arrivals.expect(newcomers, live)

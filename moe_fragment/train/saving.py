@@ -78,6 +78,7 @@ class Saver:
             merged_by=position.merged_by,
             paces=position.paces,
             prices=position.prices,
+            debts=position.debts,
             optimizer=stepper.shards.optimizer,
             absent=[
                 name for cluster, name in enumerate(self._fabric.names) if cluster not in self._fabric.reading

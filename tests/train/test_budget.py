@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from moe_fragment.experts.thrift import BINS, EDGES
-from moe_fragment.train.budget import next_price
+from moe_fragment.train.budget import next_debt, next_price
 
 
 @pytest.mark.parametrize("allowed", [0.9, 0.5, 0.2, 0.05])
@@ -21,6 +21,27 @@ def test_prices_hold_a_budget(allowed: float, shape: tuple[float, float]) -> Non
         counts = np.histogram(worths, bins=EDGES)[0]
         price = next_price(counts, price, taken[-1] / allowed)
     assert np.mean(taken[10:]) == pytest.approx(allowed, rel=0.05)
+
+
+@pytest.mark.parametrize("allowed", [0.8, 0.45, 0.2])
+def test_what_was_taken_too_much_is_paid_back(allowed: float) -> None:
+    """The first step is free, and no batch is like the last one: any 50 steps are within 5 %."""
+    draw = np.random.default_rng(0)
+    price, debt, taken = 0.0, 0.0, []
+    for _ in range(300):
+        worths = draw.beta(2, 12, size=2000) * draw.uniform(0.8, 1.2)
+        taken.append(float((worths >= price).mean()) / allowed)
+        debt = next_debt(debt, taken[-1])
+        price = next_price(np.histogram(worths, bins=EDGES)[0], price, taken[-1], debt)
+    assert np.reshape(taken, (6, 50)).mean(axis=1) == pytest.approx(1, rel=0.05)
+    assert np.mean(taken) == pytest.approx(1, rel=0.01)
+
+
+def test_a_budget_that_was_not_used_is_not_saved_up() -> None:
+    debt = 0.0
+    for _ in range(1000):
+        debt = next_debt(debt, 0.1)
+    assert next_price(np.ones(BINS), 0.0, 1.2, debt) > 0
 
 
 def test_a_budget_above_what_is_asked_for_costs_nothing() -> None:
