@@ -37,6 +37,7 @@ SPECS: dict[str, Any] = {
     "int2": "int2",
     "sign": "sign",
     "sigma": "sigma",
+    "pursuit": "pursuit",
     "topk": "topk",
     "topk + int8": ["topk", "int8"],
     "topk + sigma": ["topk", "sigma"],

@@ -41,30 +41,39 @@ class Codec(CodecConfig):
         return self.values.cast if not self.sparse else None
 
     @torch.no_grad()
-    def encode(self, vector: torch.Tensor, *, seed: int = 0) -> torch.Tensor:
+    def encode(
+        self, vector: torch.Tensor, *, seed: int = 0, gradient: torch.Tensor | None = None
+    ) -> torch.Tensor:
         """The payload, uint8 [payload_bytes(n)], on the vector's device.
 
         Args:
             vector: floating point, any shape and strides; flattened, arithmetic in fp32.
             seed: of stochastic rounding; the same vector and seed give the same bytes on one kind of device.
+            gradient: fp32 [n] on any device, of the weights that the vector is a change of; for a format that `weighs`.
 
         Raises:
             PoisonedError: NaN or infinity, also as a number beyond fp32.
         """
         if vector.device.type == "cpu" and self._lends(vector):
-            payload = HostCopy.of(self.encode(to_device(vector, self.lender), seed=seed)).wait()
+            payload = HostCopy.of(
+                self.encode(to_device(vector, self.lender), seed=seed, gradient=gradient)
+            ).wait()
             self.scratch.leave(self.lender)  # training needs the room
             return payload
         flat = self._flat(vector)
         refuse_poison(flat, "a vector to encode holds NaN or infinity", PoisonedError)
+        gradient = None if gradient is None else to_device(gradient, flat.device)
         if self.sparsifier is None:
             payload = self._empty(self.values.payload_bytes(len(flat)), flat.device)
-            self.values.encode(flat, payload, self.scratch, seed)
+            self.values.encode_for(gradient, flat, payload, self.scratch, seed)
             return payload
         coordinates, index = self.sparsifier.select(flat, self.scratch)
         split = self.values.payload_bytes(len(coordinates))
         payload = self._empty(split + len(index), flat.device)
-        self.values.encode(flat.index_select(0, coordinates), payload[:split], self.scratch, seed)
+        gradient = None if gradient is None else gradient.index_select(0, coordinates)
+        self.values.encode_for(
+            gradient, flat.index_select(0, coordinates), payload[:split], self.scratch, seed
+        )
         payload[split:] = index
         return payload
 

@@ -62,13 +62,15 @@ class ErrorFeedback:
         self._pending = True
 
     @torch.no_grad()
-    def encode(self, codec: Codec, delta: torch.Tensor, seed: int = 0) -> torch.Tensor:
+    def encode(
+        self, codec: Codec, delta: torch.Tensor, seed: int = 0, *, gradient: torch.Tensor | None = None
+    ) -> torch.Tensor:
         """The payload of decay * residual + delta; the residual stays as it is until `commit`.
 
         Args:
             codec: the same at every round, though nothing breaks if it changes.
             delta: floating point, n elements in any shape.
-            seed: as in `Codec.encode`.
+            seed, gradient: as in `Codec.encode`.
 
         Raises:
             PoisonedError: NaN or infinity in the sum; nothing is pending then.
@@ -79,7 +81,7 @@ class ErrorFeedback:
             raise ValueError(f"delta: expected {len(self._residual)} values, got {delta.numel()}")
         torch.mul(self._residual, self.decay, out=self._next)
         self._next.view(delta.shape).add_(delta)
-        payload = codec.encode(self._next, seed=seed)
+        payload = codec.encode(self._next, seed=seed, gradient=gradient)
         codec.add(payload, self._next, weight=-1.0)
         self._pending = True
         return payload

@@ -30,6 +30,17 @@ class ValueFormat(ValueFormatOptions):
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
         """`values` [n], left alone, to `out` uint8 [payload_bytes(n)]."""
 
+    def encode_for(
+        self,
+        gradient: torch.Tensor | None,
+        values: torch.Tensor,
+        out: torch.Tensor,
+        scratch: Scratch,
+        seed: int,
+    ) -> None:
+        """The same where a `gradient` [n] may say how much the loss depends on each value; see `weighs`."""
+        self.encode(values, out, scratch, seed)
+
     @abstractmethod
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
         """`payload` uint8 [payload_bytes(n)], at any address, to `out` [n]; ValueError if no encoder wrote it."""

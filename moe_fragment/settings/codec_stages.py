@@ -34,6 +34,8 @@ class ValueFormatOptions(Section):
 
     lossless: ClassVar[bool] = False
     """Whether decoding gives back every bit."""
+    weighs: ClassVar[bool] = False
+    """Whether it does better if it is told the gradient of the weights that it encodes a change of."""
 
     @property
     @abstractmethod
@@ -194,6 +196,57 @@ class SigmaOptions(ValueFormatOptions):
         return self.codebook_bytes(size) + packed_bytes(size, self.width)
 
 
+class PursuitOptions(ValueFormatOptions):
+    """Strokes of a few signs each, for the blocks where they lower the loss most."""
+
+    weighs: ClassVar[bool] = True
+    level_bits: ClassVar[int] = 4
+    """Bits of a stroke's magnitude."""
+    rate: float = Field(default=0.5, alias="bits", ge=0.05, le=2)
+    """Bits per value, everything included: .05 to 2."""
+    block: Literal[32, 64, 128, 256, 512, 1024] = 64
+    """Values that a stroke is about: a power of two from 32 to 1,024."""
+    group: Literal[4, 8, 16, 32] = 8
+    """Values of which a stroke names the largest: 4, 8, 16 or 32."""
+
+    @property
+    def value_bits(self) -> int:
+        """A sign."""
+        return 1
+
+    @property
+    def bits(self) -> float:
+        """Bits per value of a large vector: the option `bits`."""
+        return self.rate
+
+    @property
+    def _per_block(self) -> float:
+        each = 1 + self.level_bits + self.block // self.group * self.group.bit_length()
+        return (self.rate * self.block - 1) / each
+
+    @property
+    def depth(self) -> int:
+        """Strokes that a block has at most."""
+        return math.ceil(self._per_block) + 5
+
+    def strokes(self, size: int) -> int:
+        """Of a vector."""
+        return math.ceil(block_count(size, self.block) * self._per_block)
+
+    def sections(self, size: int) -> list[tuple[int, int]]:
+        """Codes and their bits, after a payload's scale: whose the strokes are, their magnitudes, places with signs."""
+        strokes = self.strokes(size)
+        return [
+            (block_count(size, self.block) + strokes, 1),
+            (strokes, self.level_bits),
+            (strokes * self.block // self.group, self.group.bit_length()),
+        ]
+
+    def payload_bytes(self, size: int) -> int:
+        """Bytes of one scale, and of the `sections`."""
+        return min(size, 1) * SCALE_BYTES + sum(packed_bytes(*section) for section in self.sections(size))
+
+
 class SparsifierOptions(Section):
     """Which values travel, and how a receiver learns where they belong."""
 
@@ -317,6 +370,7 @@ STAGES: Mapping[str, type[ValueFormatOptions | SparsifierOptions]] = {
     "int2": Int2Options,
     "sign": SignOptions,
     "sigma": SigmaOptions,
+    "pursuit": PursuitOptions,
     "topk": TopKOptions,
     "threshold": ThresholdOptions,
 }

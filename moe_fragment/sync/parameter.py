@@ -50,6 +50,7 @@ class ParameterSync:
         error_feedback: decay of what the codec lost, None for none.
         guard: watches how far copies are apart; None for no watch.
         among: indices of the clusters that hold copies; None for all.
+        gradients: gives running means of gradients, laid out as `masters`, for a codec that weighs; None for none.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class ParameterSync:
         error_feedback: float | None = None,
         guard: Guard | None = None,
         among: tuple[int, ...] | None = None,
+        gradients: Callable[[], list[torch.Tensor]] | None = None,
     ) -> None:
         if rounds.overlap and rounds.overlap * len(vectors) >= rounds.every:
             raise ValueError(
@@ -74,6 +76,7 @@ class ParameterSync:
         self._masters = masters
         self._publish = publish
         self._codec = None if codec is None or codec.lossless else codec
+        self._gradients = gradients if codec is not None and codec.values.weighs else None
         self._guard = guard
         self.among = among if among is not None else self._fabric.everybody
         self.every = rounds.every
@@ -181,8 +184,9 @@ class ParameterSync:
             )
             fragment.tokens, fragment.owed_since = 0.0, 0
             lost = [0.0, 0.0, 0.0]
+            gradient = None if self._gradients is None else fragment.vector.collect(self._gradients())
             if fabric.is_gateway:
-                flying.transfer, lost = self._send(fragment, delta, flying)
+                flying.transfer, lost = self._send(fragment, delta, gradient, flying)
             flying.lost = tuple(fabric.cluster_sum(torch.tensor(lost, dtype=torch.float64)).tolist())
             self._flying = flying
             if flying.due <= step:
@@ -190,7 +194,7 @@ class ParameterSync:
         return []
 
     def _send(
-        self, fragment: RoundFragment, delta: torch.Tensor, flying: InFlight
+        self, fragment: RoundFragment, delta: torch.Tensor, gradient: torch.Tensor | None, flying: InFlight
     ) -> tuple[Transfer[Any], list[float]]:
         fabric = self._fabric
         side_step = flying.captured if flying.due > flying.captured else None
@@ -205,20 +209,22 @@ class ParameterSync:
         if weight:
             # If the residual overflows, nothing decodes an empty payload.
             with contextlib.suppress(PoisonedError):
-                payload = self._encode(fragment, delta, flying)
+                payload = self._encode(fragment, delta, gradient, flying)
         sent = torch.empty(0, dtype=torch.uint8) if payload is None else payload
         transfer = fabric.collective(all_gather, sent, "trunk", tuple(flying.weights), side_step=side_step)
         if payload is None:
             return transfer, [0.0, 0.0, 0.0]
         return transfer, list(loss_of(self._codec, payload, delta, fragment.feedback))  # while it travels
 
-    def _encode(self, fragment: RoundFragment, delta: torch.Tensor, flying: InFlight) -> torch.Tensor:
+    def _encode(
+        self, fragment: RoundFragment, delta: torch.Tensor, gradient: torch.Tensor | None, flying: InFlight
+    ) -> torch.Tensor:
         codec, clusters = self._codec, self._fabric.clusters
         assert codec is not None
         seed = (flying.captured * len(self.fragments) + flying.fragment) * clusters + self._fabric.cluster
         if fragment.feedback is None:
-            return codec.encode(delta, seed=seed)
-        return fragment.feedback.encode(codec, delta, seed=seed)
+            return codec.encode(delta, seed=seed, gradient=gradient)
+        return fragment.feedback.encode(codec, delta, seed=seed, gradient=gradient)
 
     def _finish(self, step: int) -> SyncReport:
         """Second meeting, for what has been under way for some steps."""

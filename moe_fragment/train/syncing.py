@@ -170,6 +170,7 @@ class FleetSync:
                 codec=self._codec(),
                 error_feedback=config.error_feedback,
                 guard=self._guard(domain),
+                gradients=self._shards.mean_gradients,
                 among=domain.among,
             )
         except ValueError as error:

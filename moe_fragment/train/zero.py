@@ -304,6 +304,13 @@ class ZeroShards:
         found: Mapping[str, torch.Tensor] = self._optimizer(flat).state.get(self._state_key(flat), {})
         return found
 
+    def mean_gradients(self) -> list[torch.Tensor]:
+        """The optimizer's running means of gradients, laid out as `masters`; zeros before the first step."""
+        return [
+            self.moments(flat)["exp_avg"] if self.moments(flat) else torch.zeros_like(master)
+            for flat, master in enumerate(self.masters())
+        ]
+
     def set_moments(self, flat: int, moments: Mapping[str, torch.Tensor]) -> None:
         """Replace the optimizer's state of one buffer."""
         self._optimizer(flat).state[self._state_key(flat)] = dict(moments)

@@ -18,7 +18,7 @@ from moe_fragment.codecs import PoisonedError, parse_codec
 FORMATS: list[Any] = [
     "fp32", "bf16", "fp16", {"fp8": {"block": 3}}, "fp8", "fp4", {"fp4": {"block": 7}}, "int8", "int4", "int2",
     {"int4": {"block": None, "rounding": "stochastic"}}, {"int2": {"block": 5}}, "sign", {"sign": {"block": 3}},
-    "sigma", {"sigma": {"bits": 3, "block": 6}},
+    "sigma", {"sigma": {"bits": 3, "block": 6}}, "pursuit", {"pursuit": {"bits": 2, "block": 32, "group": 4}},
 ]  # fmt: skip
 SPARSIFIERS: list[Any] = [
     None, {"topk": {"k": 2, "block": 5}}, {"topk": {"k": 8, "block": 8}}, "topk",
@@ -65,7 +65,7 @@ def test_every_codec_on_every_tensor(vector: torch.Tensor, spec: Any, weight: fl
     assert decoded.isfinite().all()
     if codec.lossless:
         assert torch.equal(decoded.view(torch.int32), flat.view(torch.int32))
-    if "sigma" not in str(spec):  # which takes values for the mean of their bin
+    if "sigma" not in str(spec) and "pursuit" not in str(spec):  # the mean of a bin, a sum of strokes
         assert (decoded.sign() * flat.sign() >= 0).all()
     total, counts = torch.linspace(-1, 1, size), torch.full((size,), 2.0)
     expected = total + weight * decoded

@@ -22,6 +22,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
     "local_sgd": {"strategy": "local_sgd", "every": 3, "codec": "int4", "error_feedback": 0.9},
     "teleport": {"strategy": "teleport", "every": 4},
     "diloco": {"strategy": "diloco", "every": 3, "outer": OUTER},
+    "pursuit": {"strategy": "local_sgd", "every": 3, "codec": "pursuit", "error_feedback": 0.9},
     "streaming_diloco": {
         "strategy": "streaming_diloco",
         "every": 4,
@@ -38,7 +39,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
 }
 
 
-SPREAD = ("allreduce", "butterfly, parameters", "streaming_diloco", "decoupled")
+SPREAD = ("allreduce", "butterfly, parameters", "pursuit", "streaming_diloco", "decoupled")
 """One of each kind: what a strategy sees of the experts' layout is the same for all that send as it does."""
 
 

@@ -28,6 +28,7 @@ class Copy:
             self.positions[name] = at
             at += sizes[name]
         self.published = 0
+        self.gradient = torch.zeros_like(self.flat)
 
     def masters(self) -> list[torch.Tensor]:
         """As a ZeRO optimizer gives them."""
@@ -70,6 +71,7 @@ def synced(
         error_feedback=error_feedback,
         guard=guard,
         among=among,
+        gradients=lambda: [copy.gradient],
     )
 
 

@@ -240,6 +240,26 @@ def test_distance_of_identical_copies_is_nothing_whatever_the_codec() -> None:
             assert 0.0 < error < 0.5
 
 
+def test_a_codec_that_weighs_is_told_each_clusters_own_gradient() -> None:
+    """Equal to one process that encodes both changes; copies store their parameters in reverse order."""
+    changes = torch.randn(2, 2, 640, generator=torch.Generator().manual_seed(0))
+    gradients = torch.eye(2)[:, :, None].expand(2, 2, 640)
+
+    def run(fabric: Fabric) -> Any:
+        copy = Copy({"a": 640, "b": 640}, 0.0)
+        sync = synced(fabric, copy, Rounds(every=1, outer=AVERAGE), codec="pursuit", error_feedback=0.9)
+        copy.flat -= changes[fabric.cluster].flip(0).flatten()
+        copy.gradient = gradients[fabric.cluster].flip(0).flatten()
+        sync.after_step(1, 10)
+        return torch.cat([copy["a"], copy["b"]])
+
+    codec = parse_codec("pursuit")
+    sent = [codec.decode(codec.encode(changes[at], gradient=gradients[at].flatten()), 1280) for at in (0, 1)]
+    assert not sent[0][640:].any()
+    for found in together(fabrics(2), run):
+        assert torch.equal(found, -(sent[0] + sent[1]) / 2)
+
+
 def test_what_error_feedback_owes() -> None:
     """Of a round that changed (3, 4, 0, ...) the 4 is sent, and half of the 3 is owed; relative to 5, which changed."""
 
