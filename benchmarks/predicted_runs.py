@@ -70,6 +70,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         load_deepspeed_config(fleet.ROOT / "ds_configs/zero1-fp32.json"),
         rows=ROW_LEVELS[work.rows],
         turns=work.interleave,
+        ahead=work.ahead,
         fetches=exchange == "weights",
         accumulation=work.micro_batches,
         learning_rate=LEARNING_RATE,

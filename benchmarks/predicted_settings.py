@@ -89,10 +89,11 @@ class Workload:
     micro_batches: int = 1
     checkpointing: bool = False
     rows: str = "exact"
-    """As the section `experts` of a recipe has it, like the next three."""
+    """As the section `experts` of a recipe has it, like the next four."""
     link_bytes: int | None = None
     exchange_every: int = 1
     interleave: int = 1
+    ahead: bool = False
     pauses_s: tuple[float, ...] = ()
     """Seconds each cluster's ranks sleep per layer and forward, and twice that in backward: a slower accelerator."""
 
@@ -177,6 +178,7 @@ class Setting:
             exchange=self.exchange,  # type: ignore[arg-type]
             exchange_every=work.exchange_every,
             interleave=work.interleave,
+            ahead=work.ahead,
             row_codec="fp32",
             micro_batches=work.micro_batches,
         )
@@ -283,6 +285,13 @@ SETTINGS = (
     ),
     *usual(SMALL, "weights", ("weights travel", "100 Mbit/s", "20 ms", {})),
     *usual(WIDE, "weights", ("wide, weights travel", "2 Gbit/s", "4 ms", LOCAL_SGD)),
+    *usual(
+        Workload(model="small", batches=(16, 16), micro_batches=4, ahead=True),
+        "tokens",
+        ("ahead", "200 Mbit/s", "4 ms", LOCAL_SGD),
+        ("ahead, slow", "50 Mbit/s", "10 ms", LOCAL_SGD),
+        ("ahead, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
+    ),
     Setting(name="allreduce, jitter", workload=SMALL, bandwidth="100 Mbit/s", rtt="30 ms", jitter="10 ms"),
     Setting(
         name="three, one far",

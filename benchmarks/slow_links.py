@@ -8,6 +8,7 @@ of a step, on each link:
 * `one by one`: this package, a micro-batch at a time: where its tokens travel, nobody computes.
 * `turns`: the same with `experts.interleave`. `apart`: and without a sum of the trunk's gradient, as between two
   merges of a DiLoCo. `deep`: and with `experts.rows: deep`.
+* `ahead`: `turns` with `experts.ahead`, which takes `--micro-batches`.
 * `stay`: `exchange: local`, tokens use the experts of their own cluster.
 
 Links are emulated, or with `--real` delayed for each packet, between two network namespaces (needs root). Both ranks
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import itertools
 import statistics
+from dataclasses import replace
 from typing import Any
 
 from benchmarks import fleet
@@ -37,6 +39,7 @@ WAYS: dict[str, dict[str, Any]] = {
     "one by one": {},
     "turns": {"interleave": 4},
     "turns, apart": {"interleave": 4, "apart": True},
+    "ahead": {"interleave": 4, "ahead": True},
     "turns, apart, deep": {"interleave": 4, "apart": True, "rows": "deep"},
     "stay": {"stays": True},
 }
@@ -47,30 +50,33 @@ CASE = Case(
 )
 
 
-def measure(mbit_per_s: float, rtt_ms: float, turns: int, *, real: bool) -> list[dict[str, Any]]:
+def measure(
+    mbit_per_s: float, rtt_ms: float, turns: int, *, real: bool, ways: list[str], micro_batches: int
+) -> list[dict[str, Any]]:
     """A row for each way over one link."""
+    case = replace(CASE, sequences=micro_batches * CASE.sequences)
     if not real:
-        link = {"bandwidth": f"{mbit_per_s:g} Mbit/s", "rtt": f"{rtt_ms:g} ms"}
-        return take_turns([(way, Wiring(sizes=(1, 1), **link)) for way in WAYS], mbit_per_s, rtt_ms, turns)
+        wiring = Wiring(sizes=(1, 1), bandwidth=f"{mbit_per_s:g} Mbit/s", rtt=f"{rtt_ms:g} ms")
+        return take_turns(
+            [(way, wiring) for way in ways if way != DEEPSPEED], case, mbit_per_s, rtt_ms, turns
+        )
     hops = dict.fromkeys(itertools.permutations(range(2), 2), Hop(mbit_per_s * 1e6 / 8, rtt_ms / 2e3))
     with network(2, hops, buckets=True) as joined:
-        ways = [
-            (way, Wiring(sizes=(1, 1), fabric=way != DEEPSPEED, network=joined)) for way in (DEEPSPEED, *WAYS)
-        ]
-        return take_turns(ways, mbit_per_s, rtt_ms, turns)
+        wired = [(way, Wiring(sizes=(1, 1), fabric=way != DEEPSPEED, network=joined)) for way in ways]
+        return take_turns(wired, case, mbit_per_s, rtt_ms, turns)
 
 
 def take_turns(
-    ways: list[tuple[str, Wiring]], mbit_per_s: float, rtt_ms: float, turns: int
+    ways: list[tuple[str, Wiring]], case: Case, mbit_per_s: float, rtt_ms: float, turns: int
 ) -> list[dict[str, Any]]:
     """Steps of all ways one after the other; the first of each does not count."""
     found: dict[str, list[list[dict[str, Any]]]] = {way: [] for way, _ in ways}
     with fleet.start(*(wiring for _, wiring in ways)) as groups:
         for (way, _), group in zip(ways, groups, strict=True):
-            group.run(_build, way)
+            group.run(_build, case, way)
         for turn in range(turns + 1):
             for (way, _), group in zip(ways, groups, strict=True):
-                answer = group.run(_turn, way, turn)
+                answer = group.run(_turn, case, way, turn)
                 if turn:
                     found[way].append(answer)
     wall = {way: [max(rank["wall_s"] for rank in turn) for turn in answers] for way, answers in found.items()}
@@ -84,10 +90,15 @@ def take_turns(
                 "rtt_ms": rtt_ms,
                 "way": way,
                 "step_s": step_s,
-                "tokens_per_s": CASE.tokens / step_s,
-                "over_one_by_one": fleet.median_ratio(wall["one by one"], wall[way]),
-                "over_stay": fleet.median_ratio(wall["stay"], wall[way]),
+                "tokens_per_s": case.tokens / step_s,
+                "over_one_by_one": fleet.median_ratio(wall["one by one"], wall[way])
+                if "one by one" in wall
+                else None,
+                "over_stay": fleet.median_ratio(wall["stay"], wall[way]) if "stay" in wall else None,
                 "transfer_s": max(sent) / (mbit_per_s * 1e6 / 8) if sent else None,
+                "computing_s": statistics.median(
+                    max(rank["wall_s"] - rank.get("wan_wait_s", 0.0) for rank in turn) for turn in answers
+                ),
                 "exposed": statistics.median(
                     min(rank.get("wan_wait_s", 0.0) for rank in turn) / took
                     for turn, took in zip(answers, wall[way], strict=True)
@@ -100,15 +111,15 @@ def take_turns(
     return rows
 
 
-def _turn(rank: fleet.Rank, way: str, turn: int) -> dict[str, Any]:
+def _turn(rank: fleet.Rank, case: Case, way: str, turn: int) -> dict[str, Any]:
     if way == DEEPSPEED:  # whose layers are none that our router losses know
-        return turn_plain(rank, CASE, turn, 1, auxiliary=False)
-    return turn_fragmented(rank, CASE, turn, 1)
+        return turn_plain(rank, case, turn, 1, auxiliary=False)
+    return turn_fragmented(rank, case, turn, 1)
 
 
-def _build(rank: fleet.Rank, way: str) -> None:
+def _build(rank: fleet.Rank, case: Case, way: str) -> None:
     if way != DEEPSPEED:
-        build_fragmented(rank, CASE, **WAYS[way])
+        build_fragmented(rank, case, micro_batches=case.sequences // CASE.sequences, **WAYS[way])
         return
     import deepspeed
     from transformers.utils import output_capturing
@@ -122,7 +133,7 @@ def _build(rank: fleet.Rank, way: str) -> None:
     output_capturing._CAN_RECORD_REGISTRY.__class__ = Registry
     adam = {"lr": LEARNING_RATE, "betas": (0.9, 0.99), "eps": 1e-8, "weight_decay": 0.1, "torch_adam": True}
     config = {
-        "train_micro_batch_size_per_gpu": CASE.sequences,
+        "train_micro_batch_size_per_gpu": case.sequences,
         "gradient_clipping": CLIP_NORM,
         "steps_per_print": 10**9,
         "zero_optimization": {"stage": CASE.stage},
@@ -142,7 +153,7 @@ COLUMNS = {
     "tokens/s": "{tokens_per_s:,.0f}",
     "**times one by one**": "**{over_one_by_one:.2f}**",
     "times stay": "{over_stay:.2f}",
-    "bytes / rate, s": "{transfer}",
+    "transfer / computing": "{transfer}",
     "waited": "{waited}",
 }
 
@@ -152,12 +163,14 @@ def render(rows: list[dict[str, Any]]) -> str:
     shown = [
         row
         | {
-            "transfer": "" if row["transfer_s"] is None else f"{row['transfer_s']:.2f}",
+            "transfer": "" if row["transfer_s"] is None else f"{row['transfer_s'] / row['computing_s']:.2f}",
             "waited": "" if row["exposed"] is None else f"{row['exposed']:.0%}",
         }
         for row in rows
     ]
-    return fleet.table(COLUMNS, shown)
+    missing = [name for name in ("over_one_by_one", "over_stay") if any(row[name] is None for row in rows)]
+    columns = {title: cell for title, cell in COLUMNS.items() if not any(name in cell for name in missing)}
+    return fleet.table(columns, shown)
 
 
 def main() -> None:
@@ -166,7 +179,7 @@ def main() -> None:
         "slow_links",
         __doc__,
         """  times ...        tokens per second over those of another way, step by step
-  bytes / rate     what the busier rank sends in a step, at the link's rate: the least that it takes
+  transfer / ...   what the busier rank sends in a step, at the link's rate, over the slower one's computing
   waited           part of a step in which the slower rank waited; the other one also waits for that""",
     )
     parser.add_argument("--real", action="store_true", help="delay packets instead of emulating links")
@@ -175,10 +188,22 @@ def main() -> None:
     )
     parser.add_argument("--rtt", type=float, nargs="+", default=[5, 50], metavar="MS", help="(5 50)")
     parser.add_argument("--turns", type=int, default=3, help="steps of each way that count (3)")
+    parser.add_argument(
+        "--micro-batches", type=int, default=1, metavar="N", help="of a step; DeepSpeed takes them as one (1)"
+    )
+    ways = [DEEPSPEED, *WAYS]
+    parser.add_argument("--ways", nargs="+", choices=ways, default=ways, metavar="WAY", help="only these")
     options = parser.parse_args()
     rows = []
     for rate, rtt in itertools.product(options.rate, options.rtt):
-        rows += measure(rate, rtt, options.turns, real=options.real)
+        rows += measure(
+            rate,
+            rtt,
+            options.turns,
+            real=options.real,
+            ways=options.ways,
+            micro_batches=options.micro_batches,
+        )
     fleet.answer("slow_links", {"rows": rows}, render(rows), as_json=options.json)
 
 

@@ -117,6 +117,7 @@ def build_fragmented(
     micro_batches: int = 1,
     partition: str | list[int] = "parameters",
     interleave: int = 1,
+    ahead: bool = False,
     rows: str = "exact",
     stays: bool = False,
     apart: bool = False,
@@ -130,7 +131,7 @@ def build_fragmented(
         stages: of each cluster's pipeline.
         micro_batches: of a step.
         partition: how many layers each stage has, or how they are cut.
-        interleave, rows: of the recipe's `experts`.
+        interleave, ahead, rows: of the recipe's `experts`.
         stays: whether tokens use the experts of their own cluster only.
         apart: whether steps are those between two merges of a DiLoCo, which sum no gradient.
     """
@@ -156,6 +157,7 @@ def build_fragmented(
         shares=[1.0] * case.sizes[rank.cluster] if expert_parallel else None,
         rows=ROW_LEVELS[rows],  # type: ignore[index]
         turns=interleave,
+        ahead=ahead,
         accumulation=micro_batches,
         learning_rate=LEARNING_RATE,
         betas=(0.9, 0.99),

@@ -21,6 +21,7 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs import VectorLayout
+from moe_fragment.experts.ahead import ahead
 from moe_fragment.experts.rows import add_rows
 from moe_fragment.fabric import Fabric, Route, Transfer
 from moe_fragment.settings.rows import RowFormats
@@ -74,6 +75,13 @@ class Exchange:
         self.is_recompute = repeats is not None
         self.unsent_MD: torch.Tensor | None = None
         """Sums that a recompute sends only if it goes on after them."""
+        self._ahead = ahead.get()
+
+    def gradients(self) -> Any:
+        """`wait` in a backward, where the next micro-batch may have something to do first."""
+        if self._ahead is not None:
+            self._ahead.let_forward_go_on()
+        return self.wait()
 
     def wait(self) -> Any:
         """Result of the transfer under way."""
@@ -135,7 +143,7 @@ class _DispatchStart(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *_ticket_gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         exchange: Exchange = ctx.exchange
-        grad_rows_ND, grad_weights_NK = exchange.dispatched_gradients.unpack(exchange.wait(), ctx.device)
+        grad_rows_ND, grad_weights_NK = exchange.dispatched_gradients.unpack(exchange.gradients(), ctx.device)
         exchange.spent = True
         return grad_rows_ND, grad_weights_NK, None, None, None
 
@@ -179,7 +187,7 @@ class _CombineStart(torch.autograd.Function):
     def backward(ctx: Any, *_ticket_gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         exchange: Exchange = ctx.exchange
         _ = ctx.saved_tensors  # has the layer recomputed while the gradients fly
-        (grad_rows_MD,) = exchange.combined_gradients.unpack(exchange.wait(), ctx.device)
+        (grad_rows_MD,) = exchange.combined_gradients.unpack(exchange.gradients(), ctx.device)
         return grad_rows_MD, None
 
 

@@ -19,6 +19,8 @@ import torch
 from greenlet import greenlet
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
+from moe_fragment.experts.ahead import ahead
+
 T = TypeVar("T")
 Hooks = tuple[Any, Any]
 
@@ -37,7 +39,9 @@ _taker: ContextVar[_Taker | None] = ContextVar("taker", default=None)
 
 
 def give_way() -> None:
-    """Let the other parts go on, if there are any, until they have had their turn."""
+    """Let the other parts go on, and the last micro-batch's backward, if there are any, until they have had a turn."""
+    if (runs := ahead.get()) is not None:
+        runs.let_backward_go_on()
     if (taker := _taker.get()) is not None:
         with _own_checkpointing_set_aside(taker):
             taker.greenlet.switch()

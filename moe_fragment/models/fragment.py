@@ -227,6 +227,11 @@ class Fragmented:
             if among.any()
         ]
 
+    @property
+    def stays(self) -> bool:
+        """Whether tokens use this cluster's experts only; see `route_locally`."""
+        return all(getattr(layer.module, ATTRIBUTE).local_only for layer in self.layers)
+
     def route_locally(self, local: bool) -> None:
         """Restrict routing to this cluster's experts (`exchange: local`), or lift that.
 

@@ -39,6 +39,8 @@ class Candidate:
     """Steps from one with exchange to the next."""
     interleave: int = 1
     """Parts of a micro-batch that take turns while tokens travel."""
+    ahead: bool = False
+    """Whether a forward runs in the waits of the backward before it."""
     row_codec: str = "bf16"
     """How dispatched and combined rows are encoded, as ``wire`` writes it."""
     zero: Literal[0, 1, 2, 3] = 1

@@ -119,7 +119,14 @@ class Recipe(Section):
             if self.experts.interleave > 1 and config["zero_optimization"]["stage"] == 3:
                 raise ConfigError(
                     f"{where}: experts.interleave: ZeRO-3 (cluster {name}) gathers a layer's weights for one part of a "
-                    f"micro-batch at a time; use stage 0, 1 or 2, or set train.accumulation for smaller micro-batches"
+                    f"micro-batch at a time; use stage 1 or 2, or set train.accumulation for smaller micro-batches"
+                )
+            if self.experts.ahead and (
+                config["zero_optimization"]["stage"] == 3 or pipeline_stages(config) > 1
+            ):
+                raise ConfigError(
+                    f"{where}: experts.ahead: cluster {name} runs ZeRO-3 or a pipeline, which have their own order of "
+                    f"forwards and backwards; use stage 1 or 2, or experts.interleave in a pipeline"
                 )
             if is_bf16(config) != is_bf16(self.deepspeed_config(topology.names[0])):
                 raise ConfigError(

@@ -88,6 +88,9 @@ class ExpertsConfig(Section):
     interleave: Count = 1
     """Parts of each micro-batch that take turns: while the tokens of one are on their way, another computes. More parts
     fill longer waits; each computes less at once. Default 1."""
+    ahead: bool = False
+    """Whether the next micro-batch goes forward while the gradients of this one are on their way, which keeps a link
+    busy all the time. Under ZeRO 1 and 2, without a pipeline. Default off."""
     local_parallel: bool | dict[str, list[Annotated[float, Field(gt=0, allow_inf_nan=False)]]] = False
     """Whether a cluster's experts are spread over its ranks, each on one, and tokens travel inside the cluster too;
     otherwise every rank has all of them. Or: cluster to its ranks' shares of the experts, relative to each other. In a
@@ -110,10 +113,11 @@ class ExpertsConfig(Section):
 
     @model_validator(mode="after")
     def _waits(self) -> ExpertsConfig:
-        if self.interleave > 1 and self.exchange != "tokens":
-            raise FieldError(
-                "interleave", f"has no effect with exchange: {self.exchange}, where no token is waited for"
-            )
+        for field, is_on in (("interleave", self.interleave > 1), ("ahead", self.ahead)):
+            if is_on and self.exchange != "tokens":
+                raise FieldError(
+                    field, f"has no effect with exchange: {self.exchange}, where no token is waited for"
+                )
         return self
 
     @model_validator(mode="after")

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
 
+from moe_fragment.experts.ahead import Ahead
 from moe_fragment.models.fragment import Fragmented
 from moe_fragment.train.local_experts import LocalExperts
-from moe_fragment.train.loss import Batch, micro_batch_losses
+from moe_fragment.train.loss import Batch, Losses, micro_batch_losses
 from moe_fragment.train.matrices import Matrices
 
 
@@ -33,6 +35,7 @@ class ClusterEngine:
         local_experts: what this rank trains besides.
         matrices: what Muon moves, by parameter name; None under AdamW.
         turns: parts in which micro-batches take turns (`experts.turns`).
+        ahead: whether a forward runs in the waits of the backward before it (`experts.ahead`).
     """
 
     mirrored: frozenset[str] = frozenset()
@@ -50,11 +53,13 @@ class ClusterEngine:
         matrices: Mapping[str, Matrices] | None,
         *,
         turns: int = 1,
+        ahead: bool = False,
     ) -> None:
         self.deepspeed = engine
         self.module = model
         self.local_experts = local_experts
         self._turns = turns
+        self._ahead: Ahead[Losses] | None = Ahead(self.device) if ahead else None
         self.matrices = matrices
 
     @property
@@ -93,14 +98,28 @@ class ClusterEngine:
         # that differs between clusters would scale the gradients that tokens bring to another cluster's experts.
         factor = self.accumulation / expected_tokens
         self.deepspeed.train()
-        for index, batch in enumerate(batches):
-            with self.fragmented.micro_batch(index, counted=not batch.filler):
-                losses = micro_batch_losses(self.deepspeed, batch.to(self.device), turns=self._turns)
+
+        def forward(index: int) -> Losses:
+            with self.fragmented.micro_batch(index, counted=not batches[index].filler):
+                return micro_batch_losses(self.deepspeed, batches[index].to(self.device), turns=self._turns)
+
+        def backward(index: int, losses: Losses) -> None:
+            nonlocal tokens
+            if self._ahead is not None and hasattr(self.deepspeed.optimizer, "clear_backward_seen_flag"):
+                # ZeRO tells one backward from the next by a forward between them.
+                self.deepspeed.optimizer.clear_backward_seen_flag()
             self.deepspeed.backward(losses.total * factor)
             tokens += losses.tokens
-            cross_entropy += losses.cross_entropy.double()
+            cross_entropy.add_(losses.cross_entropy.double())
             if index + 1 < len(batches):
                 self.deepspeed.step()
+
+        # A forward whose tokens stay would never give way, and hold its activations beside all of the last one's.
+        if self._ahead is not None and not self.fragmented.stays:
+            self._ahead.run([partial(forward, index) for index in range(len(batches))], backward)
+        else:
+            for index in range(len(batches)):
+                backward(index, forward(index))
         return tokens, float(cross_entropy)
 
     @torch.no_grad()
@@ -121,4 +140,6 @@ class ClusterEngine:
 
     def destroy(self) -> None:
         """Give up what DeepSpeed holds."""
+        if self._ahead is not None:
+            self._ahead.close()
         self.deepspeed.destroy()

@@ -67,6 +67,7 @@ def build_engine(
     sample: tuple[int, int] = (1, 128),
     rows: RowFormats = ROW_LEVELS["exact"],
     turns: int = 1,
+    ahead: bool = False,
     fetches: bool = False,
     accumulation: int,
     optimizer: OptimizerName = "adamw",
@@ -89,6 +90,7 @@ def build_engine(
         sample: sequences and tokens per sequence of a micro-batch, where the cut into stages is to be measured.
         rows: how tokens travel between clusters, see `fragment`.
         turns: parts in which micro-batches take turns (`experts.turns`).
+        ahead: whether a forward runs in the waits of the backward before it (`experts.ahead`); not in a pipeline.
         fetches: whether experts travel instead of tokens (`experts.fetching`).
         accumulation: micro-batches per step.
         optimizer: `adamw`, or `muon` for matrices inside the layers and AdamW for the rest.
@@ -163,7 +165,7 @@ def build_engine(
             turned=matrices or (),
         )
     if part is None:
-        return ClusterEngine(engine, model, local_experts, matrices, turns=turns)
+        return ClusterEngine(engine, model, local_experts, matrices, turns=turns, ahead=ahead)
     return PipelineClusterEngine(engine, model, local_experts, matrices, part.outline)
 
 

@@ -113,6 +113,7 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         exchange=recipe.experts.exchange,
         exchange_every=recipe.experts.exchange_every,
         interleave=recipe.experts.interleave,
+        ahead=recipe.experts.ahead,
         row_codec=job.dtype,
         zero=deepspeed.get("zero_optimization", {}).get("stage", 0),
         stages=recipe.stages,

@@ -57,6 +57,7 @@ class Trained:
             sample=(share, recipe.data.sequence_length),
             rows=ROW_LEVELS[recipe.experts.rows],
             turns=recipe.experts.interleave,
+            ahead=recipe.experts.ahead,
             fetches=recipe.experts.exchange == "weights",
             accumulation=train.accumulation,
             optimizer=train.optimizer,

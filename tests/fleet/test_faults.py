@@ -103,6 +103,12 @@ def test_weights_that_come_to_one_rank_of_two(fleets: Fleets) -> None:
     check_as_if_not(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (0, 2)])
 
 
+def test_a_forward_and_a_backward_under_way_together(fleets: Fleets) -> None:
+    """An exchange of either fails; both are run to their end."""
+    scenario = Scenario(sizes=(2, 1), zero="zero2-fp32", accumulation=2, ahead=True)
+    check_as_if_not(fleets, scenario, [Drop(index, cluster=index % 2) for index in (6, 7)])
+
+
 def test_three_clusters(fleets: Fleets) -> None:
     """The two clusters that still hear each other discard the step with the third."""
     scenario = Scenario(sizes=(1, 1, 1), layout="thirds")

@@ -1,12 +1,19 @@
-"""Parts of a micro-batch that take turns."""
+"""Parts of a micro-batch that take turns, and forwards that take turns with backwards."""
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import pytest
 
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.recipe import Recipe
 from tests.fleet.harness import Fleets
 from tests.fleet.test_parity import check_same_as_one_process
+from tests.fleet.test_resume import assert_same_bits
 from tests.fleet.training import Scenario
+from tests.train.runs import recipe_for, state_of, train
 
 CASES = {
     "2-fragment": Scenario(model="fragment", accumulation=2, interleave=2),
@@ -24,9 +31,54 @@ CASES = {
         sizes=(2, 1), model="glm4", zero="zero3-fp32", checkpointing=True
     ),
     "2-spread-experts": Scenario(sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), interleave=2),
+    "2-ahead": Scenario(model="fragment", accumulation=4, ahead=True),
+    "2-ahead-of-nothing": Scenario(ahead=True),
+    "2-ahead-zero2": Scenario(sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, ahead=True),
+    "2-ahead-recomputed-parts": Scenario(
+        model="glm4", accumulation=2, checkpointing=True, interleave=2, ahead=True
+    ),
+    "2-ahead-spread-experts": Scenario(
+        sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, ahead=True
+    ),
 }
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_same_as_one_process(fleets: Fleets, name: str) -> None:
     check_same_as_one_process(fleets, CASES[name], f"interleave {name}")
+
+
+@pytest.mark.parametrize(
+    ("zero", "exchange", "said"),
+    [
+        ("zero3-fp32", "tokens", "ZeRO-3 or a pipeline"),
+        ("pipeline2-zero1-fp32", "tokens", "ZeRO-3 or a pipeline"),
+        ("zero1-fp32", "local", "has no effect"),
+    ],
+)
+def test_where_no_forward_can_run_ahead(tmp_path: Path, zero: str, exchange: str, said: str) -> None:
+    experts = {"exchange": exchange, "ahead": True}
+    recipe = recipe_for(tmp_path, sizes=(2, 2), zero=zero, sections={"experts": experts}, accumulation=2)
+    (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
+    with pytest.raises(ConfigError, match=f"experts.ahead: .*{said}"):
+        Recipe.load(tmp_path / "recipe.yaml")
+
+
+def test_ahead_changes_no_bit(fleets: Fleets, tmp_path: Path) -> None:
+    """Of a whole run in bf16, with a budget, rounded rows, recomputed layers and steps in which tokens stay."""
+    states = []
+    for ahead in (False, True):
+        experts = {"ahead": ahead, "rows": "half", "link_bytes": "4 kB", "exchange_every": 2}
+        recipe = recipe_for(
+            tmp_path,
+            name=f"ahead-{ahead}",
+            sizes=(1, 1),
+            zero="zero2-bf16",
+            sections={"experts": experts},
+            accumulation=3,
+            steps=5,
+        )
+        recipe["model"]["activation_checkpointing"] = True
+        fleets(1, 1).run(train, recipe)
+        states.append(state_of(tmp_path, recipe, 5))
+    assert_same_bits(*states)

@@ -60,6 +60,7 @@ class Scenario:
     exchange: str = "tokens"
     exchange_every: int = 1
     interleave: int = 1
+    ahead: bool = False
     rows: str = "exact"
     parallel: tuple[tuple[float, ...], ...] = ()
     """Of each cluster's ranks, their shares of its experts; none where each rank holds them all."""
@@ -193,6 +194,7 @@ def start(rank: Rank, scenario: Scenario) -> Stepper:
         shares=scenario.parallel[rank.place.cluster] or None if scenario.parallel else None,
         rows=ROW_LEVELS[scenario.rows],  # type: ignore[index]
         turns=scenario.interleave,
+        ahead=scenario.ahead,
         fetches=scenario.exchange == "weights",
         accumulation=scenario.accumulation,
         optimizer=scenario.optimizer,  # type: ignore[arg-type]

@@ -9,6 +9,7 @@ import numpy as np
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.simulator.ahead import InOrder, paired
 from moe_fragment.planning.simulator.chain import Chain
 from moe_fragment.planning.simulator.composes import ASYNCHRONOUS, GRADIENT, PARAMETER
 from moe_fragment.planning.simulator.fast import Fast
@@ -103,14 +104,20 @@ class Simulator:
     def _fragments(self) -> int:
         return 1 if self.candidate.strategy in GRADIENT else self.candidate.fragments
 
-    def _engine(self, exchanges: bool, trace: Trace | None, *, plain: bool) -> Plain | Fast | Chain:
+    def _engine(self, exchanges: bool, trace: Trace | None, *, plain: bool) -> InOrder | Chain:
         traffic, batches, links = self.traffic, self.candidate.micro_batches, self.links
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
         if self.candidate.strategy == "pipeline":
             return Chain(stages, batches, links, traffic.hop_s, traffic.activations, trace)
-        if plain:
-            return Plain(stages, batches, links, traffic.hop_s, trace)
-        return Fast(stages, batches, links, traffic.hop_s)
+        runs = [(stages, batches)]
+        if self.candidate.ahead and exchanges and batches > 1 and len(links.rate) > 1:
+            runs = [([paired(stages[0], self.candidate.interleave)], batches - 1), (stages, 1)]
+        return InOrder(
+            [
+                Plain(*run, links, traffic.hop_s, trace) if plain else Fast(*run, links, traffic.hop_s)
+                for run in runs
+            ]
+        )
 
     def exchanges(self, index: int) -> bool:
         """Whether step ``index`` is one with exchange."""

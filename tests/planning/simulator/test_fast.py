@@ -62,6 +62,7 @@ CASES: list[tuple[dict[str, object], dict[str, object]]] = [
     ({"strategy": "allreduce"}, {"rate": 1e9}),
     ({"strategy": "allreduce", "micro_batches": 8}, {"rate": 1e7}),
     ({"strategy": "allreduce", "micro_batches": 4, "interleave": 2}, {"rate": 1e8}),
+    ({"strategy": "allreduce", "micro_batches": 4, "interleave": 2, "ahead": True}, {"rate": 1e8}),
     ({"strategy": "butterfly", "stages": 4, "micro_batches": 8, "interleave": 4}, {"rate": 1e9}),
     ({"strategy": "butterfly", "stages": 4, "micro_batches": 8}, {"rate": 1e7}),
     ({"strategy": "diloco", "every": 5, "stages": 2, "micro_batches": 16}, {"rate": 1e8}),
@@ -117,3 +118,22 @@ def test_prediction_is_what_every_step_gives(changes: dict[str, object], network
     assert [found.step_s] * 3 == pytest.approx(((simulator.now - begun) / steps).tolist(), rel=1e-6)
     for link, size in found.wan_bytes.items():
         assert size == pytest.approx((simulator.links.sent - sent)[link] / steps, rel=1e-9)
+
+
+@pytest.mark.parametrize("ratio", [0.3, 0.9, 3.0])
+def test_ahead_a_step_takes_the_longer_of_computing_and_transfer(ratio: float) -> None:
+    job = Job(model={**SHAPE, "first_k_dense": 0, "vocab_size": 64}, sequence_length=128, batch=9216)
+    how = Candidate(
+        strategy="diloco", every=9, batches=(3072,) * 3, pinned=(8,) * 3, micro_batches=16, interleave=4
+    )
+
+    def step(rate: float, ahead: bool) -> tuple[float, float]:
+        simulator = Simulator(job, fleet_of(rate=rate, uneven=False), replace(how, ahead=ahead))
+        simulator.step(0)
+        return simulator.now.max(), simulator.links.sent.max()
+
+    computing_s, sent = step(1e15, False)
+    (without_s, _), (with_s, same) = (step(sent / (ratio * computing_s), ahead) for ahead in (False, True))
+    assert same == pytest.approx(sent)
+    assert with_s == pytest.approx(max(1, ratio) * computing_s, rel=0.03)
+    assert (without_s > 1.08 * with_s) == (ratio == 0.9)
