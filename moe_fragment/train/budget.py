@@ -102,6 +102,8 @@ class Budget:
         clusters = self._fabric.clusters
         said = {cluster: verdict.values_CV[cluster][first:] for cluster in verdict.present}
         last_s = max(numbers[0] for numbers in said.values())
+        if not last_s and self._config.link_share is not None:  # nobody knows yet what the budget is
+            return
         dear = []
         for one, other in combinations(verdict.present, 2):
             taken = max(
@@ -119,9 +121,8 @@ class Budget:
                 continue
             pair = self._pair(one, other)
             prices, debts = self._position.prices, self._position.debts
-            if last_s or self._config.link_share is None:  # else nobody knows yet what the budget is
-                debts[pair] = next_debt(debts.get(pair, 0.0), taken)
-            price = prices[pair] = next_price(worths_B, prices.get(pair, 0.0), taken, debts.get(pair, 0.0))
+            debts[pair] = next_debt(debts.get(pair, 0.0), taken)
+            price = prices[pair] = next_price(worths_B, prices.get(pair, 0.0), taken, debts[pair])
             if price == _MOST and taken > 1:
                 dear.append(pair.replace(" ", " and "))
         self._dear = tuple(dear)

@@ -57,6 +57,19 @@ def test_three_budgets_are_held(fleets: Fleets, tmp_path: Path) -> None:
     assert most_sent(run("preferring", home_bias=1.0))[FROM:].mean() < 0.9 * asked
 
 
+def test_a_share_that_is_plenty_leaves_out_no_trip(fleets: Fleets, tmp_path: Path) -> None:
+    """Not after the first step either, before which nobody has timed one."""
+    sent = []
+    for name, experts in (("free", {}), ("shared", {"link_share": 0.9})):
+        recipe = recipe_for(
+            tmp_path, name=name, sizes=(1, 1), config=CONFIG, sections={"experts": experts}, steps=3
+        )
+        recipe["topology"]["links"] = [{"between": ["ada", "bob"], "bandwidth": "100 Gbit/s", "rtt": "1 ms"}]
+        fleets(1, 1).run(train, recipe)
+        sent.append(most_sent(RunLog(tmp_path / name)).tolist())
+    assert sent[0] == sent[1]
+
+
 @pytest.mark.parametrize("model", ["qwen3", "fragment"])
 def test_prices_are_part_of_a_checkpoint(fleets: Fleets, tmp_path: Path, model: str) -> None:
     recipe = recipe_for(
