@@ -212,7 +212,7 @@ class Fragmented:
         each of its experts than another, which no balance among them can change.
         """
         paths: list[ExpertPath] = [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
-        if not paths or not paths[0].local_only:
+        if not paths or not self.stays:
             return [self.present_experts()]
         held_CLE = torch.zeros(
             len(paths[0].present), len(paths), self.placement.num_experts, dtype=torch.bool

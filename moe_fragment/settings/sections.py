@@ -89,8 +89,8 @@ class ExpertsConfig(Section):
     """Parts of each micro-batch that take turns: while the tokens of one are on their way, another computes. More parts
     fill longer waits; each computes less at once. Default 1."""
     ahead: bool = False
-    """Whether the next micro-batch goes forward while the gradients of this one are on their way, which keeps a link
-    busy all the time. Under ZeRO 1 and 2, without a pipeline. Default off."""
+    """Whether the next micro-batch goes forward while the gradients of this one are on their way.
+    Under ZeRO 1 and 2, without a pipeline. Default off."""
     local_parallel: bool | dict[str, list[Annotated[float, Field(gt=0, allow_inf_nan=False)]]] = False
     """Whether a cluster's experts are spread over its ranks, each on one, and tokens travel inside the cluster too;
     otherwise every rank has all of them. Or: cluster to its ranks' shares of the experts, relative to each other. In a

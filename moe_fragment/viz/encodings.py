@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from moe_fragment.schema import parse_yaml
+from moe_fragment.settings.codec_stages import PursuitOptions
 from moe_fragment.settings.codecs import LOSSLESS, read_codec
 
 PLAIN = LOSSLESS
@@ -55,4 +56,5 @@ def encoding(written: Any) -> Encoding:
         return Encoding(name=name, bits=math.nan, written=written)
     sent = codec.sparsifier
     density = 1.0 if sent is None else math.nan if sent.kept(1) is None else sent.density
-    return Encoding(name=name, bits=float(codec.value_bits), density=density, written=written)
+    bits = codec.values.bits if isinstance(codec.values, PursuitOptions) else codec.value_bits
+    return Encoding(name=name, bits=float(bits), density=density, written=written)

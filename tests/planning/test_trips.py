@@ -41,12 +41,7 @@ def test_bytes_and_loss_of_the_recorded_runs() -> None:
             continue
         job = job_of(recipes[run.name])
         candidate = candidate_of(recipes[run.name], job)
-        steps = recipes[run.name].train.steps
-        first = travel.link_bytes(
-            job.model_copy(update={"link_bytes": None}), candidate
-        )  # it has no price yet
-        later = (steps / candidate.exchange_every - 1) * travel.link_bytes(job, candidate)
-        predicted = 2 * (first + later) / (steps * job.tokens_per_step)
+        predicted = 2 * travel.link_bytes(job, candidate) / (candidate.exchange_every * job.tokens_per_step)
         assert predicted == pytest.approx(run.bytes_per_token, rel=0.05), run.name
         if run.means in ("budget", "fewer bits"):
             assert 100 * penalty(job, candidate).relative == pytest.approx(run.loss.mean, abs=0.3), run.name

@@ -34,7 +34,7 @@ COMPUTE_EXPONENT = 0.0985 / 2
 UNKNOWN_FACTOR = 2.0
 """Tokens that count as one where nobody published a penalty. A judgement, not a measurement: such a plan has to be
 twice as fast before it is ranked above one whose loss is known."""
-BUDGET = {0.2: 0.047, 0.45: 0.012, 0.65: 0.005, 0.85: 0.0}
+BUDGET = {0.2: 0.056, 0.45: 0.014, 0.65: 0.004, 0.85: 0.0}
 """Penalty by the part of their trips that a budget leaves to tokens, of a small model: docs/experiments/travel.md."""
 
 
