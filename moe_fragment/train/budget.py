@@ -9,6 +9,7 @@ steps have taken too much all the same, as the first does, is a debt that the ne
 from __future__ import annotations
 
 import time
+from collections import deque
 from itertools import combinations
 
 import numpy as np
@@ -58,8 +59,9 @@ class Budget:
         self._thrift = Thrift(fabric.clusters, fabric.cluster)
         fragmented.save_trips(self._thrift)
         self._sent_before: dict[int, int] = {}
-        self._began_s: float | None = None
+        self._began_s: deque[float] = deque(maxlen=config.exchange_every + 1)
         self._last_s = 0.0
+        """Mean of the last steps, of which tokens have travelled in one: that takes longer than the others."""
         self._dear: tuple[str, ...] = ()
         """Pairs whose budget is not met at the highest price."""
         self._said: tuple[str, ...] = ()
@@ -73,8 +75,8 @@ class Budget:
 
     def begin(self) -> None:
         """A step, or another try of it."""
-        now_s = time.monotonic()
-        self._last_s, self._began_s = now_s - (self._began_s or now_s), now_s
+        self._began_s.append(time.monotonic())
+        self._last_s = (self._began_s[-1] - self._began_s[0]) / max(1, len(self._began_s) - 1)
         self._sent_before = self._fabric.meter.sent(_CHANNELS)
         own = self._fabric.cluster
         self._thrift.ask_for(

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
 from moe_fragment.experts.thrift import BINS, EDGES
-from moe_fragment.train.budget import next_debt, next_price
+from moe_fragment.settings.sections import ExpertsConfig
+from moe_fragment.train.budget import Budget, next_debt, next_price
+from moe_fragment.train.position import Position
+from tests.fabric.pair import fabrics
+from tests.fleet.harness import topology_of
 
 
 @pytest.mark.parametrize("allowed", [0.9, 0.5, 0.2, 0.05])
@@ -54,3 +60,19 @@ def test_trips_come_back() -> None:
     for _ in range(8):
         price = next_price(np.ones(BINS), price, 0.0)
     assert price == 0.0
+
+
+def test_a_share_is_of_the_mean_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before a step in which tokens travel comes one in which they stay, which is far shorter."""
+    clock = iter([100.0, 110.0, 111.0, 112.0, 119.0, 120.0, 121.0])
+    monkeypatch.setattr("moe_fragment.train.budget.time", SimpleNamespace(monotonic=clock.__next__))
+    config, model = (
+        ExpertsConfig(link_share=0.5, exchange_every=3),
+        SimpleNamespace(save_trips=lambda _: None),
+    )
+    budget = Budget(config, topology_of((1, 1)), fabrics(2)[0], model, Position())
+    told = []
+    for _ in range(7):
+        budget.begin()
+        told.append(budget.numbers()[0])
+    assert told[::3] == [0.0, 4.0, 3.0]
