@@ -6,13 +6,16 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
 
+from moe_fragment.fabric import OK
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from tests.fleet.harness import Fleets
+from tests.fleet.alone import gradients_of
+from tests.fleet.harness import Fleets, Rank
 from tests.fleet.test_parity import check_same_as_one_process
 from tests.fleet.test_resume import assert_same_bits
-from tests.fleet.training import Scenario
+from tests.fleet.training import EXPECTED_TOKENS, LAYOUTS, Pieces, Scenario, engine_of
 from tests.train.runs import recipe_for, state_of, train
 
 CASES = {
@@ -46,6 +49,32 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_same_as_one_process(fleets: Fleets, name: str) -> None:
     check_same_as_one_process(fleets, CASES[name], f"interleave {name}")
+
+
+def unpartitioned(rank: Rank, scenario: Scenario) -> tuple[float, Pieces]:
+    """Case: this rank's tokens, and its part of their summed loss's gradients, as DeepSpeed has them at stage 0."""
+    engine = engine_of(rank, scenario, zero_optimization={"stage": 0})
+    with rank.fabric.meeting(rank.next_step()) as meeting:
+        tokens, _ = engine.run(scenario.batches(0, rank.place), EXPECTED_TOKENS)
+        meeting.decide(OK, [tokens])
+    found = {name: EXPECTED_TOKENS * parameter.grad for name, parameter in engine.module.named_parameters()}
+    engine.destroy()
+    return tokens, found
+
+
+@pytest.mark.parametrize("ahead", [False, True])
+def test_at_stage_0_too(fleets: Fleets, ahead: bool) -> None:
+    """In a loop of one's own: `launch` needs every parameter to be one rank's."""
+    scenario = Scenario(sizes=(2, 1), accumulation=3, interleave=2, ahead=ahead)
+    clusters = fleets(2, 1).run(unpartitioned, scenario)
+    tokens = sum(own for ranks in clusters for own, _ in ranks)
+    model = scenario.model_of()
+    gradients_of(model, scenario, 0)
+    for name, parameter in model.named_parameters():
+        total = torch.zeros_like(parameter)
+        for held, ranks in zip(LAYOUTS[scenario.layout], clusters, strict=True):
+            total[held if ".experts." in name else ...] += len(ranks) * ranks[0][1][name] / tokens
+        assert (total - parameter.grad).norm() <= 2e-6 * parameter.grad.norm(), name
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from tests.fleet.harness import Place, Rank
 from tests.fleet.models import build, steer
 
 if TYPE_CHECKING:
+    from moe_fragment.train.cluster_engine import ClusterEngine
     from moe_fragment.train.loss import Batch
     from moe_fragment.train.step import Stepper
 
@@ -167,13 +168,11 @@ class History:
 # -- the fleet's side --------------------------------------------------------------------------------------------
 
 
-def start(rank: Rank, scenario: Scenario) -> Stepper:
-    """A fresh fragmented model, DeepSpeed engine and stepper on this rank."""
+def engine_of(rank: Rank, scenario: Scenario, **deepspeed: Any) -> ClusterEngine:
+    """A fresh fragmented model in its DeepSpeed engine on this rank."""
     from moe_fragment.placement import Placement
     from moe_fragment.settings.rows import ROW_LEVELS
-    from moe_fragment.sync import SyncConfig
     from moe_fragment.train.engine import build_engine
-    from moe_fragment.train.step import Stepper
 
     model = scenario.model_of()
     layout = LAYOUTS[scenario.layout]
@@ -183,7 +182,7 @@ def start(rank: Rank, scenario: Scenario) -> Stepper:
         num_experts=1 + max(expert for held in layout for expert in held),
         layers=dict.fromkeys(range(first, model.config.num_hidden_layers), layout),
     )
-    config = json.loads((CONFIGS / f"{scenario.zero}.json").read_text())
+    config = json.loads((CONFIGS / f"{scenario.zero}.json").read_text()) | deepspeed
     if scenario.partition:
         config["pipeline"] = {"stages": scenario.stages, "partition": list(scenario.partition)}
     engine = build_engine(
@@ -202,8 +201,16 @@ def start(rank: Rank, scenario: Scenario) -> Stepper:
         **ADAM,
     )
     engine.fragmented.route_locally(scenario.exchange == "local")
+    return engine
+
+
+def start(rank: Rank, scenario: Scenario) -> Stepper:
+    """The same with its stepper."""
+    from moe_fragment.sync import SyncConfig
+    from moe_fragment.train.step import Stepper
+
     return Stepper(
-        engine,
+        engine_of(rank, scenario),
         rank.fabric,
         expected_tokens=EXPECTED_TOKENS,
         clip_norm=scenario.clip_norm,
