@@ -23,6 +23,7 @@ from moe_fragment.planning.shape import EXACT, ModelShape, from_transformers
 from moe_fragment.planning.simulator.step import Simulator
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.sites import fleet_of, without_arithmetic
+from moe_fragment.planning.trips import in_bytes
 from moe_fragment.schema import ConfigError, explain, load_json
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.topology import Topology
@@ -185,7 +186,9 @@ def stale(topology: Topology, today: datetime.date) -> Iterator[str]:
 def trace_of(row: Planned, path: Path) -> None:
     """Write what happens in one round of a row, at most four steps, as a trace that ui.perfetto.dev opens."""
     trace = Trace(row.clusters)
-    simulator = Simulator(row.job, row.fleet, row.candidate, trace)
+    simulator = Simulator(
+        in_bytes(row.job, row.fleet, row.prediction.step_s), row.fleet, row.candidate, trace
+    )
     for index in range(min(row.candidate.every, 4)):
         simulator.step(index)
     trace.write(path)

@@ -7,7 +7,7 @@ from typing import Literal
 from pydantic import model_validator
 
 from moe_fragment.planning.catalogue.models import Shape
-from moe_fragment.schema import Count, FieldError, Positive, Section
+from moe_fragment.schema import Count, FieldError, Positive, Section, Share
 from moe_fragment.settings.rows import RowLevel
 from moe_fragment.settings.sections import OptimizerName
 
@@ -33,6 +33,12 @@ class Job(Section):
     """In how many bits tokens travel to experts in other clusters, as a recipe has it."""
     link_bytes: Positive | None = None
     """What they may take of each link in a step, likewise; None for all that they ask for."""
+    link_share: Share | None = None
+    """The same as a part of what a link carries meanwhile, unless `link_bytes` is given."""
+    shared_bytes: tuple[tuple[float, ...], ...] | None = None
+    """What that comes to on one fleet, by source and target; `trips.in_bytes` sets it."""
+    ahead: bool = False
+    """Whether plans have forwards run ahead wherever they can, as a recipe has it."""
     groups: tuple[Count, Count] = (1, 1)
     """Groups of experts, and from how many of them a token chooses: `n_group` and `topk_group` of a recipe's model."""
     checkpoint_every: Count = 100

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from math import comb
+from collections.abc import Callable
+from math import comb, sqrt
 from typing import NamedTuple
 
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import uses
 from moe_fragment.planning.state import ITEM_BYTES
@@ -16,6 +18,8 @@ from moe_fragment.settings.rows import ROW_LEVELS
 
 ID_BYTES, WEIGHT_BYTES = 2, 4
 """Bytes per chosen expert of a dispatched row: its id, and its routing weight (fp32)."""
+_CLOSE = 1.005
+"""Ratio within which the length of a step and the budget that follows from it agree."""
 
 
 class TripBytes(NamedTuple):
@@ -41,12 +45,41 @@ def trips(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndarray]:
     travels = candidate.exchange == "tokens" and shape.num_experts
     chance = [_visits(job, candidate, number) if travels else 0.0 for number in candidate.pinned]
     asked = np.outer(candidate.batches, chance) * job.sequence_length * (1 - np.eye(clusters))
-    if job.link_bytes is None:
+    allowed = job.link_bytes or job.shared_bytes
+    if allowed is None:
         return asked, asked
     one = trip_bytes(job, candidate)
     sent = asked * (one.dispatch + one.combine_gradient) + asked.T * (one.combine + one.dispatch_gradient)
-    sent = np.maximum(sent, sent.T) * (shape.num_layers - shape.dense_layers)
-    return asked, asked * np.minimum(1.0, job.link_bytes * candidate.exchange_every / np.maximum(sent, 1.0))
+    sent *= shape.num_layers - shape.dense_layers
+    part = np.minimum(1.0, np.array(allowed) * candidate.exchange_every / np.maximum(sent, 1.0))
+    return asked, asked * np.minimum(part, part.T)  # a pair has one price
+
+
+def in_bytes(job: Job, fleet: Fleet, step_s: float) -> Job:
+    """The job with the bytes that its `link_share` comes to in steps of this length."""
+    if job.link_share is None:
+        return job
+    allowed_CC = np.zeros((len(fleet.sites),) * 2)
+    for pair, path in fleet.paths.items():
+        allowed_CC[pair] = job.link_share * path.bytes_per_s * step_s
+    return job.model_copy(update={"shared_bytes": tuple(map(tuple, allowed_CC.tolist()))})
+
+
+def at_rest(job: Job, fleet: Fleet, candidate: Candidate, step_s: Callable[[Job], float]) -> Job:
+    """`in_bytes` where a run comes to rest: fewer trips make a step shorter, and a shorter step allows fewer trips.
+
+    Args:
+        job, fleet, candidate: what is trained, on what, and how.
+        step_s: says how long a step takes within a budget in bytes.
+    """
+    if job.link_share is None or job.link_bytes or not trips(job, candidate)[0].any():
+        return job
+    low_s, high_s = step_s(job.model_copy(update={"link_bytes": 1.0})), step_s(job)
+    while high_s > _CLOSE * low_s:
+        middle_s = sqrt(low_s * high_s)
+        found_s = step_s(in_bytes(job, fleet, middle_s))
+        low_s, high_s = (found_s, high_s) if found_s > middle_s else (low_s, found_s)
+    return in_bytes(job, fleet, high_s)
 
 
 def _visits(job: Job, candidate: Candidate, pinned: int) -> float:

@@ -39,6 +39,8 @@ def job_of(recipe: Recipe) -> Job:
             ),
             rows=recipe.experts.rows,
             link_bytes=recipe.experts.link_bytes and float(recipe.experts.link_bytes),
+            link_share=recipe.experts.link_share,
+            ahead=recipe.experts.ahead,
         )
     except ValidationError as error:
         raise ConfigError(explain(error, recipe.name)) from None

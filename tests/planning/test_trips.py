@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,11 +13,14 @@ from moe_fragment.models import FragmentMoeConfig
 from moe_fragment.models.router import FragmentMoeRouter
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.search.penalty import penalty
+from moe_fragment.planning.search.planned import planned
+from moe_fragment.planning.simulator import predict
 from moe_fragment.planning.trips import trips
 from moe_fragment.sweep import Sweep
 from moe_fragment.train.planned import job_of
 from moe_fragment.train.rehearsal import candidate_of
 from moe_fragment.viz.frames_travel import savings
+from tests.planning.search.fleets import fleet, site
 
 
 @pytest.mark.parametrize("groups", [(1, 1), (4, 1), (4, 2), (8, 2)])
@@ -45,6 +49,28 @@ def test_bytes_and_loss_of_the_recorded_runs() -> None:
         assert predicted == pytest.approx(run.bytes_per_token, rel=0.05), run.name
         if run.means in ("budget", "fewer bits"):
             assert 100 * penalty(job, candidate).relative == pytest.approx(run.loss.mean, abs=0.3), run.name
+
+
+@pytest.mark.parametrize("every", [1, 4])
+def test_a_share_is_taken_of_each_link_and_of_the_step_that_results(every: int) -> None:
+    sites = fleet(*(site(name, ranks=64) for name in "abc")).at(1e9)
+    sites = replace(sites, paths={**sites.paths, (2, 0): replace(sites.paths[2, 0], bytes_per_s=2e8)})
+    job = travel.JOB.model_copy(update={"batch": 768, "link_share": 0.4})
+    how = Candidate(
+        strategy="diloco",
+        every=400,
+        codec="1-bit",
+        batches=(256,) * 3,
+        pinned=(43, 42, 43),
+        exchange_every=every,
+    )
+    found = predict(job, sites, how)
+    for pair, slower_way in {(0, 1): 1e9, (2, 0): 2e8, (0, 2): 2e8}.items():
+        assert found.wan_bytes[pair] / found.step_s == pytest.approx(0.4 * slower_way, rel=0.02)
+    if every == 1:
+        assert "of their trips" in planned(job, sites, how, found).penalty.source
+    plenty, free = sites.at(1e14), job.model_copy(update={"link_share": None})
+    assert predict(job, plenty, how) == predict(free, plenty, how)
 
 
 def test_two_large_sites_are_as_the_page_says() -> None:

@@ -58,7 +58,7 @@ class Penalty:
 def penalty(job: Job, candidate: Candidate) -> Penalty:
     """The penalty of a candidate."""
     found = _apart(job, candidate)
-    if job.link_bytes is None or candidate.exchange_every > 1:  # which costs far more
+    if not (job.link_bytes or job.shared_bytes) or candidate.exchange_every > 1:  # which costs far more
         return found
     asked, taken = (each.sum() for each in trips(job, candidate))
     if taken == asked:

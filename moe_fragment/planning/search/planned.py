@@ -16,6 +16,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.penalty import Penalty, penalty
 from moe_fragment.planning.search.variants import obstacles
 from moe_fragment.planning.simulator import Prediction
+from moe_fragment.planning.trips import in_bytes
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 
 SYNCHRONOUS = "synchronous"
@@ -181,7 +182,7 @@ def planned(job: Job, fleet: Fleet, candidate: Candidate, prediction: Prediction
         fleet=fleet,
         candidate=candidate,
         prediction=prediction,
-        penalty=penalty(job, candidate),
+        penalty=penalty(in_bytes(job, fleet, prediction.step_s), candidate),
         goodput=stopped if ends(candidate) or is_better_stopped(stopped, apart) else apart,
         goodput_apart=apart,
         goodput_stopped=stopped,

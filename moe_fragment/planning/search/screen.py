@@ -15,6 +15,7 @@ from moe_fragment.planning.simulator.composes import GRADIENT
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.sync import payloads, work_s
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
+from moe_fragment.planning.trips import at_rest
 
 
 class Screen:
@@ -27,6 +28,7 @@ class Screen:
     """
 
     def __init__(self, job: Job, fleet: Fleet, candidate: Candidate) -> None:
+        self.job = job
         self._fleet, self._links = fleet, Links(fleet)
         self._clusters = len(fleet.sites)
         self._usd_per_byte = np.zeros((self._clusters,) * 2)
@@ -48,9 +50,18 @@ class Screen:
         self._exchange_s = self._exchanges(candidate) if self._crosses else 0.0
         self._verdict_s = self._transfer(0.0) if self._clusters > 1 else 0.0
 
+    @classmethod
+    def within_budget(cls, job: Job, fleet: Fleet, candidate: Candidate) -> Screen:
+        """The same where the job has a `link_share`, which is taken of a step without a sync."""
+        job = at_rest(job, fleet, candidate, lambda tried: cls(tried, fleet, candidate)._passes_s(candidate))
+        return cls(job, fleet, candidate)
+
+    def _passes_s(self, candidate: Candidate) -> float:
+        return self._inside_s + self._exchange_s / candidate.exchange_every
+
     def step_s(self, candidate: Candidate) -> float:
         """Seconds of a step at least, under its strategy, H, fragments, overlap and codec."""
-        base = self._inside_s + self._exchange_s / candidate.exchange_every
+        base = self._passes_s(candidate)
         drifts = candidate.exchange == "local" and candidate.strategy not in GRADIENT
         if not drifts:
             base += self._verdict_s

@@ -203,7 +203,7 @@ class Search:
             self._progress(f"{len(fleet.sites)} of {len(self._fleet.sites)} clusters", index / len(starts))
             for settled in self.settled(fleet, start):
                 with_rails = railed(fleet, settled)
-                screen = Screen(self._job, with_rails, settled)
+                screen = Screen.within_budget(self._job, with_rails, settled)
                 for candidate in self._strategies(settled):
                     if self._allowed(candidate):
                         yield Screened(with_rails, candidate, self._score(with_rails, candidate, screen))
@@ -239,7 +239,8 @@ class Search:
         for layout in self.layouts.best(fleet, start):
             even = self._even(fleet, layout)
             if even.exchange == "tokens" and len(fleet.sites) > 1 and even.zero < 3:
-                yield replace(even, interleave=self._parts(fleet, even))
+                ahead = self._job.ahead and even.stages == 1
+                yield replace(even, interleave=self._parts(fleet, even), ahead=ahead)
             else:
                 yield even
 
@@ -298,7 +299,7 @@ class Search:
 
     def _score(self, fleet: Fleet, candidate: Candidate, screen: Screen) -> float:
         step_s = screen.step_s(candidate)
-        factor = penalty(self._job, candidate).tokens_factor
+        factor = penalty(screen.job, candidate).tokens_factor
         goodput = availability(self._job, fleet, candidate, step_s)
         pace = candidate.sequences * self._job.sequence_length / step_s * goodput / factor
         if self._objective == "fastest":

@@ -74,6 +74,8 @@ def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]
     written_for = names[0] if names[0] in recipe.fleet().names else recipe.fleet().names[0]
     decided = _sections(row, topology, recipe.deepspeed_config(written_for))
     data |= decided | {"train": data["train"] | decided["train"]}
+    if recipe.experts.home_bias and data["experts"]["exchange"] == "tokens":
+        data["experts"]["home_bias"] = recipe.experts.home_bias
     if row.min_clusters > 1:
         data["fabric"] = {**data.get("fabric", {}), "min_clusters": row.min_clusters}
     mixture = data.get("data", {}).get("mixture")
@@ -100,7 +102,7 @@ def _new(row: Planned, topology: Topology, name: str) -> dict[str, Any]:
         "data": {"sequence_length": job.sequence_length},
         **decided,
         **({"fabric": {"min_clusters": row.min_clusters}} if row.min_clusters > 1 else {}),
-        "train": {"steps": steps, **decided["train"]},
+        "train": {"steps": steps, "optimizer": job.optimizer, **decided["train"]},
     }
 
 
@@ -161,13 +163,21 @@ def _topology(topology: Topology, row: Planned) -> dict[str, Any]:
 def _experts(row: Planned) -> dict[str, Any]:
     c = row.candidate
     exchange = "tokens" if len(row.clusters) == 1 else c.exchange
-    rows = {"rows": row.job.rows} if exchange == "tokens" and row.job.rows != "exact" else {}
-    turns = {"interleave": c.interleave} if c.interleave > 1 else {}
-    every = {"exchange_every": c.exchange_every} if c.exchange_every > 1 else {}
-    limit = (
-        {"link_bytes": f"{row.job.link_bytes:.0f} B"} if exchange == "tokens" and row.job.link_bytes else {}
-    )
-    return {"exchange": exchange, **every, **turns, **limit, **rows, "local_parallel": c.local_parallel}
+    found: dict[str, Any] = {"exchange": exchange}
+    if c.exchange_every > 1:
+        found["exchange_every"] = c.exchange_every
+    if c.interleave > 1:
+        found["interleave"] = c.interleave
+    if c.ahead:
+        found["ahead"] = True
+    if exchange == "tokens":
+        if row.job.link_bytes:
+            found["link_bytes"] = f"{row.job.link_bytes:.0f} B"
+        elif row.job.link_share:
+            found["link_share"] = row.job.link_share
+        if row.job.rows != "exact":
+            found["rows"] = row.job.rows
+    return found | {"local_parallel": c.local_parallel}
 
 
 def _placement(row: Planned) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from moe_fragment.planning.memory import Memory
 from moe_fragment.planning.parameters import training_flops_per_token
 from moe_fragment.planning.simulator.composes import ASYNCHRONOUS, PARAMETER
 from moe_fragment.planning.simulator.step import Simulator, StepState
+from moe_fragment.planning.trips import at_rest
 from moe_fragment.settings.strategies import STRATEGIES
 
 MOST_ROUNDS = 8
@@ -94,6 +95,15 @@ def predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     Raises:
         FieldError: the candidate does not fit the job or the fleet, or combines what does not compose.
     """
+    return _predict(budgeted(job, fleet, candidate), fleet, candidate)
+
+
+def budgeted(job: Job, fleet: Fleet, candidate: Candidate) -> Job:
+    """The job for a `Simulator`, which knows budgets in bytes only."""
+    return at_rest(job, fleet, candidate, lambda tried: _predict(tried, fleet, candidate).step_s)
+
+
+def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     simulator = Simulator(job, fleet, candidate)
     rare = candidate.strategy in (*PARAMETER, *ASYNCHRONOUS)
     period = math.lcm(candidate.every if rare else 1, candidate.exchange_every)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from moe_fragment.planning import plan
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.search.planned import planned
 from moe_fragment.planning.search.written import write_recipe
@@ -29,3 +30,14 @@ def test_rows_stay_as_they_are_if_tokens_travel(tmp_path: Path, exchange: Any, r
     written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
     experts = Recipe.load(written).experts
     assert (experts.exchange, experts.rows) == (exchange, rows)
+
+
+@pytest.mark.parametrize("exchange", ["tokens", "local"])
+@pytest.mark.parametrize("setting", ["link_share=0.5", "link_bytes=2MB", "home_bias=1", "ahead=true"])
+def test_so_does_all_else_about_their_trips(tmp_path: Path, exchange: Any, setting: str) -> None:
+    recipe = Recipe.load("many-experts", [f"experts.{setting}"])
+    sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
+    row = plan(job_of(recipe), sites, strategies=["allreduce"], exchange=[exchange], together=True).best
+    written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
+    like, field = recipe if exchange == "tokens" else Recipe.load("many-experts"), setting.partition("=")[0]
+    assert getattr(written.experts, field) == getattr(like.experts, field)
