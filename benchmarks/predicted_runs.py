@@ -22,6 +22,8 @@ from benchmarks.relay import Network
 
 LEARNING_RATE = 1e-5
 """Small: routing stays as even as that of the untrained router."""
+SETTLING = 48
+"""Steps until a budget that follows their length has come to rest."""
 WARM_UP, LEAST_STEPS, LEAST_PERIODS = 4, 12, 3
 NEVER = {"strategy": "local_sgd", "every": 10**6}
 SMALL_BYTES, LARGE_BYTES = 16, 8 * 2**20
@@ -87,8 +89,12 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         exchange_tokens=exchange != "local",
         exchange_every=work.exchange_every,
     )
-    if work.link_bytes:
-        limit = ExpertsConfig(link_bytes=f"{work.link_bytes} B", exchange_every=work.exchange_every)
+    if work.link_bytes or (work.link_share and rank.wiring.links):
+        limit = ExpertsConfig(
+            link_bytes=work.link_bytes and f"{work.link_bytes} B",
+            link_share=work.link_share,
+            exchange_every=work.exchange_every,
+        )
         rank.keep["stepper"].budget = Budget(limit, rank.topology, rank.fabric, model.fragmented, Position())
     model.fragmented.route_locally(exchange == "local")
     return parameters
@@ -300,7 +306,7 @@ def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
     """
     work = setting.workload
     every = math.lcm(work.exchange_every, 1 if setting.sync == NEVER else setting.every)
-    warm_up = -(-WARM_UP * work.exchange_every // every) * every
+    warm_up = -(-(SETTLING if work.link_share else WARM_UP) * work.exchange_every // every) * every
     count = max(-(-LEAST_STEPS // every), LEAST_PERIODS) * every
     wiring = Wiring(
         sizes=work.sizes, links=setting.links(), network=network, side=bool(setting.sync.get("overlap"))

@@ -89,8 +89,9 @@ class Workload:
     micro_batches: int = 1
     checkpointing: bool = False
     rows: str = "exact"
-    """As the section `experts` of a recipe has it, like the next four."""
+    """As the section `experts` of a recipe has it, like the next five."""
     link_bytes: int | None = None
+    link_share: float | None = None
     exchange_every: int = 1
     interleave: int = 1
     ahead: bool = False
@@ -123,6 +124,7 @@ class Workload:
                 "activation_checkpointing": self.checkpointing,
                 "rows": self.rows,
                 "link_bytes": self.link_bytes,
+                "link_share": self.link_share,
             }
         )
 
@@ -291,6 +293,12 @@ SETTINGS = (
         ("ahead", "200 Mbit/s", "4 ms", LOCAL_SGD),
         ("ahead, slow", "50 Mbit/s", "10 ms", LOCAL_SGD),
         ("ahead, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
+    ),
+    *usual(
+        Workload(model="small", batches=(16, 16), link_share=0.4),
+        "tokens",
+        ("share of a link", "100 Mbit/s", "4 ms", LOCAL_SGD),
+        ("share of a link, far", "50 Mbit/s", "40 ms", LOCAL_SGD),
     ),
     Setting(name="allreduce, jitter", workload=SMALL, bandwidth="100 Mbit/s", rtt="30 ms", jitter="10 ms"),
     Setting(
