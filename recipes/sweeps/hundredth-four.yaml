@@ -3,16 +3,18 @@ name: hundredth-four
 recipe: ../many-experts.yaml
 
 set:
+  model.config.hidden_size: 128
+  model.config.num_attention_heads: 8
+  model.config.num_key_value_heads: 4
   topology: four-local
   data.mixture.gamma: {prose: 0.8, code: 0.2}
   data.mixture.delta: {prose: 0.2, code: 0.8}
+  data.eval_sequences: 1024
   train.steps: 1000
-  train.eval_every: 250
-  train.learning_rate: 2.0e-2
-  train.muon_momentum: 0.8
-  train.betas: [0.8, 0.95]
+  train.warmup_steps: 150
+  train.eval_every: 1000
 
-seeds: [6, 7, 8, 9] # the settings were chosen on others
+seeds: [1, 2, 3, 4, 5]
 
 runs:
   - {name: exact}

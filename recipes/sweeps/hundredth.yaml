@@ -3,13 +3,15 @@ name: hundredth
 recipe: ../many-experts.yaml
 
 set:
+  model.config.hidden_size: 128
+  model.config.num_attention_heads: 8
+  model.config.num_key_value_heads: 4
+  data.eval_sequences: 1024
   train.steps: 1000
-  train.eval_every: 250
-  train.learning_rate: 2.0e-2
-  train.muon_momentum: 0.8
-  train.betas: [0.8, 0.95]
+  train.warmup_steps: 150
+  train.eval_every: 1000
 
-seeds: [6, 7, 8, 9] # the settings were chosen on others
+seeds: [1, 2, 3, 4, 5]
 
 runs:
   - {name: exact}
@@ -20,4 +22,5 @@ runs:
         every: 2
         codec: {pursuit: {bits: 0.63}}
         error_feedback: 0.9
-        outer: {learning_rate: 1.3, momentum: 0}
+        outer: {learning_rate: 1.0, momentum: 0}
+  - {name: exact-half-rate, seeds: [1, 2], set: {train.learning_rate: 5.0e-3}} # is the exact sum given its best?

@@ -15,6 +15,8 @@ from moe_fragment.sweep import build_table, print_table
 from moe_fragment.sweep.show import as_json
 from tests.sweep.sweeps import load, pretend
 
+DOCS = Path(__file__).parents[2] / "docs"
+
 
 @pytest.mark.parametrize(("pairs", "t"), [(2, 12.706), (6, 2.571), (10, 2.262), (40, 2.023)])
 def test_interval(pairs: int, t: float) -> None:
@@ -49,3 +51,12 @@ def test_a_sweep_ends_with_them(tmp_path: Path) -> None:
     assert "+1.00 % (+1.00 to +1.00)" in shown.getvalue()
     assert as_json(sweep, table)["paired"]["half"]["percent"] == pytest.approx(1.0)
     assert set(table.rows["bytes_per_token"]) == {2 * 7 / (5 * 16)}
+
+
+@pytest.mark.parametrize("name", ["hundredth", "hundredth-four", "hundredth-narrow"])
+def test_a_hundredth_is_as_the_page_says(name: str) -> None:
+    table = pd.read_csv(DOCS / "data" / f"{name}.csv")
+    sent = table.groupby("run")["trunk_bytes"].mean()
+    assert sent["exact"] >= 100 * sent["pursuit"]
+    for found in paired(table).values():
+        assert str(found) in (DOCS / "experiments" / "compression.md").read_text()
