@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import socket
 import threading
 import weakref
@@ -235,7 +236,9 @@ def together(fabrics_C: list[Fabric], act: Callable[[Fabric], Any]) -> list[Any]
         thread.join(patient(60.0))
     if errors:
         raise errors[0]
-    assert not any(thread.is_alive() for thread in threads), "the clusters wait for each other"
+    if any(thread.is_alive() for thread in threads):
+        faulthandler.dump_traceback(2)
+        raise AssertionError("the clusters wait for each other")
     return results
 
 

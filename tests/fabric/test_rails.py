@@ -81,7 +81,12 @@ def exchange_and_judge(fabric: Fabric) -> tuple[str, int]:
     back = fabric.reverse(route, arrived, "combine").wait()
     assert back.shape == rows.shape
     verdict = fabric.verdict(OK, [1.0])
-    return str(fabric.failure or ""), verdict.outcome
+    why = str(fabric.failure or "")
+    if verdict.outcome == FAILED:
+        # As a run does. A link that closes in the middle of a message cannot say that the step is lost, and the other
+        # side waits for this meeting to learn it.
+        fabric.begin_step(7)
+    return why, verdict.outcome
 
 
 @pytest.mark.parametrize("size", [2, 3])
