@@ -60,8 +60,7 @@ class Budget:
         fragmented.save_trips(self._thrift)
         self._sent_before: dict[int, int] = {}
         self._began_s: deque[float] = deque(maxlen=config.exchange_every + 1)
-        self._last_s = 0.0
-        """Mean of the last steps, of which tokens have travelled in one: that takes longer than the others."""
+        """Of the last steps; tokens have travelled in one of them, which takes longer than the others."""
         self._dear: tuple[str, ...] = ()
         """Pairs whose budget is not met at the highest price."""
         self._said: tuple[str, ...] = ()
@@ -76,7 +75,6 @@ class Budget:
     def begin(self) -> None:
         """A step, or another try of it."""
         self._began_s.append(time.monotonic())
-        self._last_s = (self._began_s[-1] - self._began_s[0]) / max(1, len(self._began_s) - 1)
         self._sent_before = self._fabric.meter.sent(_CHANNELS)
         own = self._fabric.cluster
         self._thrift.ask_for(
@@ -84,7 +82,7 @@ class Budget:
         )
 
     def numbers(self) -> list[float]:
-        """What this rank adds to its cluster's part of the verdict: how long the last step took, what was sent to each
+        """What this rank adds to its cluster's part of the verdict: how long a step takes, what was sent to each
         cluster in this one, and the worths of trips.
         """
         sent = self._fabric.meter.sent(_CHANNELS)
@@ -92,7 +90,8 @@ class Budget:
             sent.get(peer, 0) - self._sent_before.get(peer, 0) for peer in range(self._fabric.clusters)
         ]
         worths: list[int] = self._thrift.worths().flatten().tolist()
-        return [self._last_s / self._fabric.local_ranks, *bytes_C, *worths]
+        mean_s = (self._began_s[-1] - self._began_s[0]) / max(1, len(self._began_s) - 1)
+        return [mean_s / self._fabric.local_ranks, *bytes_C, *worths]
 
     def hear(self, verdict: Verdict, first: int) -> None:
         """Set the prices of the next step, after one that counts.

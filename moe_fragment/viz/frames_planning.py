@@ -22,6 +22,7 @@ from moe_fragment.planning.search.planned import Planned, planned
 from moe_fragment.planning.search.search import railed
 from moe_fragment.planning.simulator.spans import Span, spans
 from moe_fragment.planning.sites import fleet_of
+from moe_fragment.planning.trips import in_bytes
 from moe_fragment.topology import Topology
 from moe_fragment.viz.charts import Floats
 
@@ -163,7 +164,13 @@ class Comparison:
     def _spans(self, row: Planned, seconds: float) -> tuple[Span, ...]:
         return self._once(
             ("spans", row.job, _key(row.fleet), row.candidate, seconds),
-            lambda: spans(row.job, row.fleet, row.candidate, before=BEFORE, seconds=seconds),
+            lambda: spans(
+                in_bytes(row.job, row.fleet, row.prediction.step_s),
+                row.fleet,
+                row.candidate,
+                before=BEFORE,
+                seconds=seconds,
+            ),
         )
 
     def _once(self, key: object, make: Callable[[], Any]) -> Any:

@@ -95,12 +95,8 @@ def predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     Raises:
         FieldError: the candidate does not fit the job or the fleet, or combines what does not compose.
     """
-    return _predict(budgeted(job, fleet, candidate), fleet, candidate)
-
-
-def budgeted(job: Job, fleet: Fleet, candidate: Candidate) -> Job:
-    """The job for a `Simulator`, which knows budgets in bytes only."""
-    return at_rest(job, fleet, candidate, lambda tried: _predict(tried, fleet, candidate).step_s)
+    job = at_rest(job, fleet, candidate, lambda tried: _predict(tried, fleet, candidate).step_s)
+    return _predict(job, fleet, candidate)
 
 
 def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:

@@ -14,7 +14,7 @@ import numpy as np
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.predict import budgeted, run
+from moe_fragment.planning.simulator.predict import run
 from moe_fragment.planning.simulator.step import Simulator, StepState
 
 Doing = Literal["computes", "exchange", "sync", "sends"]
@@ -35,7 +35,7 @@ def spans(job: Job, fleet: Fleet, candidate: Candidate, *, before: int, seconds:
     """What happens from ``before`` steps ahead of a sync on, once rounds repeat.
 
     Args:
-        job: what is trained.
+        job: what is trained; a share of the links `in_bytes`.
         fleet: on what.
         candidate: how.
         before: steps.
@@ -44,7 +44,7 @@ def spans(job: Job, fleet: Fleet, candidate: Candidate, *, before: int, seconds:
     Raises:
         FieldError: the candidate does not fit the job or the fleet.
     """
-    simulator = Simulator(budgeted(job, fleet, candidate), fleet, candidate)
+    simulator = Simulator(job, fleet, candidate)
     rounds = 2 + before // candidate.every
     index = rounds * candidate.every - before
     run(simulator, 0, index)
