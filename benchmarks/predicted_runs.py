@@ -279,18 +279,27 @@ def measure_compute(work: Workload, exchange: str) -> tuple[Compute, float]:
 
     And others' share of the cores.
     """
+    every = work.exchange_every
     with fleet.start(Wiring(sizes=work.sizes)) as (group,):
         group.run(build, work, NEVER, exchange)
-        group.run(steps, work, 0, WARM_UP, 0)
-        timed = undisturbed(group, steps, work, WARM_UP, LEAST_STEPS)
-    seconds = iter([computed_s(answer) for answer in timed.answers])
+        group.run(steps, work, 0, WARM_UP * every, 0)
+        timed = undisturbed(group, steps, work, WARM_UP * every, counted(every))
+    seconds = iter([computed_s(answer, every) for answer in timed.answers])
     return Compute(tuple(max(next(seconds) for _ in range(size)) for size in work.sizes)), timed.others
 
 
-def computed_s(answer: Mapping[str, Any]) -> float:
-    """Median seconds of a rank's steps apart from what it waited for other clusters."""
-    took = periods(answer["ends"], 1)
-    return statistics.median(step - waited for step, waited in zip(took, answer["waits"], strict=True))
+def computed_s(answer: Mapping[str, Any], every: int) -> float:
+    """Seconds of a rank's step apart from what it waited for other clusters; the median over periods of `every` steps,
+    since the one in which tokens travel computes longer than those between.
+    """
+    waited = [0.0, *itertools.accumulate(answer["waits"])]
+    busy = [end - wait for end, wait in zip(answer["ends"], waited, strict=True)]
+    return statistics.median(periods(busy, every)) / every
+
+
+def counted(every: int) -> int:
+    """How many steps are measured of what repeats after `every`."""
+    return max(-(-LEAST_STEPS // every), LEAST_PERIODS) * every
 
 
 def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
@@ -307,7 +316,7 @@ def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
     work = setting.workload
     every = math.lcm(work.exchange_every, 1 if setting.sync == NEVER else setting.every)
     warm_up = -(-(SETTLING if work.link_share else WARM_UP) * work.exchange_every // every) * every
-    count = max(-(-LEAST_STEPS // every), LEAST_PERIODS) * every
+    count = counted(every)
     wiring = Wiring(
         sizes=work.sizes, links=setting.links(), network=network, side=bool(setting.sync.get("overlap"))
     )
