@@ -29,6 +29,8 @@ from moe_fragment.topology import Topology
 from moe_fragment.train.balance import balance_of
 from moe_fragment.train.loss import Batch, micro_batch_losses
 from moe_fragment.train.model import outline
+from moe_fragment.train.stages import alone, pieces
+from moe_fragment.train.stages import run as run_stage
 
 CLUSTERS = ("ada", "bob")
 TOLERANCE = 1e-5
@@ -91,6 +93,19 @@ SPECIAL: dict[str, dict[str, Any]] = {
     "zaya": {"num_experts_per_tok": 1},
 }
 """What single families need besides."""
+BETWEEN = {
+    "num_hidden_layers": 4,
+    "num_layers": 4,
+    "sliding_window": 4,
+    "use_sliding_window": True,
+    "max_window_layers": 2,
+    "attention_chunk_size": 4,
+    "embedding_multiplier": 3.0,
+    "logits_scaling": 2.0,
+    "logit_scale": 0.5,
+    "final_logit_softcapping": 1.0,
+}
+"""Fields that a stage of a pipeline could get wrong."""
 
 
 @dataclass(frozen=True)
@@ -107,11 +122,13 @@ class Result:
     """Largest difference of a parameter's, relative to its norm."""
     refused: str = ""
     """Why it cannot be trained, if so."""
+    staged: float | None = None
+    """See `in_stages`."""
 
     @property
     def equal(self) -> bool:
         """Whether fragments compute what the whole does."""
-        return not self.refused and max(self.logits, self.gradients) < TOLERANCE
+        return not self.refused and max(self.logits, self.gradients, self.staged or 0.0) < TOLERANCE
 
 
 def families() -> list[str]:
@@ -177,7 +194,38 @@ def compare(family: str) -> Result:
         float(
             torch.tensor(list(distances(whole, parts))).max()
         ),  # unlike Python's, not a number if any is not
+        staged=in_stages(family),
     )
+
+
+def in_stages(family: str) -> float | None:
+    """Largest difference of logits, relative to the largest, where a model of four layers runs in stages of one; None if
+    it cannot be cut. What families do between layers is set to something that shows.
+    """
+    known = inspect.signature(CONFIG_MAPPING[family]).parameters
+    fields = {
+        name: value * 2 for name, value in SPECIAL.get(family, {}).items() if name.endswith("layer_types")
+    }
+    fields |= {name: value for name, value in BETWEEN.items() if name in known}
+    if family == "qwen4_exp_text":  # whose fourth layer would be of a kind that has no defaults
+        fields["num_hidden_layers"] = 3
+    torch.manual_seed(0)
+    configuration = small(family, **fields)
+    whole = AutoModelForCausalLM.from_config(
+        configuration, dtype=torch.float32, attn_implementation="eager"
+    ).eval()
+    try:
+        count = len(pieces(whole))
+    except ValueError:
+        return None
+    hidden = tokens = torch.randint(0, SMALL["vocab_size"], (2, 13))
+    with torch.no_grad():
+        for parameter in whole.parameters():
+            parameter.add_(0.05 * torch.randn_like(parameter))
+        expected_BSV = whole(input_ids=tokens, use_cache=False).logits
+        for index in range(count):
+            hidden, _ = run_stage(*alone(whole, index), hidden)
+    return float((hidden - expected_BSV).abs().max() / expected_BSV.abs().max())
 
 
 def run(model: Any, batches: Sequence[Batch]) -> torch.Tensor:
@@ -209,11 +257,11 @@ def render(results: Sequence[Result]) -> str:
     """Two tables in Markdown: what can be trained, and what cannot."""
     able = [result for result in results if not result.refused]
     rows = [
-        "| `model.architecture` | class | balanced by | logits | gradients |",
-        "|---|---|---|---|---|",
+        "| `model.architecture` | class | balanced by | logits | gradients | in stages |",
+        "|---|---|---|---|---|---|",
         *(
             f"| `{one.family}` | {one.architecture} | {one.balance or 'nothing'} "
-            f"| {one.logits:.0e} | {one.gradients:.0e} |"
+            f"| {one.logits:.0e} | {one.gradients:.0e} | {'no' if one.staged is None else f'{one.staged:.0e}'} |"
             for one in able
         ),
         "",
@@ -231,7 +279,8 @@ def main() -> None:
         __doc__,
         """  balanced by   what keeps experts equally busy: a loss, a selection bias that follows the load, or nothing
   logits        largest difference between fragments and whole, relative to the largest logit
-  gradients     largest difference of a parameter's gradient, relative to its norm""",
+  gradients     largest difference of a parameter's gradient, relative to its norm
+  in stages     the same of logits where it is cut into the stages of a pipeline; no if it cannot be""",
     )
     parser.add_argument(
         "family", nargs="*", help="model types of transformers; default all that have experts"

@@ -14,6 +14,7 @@ from typing import Any
 
 from torch import nn
 
+from moe_fragment.models.fragment import expert_layers
 from moe_fragment.schema import ConfigError
 
 EMBEDDING, NORM, HEAD = "embed_tokens", "norm", "lm_head"
@@ -28,21 +29,26 @@ class Piece:
     module: nn.Module
 
 
-def pieces(model: Any) -> list[Piece]:
+def pieces(model: Any, asked_by: str = "deepspeed: pipeline.stages") -> list[Piece]:
     """The pieces of a whole model, in the order in which they run.
 
     Raises:
-        ConfigError: the model is no such row.
+        ConfigError: the model is no such row; it names the field `asked_by`.
     """
     decoder, head = model.base_model, getattr(model, HEAD, None)
     children = dict(decoder.named_children())
-    unknown = children.keys() - {EMBEDDING, "layers", NORM, _WITHOUT_WEIGHTS}
+    unknown = {*children, *decoder._parameters} - {EMBEDDING, "layers", NORM, _WITHOUT_WEIGHTS}
     lacks = {EMBEDDING, "layers", NORM} - children.keys()
     if decoder is model or not isinstance(head, nn.Module) or unknown or lacks:
         what = f"has {min(unknown)}" if unknown else f"lacks {min(lacks)}" if lacks else "has another head"
         raise ConfigError(
-            f"deepspeed: pipeline.stages: {type(model).__name__} cannot be cut into stages: it {what}; expected an "
+            f"{asked_by}: {type(model).__name__} cannot be cut into stages: it {what}; expected an "
             f"embedding, layers, a norm and {HEAD}"
+        )
+    if model.config.model_type == "kolibri1_1" or "shared" in getattr(decoder.config, "indexer_types", ()):
+        raise ConfigError(
+            f"{asked_by}: {type(model).__name__} cannot be cut into stages: its layers hand each other more than "
+            f"hidden vectors"
         )
     layers = [Piece(f"layers.{number}", layer) for number, layer in enumerate(decoder.layers)]
     return [Piece(EMBEDDING, decoder.embed_tokens), *layers, Piece(NORM, decoder.norm), Piece(HEAD, head)]
@@ -89,6 +95,13 @@ def cut(model: Any, stage: StageRange) -> None:
         if f"layers.{number}" in kept:
             layers.add_module(str(number), layer)
     decoder.layers = layers
+    if kinds := getattr(decoder.config, "layer_types", None):
+        decoder.config = copy.copy(
+            decoder.config
+        )  # in which it looks up a layer's mask by its place in the row
+        decoder.config.layer_types = [kinds[int(number)] for number in layers._modules]
+    if not stage.is_first and hasattr(decoder, "embedding_multiplier"):
+        decoder.embedding_multiplier = 1
     if NORM not in kept:
         decoder.norm = nn.Identity()
     if EMBEDDING not in kept and not (tied and HEAD in kept):
@@ -100,12 +113,11 @@ def cut(model: Any, stage: StageRange) -> None:
 def alone(model: Any, index: int) -> tuple[Any, StageRange]:
     """A copy of one piece of a whole model as a stage of its own."""
     decoder, stage = model.base_model, StageRange(index, index + 1, len(pieces(model)))
-    held = decoder.layers, decoder.norm, decoder.embed_tokens, model.lm_head
-    cut(model, stage)
-    try:
-        return copy.deepcopy(model), stage
-    finally:
-        decoder.layers, decoder.norm, decoder.embed_tokens, model.lm_head = held
+    part, its_decoder = copy.copy(model), copy.copy(decoder)
+    its_decoder._modules = {**decoder._modules}
+    part._modules = {**model._modules, model.base_model_prefix: its_decoder}
+    cut(part, stage)
+    return copy.deepcopy(part), stage
 
 
 def run(model: Any, stage: StageRange, inputs: Any, **options: Any) -> tuple[Any, Any]:
@@ -118,12 +130,16 @@ def run(model: Any, stage: StageRange, inputs: Any, **options: Any) -> tuple[Any
         options: for the decoder.
 
     Returns:
-        hidden vectors [B, S, D], or of the last stage logits [B, S, V]; and the decoder's outputs.
+        hidden vectors [B, S, D], or of the last stage logits [B, S, V]; and all outputs.
     """
     source = {"input_ids": inputs} if stage.is_first else {"inputs_embeds": inputs}
-    outputs = model.base_model(**source, use_cache=False, **options)
-    hidden_BSD = outputs.last_hidden_state
-    return (model.lm_head(hidden_BSD) if stage.is_last else hidden_BSD), outputs
+    if not stage.is_last:
+        outputs = model.base_model(**source, use_cache=False, **options)
+        return outputs.last_hidden_state, outputs
+    if not expert_layers(model, may_have_none=True):  # of whose routers' logits a family would want a loss
+        options["output_router_logits"] = False
+    outputs = type(model).forward(model, **source, use_cache=False, **options)  # it may scale or cap logits
+    return outputs.logits, outputs
 
 
 def parameters_of(module: nn.Module) -> Iterator[nn.Parameter]:

@@ -9,7 +9,7 @@ import re
 
 import pytest
 
-from benchmarks.families import compare, small
+from benchmarks.families import compare, in_stages, small
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.model import outline
 
@@ -50,3 +50,14 @@ def test_an_attention_that_a_family_lacks_is_named_as_recipes_do() -> None:
         ConfigError, match=r"^model\.attention: sdpa: GptOssForCausalLM does not .*; use eager$"
     ):
         outline(small("gpt_oss"), "sdpa")
+
+
+@pytest.mark.parametrize("family", ["granitemoe", "cohere2_moe", "qwen2_moe", "gpt_oss"])
+def test_stages_do_what_a_family_does_between_its_layers(family: str) -> None:
+    """Scale the embedding and the logits, and give each layer the mask of its kind."""
+    assert in_stages(family) == 0
+
+
+@pytest.mark.parametrize("family", ["zaya", "kolibri1_1"])
+def test_layers_that_hand_on_more_than_hidden_vectors_are_not_cut(family: str) -> None:
+    assert in_stages(family) is None
