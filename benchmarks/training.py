@@ -121,6 +121,7 @@ def build_fragmented(
     rows: str = "exact",
     stays: bool = False,
     apart: bool = False,
+    chain: Any = None,
 ) -> int:
     """Model, engine and stepper of this package; returns the parameters of the whole model.
 
@@ -134,6 +135,7 @@ def build_fragmented(
         interleave, ahead, rows: of the recipe's `experts`.
         stays: whether tokens use the experts of their own cluster only.
         apart: whether steps are those between two merges of a DiLoCo, which sum no gradient.
+        chain: the `Cut` of a pipeline across the clusters.
     """
     from moe_fragment.placement import place_experts
     from moe_fragment.settings.deepspeed import load_deepspeed_config
@@ -145,8 +147,9 @@ def build_fragmented(
     rank.keep |= {"before": fleet.held_bytes(), "stages": stages, "micro_batches": micro_batches}
     model = stock_model(case)
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    placement = place_experts(
-        rank.topology, num_experts=case.experts, layers=range(case.layers), policy="even"
+    experts = {"num_experts": case.experts, "layers": range(case.layers)}
+    placement = (
+        chain.placement(rank.topology.names, **experts) if chain else place_experts(rank.topology, **experts)
     )
     config = load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-{case.dtype}.json")
     engine = build_engine(
@@ -158,13 +161,14 @@ def build_fragmented(
         rows=ROW_LEVELS[rows],  # type: ignore[index]
         turns=interleave,
         ahead=ahead,
+        chain=chain,
         accumulation=micro_batches,
         learning_rate=LEARNING_RATE,
         betas=(0.9, 0.99),
         eps=1e-8,
         weight_decay=0.1,
     )
-    engine.fragmented.route_locally(stays)
+    engine.fragmented.route_locally(stays or chain is not None)
     sync = SyncConfig(strategy="diloco" if apart else "allreduce")
     rank.keep["stepper"] = Stepper(
         engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM, sync=sync

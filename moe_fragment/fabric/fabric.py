@@ -200,6 +200,10 @@ class Fabric(Decisions):
             return self._submit(self._side_collective, act, arguments, side_step, thread=self._side_thread)
         return self._submit(self._collective, act, arguments)
 
+    def over_the_rail(self, act: Callable[[Rail], T]) -> T | None:
+        """What `act` makes of this gateway's rail, in the thread that asks; None after a failure of the step."""
+        return self._collective(lambda rail, *_: act(rail), ())[1]
+
     def _collective(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
         assert self._rail is not None, "only gateways communicate over a rail"
         if self.failure is not None:

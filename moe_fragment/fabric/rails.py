@@ -10,6 +10,7 @@ that it waits for on its way. Each exchange is legal with zero bytes for any pee
 links; its peers notice, fail too, and everybody meets again.
 
 Several exchanges may be on their way at once: one thread posts them, and another one collects in the same order.
+Neighbours in a chain of clusters have messages of their own before them (`hand`, `take`).
 """
 
 from __future__ import annotations
@@ -166,18 +167,53 @@ class Rail:
             ExchangeError: there are no links.
         """
         self._sequence += 1
-        mine = Frame(self._step, self._sequence, KINDS.index(kind))
+        sent = {cluster: data for cluster, data in enumerate(send_C) if to is None or cluster in to}
+        timeout_s = self._patience_s if self._sequence == 1 else self._timeout_s
+        return self._put(kind, self._sequence, sent, channel, timeout_s)
+
+    def _put(
+        self, kind: str, number: int, sent: Mapping[int, torch.Tensor], channel: str, timeout_s: float
+    ) -> Posted:
+        mine = Frame(self._step, number, KINDS.index(kind))
+        links = dict(self.links)
         if not self._connected:
             raise ExchangeError(f"{self._place(mine)} failed: the rail is not connected")
-        links = dict(self.links)
-        sending = {link: cluster for cluster, link in links.items() if to is None or cluster in to}
+        sending = {link: cluster for cluster, link in links.items() if cluster in sent}
         for link, cluster in sending.items():
-            data = send_C[cluster]
+            data = sent[cluster]
             stamp = self.emulator.reserve(cluster, data.numel() + FRAME_BYTES) if self.emulator else 0.0
             link.put(Frame(mine.step, mine.sequence, mine.kind, data.numel(), stamp), data)
             self._meter.count(cluster, channel, sent=data.numel(), sent_framing=FRAME_BYTES)
-        timeout_s = self._patience_s if self._sequence == 1 else self._timeout_s
         return Posted(mine, channel, links, tuple(sending), timeout_s)
+
+    def hand(self, cluster: int, number: int, data: torch.Tensor, channel: str) -> None:
+        """Send one cluster a message that the others know nothing of, before the step's first exchange.
+
+        One thread at a time hands something to a cluster, and one takes from it. Either may wait as long as a step.
+
+        Args:
+            cluster: its index.
+            number: of the message among those to it in this step.
+            data: uint8 [n], contiguous, in host memory.
+            channel: what the meter files it under.
+
+        Raises:
+            ExchangeError: see `send`.
+        """
+        self.send(self._put("handover", number, {cluster: data}, channel, self._patience_s))
+
+    def take(self, cluster: int, number: int, size_bytes: int, channel: str) -> torch.Tensor:
+        """What a cluster hands to this one; see there.
+
+        Raises:
+            ExchangeError: see `exchange`.
+        """
+        awaited = self._put("handover", number, {}, channel, self._patience_s)
+        if cluster not in awaited.links:
+            raise ExchangeError(
+                f"{self._place(awaited.frame)} failed: no link to cluster {self._names[cluster]}"
+            )
+        return self.collect(awaited, [size_bytes] * len(self._names), source=(cluster,))[cluster]
 
     def send(self, posted: Posted) -> None:
         """Send what was put on the links, while another thread collects.

@@ -51,7 +51,7 @@ class Frame:
         return (self.step, self.sequence, self.kind) == (other.step, other.sequence, other.kind)
 
 
-KINDS = ("dispatch", "combine", "trunk", "verdict", "heal", "farewell")
+KINDS = ("dispatch", "combine", "trunk", "verdict", "heal", "farewell", "handover")
 FAREWELL = KINDS.index("farewell")
 """Says why the link ends; `sequence` is 1 if the step is lost, 0 if the sender does not know."""
 

@@ -24,8 +24,10 @@ from moe_fragment.schema import (
     override_field,
     parse_yaml,
 )
+from moe_fragment.settings.chain import ChainConfig
 from moe_fragment.settings.data import BYTES, DataConfig
 from moe_fragment.settings.deepspeed import (
+    MEASURED,
     check_deepspeed_config,
     decided,
     is_bf16,
@@ -61,6 +63,7 @@ class Recipe(Section):
     placement: PlacementConfig = PlacementConfig()
     experts: ExpertsConfig = ExpertsConfig()
     sync: SyncConfig = SyncConfig()
+    chain: ChainConfig | None = None
     fabric: FabricConfig = FabricConfig()
     train: TrainConfig
     deepspeed: DeepSpeedConfig
@@ -107,6 +110,7 @@ class Recipe(Section):
             ("train.shares", self.train.shares if isinstance(self.train.shares, dict) else {}),
             ("deepspeed.clusters", self.deepspeed.clusters),
             ("experts.local_parallel", self._local_shares),
+            ("chain.layers", self.given_layers or {}),
         ):
             for name in named:
                 if name not in topology.names:
@@ -133,16 +137,18 @@ class Recipe(Section):
                     f"{where}: deepspeed.clusters.{name}: bf16 on one cluster and fp32 on another; the rows they "
                     f"exchange need one precision"
                 )
-        if topology.num_rails % self.stages:
+        if self.chain is not None:
+            self._check_chain(topology, where)
+        elif topology.num_rails % self.stages:
             raise ConfigError(
                 f"{where}: topology.rails: expected a multiple of the {self.stages} stages (pipeline.stages), so that "
                 f"each stage has as many, got {topology.num_rails}"
             )
         for name, size in zip(topology.names, topology.sizes, strict=True):
-            width = size // self.stages
+            width = size // self.stages_of(name)
             given = len(self._local_shares.get(name, [0] * width))
             if given != width:
-                whose = "cluster's" if self.stages == 1 else "stage's"
+                whose = "cluster's" if width == size else "stage's"
                 raise ConfigError(
                     f"{where}: experts.local_parallel.{name}: expected a share for each of the {whose} {width} ranks, "
                     f"got {given}"
@@ -203,6 +209,45 @@ class Recipe(Section):
                 f"train apart (experts.exchange: local, sync.strategy: {self.sync.strategy}) do not know"
             )
 
+    def _check_chain(self, topology: Topology, where: str) -> None:
+        """Refuse what is about copies of the trunk or experts elsewhere, of which a chain has none."""
+        for section, keeps in (("placement", "adopted"), ("experts", "local_parallel"), ("sync", "")):
+            given = getattr(self, section)
+            usual = type(given)().model_dump()
+            for field, value in given.model_dump().items():
+                if value != usual[field] and field != keeps:
+                    hint = "; the chain has its own, chain.rows" if field == "rows" else ""
+                    raise ConfigError(
+                        f"{where}: {section}.{field}: has no effect with a chain, in which a layer and all its experts "
+                        f"are on one cluster{hint}"
+                    )
+        for field, is_given, why in (
+            ("train.shares", self.train.shares == "auto", "every cluster computes all sequences"),
+            ("fabric.stale_experts", self.fabric.stale_experts is not None, "all go back to one checkpoint"),
+        ):
+            if is_given:
+                raise ConfigError(f"{where}: {field}: has no effect with a chain, where {why}")
+        if self.train.only_measure:
+            raise ConfigError(
+                f"{where}: chain: clusters are measured with the whole model; measure them by a recipe without a chain"
+            )
+        if len(topology.names) == 1:
+            raise ConfigError(f"{where}: chain: expected two clusters or more, the topology has one")
+        for name in topology.names:
+            stages, given = self.stages_of(name), self.given_layers
+            if given is not None and name not in given:
+                raise ConfigError(f"{where}: chain.layers.{name}: required, but not given")
+            if given is not None and given[name] < stages:
+                raise ConfigError(
+                    f"{where}: chain.layers.{name}: expected one for each of its {stages} stages at least, got "
+                    f"{given[name]}"
+                )
+            if stages > 1 and partition_method(self.deepspeed_config(name)) == MEASURED:
+                raise ConfigError(
+                    f"{where}: deepspeed: pipeline.partition: {MEASURED} finds one cut for all clusters, which in a "
+                    f"chain have different layers; take parameters or uniform"
+                )
+
     def _check_through(self, topology: Topology, where: str) -> None:
         """Refuse what would pass through a store in every step, or not at all."""
         if self.sync.is_gradient:
@@ -232,7 +277,7 @@ class Recipe(Section):
             ("stages", stages, pipeline_stages(theirs)),
             ("partition", partition_method(config), partition_method(theirs)),
         ):
-            if own != other and (stages > 1 or field == "stages"):
+            if own != other and (stages > 1 or field == "stages") and self.chain is None:
                 raise ConfigError(
                     f"{where}: deepspeed: pipeline.{field}: {own} on cluster {name}, {other} on cluster {first}; a "
                     f"layer must be on the same stage of all clusters, or their tokens would not meet"
@@ -246,8 +291,17 @@ class Recipe(Section):
 
     @property
     def stages(self) -> int:
-        """Stages of the pipeline in each cluster; 1 for none."""
-        return pipeline_stages(self.deepspeed_config(self.fleet().names[0]))
+        """Stages of the pipeline in each cluster; 1 for none. In a chain they may differ, see `stages_of`."""
+        return self.stages_of(self.fleet().names[0])
+
+    def stages_of(self, cluster: str) -> int:
+        """Stages of the pipeline in one cluster; 1 for none."""
+        return pipeline_stages(self.deepspeed_config(cluster))
+
+    @property
+    def given_layers(self) -> dict[str, int] | None:
+        """How many layers each cluster of a chain is to hold; None if the recipe does not say."""
+        return self.chain.layers if self.chain is not None and isinstance(self.chain.layers, dict) else None
 
     @property
     def run_directory(self) -> Path:
@@ -276,7 +330,7 @@ class Recipe(Section):
 
     def local_shares(self, topology: Topology, cluster: str) -> list[float] | None:
         """Each rank's share of the experts of a cluster, or of its stage; None where every rank has them all."""
-        width = topology.sizes[topology.index(cluster)] // self.stages
+        width = topology.sizes[topology.index(cluster)] // self.stages_of(cluster)
         if width == 1:
             return None
         return [1.0] * width if self.experts.local_parallel is True else self._local_shares.get(cluster)
@@ -312,7 +366,7 @@ class Recipe(Section):
         Args:
             topology: the fleet.
             reading: indices of the clusters that read data in this step; None for all. The share of the others is left
-                out, or read by these under `train.keep_batch`.
+                out, or read by these under `train.keep_batch` and in a chain.
 
         Raises:
             ValueError: shares leave out a cluster, or are all zero.
@@ -330,7 +384,7 @@ class Recipe(Section):
         if reading is None:
             return split_batch(self.train.batch, weights)
         left = [weight if cluster in reading else 0.0 for cluster, weight in enumerate(weights)]
-        if self.train.keep_batch and any(left):
+        if (self.train.keep_batch or self.chain is not None) and any(left):
             return split_batch(self.train.batch, left)
         whole = split_batch(self.train.batch, weights)
         return tuple(count if cluster in reading else 0 for cluster, count in enumerate(whole))

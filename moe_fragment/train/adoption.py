@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from moe_fragment.fabric import Fabric
-from moe_fragment.placement import Placement
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.copies import kept_copy
 
@@ -25,15 +24,14 @@ class Adoption:
     Args:
         recipe: says after how long.
         fabric: knows who is lost.
-        placement: who holds what.
+        needed: indices of the clusters that hold something which nobody else has.
         directory: this cluster's run directory, where copies of others' experts may be.
     """
 
-    def __init__(self, recipe: Recipe, fabric: Fabric, placement: Placement, directory: Path) -> None:
+    def __init__(self, recipe: Recipe, fabric: Fabric, needed: Sequence[int], directory: Path) -> None:
         self._after_s = recipe.fabric.adopt_after_s
         self._fabric, self._directory = fabric, directory
-        self._needed = [cluster for cluster in range(len(placement.clusters)) if placement.is_needed(cluster)]
-        """Those that hold experts which nobody else has."""
+        self._needed = needed
         self._lost_at_s: dict[int, float] = {}
         self._looked_at_s: dict[int, float] = {}
         self._ready: list[str] = []

@@ -29,12 +29,13 @@ class RouterBalance:
         model: fragmented, or a stage of such a model.
         fabric: of this rank.
         rate: what a stock router's biases move by in a step; 0 leaves them, None is the usual `RATE`.
+        alone: no other cluster has these layers.
     """
 
-    def __init__(self, model: Any, fabric: Fabric, rate: float | None = None) -> None:
+    def __init__(self, model: Any, fabric: Fabric, rate: float | None = None, *, alone: bool = False) -> None:
         self._model = model
         self._fragmented: Fragmented = model.fragmented
-        self._fabric = fabric
+        self._summed = fabric.cluster_sum if alone else fabric.fleet_sum
         self._rate = RATE if rate is None else rate
         self._is_own = model.config.model_type == "moe_fragment"
         if self._is_own:
@@ -63,7 +64,7 @@ class RouterBalance:
             if own:
                 load_LE[own] = router_load(self._model).double().cpu()
             reset_router_load(self._model)
-        return self._fabric.fleet_sum(load_LE)[own]
+        return self._summed(load_LE)[own]
 
     def move(self, load_LE: torch.Tensor | None) -> None:
         """Take a step with what `fleet_load` said."""

@@ -93,11 +93,7 @@ class Beginning:
             for steps in heard
             for step, names in steps.items()
         }
-        if self._recipe.sync.is_asynchronous:
-            # What a lost cluster had saved before others came as far without it is not what they went on from.
-            saved = [
-                [step for step in steps if at not in absent.get(step, ())] for at, steps in enumerate(saved)
-            ]
+        saved = self._usable(saved, absent)
         shares = any(saved) and bool(set.intersection(*map(set, filter(None, saved))))
         if not self._stepper.meets and not shares:
             # Stopped each at a step of its own, before any that all were to save: the one that is furthest goes on, and
@@ -126,6 +122,13 @@ class Beginning:
             except FleetError as lost:
                 raise FleetError("; without it, ".join([*damages, str(lost)])) from None
         return self.go_on_from(step)
+
+    def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:
+        """The steps to choose from, of those that each cluster has saved."""
+        if not self._recipe.sync.is_asynchronous:
+            return saved
+        # What a lost cluster had saved before others came as far without it is not what they went on from.
+        return [[step for step in steps if at not in absent.get(step, ())] for at, steps in enumerate(saved)]
 
     def _stalest(
         self, step: int, without: Sequence[int], absent: Absent, saved: Sequence[Sequence[int]]
@@ -196,7 +199,7 @@ class Beginning:
             ConfigError, FleetError: `error`, if there is one; or what is wrong elsewhere.
         """
         agreement = self._stepper.sync.agreement()
-        if fresh or self._recipe.sync.is_gradient:
+        if (fresh or self._recipe.sync.is_gradient) and self._trained.cut is None:
             agreement["trunk"] = trunk_checksum(self._stepper.shards, self._fabric)
         heard = self._fabric.gather("begin", [str(error) if error else None, agreement])
         if error is not None:
@@ -251,7 +254,7 @@ class Beginning:
             together = min(common)
             self._fabric.everyone(self._put_back, step, own, together)
             heard = [[together] if found else [] for found in heard]
-        wanted = _digest(self._trained.placement)
+        wanted = _digest(self._trained.placement, self._trained.chain)
         return [cluster for cluster, found in enumerate(heard) if found and found[0] != wanted]
 
     def _put_back(self, step: int, own: Sequence[str], together: str) -> None:
@@ -282,11 +285,14 @@ class Beginning:
             earlier=earlier,
             gives=gives,
         )
-        own = {
+        own: dict[str, object] = {
             "cluster": self._place.cluster,
             "data": self._data.fingerprint,
             "placement": self._trained.placement,
+            "chain": self._trained.chain,
         }
+        if self._trained.chain:
+            own["absent"] = [name for name in self._clusters if name not in self._trained.chain]
         sizes = self._stepper.shards.canonical_sizes
         note = healing.run(list(sizes), own, self._saver.lock, self._check_fits)
         if note:
@@ -370,8 +376,10 @@ class Beginning:
 
 
 def _placement_of(checkpoint: Path) -> str:
-    return _digest(Checkpoint(checkpoint).manifest.placement)
+    manifest = Checkpoint(checkpoint).manifest
+    return _digest(manifest.placement, manifest.chain)
 
 
-def _digest(placement: Placement) -> str:
-    return hashlib.blake2b(json.dumps(placement.to_dict()).encode(), digest_size=16).hexdigest()
+def _digest(placement: Placement, chain: Mapping[str, int]) -> str:
+    said = json.dumps([placement.to_dict(), sorted(chain.items())])
+    return hashlib.blake2b(said.encode(), digest_size=16).hexdigest()

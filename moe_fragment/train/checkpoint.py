@@ -79,6 +79,8 @@ class Manifest:
     """Whose moments are in it."""
     absent: list[str] = field(default_factory=list)
     """Clusters that took no part in the step; the others have gone on without them."""
+    chain: dict[str, int] = field(default_factory=dict)
+    """Decoder layers of each cluster that holds any, in order; empty where all have all."""
 
     def to_json(self) -> dict[str, Any]:
         """What the manifest file holds."""

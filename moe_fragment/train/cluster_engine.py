@@ -26,6 +26,15 @@ class StageTimes:
     """Time from the start of the step's first micro-batch, on any stage, to the end of this rank's last backward."""
 
 
+@dataclass(frozen=True)
+class Shared:
+    """Trunk parameters of which several clusters of a chain have a copy: a tied embedding, or none."""
+
+    names: frozenset[str]
+    among: tuple[int, ...]
+    """Indices of these clusters; the first of the chain is one of them."""
+
+
 class ClusterEngine:
     """What a rank trains with: DeepSpeed's engine around the model, or its part of it.
 
@@ -44,6 +53,8 @@ class ClusterEngine:
     """Which stage of a pipeline runs what, for people."""
     times: StageTimes | None = None
     """Times of the last `run`, in a pipeline."""
+    shared: Shared | None = None
+    """What other clusters have of this one's trunk; None if all have all of it."""
 
     def __init__(
         self,
@@ -105,14 +116,9 @@ class ClusterEngine:
 
         def backward(index: int, losses: Losses) -> None:
             nonlocal tokens
-            if self._ahead is not None and hasattr(self.deepspeed.optimizer, "clear_backward_seen_flag"):
-                # ZeRO tells one backward from the next by a forward between them.
-                self.deepspeed.optimizer.clear_backward_seen_flag()
-            self.deepspeed.backward(losses.total * factor)
+            self.backward(losses.total * factor, last=index + 1 == len(batches))
             tokens += losses.tokens
             cross_entropy.add_(losses.cross_entropy.double())
-            if index + 1 < len(batches):
-                self.deepspeed.step()
 
         # A forward whose tokens stay would never give way, and hold its activations beside all of the last one's.
         if self._ahead is not None and not self.fragmented.stays:
@@ -121,6 +127,15 @@ class ClusterEngine:
             for index in range(len(batches)):
                 backward(index, forward(index))
         return tokens, float(cross_entropy)
+
+    def backward(self, loss: torch.Tensor, *, last: bool) -> None:
+        """Of the next micro-batch, whatever forwards have run since its own; after the `last` gradients are reduced."""
+        if hasattr(self.deepspeed.optimizer, "clear_backward_seen_flag"):
+            # ZeRO tells one backward from the next by a forward between them.
+            self.deepspeed.optimizer.clear_backward_seen_flag()
+        self.deepspeed.backward(loss)
+        if not last:
+            self.deepspeed.step()
 
     @torch.no_grad()
     def evaluate(self, batches: Sequence[Batch]) -> tuple[float, float]:

@@ -197,7 +197,9 @@ class Copies:
 
 
 def sole_experts(manifest: Manifest) -> list[str]:
-    """Canonical names of what only the cluster of a checkpoint holds."""
+    """Canonical names of what only the cluster of a checkpoint holds; in a chain that is all."""
+    if manifest.chain:
+        return [*manifest.sizes]
     placement = manifest.placement
     own = (placement.clusters.index(manifest.cluster),)
     return [

@@ -13,6 +13,7 @@ S sequence length.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Sequence
 from fractions import Fraction
@@ -60,13 +61,10 @@ class ClusterData:
     ) -> None:
         mixtures = config.mixtures(clusters)
         self.config = config
-        self.cluster = clusters[cluster_index]
         self.tokenizer = tokenizer or load_tokenizer(config.tokenizer)
         self.domains = tuple(config.domains)
         self._mixtures = mixtures
-        self._schedule, self._drawn = mixture_schedule(list(mixtures[self.cluster].values()))
         self._packed: dict[str, _Packed] = {}
-        self._shares: dict[str, range] = {}
         cache = cache_folder(config.cache_dir)
         tokenizer_hash = tokenizer_fingerprint(self.tokenizer)
         hashes = {}
@@ -78,10 +76,8 @@ class ClusterData:
                 tokens = stored_tokens(name, documents, path, self.tokenizer, config.tokenizer)
             except OSError as error:  # what is read has been explained by now
                 raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
-            users = [cluster for cluster in clusters if mixtures[cluster][name]]
-            self._packed[name] = packed = _Packed(name, tokens, config, len(users))
-            if self.cluster in users:
-                self._shares[name] = range(users.index(self.cluster), packed.train, len(users))
+            self._packed[name] = _Packed(name, tokens, config, len(self._users(name)))
+        self._become(clusters[cluster_index])
         self.fingerprint = stable_hash(
             hashes,
             tokenizer_hash,
@@ -89,6 +85,24 @@ class ClusterData:
             config.model_dump(include={"sequence_length", "eval_fraction", "eval_sequences", "seed"}),
         )
         """Hash of everything that decides the samples of the fleet: clusters compare it when they join."""
+
+    def _users(self, domain: str) -> list[str]:
+        return [cluster for cluster, weights in self._mixtures.items() if weights[domain]]
+
+    def _become(self, cluster: str) -> None:
+        self.cluster = cluster
+        self._schedule, self._drawn = mixture_schedule(list(self._mixtures[cluster].values()))
+        self._shares = {
+            name: range(users.index(cluster), packed.train, len(users))
+            for name, packed in self._packed.items()
+            if cluster in (users := self._users(name))
+        }
+
+    def of(self, cluster: str) -> ClusterData:
+        """The sequences of another cluster of the fleet; nothing is read again."""
+        other = copy.copy(self)
+        other._become(cluster)
+        return other
 
     def sequences(self, start: int, count: int) -> torch.Tensor:
         """Samples `start` to `start + count - 1` of this cluster: int64 [count, S + 1].

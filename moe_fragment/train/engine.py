@@ -22,7 +22,10 @@ from moe_fragment.placement import Placement
 from moe_fragment.settings.deepspeed import MEASURED, is_bf16, partition_method, pipeline_stages
 from moe_fragment.settings.rows import ROW_LEVELS, RowFormats
 from moe_fragment.settings.sections import MUON_MOMENTUM, OptimizerName
-from moe_fragment.train.cluster_engine import ClusterEngine
+from moe_fragment.train.chain.cut import Cut
+from moe_fragment.train.chain.ends import Ends
+from moe_fragment.train.chain.engines import ChainedEngine, ChainedPipelineEngine
+from moe_fragment.train.cluster_engine import ClusterEngine, Shared
 from moe_fragment.train.filling import PartitionAtOnce, Weights, fill, give_back
 from moe_fragment.train.local_experts import LocalExperts
 from moe_fragment.train.loss import let_parts_take_turns
@@ -30,6 +33,8 @@ from moe_fragment.train.matrices import matrices_of
 from moe_fragment.train.muon import MuonAdamW, parameter_group
 from moe_fragment.train.partition import partition, partition_by_measurement
 from moe_fragment.train.pipeline import PipelineClusterEngine, StagePart
+from moe_fragment.train.stage_pass import StagePass
+from moe_fragment.train.stages import is_tied
 
 
 def parameter_groups(
@@ -69,6 +74,7 @@ def build_engine(
     turns: int = 1,
     ahead: bool = False,
     fetches: bool = False,
+    chain: Cut | None = None,
     accumulation: int,
     optimizer: OptimizerName = "adamw",
     muon_momentum: float = MUON_MOMENTUM,
@@ -88,10 +94,11 @@ def build_engine(
         shares: each rank's part of the cluster's experts (of a pipeline: of its stage's), relative to the others; None
             where every rank has them all.
         sample: sequences and tokens per sequence of a micro-batch, where the cut into stages is to be measured.
-        rows: how tokens travel between clusters, see `fragment`.
+        rows: how tokens travel between clusters, see `fragment`; in a chain, their hidden vectors.
         turns: parts in which micro-batches take turns (`experts.turns`).
         ahead: whether a forward runs in the waits of the backward before it (`experts.ahead`); not in a pipeline.
         fetches: whether experts travel instead of tokens (`experts.fetching`).
+        chain: which layers each cluster holds, with all their experts; None where each has all layers.
         accumulation: micro-batches per step.
         optimizer: `adamw`, or `muon` for matrices inside the layers and AdamW for the rest.
         muon_momentum: of those matrices.
@@ -111,8 +118,11 @@ def build_engine(
     width = fabric.local_ranks // stages
     stage, place = divmod(fabric.local_rank, width)
     parallel = ExpertParallel(place, shares, *groups[stage]) if shares is not None else None
-    part = None
-    if stages > 1:
+    part = shared = None
+    if chain is not None:
+        shared = _shared(model, chain)
+        part = StagePart(model, partition(model, config, chain.pieces(fabric.cluster)), stage)
+    elif stages > 1:
         if partition_method(config) == MEASURED:
             bounds = partition_by_measurement(
                 model, config, placement, fabric, weights=weights, sample=sample, micro_batches=accumulation
@@ -150,7 +160,16 @@ def build_engine(
     parameters = parameter_groups(model, model.fragmented, weight_decay, matrices or ())
     if turns > 1 and part is None:
         let_parts_take_turns(model)
-    trained = part.pipelined(turns=turns) if part is not None else model
+    trained, stage_pass, ends = model, None, None
+    if part is not None:
+        if chain is not None:
+            hidden_size = model.config.get_text_config(decoder=True).hidden_size
+            ends = Ends(chain, fabric, part.stage, rows=rows, width=hidden_size, dtype=dtype, device=device)
+        stage_pass = StagePass(model, part.stage, turns=turns, ends=ends)
+        if stages > 1:
+            trained = part.pipelined(stage_pass)
+        else:
+            model.forward = stage_pass.__call__
     with _exact_buffers(model):
         engine, *_ = deepspeed.initialize(model=trained, optimizer=optimize(parameters), config=full)
     give_back()
@@ -164,9 +183,24 @@ def build_engine(
             weight_decay=weight_decay,
             turned=matrices or (),
         )
-    if part is None:
-        return ClusterEngine(engine, model, local_experts, matrices, turns=turns, ahead=ahead)
-    return PipelineClusterEngine(engine, model, local_experts, matrices, part.outline)
+    held = engine, model, local_experts, matrices
+    if part is None or stage_pass is None:
+        return ClusterEngine(*held, turns=turns, ahead=ahead)
+    if chain is None:
+        return PipelineClusterEngine(*held, part.outline)
+    built = ChainedPipelineEngine(*held, part.outline) if stages > 1 else ChainedEngine(*held, stage_pass)
+    built.shared = shared
+    return built
+
+
+def _shared(model: Any, chain: Cut) -> Shared:
+    """What the two ends of a chain have in common of a whole model."""
+    first, last = chain.members[0], chain.members[-1]
+    if not is_tied(model):
+        return Shared(frozenset(), (first,))
+    weight = model.get_input_embeddings().weight
+    names = frozenset(name for name, held in model.named_parameters() if held is weight)
+    return Shared(names, tuple(sorted({first, last})))
 
 
 def _import_muon() -> None:

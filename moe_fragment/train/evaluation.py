@@ -26,6 +26,7 @@ def evaluate(
     filler: int,
     retries: int,
     come_together: Callable[[], None] = lambda: None,
+    shares: Sequence[tuple[int, int]] | None = None,
 ) -> tuple[float, int]:
     """Mean cross-entropy (nats per token) of `sequences` and how many tokens that is; collective over the fleet.
 
@@ -39,6 +40,7 @@ def evaluate(
         filler: token of the batch that a rank with nothing left runs.
         retries: how often a failed exchange is tried again.
         come_together: called before each attempt, for clusters that may be at different steps.
+        shares: first and end of each of this rank's batches, where every cluster runs all sequences.
 
     Raises:
         FleetError: it keeps failing.
@@ -47,14 +49,11 @@ def evaluate(
         come_together()
         with fabric.meeting(step) as meeting:
             engine.fragmented.reach(meeting.present)
-            # Every ranks-th one, so that each rank has some of every domain: where trunk copies differ, a cluster's own
-            # is best at the cluster's own text.
-            reading = fabric.reading
-            ranks = sum(replicas[cluster] for cluster in reading)
-            rank = sum(replicas[cluster] for cluster in reading if cluster < fabric.cluster) + replica
-            own = sequences[rank::ranks] if fabric.cluster in reading else sequences[:0]
-            forwards = math.ceil(math.ceil(len(sequences) / ranks) / _BATCH)
-            batches = [Batch.of(own[at * _BATCH : (at + 1) * _BATCH], filler) for at in range(forwards)]
+            if shares is None:
+                parts = _dealt(sequences, fabric, replicas, replica)
+            else:
+                parts = [sequences[first:end] for first, end in shares]
+            batches = [Batch.of(part, filler) for part in parts]
             sums = torch.tensor(engine.evaluate(batches), dtype=torch.float64)
             verdict = meeting.decide(OK, fabric.cluster_sum(sums).tolist())
         if verdict.outcome != FAILED:
@@ -63,3 +62,17 @@ def evaluate(
     raise FleetError(
         f"the evaluation after step {step} failed {retries + 1} times in a row: {fabric.cause()}"
     )
+
+
+def _dealt(
+    sequences: torch.Tensor, fabric: Fabric, replicas: Sequence[int], replica: int
+) -> list[torch.Tensor]:
+    """This rank's batches. It has every ranks-th sequence, and so some of every domain: where trunk copies differ, a
+    cluster's own is best at the cluster's own text.
+    """
+    reading = fabric.reading
+    ranks = sum(replicas[cluster] for cluster in reading)
+    rank = sum(replicas[cluster] for cluster in reading if cluster < fabric.cluster) + replica
+    own = sequences[rank::ranks] if fabric.cluster in reading else sequences[:0]
+    forwards = math.ceil(math.ceil(len(sequences) / ranks) / _BATCH)
+    return [own[at * _BATCH : (at + 1) * _BATCH] for at in range(forwards)]

@@ -18,7 +18,7 @@ from moe_fragment.heavy import heavy_imports
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 
-_MADE_OF = ("moe_fragment.train.main", "moe_fragment.train.run", "moe_fragment.train.pipeline")
+_MADE_OF = ("moe_fragment.train.main", "moe_fragment.train.chain.run")
 """What a rank imports until it trains."""
 
 

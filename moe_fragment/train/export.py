@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -129,6 +129,8 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
         raise CheckpointError(f"{run}: no checkpoints of any cluster there")
     steps = {directory.name: saved_steps(directory) for directory in directories}
     steps = {name: saved for name, saved in steps.items() if saved} or steps
+    for name in _left_behind(run, steps, step):
+        steps.pop(name, None)
     common = set.intersection(*map(set, steps.values()))
     if step is None and not common:
         raise CheckpointError(f"{run}: no step that all clusters saved: {steps}")
@@ -139,13 +141,24 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
         )
     opened = {name: Checkpoint(checkpoint_path(run / name, chosen)) for name in steps}
     for name, checkpoint in opened.items():
-        absent = set(checkpoint.manifest.placement.clusters) - set(opened)
+        absent = set(checkpoint.manifest.chain or checkpoint.manifest.placement.clusters) - set(opened)
         if absent:
             raise CheckpointError(
                 f"{run}: cluster {name} shares its experts with {', '.join(sorted(absent))}, whose directory is not "
                 f"here; copy the run directories of all clusters together first"
             )
     return opened
+
+
+def _left_behind(run: Path, steps: Mapping[str, Sequence[int]], step: int | None) -> Sequence[str]:
+    """Clusters that a chain has gone on without by a step, or by the newest; it has all their layers."""
+    saved = [(own, name) for name, all_own in steps.items() for own in all_own if step in (None, own)]
+    if saved:
+        own, name = max(saved)
+        with suppress(CheckpointError):  # which whoever needs it will say
+            manifest = Checkpoint(checkpoint_path(run / name, own)).manifest
+            return manifest.absent if manifest.chain else ()
+    return ()
 
 
 def whole_state(checkpoints: Mapping[str, Checkpoint]) -> dict[str, torch.Tensor]:

@@ -141,7 +141,7 @@ class Healing:
                 self._give_up()
             self._raise_worst(errors)
             self._make_room()
-        return self._note(own) if self.receives else ""
+        return self._note(own, "layers" if fields.get("chain") else "experts") if self.receives else ""
 
     def _make_room(self) -> None:
         """Have what was received count, first on those that have another checkpoint of the step."""
@@ -154,14 +154,14 @@ class Healing:
         if self.receives:
             self._attempt(keep_only, self._directory, saved_steps(self._directory))
 
-    def _note(self, parcels: Sequence[Parcel]) -> str:
-        """A sentence on what this cluster has received."""
+    def _note(self, parcels: Sequence[Parcel], what: str) -> str:
+        """A sentence on what this cluster has received; `what` it alone holds are experts, or layers."""
         names, own = self._fabric.names, self._fabric.cluster
         given = [parcel for parcel in parcels if parcel.step == self._step and parcel.copy_of is None]
         donors = " and ".join(names[parcel.donor] for parcel in given if parcel.donor != own)
-        said = f"took step {self._step} from cluster {donors}"
-        if given[0].donor == own:
-            said = f"holds other experts from step {self._step} on"
+        said = f"took step {self._step} from cluster {donors}" if given else f"goes on from step {self._step}"
+        if given and given[0].donor == own:
+            said = f"holds other {what} from step {self._step} on"
             said += f", some of them from cluster {donors}" if donors else ""
         late = [parcel for parcel in parcels if parcel not in given]
         if late:
@@ -170,7 +170,7 @@ class Healing:
             said = f"had no checkpoint and {said}"
         for parcel in late:
             owner = parcel.copy_of or names[parcel.donor]
-            whose = "its own experts" if owner == names[own] else f"those of {owner}"
+            whose = f"its own {what}" if owner == names[own] else f"those of {owner}"
             said += f"; {whose} are of step {parcel.step}"
             said += f", of which cluster {names[parcel.donor]} had a copy" if parcel.copy_of else ""
         return said
@@ -288,7 +288,10 @@ class Healing:
                     for chunk in pieces(file):
                         inbox.take(chunk)
                 inbox.close()
-        seal(self._directory, *_together(self._inboxes, fields, self._batches, self._fabric.cluster))
+        seal(
+            self._directory,
+            *_together(self._inboxes, {**fields, "step": self._step}, self._batches, self._fabric.cluster),
+        )
 
     def _give_up(self) -> None:
         for inbox in self._inboxes:

@@ -64,7 +64,11 @@ class JoinedModel:
                     kind = next((kind for kind in (SERVED, OUTER) if checkpoint.holds(kind, name)), WEIGHT)
                     self._copies[name].append(_Copy(cluster, checkpoint, kind))
         self._experts = first.manifest.placement.num_experts
-        self._buffers = {name: first.extra(f"buffer|{name}|0") for name in first.names("buffer")}
+        self._buffers = {
+            name: checkpoint.extra(f"buffer|{name}|0")
+            for checkpoint in (checkpoints.values() if first.manifest.chain else [first])
+            for name in checkpoint.names("buffer")
+        }
         self.outline = self._outline()
         """Every parameter and saved buffer of the model, on the meta device."""
 

@@ -14,6 +14,7 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from moe_fragment.models.fragment import expert_layers
 from moe_fragment.placement import Placement
+from moe_fragment.planning.chain import least_of_the_largest
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.train.filling import Weights, fill
 from moe_fragment.train.loss import Batch, token_losses
@@ -59,15 +60,16 @@ def measure_costs(
     """
     device = torch.device(get_accelerator().current_device_name())
     dtype = torch.bfloat16 if is_bf16(config) else torch.float32
+    zero = config.get("zero_optimization", {}).get("stage", 1)
+    # Master weights and two moments, fp32 gradients, working weights: each ZeRO stage shares out one more.
+    item_bytes = sum(size / width if at < zero else size for at, size in enumerate((12, 4, dtype.itemsize)))
     found = []
     for index, parameters in enumerate(_parameters(model, placement, cluster)):
         piece, stage = alone(model, index)
         if weights is not None:
             fill(piece, weights, device=device, dtype=dtype)
         seconds, activation_bytes = _run(piece.to(device, dtype).train(), stage, sample)
-        # Working weights, fp32 gradients, and a share of master weights and two moments.
-        state_bytes = parameters * (dtype.itemsize + 4 + 12 / width)
-        found.append(Cost(seconds, state_bytes, activation_bytes))
+        found.append(Cost(seconds, parameters * item_bytes, activation_bytes))
     return found
 
 
@@ -140,27 +142,11 @@ def balance(costs_CN: Sequence[Sequence[Cost]], stages: int, micro_batches: int)
             for costs_N in costs_CN
         )
 
-    fastest = _least_of_the_largest(count, stages, seconds)
-    bound = (1 + _SLACK) * max(seconds(s, fastest[s], fastest[s + 1]) for s in range(stages))
-    return _least_of_the_largest(
+    bound = (1 + _SLACK) * least_of_the_largest(count, stages, seconds)[0]
+    return least_of_the_largest(
         count,
         stages,
         lambda stage, low, high: (
             size(stage, low, high) if seconds(stage, low, high) <= bound else float("inf")
         ),
-    )
-
-
-def _least_of_the_largest(count: int, stages: int, cost: Any) -> list[int]:
-    """Bounds of `count` pieces in `stages`, none of them empty, whose largest `cost(stage, low, high)` is least."""
-    best: list[dict[int, tuple[float, list[int]]]] = [{0: (0.0, [0])}]
-    for stage in range(stages):
-        ends: dict[int, tuple[float, list[int]]] = {}
-        for high in range(stage + 1, count - (stages - stage - 1) + 1):
-            ends[high] = min(
-                (max(largest, cost(stage, low, high)), [*bounds, high])
-                for low, (largest, bounds) in best[-1].items()
-                if low < high
-            )
-        best.append(ends)
-    return best[-1][count][1]
+    )[1]

@@ -93,7 +93,7 @@ def _train(recipe: Recipe, world: World, watch: PeerWatch) -> None:
     with heavy_imports():
         from deepspeed.accelerator import get_accelerator
 
-        from moe_fragment.train.run import ClusterRun
+        from moe_fragment.train.chain.run import begin_run
 
     logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
     accelerator = get_accelerator()
@@ -101,7 +101,9 @@ def _train(recipe: Recipe, world: World, watch: PeerWatch) -> None:
     check_device(cluster, accelerator, place)
     accelerator.set_device(place)
     init_cluster(accelerator.communication_backend_name())
-    run = ClusterRun(recipe, world, watch)
+    run = begin_run(recipe, world, watch)
+    if run is None:
+        return
     try:
         if recipe.train.only_measure:
             run.measure()

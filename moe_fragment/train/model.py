@@ -22,6 +22,7 @@ from moe_fragment.train.balance import check_balance
 from moe_fragment.train.drawn import Drawing, DrawnWeights
 from moe_fragment.train.filling import Weights
 from moe_fragment.train.pretrained import load_configuration, load_weights, open_weights
+from moe_fragment.train.stages import pieces
 from moe_fragment.train.tokenizer import load_tokenizer
 from moe_fragment.train.zero import expert_name
 
@@ -115,19 +116,24 @@ def _new_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
     )
 
 
+def experts_of(model: Any) -> dict[str, Any]:
+    """`num_experts` of each MoE layer of a whole model, and which `layers` these are.
+
+    Raises:
+        ConfigError: it has no experts that can be placed.
+    """
+    layers = _layers(model)
+    return {"num_experts": layers[0].module.num_experts, "layers": [layer.index for layer in layers]}
+
+
 def place_model(model: Any, recipe: Recipe, topology: Topology) -> Placement:
     """Which cluster holds which expert of the model.
 
     Raises:
         ConfigError: the model has no experts that can be placed, or the placement does not fit.
     """
-    layers, own_routers = _layers(model), routers(model)
-    return recipe.place(
-        topology,
-        num_experts=layers[0].module.num_experts,
-        layers=[layer.index for layer in layers],
-        top_k=own_routers[0].top_k if own_routers else None,
-    )
+    own_routers = routers(model)
+    return recipe.place(topology, **experts_of(model), top_k=own_routers[0].top_k if own_routers else None)
 
 
 def split_groups(model: Any, placement: Placement) -> str | None:
@@ -193,7 +199,9 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
             f"data.tokenizer: has {len(tokenizer)} tokens, but the model's vocabulary only {vocabulary}"
         )
     model = outline(configuration, recipe.model.attention)
-    if recipe.stages > 1:
+    if recipe.chain is not None:
+        _check_chain(model, recipe, topology)
+    elif recipe.stages > 1:
         from moe_fragment.train.partition import partition
 
         for name in topology.names:
@@ -203,6 +211,16 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
     if recipe.experts.home_bias and not routers(model):
         raise ConfigError(
             f"experts.home_bias: only the routers of moe_fragment take it, not those of {type(model).__name__}"
+        )
+
+
+def _check_chain(model: Any, recipe: Recipe, topology: Topology) -> None:
+    layers = len(pieces(model, "chain")) - 3
+    if recipe.given_layers is not None and (given := sum(recipe.given_layers.values())) != layers:
+        raise ConfigError(f"chain.layers: expected the model's {layers} decoder layers in all, got {given}")
+    if (stages := sum(map(recipe.stages_of, topology.names))) > layers:
+        raise ConfigError(
+            f"chain: expected a decoder layer for each of the clusters' {stages} stages, the model has {layers}"
         )
 
 

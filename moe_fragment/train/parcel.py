@@ -35,7 +35,7 @@ def files_of(
     Args:
         checkpoint: where it comes from.
         names: canonical, of what is wanted.
-        buffers: the model's buffers too.
+        buffers: the model's buffers too. Of a chain those of the wanted layers come in any case, and no others.
         half_moments: Adam's moments in bf16.
     """
     manifest, wanted = checkpoint.manifest, set(names)
@@ -47,11 +47,12 @@ def files_of(
     size = sum(4 * manifest.sizes[name] for _, name in held)
     yield json.dumps({"manifest": fields, "bytes": size, "source": checkpoint.digest}).encode()
     part: dict[str, torch.Tensor] = {}
-    if buffers:
-        for name in checkpoint.names(_BUFFER):
-            key = f"{_BUFFER}|{name}|0"
-            if (stored := checkpoint.extra(key)) is not None:
-                part[key] = stored
+    layers = {_layer_of(name) for name in wanted}
+    for name in checkpoint.names(_BUFFER):
+        key = f"{_BUFFER}|{name}|0"
+        goes = _layer_of(name) in layers if manifest.chain else buffers
+        if goes and (stored := checkpoint.extra(key)) is not None:
+            part[key] = stored
     room = _PART_ELEMENTS
     for kind, name in held:
         source = OUTER if kind == WEIGHT and checkpoint.holds(OUTER, name) else kind
@@ -66,6 +67,11 @@ def files_of(
                 part, room = {}, _PART_ELEMENTS
     if part:
         yield safetensors.torch.save(part)
+
+
+def _layer_of(name: str) -> str | None:
+    """The number in the name of a decoder layer's parameter or buffer."""
+    return next((part for part in name.split(".") if part.isdigit()), None)
 
 
 def pieces(data: bytes) -> Iterator[torch.Tensor]:

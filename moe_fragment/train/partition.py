@@ -15,10 +15,10 @@ from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.deepspeed import BY_TYPE, MEASURED, partition_method, pipeline_stages
 from moe_fragment.train.filling import Weights
-from moe_fragment.train.stages import Piece, parameters_of, pieces
+from moe_fragment.train.stages import EMBEDDING, HEAD, NORM, Piece, parameters_of, pieces
 
 
-def partition(model: Any, config: Mapping[str, Any]) -> list[int]:
+def partition(model: Any, config: Mapping[str, Any], own: range | None = None) -> list[int]:
     """Bounds of the stages: stage s runs the pieces [bounds[s], bounds[s + 1]).
 
     DeepSpeed's methods weigh a whole model's pieces, all experts included, so that all clusters come to the same. For
@@ -27,13 +27,18 @@ def partition(model: Any, config: Mapping[str, Any]) -> list[int]:
     Args:
         model: whole, not fragmented.
         config: DeepSpeed configuration.
+        own: the pieces that this cluster of a chain has; None for all.
 
     Raises:
         ConfigError: the model cannot be cut like that.
     """
     partition_balanced, partition_uniform = _deepspeeds()
     row, stages, method = pieces(model), pipeline_stages(config), partition_method(config)
-    if isinstance(method, list):
+    if own is not None:
+        row = row[own.start : own.stop]
+    if stages == 1:
+        bounds = [0, len(row)]
+    elif isinstance(method, list):
         bounds = [sum(method[:stage]) for stage in range(stages + 1)]
     elif method in ("uniform", MEASURED):
         bounds = partition_uniform(len(row), stages)
@@ -41,7 +46,7 @@ def partition(model: Any, config: Mapping[str, Any]) -> list[int]:
         bounds = partition_balanced(_sizes(row), stages)
     else:
         bounds = partition_balanced(_of_type(row, method.removeprefix(BY_TYPE)), stages)
-    return checked(bounds, row)
+    return [bound + (own.start if own else 0) for bound in checked(bounds, row)]
 
 
 def partition_by_measurement(
@@ -94,8 +99,7 @@ def checked(bounds: Sequence[int], row: Sequence[Piece]) -> list[int]:
     """
     if bounds[-1] != len(row):
         raise ConfigError(
-            f"deepspeed: pipeline.partition: expected {len(row)} layers in all (embedding, {len(row) - 3} decoder "
-            f"layers, norm, head), got {bounds[-1]}"
+            f"deepspeed: pipeline.partition: expected {len(row)} layers in all ({_listed(row)}), got {bounds[-1]}"
         )
     empty = [stage for stage in range(len(bounds) - 1) if bounds[stage] >= bounds[stage + 1]]
     if empty:
@@ -104,6 +108,12 @@ def checked(bounds: Sequence[int], row: Sequence[Piece]) -> list[int]:
             f"(embedding, decoder layers, norm, head)"
         )
     return [int(bound) for bound in bounds]
+
+
+def _listed(row: Sequence[Piece]) -> str:
+    layers = sum(piece.name not in (EMBEDDING, NORM, HEAD) for piece in row)
+    first, last = "embedding, " * (row[0].name == EMBEDDING), ", norm, head" * (row[-1].name == HEAD)
+    return f"{first}{layers} decoder layers{last}"
 
 
 def _deepspeeds() -> tuple[Callable[[list[int], int], list[int]], Callable[[int, int], list[int]]]:

@@ -17,7 +17,7 @@ class Place:
     sizes: tuple[int, ...]
     """Ranks of each cluster."""
     stages: int = 1
-    """Stages of the pipeline in every cluster; 1 for none."""
+    """Stages of the pipeline in this cluster, which all others have too unless they are a chain; 1 for none."""
 
     @property
     def is_first(self) -> bool:

@@ -40,7 +40,7 @@ class Recorder:
             syncs,
             self._clusters,
             stepper.sync.codec_loss(),
-            stages=self._recipe.stages,
+            stages=self._recipe.stages_of(self._clusters[self._fabric.cluster]),
             micro_batches=self._recipe.train.accumulation,
             exchange_every=self._recipe.experts.exchange_every,
         )

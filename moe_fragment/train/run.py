@@ -37,6 +37,7 @@ from moe_fragment.train.model import check_model
 from moe_fragment.train.pacing import Pacing
 from moe_fragment.train.peers import Peer, PeerWatch
 from moe_fragment.train.place import Place
+from moe_fragment.train.position import Position
 from moe_fragment.train.profiling import profile
 from moe_fragment.train.random_state import random_state, restore_random_state
 from moe_fragment.train.recording import Recorder
@@ -64,7 +65,7 @@ class ClusterRun:
     def __init__(self, recipe: Recipe, world: World, watch: PeerWatch) -> None:
         topology = recipe.fleet()
         index = topology.index(world.cluster)
-        place = Place(world.cluster, index, world.local_rank, topology.sizes, recipe.stages)
+        place = Place(world.cluster, index, world.local_rank, topology.sizes, recipe.stages_of(world.cluster))
         self._place, self._topology = place, topology
         check_model(recipe, topology)
         tell("reading the text")
@@ -83,7 +84,7 @@ class ClusterRun:
             adopted=recipe.placement.adopted,
             side=not recipe.sync.only_mixes,
             copies=self._copies.meet if self._copies is not None else None,
-            stages=recipe.stages,
+            stages=recipe.stages if recipe.chain is None else 1,  # a chain's rails belong to no stage
             address=world.address,
         )
         self._recipe = recipe = recipe.adopting(self._fabric.adopted)
@@ -104,11 +105,8 @@ class ClusterRun:
         """Steps in a row that were given up."""
         self._clusters = topology.names
         self._present = self._fabric.everybody
-        beginning = Beginning(recipe, place, self.data, self._fabric, self.trained, self.saver, self._journal)
-        self._returning = Returning(recipe, place, self._fabric, self.trained, self.saver, beginning)
-        begin = self._returning.join if self._fabric.comes_late else beginning.begin
         try:
-            self.position, self._notes = begin()
+            self.position, self._notes = self._begin()
         except BaseException:
             self.saver.close()
             raise
@@ -123,9 +121,16 @@ class ClusterRun:
             self._notice.begin()
             asked_again(directory)  # by an earlier life
             self._fabric.is_sent_away = lambda: self._notice.read() != STAY
-        self._adoption = Adoption(recipe, self._fabric, self.trained.placement, directory)
+        self._adoption = Adoption(recipe, self._fabric, self.trained.needed, directory)
         if self._copies is not None and self.position.step:
             self._copies.saved(checkpoint_path(directory, self.position.step))
+
+    def _begin(self) -> tuple[Position, list[str]]:
+        """Take up what was saved, or come to others that train; see `Beginning.begin`."""
+        recipe, place, fabric = self._recipe, self._place, self._fabric
+        beginning = Beginning(recipe, place, self.data, fabric, self.trained, self.saver, self._journal)
+        self._returning = Returning(recipe, place, fabric, self.trained, self.saver, beginning)
+        return self._returning.join() if fabric.comes_late else beginning.begin()
 
     def train(self) -> None:
         """Run the steps that are left; evaluate and checkpoint on the way and at the end.
@@ -140,34 +145,7 @@ class ClusterRun:
                 train.steps, self._recipe.name, emulated=self._fabric.emulated, notes=self._notes
             )
         try:
-            if self.position.step == train.steps and not self.trained.stepper.sync.ended:
-                self._last_sync(0.0)
-                self._evaluate()
-                self.save()
-            while self.position.step < train.steps:
-                self._look_who_comes()
-                if self._returning.goes_back:
-                    self._start_again(self._returning.goes_back)
-                    return
-                self.step()
-                last = self.position.step == train.steps
-                if last:
-                    self._finish_arrivals()
-                if last or (train.eval_every and self.position.step % train.eval_every == 0):
-                    self._evaluate()
-                if last or (train.checkpoint_every and self.position.step % train.checkpoint_every == 0):
-                    self.save()
-                if not last and self._fabric.is_to_stop(alone=not self.trained.stepper.meets):
-                    self._stop()
-                    return
-                if not last and self._is_to_leave():
-                    self._leave()
-                    return
-                if not last and (adopted := self._adoption.agreed()):
-                    if self._place.is_first:
-                        write_adopted(self.saver.directory, [*self._recipe.placement.adopted, *adopted])
-                    self._start_again(f"the others take over the experts of cluster {' and '.join(adopted)}")
-                    return
+            self._train()
         except FleetError:
             self._watch.end_if_stuck(None)  # saving may take long
             if self.position.step not in saved_steps(self.saver.directory):
@@ -175,6 +153,42 @@ class ClusterRun:
             raise
         finally:
             self._journal.hide_progress()
+
+    def _train(self) -> None:
+        train = self._recipe.train
+        if self.position.step == train.steps and not self.trained.stepper.sync.ended:
+            self._last_sync(0.0)
+            self._evaluate()
+            self.save()
+        while self.position.step < train.steps:
+            if why := self._look_who_comes():
+                self._start_again(why)
+                return
+            self.step()
+            last = self.position.step == train.steps
+            if last:
+                self._finish_arrivals()
+            if last or (train.eval_every and self.position.step % train.eval_every == 0):
+                self._evaluate()
+            if last or (train.checkpoint_every and self.position.step % train.checkpoint_every == 0):
+                self.save()
+            if not last and self._ends_early():
+                return
+
+    def _ends_early(self) -> bool:
+        """Save if this life is to end here: the fleet stops, this cluster leaves, or a lost one is given up."""
+        if self._fabric.is_to_stop(alone=not self.trained.stepper.meets):
+            self._stop()
+        elif self._is_to_leave():
+            self._leave()
+        elif adopted := self._adoption.agreed():
+            if self._place.is_first:
+                write_adopted(self.saver.directory, [*self._recipe.placement.adopted, *adopted])
+            what = "experts" if self.trained.cut is None else "layers"
+            self._start_again(f"the others take over the {what} of cluster {' and '.join(adopted)}")
+        else:
+            return False
+        return True
 
     def _stop(self) -> None:
         """Save before the run ends early, as it was told to."""
@@ -282,18 +296,19 @@ class ClusterRun:
         if (arrivals := self.trained.stepper.arrivals) is not None:
             arrivals.finish(self.position.step, self._recipe.fabric.max_retries)
 
-    def _look_who_comes(self) -> None:
+    def _look_who_comes(self) -> str:
         """Let in the clusters that wait for it, with all that they need; not while copies change, nor while others who
-        have come still lack something.
+        have come still lack something. Returns why all are to start again, if they are.
         """
         if self.trained.stepper.sync.is_under_way or self._fabric.here(self._fabric.arriving):
-            return
+            return self._returning.goes_back
         step, newcomers = self._fabric.meet(self.position.step, apart=self._recipe.sync.is_asynchronous)
         if newcomers:
             self._let_in(newcomers, step)
         if self._recipe.sync.is_asynchronous and self._fabric.has_met:
             self.trained.stepper.sync.begin(self.position.step)
             self._look_who_is_gone(self.position.step)
+        return self._returning.goes_back
 
     def _let_in(self, newcomers: Sequence[int], step: int) -> None:
         """Give them a checkpoint of the step that they begin at, which other asynchronous clusters may have passed."""

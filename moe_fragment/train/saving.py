@@ -63,6 +63,8 @@ class Saver:
         steps: dict[str, float] = {}
         for part in self._fabric.cluster_gather(step_counts(stepper.shards)):
             steps.update(part)
+        cut = self._trained.cut
+        needed = self._fabric.reading if cut is None else cut.members
         manifest = Manifest(
             step=position.step,
             cluster=self._place.cluster,
@@ -80,9 +82,8 @@ class Saver:
             prices=position.prices,
             debts=position.debts,
             optimizer=stepper.shards.optimizer,
-            absent=[
-                name for cluster, name in enumerate(self._fabric.names) if cluster not in self._fabric.reading
-            ],
+            absent=[name for cluster, name in enumerate(self._fabric.names) if cluster not in needed],
+            chain=self._trained.chain,
         )
         first = self._place.replica == 0
         save(
@@ -95,7 +96,7 @@ class Saver:
             keep=self._keep if scheduled else None,
             protect=[step for step in (self.common_step, self._first_apart) if step is not None],
         )
-        if not scheduled or self._fabric.reading != self._fabric.everybody:
+        if not scheduled or (cut is None and self._fabric.reading != self._fabric.everybody):
             return
         if self._trained.stepper.meets:
             self.common_step = position.step

@@ -127,7 +127,8 @@ class Stepper:
         self.sync = FleetSync(sync, self.shards, fabric, fragmented)
         self.meets = exchange_tokens or self.sync.trunk_is_global
         """Whether clusters decide about every step together."""
-        self._windows = Arrivals(fabric, self.shards, self.sync) if self.sync.trunk_is_global else None
+        comes_live = self.sync.trunk_is_global and engine.shared is None
+        self._windows = Arrivals(fabric, self.shards, self.sync) if comes_live else None
         self.arrivals = self._windows or (
             ArrivalsApart(fabric, self.shards, self.sync) if self.sync.rounds else None
         )
@@ -137,13 +138,16 @@ class Stepper:
         self._holders = expert_holders(self.shards, fragmented)
         visited = {name for name, among in self._holders.items() if among != fabric.everybody}
         self._normed: list[Shard] = []
-        """Experts whose gradient this cluster counts in the fleet's norm: of several holders the first present does."""
+        """Experts whose gradient this cluster counts in the fleet's norm, as the first present of those who hold them;
+        in a chain its layers too."""
         self._present: tuple[int, ...] = ()
         """Clusters that `_normed` counts on."""
         self._visited = [shard for shard in self.shards.shards if shard.name in visited]
         """Experts that other clusters' tokens may come to."""
         self._own = [shard for shard in self.shards.shards if shard.name not in visited]
-        self._balance = RouterBalance(engine.module, fabric, router_bias_update_rate)
+        self._balance = RouterBalance(
+            engine.module, fabric, router_bias_update_rate, alone=engine.shared is not None
+        )
 
     def step(
         self, number: int, batches: Sequence[Batch] | Callable[[], Sequence[Batch]], *, learning_rate: float
@@ -246,6 +250,7 @@ class Stepper:
             for name, among in self._holders.items()
             if self.fabric.here(among)[:1] == (self.fabric.cluster,)
         }
+        first |= self.shards.sizes(experts=False).keys() - self.sync.domains[0].sizes.keys()
         self._normed = [shard for shard in self.shards.shards if shard.name in first]
 
     def _verdict(self, meeting: Together, values: list[float]) -> Verdict:

@@ -71,6 +71,9 @@ class FleetSync:
         self._shards = shards
         self._fabric = fabric
         trunk = Domain(fabric.everybody, shards.sizes(experts=False), experts=False)
+        if (shared := shards.engine.shared) is not None:
+            common = {name: size for name, size in trunk.sizes.items() if name in shared.names}
+            trunk = Domain(shared.among, common, experts=False)
         holders, sizes = expert_holders(shards, fragmented), shards.sizes(experts=True)
         replicas = [
             Domain(among, {name: sizes[name] for name in sizes if holders[name] == among}, experts=True)

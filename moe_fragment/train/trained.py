@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 
 from moe_fragment.fabric import Fabric
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.rows import ROW_LEVELS
 from moe_fragment.train.balance import balance_of
+from moe_fragment.train.chain.cut import Cut
+from moe_fragment.train.chain.cutting import agree
 from moe_fragment.train.data import ClusterData
 from moe_fragment.train.engine import build_engine
 from moe_fragment.train.evaluation import evaluate
-from moe_fragment.train.model import draft_model, parameter_shapes, place_model, split_groups
+from moe_fragment.train.model import draft_model, experts_of, parameter_shapes, place_model, split_groups
 from moe_fragment.train.place import Place
 from moe_fragment.train.pretrained import generation_settings
 from moe_fragment.train.random_state import seed_everything
@@ -33,13 +36,20 @@ class Trained:
         self._recipe, self._place, self._data, self._fabric = recipe, place, data, fabric
         topology, train = recipe.fleet(), recipe.train
         model, weights = draft_model(recipe.model, data.tokenizer)
-        self.placement = place_model(model, recipe, topology)
+        self.cut: Cut | None = None
+        """Of a chain."""
+        self.notes: list[tuple[str, str]] = []
+        """What is to be said of it: kind of event and message."""
+        if recipe.chain is None:
+            self.placement = place_model(model, recipe, topology)
+        else:
+            self.cut, warning = agree(model, weights, recipe, fabric)
+            self.placement = self.cut.placement(topology.names, **experts_of(model))
+            self.notes += [("chain", said) for said in (self.cut.outline(topology.names), warning) if said]
         self.configuration = model.config.to_dict()
         """The model's configuration, as transformers has it."""
         self.generation = generation_settings(recipe.model.pretrained)
         """The file that says how the model likes to generate, if it came with one."""
-        self.notes: list[tuple[str, str]] = []
-        """What is to be said of it: kind of event and message."""
         if balance_of(model) is None:
             self.notes.append(
                 ("unbalanced", f"nothing keeps the experts of {type(model).__name__} equally busy")
@@ -55,10 +65,11 @@ class Trained:
             weights=weights,
             shares=recipe.local_shares(topology, place.cluster),
             sample=(share, recipe.data.sequence_length),
-            rows=ROW_LEVELS[recipe.experts.rows],
+            rows=ROW_LEVELS[(recipe.chain or recipe.experts).rows],
             turns=recipe.experts.interleave,
             ahead=recipe.experts.ahead,
             fetches=recipe.experts.exchange == "weights",
+            chain=self.cut,
             accumulation=train.accumulation,
             optimizer=train.optimizer,
             muon_momentum=train.muon_momentum,
@@ -93,6 +104,18 @@ class Trained:
         self._route_as_trained()
         seed_everything(train.seed, place.index, place.rank)
 
+    @property
+    def chain(self) -> dict[str, int]:
+        """See `Manifest.chain`."""
+        return {} if self.cut is None else self.cut.by_name(self._fabric.names)
+
+    @property
+    def needed(self) -> Sequence[int]:
+        """Indices of the clusters that hold something which nobody else has."""
+        if self.cut is not None:
+            return self.cut.members
+        return [cluster for cluster in self._fabric.everybody if self.placement.is_needed(cluster)]
+
     def evaluate(self, step: int, come_together: Callable[[], None]) -> tuple[float, int]:
         """Held-out loss in nats per token and the number of tokens, over the fleet.
 
@@ -103,23 +126,29 @@ class Trained:
             come_together: see `evaluation.evaluate`.
         """
         stay = self._recipe.experts.exchange == "local" and self.placement.is_everywhere
-        self._fragmented.route_locally(stay)
+        self._fragmented.route_locally(stay or self.cut is not None)
+        sequences, shares, train = self._data.evaluation(), None, self._recipe.train
+        if self.cut is not None:  # micro-batches as large as in training, for which there is room
+            shares = self._place.shares(
+                len(sequences), math.ceil(len(sequences) * train.accumulation / train.batch)
+            )
         loss, tokens = evaluate(
             self.stepper.engine,
             self._fabric,
-            self._data.evaluation(),
+            sequences,
             step=step,
             replicas=self._place.replicas,
             replica=self._place.replica,
             filler=self._data.tokenizer.eos_token_id,
             retries=self._recipe.fabric.max_retries,
             come_together=come_together,
+            shares=shares,
         )
         self._route_as_trained()
         return loss, tokens
 
     def _route_as_trained(self) -> None:
         try:
-            self._fragmented.route_locally(self._recipe.experts.exchange == "local")
+            self._fragmented.route_locally(self._recipe.experts.exchange == "local" or self.cut is not None)
         except ValueError as error:
             raise ConfigError(f"experts.exchange: local: {error}") from None

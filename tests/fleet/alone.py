@@ -170,6 +170,13 @@ def _reference(scenario: Scenario) -> History:
 
 def losses_alone(recipe: dict[str, Any]) -> dict[tuple[str, int], float]:
     """What `losses_of` finds of a run with the exact trunk sync, computed in one process: loss by cluster and step."""
+    return run_alone(recipe)[0]
+
+
+def run_alone(
+    recipe: dict[str, Any], prepare: Callable[[Any], None] = lambda _: None
+) -> tuple[dict[tuple[str, int], float], Any, Pieces]:
+    """The same of a model that `prepare` has changed; the model at the end, and the clipped gradients of step 1."""
     from moe_fragment.train.data import ClusterData
     from moe_fragment.train.loss import Batch, micro_batch_losses
     from moe_fragment.train.model import build_model
@@ -179,11 +186,12 @@ def losses_alone(recipe: dict[str, Any]) -> dict[tuple[str, int], float]:
     topology, train = loaded.fleet(), loaded.train
     data = [ClusterData(loaded.data, topology.names, index) for index in range(len(topology.names))]
     model = build_model(loaded.model, data[0].tokenizer).train()
+    prepare(model)
     balance = balancer(model)
     optimizer = OPTIMIZERS[train.optimizer](
         dict(model.named_parameters()), betas=train.betas, eps=train.eps, weight_decay=train.weight_decay
     )
-    found = {}
+    found, first = {}, {}
     for step in range(train.steps):
         tokens = 0
         for own, count in zip(data, loaded.batches(topology), strict=True):
@@ -195,12 +203,13 @@ def losses_alone(recipe: dict[str, Any]) -> dict[tuple[str, int], float]:
             assert parameter.grad is not None
             parameter.grad /= tokens
         torch.nn.utils.clip_grad_norm_(model.parameters(), train.clip_norm)
+        first = first or {name: held.grad.clone() for name, held in model.named_parameters()}
         for group in optimizer.param_groups:
             group["lr"] = learning_rate(train, step)
         optimizer.step()
         optimizer.zero_grad()
         balance(None)
-    return found
+    return found, model, first
 
 
 def balancer(model: Any) -> Callable[[list[list[int]] | None], None]:

@@ -55,7 +55,7 @@ _PRELOAD = [
     "transformers.models.mixtral.modeling_mixtral",
     "transformers.models.qwen3_moe.modeling_qwen3_moe",
     "deepspeed",
-    "moe_fragment.train.run",
+    "moe_fragment.train.chain.run",
 ]
 _PR_SET_PDEATHSIG = 1
 _STILL_S = 86400.0

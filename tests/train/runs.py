@@ -130,8 +130,8 @@ _lives = itertools.count()
 def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
     """A `ClusterRun` on the test fleet's fabric, which it neither joins nor leaves."""
     from moe_fragment.train import run as running
+    from moe_fragment.train.chain.run import begin_run
     from moe_fragment.train.peers import Peer
-    from moe_fragment.train.run import ClusterRun
     from moe_fragment.train.world import World
 
     fabric, number = rank.fabric, next(_lives)
@@ -155,7 +155,7 @@ def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
         mock.patch.object(fabric, "close"),
     ):
         fabric.meter.drain()
-        run = ClusterRun(load(recipe), world, watch)  # type: ignore[arg-type]
+        run: Any = begin_run(load(recipe), world, watch)  # type: ignore[arg-type]
         try:
             yield run
         finally:

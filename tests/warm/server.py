@@ -26,7 +26,7 @@ PRELOAD = (
     "transformers.models.qwen3_moe.modeling_qwen3_moe",
     "deepspeed",
     "moe_fragment.train.main",
-    "moe_fragment.train.run",
+    "moe_fragment.train.chain.run",
     "moe_fragment.viz",
 )
 _NETWORK = 0x40000000
