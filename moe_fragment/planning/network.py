@@ -12,12 +12,15 @@ WIRE_OVERHEAD = 1.0077
 tc_cluster_setting, p2p.md); headers of 9001-byte frames alone would be 1.006."""
 
 WINDOW_BYTES = 2.7e6
-"""Payload one TCP stream has under way. Fitted on one row (US to EU, 103.1 ms, one stream: .21 Gbit/s;
-hivemind-multi-cloud, arXiv:2306.03163)."""
+"""Payload one TCP stream has under way, on average over a transfer. Fitted on one row (US to EU, 103.1 ms, one
+stream: .21 Gbit/s; hivemind-multi-cloud, arXiv:2306.03163)."""
+
+FULL_WINDOW_BYTES = 3.0e6
+"""The same once slow start is over. Fitted on the same row, with `RAMP_S`."""
 
 RAMP_S = 0.94
-"""Seconds: a path's streams together reach ``nic / (1 + rtt / RAMP_S)``. Fitted on one row (US to EU, 103.1 ms,
-80 streams: 6.22 of 6.9 Gbit/s); the size of what slow start costs a ten-second measurement."""
+"""Seconds: streams reach ``1 / (1 + rtt / RAMP_S)`` of what windows and card allow. Fitted on one row (US to EU,
+103.1 ms, 80 streams: 6.22 of 6.9 Gbit/s); the size of what slow start costs a ten-second measurement."""
 
 SEGMENT_BYTES = 1460
 """Payload of a TCP segment in an Ethernet frame of 1500 bytes."""
@@ -30,6 +33,8 @@ s)."""
 def stream_rate(rtt_s: float, streams: int, nic_bytes_per_s: float) -> float:
     """Payload bytes per second over parallel TCP streams: each moves a window per round trip, up to the card.
 
+    Slow start takes its part of either, so that one stream's rate falls faster than one over the round trip.
+
     Args:
         rtt_s: round trip, seconds; 0 leaves only the card.
         streams: parallel connections.
@@ -38,8 +43,8 @@ def stream_rate(rtt_s: float, streams: int, nic_bytes_per_s: float) -> float:
     Source: window over round trip (RFC 7323, section 1.1); figures of arXiv:2306.03163. Loss is a limit of
     its own (``lossy_rate``).
     """
-    windows = streams * WINDOW_BYTES / rtt_s if rtt_s else math.inf
-    return min(windows, nic_bytes_per_s / (1 + rtt_s / RAMP_S))
+    windows = streams * FULL_WINDOW_BYTES / rtt_s if rtt_s else math.inf
+    return min(windows, nic_bytes_per_s) / (1 + rtt_s / RAMP_S)
 
 
 def lossy_rate(loss: float, rtt_s: float) -> float:

@@ -15,10 +15,10 @@ from typing import Literal
 
 OverlapStrategy = Literal["dp", "diloco", "streaming", "streaming_overlap"]
 
-WIRE_BITS_PER_BIT = 13.5 / 16
-"""Bits that cross the link per bit of a parameter's number format, which the paper does not give. Fitted in
-steps of a half (of 16) on the 25 rows of the 10B model in its Table 4: the most rows in exactly the published
-cell (22). The rows of 1B and 100B were not used; there 45 of 50 are in that cell."""
+WIRE_BITS_PER_BIT = 12.75 / 16
+"""Bits that cross the link per bit of a parameter's number format, which the paper does not give. Fitted in steps of a
+quarter (of 16): the least with which all 75 rows of its Table 4 are within one cell, since a second table of the same
+simulator is reported to need 12.5."""
 
 _ROUNDS = 3
 _STEPS = 20

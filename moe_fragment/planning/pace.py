@@ -6,10 +6,12 @@ Not here: storage, egress, idle time; interruptions of a plan's clusters are in 
 
 from __future__ import annotations
 
-LOST_S = 22.5
-"""Seconds a cluster loses to each interruption. Fitted on one row (1.2 million chips, one interruption per chip
-and year, two clusters: goodput .70; Decoupled DiLoCo, arXiv:2604.21428); the row of eight clusters was not
-used."""
+LOST_S = 19.0
+"""Seconds a fleet in one piece loses to each interruption. Fitted on one row (1.2 million chips, one interruption per
+chip and year: goodput .58; Decoupled DiLoCo, arXiv:2604.21428)."""
+
+PARTS_EXPONENT = 0.8
+"""M clusters lose M to this power times less than one. Fitted on one row (the same chips in eight clusters: .88)."""
 
 YEAR_S = 365.25 * 86400
 
@@ -31,14 +33,14 @@ def bubble_fraction(stages: int, micro_batches: int, chunks: int = 1) -> float:
 def goodput(chips: float, mtbi_s: float, clusters: int, lost_s: float = LOST_S) -> float:
     """Expected share of time spent training, 0 to 1.
 
-    A cluster of ``chips / clusters`` is interrupted at the sum of its chips' rates and stands still for ``lost_s``
-    each time, while the others go on: ``1 / (1 + chips lost_s / (clusters mtbi_s))`` (a renewal process whose clock
-    stands still during repairs; "M learners behave as one with M times fewer chips", arXiv:2604.21428).
+    A fleet is interrupted at the sum of its chips' rates and stands still for ``lost_s`` each time (a renewal process
+    whose clock stands still during repairs). Of M clusters the others go on, which gains less than the factor M of
+    "M learners behave as one with M times fewer chips" (arXiv:2604.21428): see `PARTS_EXPONENT`.
 
     Args:
         mtbi_s: seconds between two interruptions of one chip, on average.
     """
-    return 1 / (1 + chips / clusters * lost_s / mtbi_s)
+    return 1 / (1 + chips / float(clusters**PARTS_EXPONENT) * lost_s / mtbi_s)
 
 
 def tokens_per_s(sequences: float, sequence: int, step_s: float) -> float:

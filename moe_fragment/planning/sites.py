@@ -31,6 +31,9 @@ MOE_MFU = 0.39
 MATMUL_SHARE = 0.49
 """The same as a share of the best matmul rate: .39 * 989 / 794.5 TFLOP/s of an H100."""
 
+LIMITED = 0.95
+"""Share of its bandwidth below which a link is said to be limited by something."""
+
 HOST_SPEED = 4.0
 """Speed of the host beside an accelerator, whose ranks have eight cores or more, over one thread that computes for a
 rank: an assumption."""
@@ -321,10 +324,8 @@ def _path(link: Link, back: Link, usd_per_gb: float, cluster: Cluster, streams: 
         windows = stream_rate(rtt_s, streams, nominal)
         rate = min(windows, streams * lossy_rate(link.loss, rtt_s))
         source = f"topology, {_plural(streams)}"
-        if rate < windows:
-            source += ", limited by loss"
-        elif rate < nominal:
-            source += ", limited by the round trip"
+        if rate < LIMITED * nominal:
+            source += ", limited by loss" if rate < windows else ", limited by the round trip"
     if not emulated and cluster.egress_bytes_per_s is not None and cluster.egress_bytes_per_s < rate:
         rate, source = cluster.egress_bytes_per_s, f"egress of {cluster.name}"
     return Path(
