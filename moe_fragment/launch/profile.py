@@ -14,6 +14,7 @@ from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.shipped import find
 from moe_fragment.topology import Cluster, Link, Topology
+from moe_fragment.topology.link import is_for_all
 from moe_fragment.topology.measured import MeasuredCompute, MeasuredLink, MeasuredRate
 
 _TERA = 1e12
@@ -108,11 +109,22 @@ def write_into(path: Path, measured: Topology) -> None:
                     if name in cluster
                 }
             )
-        form["links"][:] = [part for entry in form["links"] for part in _measured_ways(entry, measured)]
+        form["links"][:] = _measured_links(form["links"], measured)
         with path.open("w", encoding="utf-8") as file:
             editor.dump(data, file)
     except (OSError, YAMLError, KeyError, TypeError) as error:
         raise ConfigError(f"{path}: what was measured cannot be written into it ({error})") from None
+
+
+def _measured_links(entries: Sequence[Any], measured: Topology) -> list[Any]:
+    """Entries with their measurements; links that `between: all` stood for get entries of their own."""
+    own = [part for entry in entries if not is_for_all(entry) for part in _measured_ways(entry, measured)]
+    given = {(entry["from"], entry["to"]) for entry in own}
+    for link in measured.links:
+        if (link.source, link.target) not in given:
+            form = link.write()
+            own.append({"from": form.pop("source"), "to": form.pop("target"), **form})
+    return [*filter(is_for_all, entries), *own]
 
 
 def _measured_ways(entry: Any, measured: Topology) -> Iterator[Any]:

@@ -11,7 +11,7 @@ from pydantic import model_validator
 from moe_fragment.schema import FieldError, NonNegative, suggestion
 from moe_fragment.topology.form import Form, duration_as, fraction_as, rate_as, written_names
 from moe_fragment.topology.measured import MeasuredLink
-from moe_fragment.units import fibre_delay, parse_distance, parse_duration
+from moe_fragment.units import fibre_delay, parse_distance, parse_duration, parse_rate
 
 Network = Literal["distance_aware", "ethernet"]
 """What balances load and limits congestion: a network made for collectives at its distance (Spectrum-X, InfiniBand),
@@ -55,6 +55,30 @@ class Link(Form):
         if self.loss < 0:
             raise FieldError("loss", "expected at least 0 %")
         return self
+
+
+def is_for_all(entry: object) -> bool:
+    """Whether an entry of a topology says `between: all`, and stands for every link that has none of its own."""
+    return isinstance(entry, Mapping) and entry.get("between") == "all"
+
+
+def read_for_all(entry: Mapping[str, Any]) -> tuple[Link, float | None]:
+    """What `between: all` says: a link between made-up clusters, and the bytes per second out of each cluster.
+
+    Raises:
+        FieldError: as `read_entry`.
+    """
+    form = {**entry, "between": ("one", "other")}
+    egress = form.pop("egress_bandwidth", None)
+    if egress is None:
+        return read_entry(form)[0], None
+    try:
+        egress_bytes_per_s = parse_rate(egress)
+    except ValueError as error:
+        raise FieldError("egress_bandwidth", str(error)) from None
+    if not egress_bytes_per_s > 0:
+        raise FieldError("egress_bandwidth", "expected a rate above zero")
+    return read_entry({"bandwidth": egress, **form})[0], egress_bytes_per_s
 
 
 def read_entry(entry: object) -> tuple[Link, ...]:

@@ -34,12 +34,14 @@ links:
     usd_per_gb: 0.02
     measured:                   # and jitter, message (a fixed time per message)
       {as_of: 2026-11-30, rtt: 31 ms, bandwidth: [{size: 64 MiB, streams: 8, rate: 4.2 Gbit/s}]}
+  - {between: all, bandwidth: 1 Gbit/s, rtt: 50 ms} # every link without an entry; egress_bandwidth: of each cluster
 rails: 2
 coordinator: alpha.example:29400
 """
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
@@ -52,7 +54,7 @@ from moe_fragment.shipped import find
 from moe_fragment.topology.cluster import Cluster, Host
 from moe_fragment.topology.form import inside
 from moe_fragment.topology.hostfile import HostfileError, read_hostfile
-from moe_fragment.topology.link import Link, check_pairs, read_entry
+from moe_fragment.topology.link import Link, check_pairs, is_for_all, read_entry, read_for_all
 
 _T = TypeVar("_T")
 _ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^\s:/]+):(?P<port>\d{1,5})")
@@ -240,18 +242,41 @@ def _read(data: Any, base: Path) -> Any:
     """The arguments of `Topology` in the YAML form; what is of the wrong kind is left to it."""
     if not isinstance(data, Mapping):
         return data
-    values, names = dict(data), []
+    values, clusters = dict(data), []
     if isinstance(data.get("clusters"), list):
         clusters = _each("clusters", data["clusters"], lambda entry: _read_cluster(entry, base))
-        names = [cluster.name for cluster in clusters]
         values["clusters"] = tuple(clusters)
     if isinstance(data.get("links"), list):
-        entries = _each("links", data["links"], read_entry)
-        links = [(f"links[{index}]", link) for index, entry in enumerate(entries) for link in entry]
-        if names and len({*names}) == len(names):
-            check_pairs(names, ((place, link.source, link.target) for place, link in links))
-        values["links"] = tuple(link for _, link in links)
+        values["links"], egress = _read_links(data["links"], [cluster.name for cluster in clusters])
+        if clusters and egress is not None:
+            values["clusters"] = tuple(
+                cluster.model_copy(update={"egress_bytes_per_s": cluster.egress_bytes_per_s or egress})
+                for cluster in clusters
+            )
     return values
+
+
+def _read_links(entries: Sequence[Any], names: Sequence[str]) -> tuple[tuple[Link, ...], float | None]:
+    """The links between these clusters, and the bytes per second out of each if `between: all` says them."""
+    read = _each("links", entries, lambda entry: () if is_for_all(entry) else read_entry(entry))
+    links = [(f"links[{index}]", link) for index, entry in enumerate(read) for link in entry]
+    for_all, egress = [index for index, entry in enumerate(entries) if is_for_all(entry)], None
+    if len(for_all) > 1:
+        raise FieldError(f"links[{for_all[1]}].between", f"all was given before, in links[{for_all[0]}]")
+    for index in for_all:
+        try:
+            like, egress = read_for_all(entries[index])
+        except FieldError as error:
+            raise inside(f"links[{index}]", error) from None
+        given = {(link.source, link.target) for _, link in links}
+        links += [
+            (f"links[{index}]", like.model_copy(update={"source": source, "target": target}))
+            for source, target in itertools.permutations(names, 2)
+            if (source, target) not in given
+        ]
+    if names and len({*names}) == len(names):
+        check_pairs(names, ((place, link.source, link.target) for place, link in links))
+    return tuple(link for _, link in links), egress
 
 
 def _each(field: str, entries: Sequence[object], read: Callable[[object], _T]) -> list[_T]:
