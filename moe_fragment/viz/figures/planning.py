@@ -95,7 +95,7 @@ def plan_table(rows: Sequence[Planned], chosen: int | None, words: str) -> Table
             "experts",
             "clusters",
             "step",
-            "utilisation",
+            "computes",
             "WAN a step",
             "fullest rank",
             "USD / 10^9",
@@ -119,7 +119,7 @@ def _cells(place: int, row: Planned) -> tuple[str, ...]:
         row.placement,
         str(len(row.clusters)),
         format_duration(found.step_s),
-        f"{utilisation(found):.0%}",
+        f"{found.compute_utilisation:.0%}",
         format_size(sum(found.wan_bytes.values())),
         f"{format_size(used.total)}{has}{', too full' if row.too_full else ''}",
         "?" if price is None else f"{price:,.0f}" if price >= 10 else f"{price:.2g}",
@@ -151,7 +151,7 @@ def _most_used(found: Methods) -> str:
         return ""
     used = {name: utilisation(row.prediction) for name, row in found.rows.items()}
     best = max(used, key=used.__getitem__)
-    return f"Most at {format_rate(found.rate)}: {best}, {used[best]:.0%}."
+    return f"Most at {format_rate(found.rate)}: {best}, {used[best]:.0%} with the clusters' own collectives."
 
 
 def _colour(method: str) -> str:
