@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
@@ -12,7 +12,7 @@ import typer
 
 from moe_fragment.commands import Json, Overrides, print_json, shipped_or_file
 from moe_fragment.shipped import shipped
-from moe_fragment.units import parse_size
+from moe_fragment.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
     from moe_fragment.planning.shape import ModelShape
@@ -24,6 +24,7 @@ class PlanDtype(StrEnum):
     bf16 = "bf16"
     fp16 = "fp16"
     fp32 = "fp32"
+    fp8 = "fp8"
 
 
 class Objective(StrEnum):
@@ -64,8 +65,25 @@ def plan(
     tokens: Annotated[
         float | None, typer.Option(help="To train on, such as 1e12, for hours and dollars of the run.")
     ] = None,
+    budget: Annotated[
+        float | None, typer.Option(metavar="USD", help="What those tokens may cost, rent and traffic.")
+    ] = None,
+    deadline: Annotated[
+        str | None, typer.Option(metavar="DURATION", help="How long they may take, such as '30 days'.")
+    ] = None,
     dtype: Annotated[
-        PlanDtype | None, typer.Option(help="Number format; default bf16, or the recipe's.")
+        PlanDtype | None,
+        typer.Option(help="Number format; default bf16, or the recipe's. fp8: matrix products only."),
+    ] = None,
+    recompute: Annotated[
+        bool | None,
+        typer.Option("--recompute/--no-recompute", help="Layers in backward. Default: the search chooses."),
+    ] = None,
+    offload: Annotated[
+        bool | None,
+        typer.Option(
+            "--offload/--no-offload", help="The optimizer to host memory. Default: the search chooses."
+        ),
     ] = None,
     objective: Annotated[
         Objective, typer.Option(help="What to rank by, per token and loss reached.")
@@ -147,7 +165,7 @@ def plan(
     \b
       moe-fragment plan my-run --explain
       moe-fragment plan --model DeepSeek-V3 --topology metro \\
-        --batch 2048 --sequence-length 4096
+        --batch 2048 --sequence-length 4096 --tokens 1e12 --deadline '60 days'
 
     With --check it prints predicted, published, error, tolerance, and a count per kind; misses are no failure.
     """
@@ -172,9 +190,11 @@ def plan(
         sequence_length=sequence_length,
         batch=batch,
         tokens=tokens,
+        budget_usd=budget,
+        deadline_s=_parsed(parse_duration, deadline, "--deadline"),
         dtype=None if dtype is None else dtype.value,
         rows=token_rows,
-        link_bytes=None if link_bytes is None else _size(link_bytes),
+        link_bytes=_parsed(parse_size, link_bytes, "--link-bytes"),
         streams=streams,
         mfu=mfu,
         own_accelerators=accelerators,
@@ -202,10 +222,14 @@ def plan(
         exchange=exchange or (),
         launchable=launchable,
         together=together,
+        recompute=recompute,
+        offload=offload,
     )
     if write is not None and loaded is not None:
         from moe_fragment.planning.search.written import write_recipe
 
+        if found.best.excess > 1:
+            raise ValueError(f"{found.advice[0]}; no recipe was written")
         if found.launched is None:
             raise ValueError("launch can run none of the plans, so that no recipe was written")
         write_recipe(found.launched, question.whole(), write, loaded)
@@ -217,11 +241,11 @@ def plan(
         print_plan(found, shown=rows, explain=explain)
 
 
-def _size(text: str) -> float:
+def _parsed(parse: Callable[[str], float], text: str | None, option: str) -> float | None:
     try:
-        return float(parse_size(text))
+        return None if text is None else float(parse(text))
     except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint="--link-bytes") from None
+        raise typer.BadParameter(str(error), param_hint=option) from None
 
 
 def _describe(config: Mapping[str, Any]) -> ModelShape | None:

@@ -40,18 +40,20 @@ def measure_fleet(path: Path, overrides: Sequence[str], *, quiet: bool) -> tuple
     run = recipe.run_directory.with_name(f"{recipe.name}-profile")
     topology = recipe.fleet()
     found = {name: read_profile(run / name) for name in topology.names}
-    clusters = tuple(_cluster(cluster, found[cluster.name]) for cluster in topology.clusters)
+    recomputed = recipe.model.activation_checkpointing
+    clusters = tuple(_cluster(cluster, found[cluster.name], recomputed) for cluster in topology.clusters)
     links = tuple(_link(link, found[link.source]) for link in topology.links)
     return topology.model_copy(update={"clusters": clusters, "links": links}), _file_of(path, overrides)
 
 
-def _cluster(cluster: Cluster, found: Mapping[str, Any]) -> Cluster:
+def _cluster(cluster: Cluster, found: Mapping[str, Any], recomputed: bool) -> Cluster:
     measured = MeasuredCompute(
         as_of=found["as_of"],
         dtype=found["dtype"],
         matmul_tflops=float(f"{found['matmul_flops'] / _TERA:.4g}"),
         step_s_per_token=found["step_s_per_token"] and float(f"{found['step_s_per_token']:.4g}"),
         step_model=found["model"] if found["step_s_per_token"] else None,
+        step_recomputed=recomputed if found["step_s_per_token"] else None,
     )
     rate = found["local_bytes_per_s"]
     inside = "bandwidth_bytes_per_s" if len(cluster.hosts) > 1 else "node_bytes_per_s"

@@ -27,9 +27,14 @@ _ONE_WIDTH = ("gpt_oss", "phimoe", "olmoe")
 def to_transformers(shape: ModelShape) -> tuple[str, dict[str, Any]]:
     """Model type and fields of a configuration with this shape.
 
+    A dense model becomes one with a single expert that every token uses: the same function, which `launch` trains.
+
     Raises:
         ConfigError: no family that is known here has such a shape.
     """
+    if not shape.num_experts:
+        one = {"num_experts": 1, "top_k": 1, "moe_intermediate_size": shape.intermediate_size}
+        shape = shape.model_copy(update=one)
     family = _family(shape)
     fields: dict[str, Any] = {
         "vocab_size": shape.vocab_size,

@@ -42,7 +42,10 @@ class Question:
     sequence_length: int | None = None
     batch: int | None = None
     tokens: float | None = None
+    budget_usd: float | None = None
+    deadline_s: float | None = None
     dtype: str | None = None
+    """That of a job, or ``fp8``."""
     rows: str | None = None
     link_bytes: float | None = None
     streams: int | None = None
@@ -70,6 +73,8 @@ class Question:
         exchange: Sequence[str] = (),
         launchable: bool = False,
         together: bool = False,
+        recompute: bool | None = None,
+        offload: bool | None = None,
     ) -> Plan:
         """Answer it; shows progress on standard error if that is a terminal.
 
@@ -115,6 +120,8 @@ class Question:
                 exchange=exchange,  # type: ignore[arg-type]
                 launchable=launchable,
                 together=together,
+                recompute=recompute,
+                offload=offload,
                 progress=progress,
             )
 
@@ -131,12 +138,25 @@ class Question:
         return self.fleet
 
     def _job(self, notes: list[str]) -> Job:
-        given: dict[str, Any] = {} if self.job is None else self.job.model_dump()
+        given: dict[str, Any] = {"activation_checkpointing": False}  # as recipes have it
+        if self.job is not None:
+            given = self.job.model_dump()
         if self.model is not None:
             given["model"] = self._model(self.model, notes)
-        for field in ("sequence_length", "batch", "tokens", "dtype", "rows", "link_bytes"):
+        for field in (
+            "sequence_length",
+            "batch",
+            "tokens",
+            "budget_usd",
+            "deadline_s",
+            "dtype",
+            "rows",
+            "link_bytes",
+        ):
             if (value := getattr(self, field)) is not None:
                 given[field] = value
+        if self.dtype == "fp8":
+            given |= {"dtype": "bf16", "fp8": True}
         for field in ("model", "sequence_length", "batch"):
             if given.get(field) is None:
                 raise ConfigError(f"--{field.replace('_', '-')}: required without a recipe")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from moe_fragment.planning.job import Job
 from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import StrategyName
 
@@ -47,12 +48,18 @@ class Candidate:
     """ZeRO stage inside clusters."""
     offload: bool = False
     """Optimizer state lives in host memory."""
+    recompute: bool | None = None
+    """Layers run forward again in backward; None for as the job has it."""
     stages: int = 1
     """Stages of the pipeline inside each cluster."""
     micro_batches: int = 1
     """Micro-batches of a step."""
     local_parallel: bool = False
     """A cluster's experts are spread over its ranks (of a stage)."""
+
+    def recomputes(self, job: Job) -> bool:
+        """Whether layers run forward again in backward."""
+        return job.activation_checkpointing if self.recompute is None else self.recompute
 
     @property
     def sequences(self) -> int:

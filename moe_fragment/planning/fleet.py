@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +26,10 @@ class Site:
     """FLOP/s that one rank sustains in a training step's matrix products, in the job's number format."""
     flops_source: str
     """Where ``flops`` is from, such as ``measured 2026-11-30`` or ``catalogue, 60 % of its best matmul``."""
+    fp8_flops: float | None = None
+    """``flops`` in FP8; None where there is no such arithmetic, or nobody knows."""
+    vector_bytes_per_s: float = math.inf
+    """Rate at which all that is no matrix product moves activations; infinite where ``flops`` has that in it."""
     memory_bytes: float = math.inf
     """Memory of one accelerator."""
     memory_bytes_per_s: float = math.inf
@@ -55,6 +60,15 @@ class Site:
     """Time from an interruption until the cluster trains again."""
     step_s_per_token: float | None = None
     """Measured compute seconds of one rank per token of its batch; None where nobody measured. Overrides ``flops``."""
+    step_recomputed: bool | None = None
+    """Whether layers were recomputed in that step; None for as the job has it."""
+
+    @property
+    def rate(self) -> Literal["measured", "peer", "flat"]:
+        """Whose speed it has: this package's as measured, a well-tuned peer's, or one rate for every model."""
+        if self.step_s_per_token is not None:
+            return "measured"
+        return "peer" if self.vector_bytes_per_s < math.inf else "flat"
 
 
 @dataclass(frozen=True, kw_only=True)

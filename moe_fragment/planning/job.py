@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Literal
 
 from pydantic import model_validator
@@ -23,12 +24,18 @@ class Job(Section):
     """Sequences per step over the whole fleet."""
     tokens: Positive | None = None
     """Tokens to train on, for hours and dollars of the whole run; None leaves them out."""
+    budget_usd: Positive | None = None
+    """What `tokens` useful tokens may cost, rent and traffic; None for no limit."""
+    deadline_s: Positive | None = None
+    """How long they may take, interruptions included; None for no limit."""
     dtype: Literal["bf16", "fp16", "fp32"] = "bf16"
     """Number format of weights and activations while computing; masters and moments of Adam are fp32."""
+    fp8: bool = False
+    """The layers' matrix products are in FP8 on accelerators that have it; `launch` does not train so."""
     optimizer: OptimizerName = "adamw"
     """As a recipe has it."""
     activation_checkpointing: bool = True
-    """Layers are recomputed in backward, routing replayed."""
+    """Layers are recomputed in backward, routing replayed, where a candidate does not say; a search chooses."""
     rows: RowLevel = "exact"
     """In how many bits tokens travel to experts in other clusters, as a recipe has it."""
     link_bytes: Positive | None = None
@@ -49,8 +56,18 @@ class Job(Section):
         """Tokens per step of the whole fleet."""
         return self.sequence_length * self.batch
 
+    def excess(self, useful_tokens_per_s: float, usd_per_hour: float | None) -> float:
+        """How many times its budget or its deadline a pace and price take, whichever is more; 1 within both."""
+        seconds = (self.tokens or 0.0) / useful_tokens_per_s
+        usd = seconds / 3600 * (usd_per_hour or 0.0)
+        return max(1.0, seconds / (self.deadline_s or math.inf), usd / (self.budget_usd or math.inf))
+
     @model_validator(mode="after")
     def _check(self) -> Job:
         if self.tokens is not None and self.tokens < self.tokens_per_step:
             raise FieldError("tokens", f"expected at least one step of {self.tokens_per_step} tokens")
+        if self.tokens is None and (self.budget_usd or self.deadline_s):
+            raise FieldError("tokens", "required with a budget or a deadline, which are for so many tokens")
+        if self.fp8 and self.dtype == "fp32":
+            raise FieldError("fp8", "expected dtype bf16 or fp16 beside it, got fp32")
         return self

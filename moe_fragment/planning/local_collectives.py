@@ -118,7 +118,7 @@ def local_collectives(
             one = _all_reduce(site, width, item * elsewhere * counts.one_expert)
             times_each = stage.sparse * candidate.micro_batches / candidate.exchange_every
             # Gathered for each forward, then reduced: half an all-reduce each.
-            fetched_s = max(fetched_s, (2 + job.activation_checkpointing) / 2 * times_each * one)
+            fetched_s = max(fetched_s, (2 + candidate.recomputes(job)) / 2 * times_each * one)
         times = _zero(candidate, site, width, parts, item)
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times

@@ -229,6 +229,7 @@ class _Rank:
         alone = stage.sparse * self.alone * self.counts.one_expert
         experts = own(alone, dtype, turned=float(self.job.optimizer == "muon"))
         logits = (self.item + 8.0) * self.tokens * self.job.model.vocab_size if stage.is_last else 0.0
+        on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 sums gradients in one buffer, and steps with another
         return Memory(
             weights=state.weights,
             gradients=0.0 if offload and zero > 1 else state.gradients,
@@ -243,7 +244,7 @@ class _Rank:
             exchange_buffers=self.vectors(stage),
             workspace=self.workspace(stage, shared),
             step_workspace=self.step_workspace(state, experts, turned),
-            offloaded=(4.0 * state.updated + state.masters + state.moments) if offload else 0.0,
+            offloaded=(on_host * state.updated + state.masters + state.moments) if offload else 0.0,
             outer_state=self.outer.copies,
             error_feedback=self.outer.error_feedback,
             sync_buffers=self.outer.buffers,
@@ -290,7 +291,7 @@ class _Rank:
             else 0.0
         )
         handed_on = 0.0 if stage.is_last else stage.in_flight * self.tokens * item * shape.hidden_size
-        if not self.job.activation_checkpointing:
+        if not self.candidate.recomputes(self.job):
             return stage.in_flight * (stage.dense * dense + stage.sparse * sparse) + handed_on
         kept = self.tokens * activations.kept_bytes(shape, item) * (stage.dense + stage.sparse)
         return stage.in_flight * kept + max(dense, sparse) + handed_on
@@ -303,7 +304,7 @@ class _Rank:
         found = 2 * sum(self.sent) * shape.hidden_size * item
         if self.candidate.exchange == "weights":
             # As gathered and in order; and as stacks, which stay until their backward.
-            stacks = 1 if self.job.activation_checkpointing else stage.in_flight * stage.sparse
+            stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
             found += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert
         if self.candidate.local_parallel:
             ranks = self.width * uses(shape, self.alone)
@@ -338,8 +339,16 @@ class _Rank:
 
         Muon needs no such root for its share, but room to orthogonalise some matrices at a time.
         """
-        if self.candidate.offload:
-            return 4.0 * experts.updated
+        shape, matrices = self.job.model, 0.0
+        if self.job.optimizer == "muon":
+            widest = max(
+                shape.intermediate_size or 0,
+                shape.moe_intermediate_size or 0,
+                shape.num_heads * shape.head_width,
+            )
+            matrices = min(turned * state.updated + experts.updated, max(TURNED, shape.hidden_size * widest))
+        if self.candidate.offload:  # Muon turns its gradients on the accelerator
+            return 4.0 * (experts.updated + turned * state.updated) + TURNING_BYTES * matrices
         copied = 0.0
         at_once = min(state.updated, SUB_GROUP) if self.candidate.zero == 3 else state.updated
         if self.candidate.zero and not uses_bf16_optimizer(
@@ -347,12 +356,5 @@ class _Rank:
         ):
             copied = 4.0 * at_once
         if self.job.optimizer == "muon":
-            shape = self.job.model
-            widest = max(
-                shape.intermediate_size or 0,
-                shape.moe_intermediate_size or 0,
-                shape.num_heads * shape.head_width,
-            )
-            matrices = min(turned * state.updated + experts.updated, max(TURNED, shape.hidden_size * widest))
             return copied + max(4.0 * (1 - turned) * at_once, TURNING_BYTES * matrices)
         return max(4.0 * at_once + copied, 4.0 * experts.updated)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Literal, get_args
@@ -11,11 +11,13 @@ from typing import Literal, get_args
 from moe_fragment.planning.candidate import Candidate, PlannedStrategy
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.memory import USABLE_SHARE
 from moe_fragment.planning.parameters import count
 from moe_fragment.planning.search.advice import advice
+from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.planned import Planned
 from moe_fragment.planning.search.search import Search
-from moe_fragment.planning.search.variants import obstacles
+from moe_fragment.planning.search.variants import obstacles, unlaunched_formats
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.units import format_rate
@@ -53,8 +55,9 @@ class Plan:
 
     @property
     def launched(self) -> Planned | None:
-        """The first row that `launch` can run; None if there is none."""
-        return next((row for row in self.rows if not row.obstacles and not row.too_full), None)
+        """The first row that `launch` can run, within budget and deadline; None if there is none."""
+        able = (row for row in self.rows if not row.obstacles and not row.too_full and row.excess == 1)
+        return next(able, None)
 
 
 def plan(
@@ -68,15 +71,18 @@ def plan(
     exchange: Sequence[ExchangeMode] = (),
     launchable: bool = False,
     together: bool = False,
+    recompute: bool | None = None,
+    offload: bool | None = None,
     progress: Callable[[str, float], None] = lambda part, done: None,
 ) -> Plan:
     """Search for ways to train ``job`` on ``fleet`` or a part of it, ranked.
 
     Ranked by tokens per second (or per dollar) after interruptions, divided by what the loss penalty costs in tokens.
+    Rows within the job's budget and deadline come first.
 
     Args:
-        job: model, batch, number format.
-        fleet: at least two clusters, or one if others are left out, as `sites.fleet_of` makes it.
+        job: model, batch, number format, limits.
+        fleet: one cluster or more, as `sites.fleet_of` makes it.
         notes: of `fleet_of`, kept in the plan.
         left_out: clusters that are not in the fleet because they cannot take part, and why; told in the advice.
         objective: ``fastest`` to a number of tokens, or ``cheapest``; the latter needs the rent of all clusters.
@@ -84,16 +90,21 @@ def plan(
         exchange: only these exchange modes; none for all.
         launchable: only what `launch` runs today.
         together: only plans that use every cluster.
+        recompute: whether layers are recomputed in backward; None lets the search choose.
+        offload: whether the optimizer is in host memory; None lets the search choose where clusters say how much
+            they have, and wherever nothing else fits.
         progress: called with what is being done, and how much of it is.
 
     Raises:
-        FieldError: nonsense (a fleet of one, rates that are not above zero, negative prices, NaN), or nothing that is
+        FieldError: nonsense (no cluster, rates that are not above zero, negative prices, NaN), or nothing that is
             asked for fits the fleet; names what to change.
     """
-    check(job, fleet, objective, left_out)
+    check(job, fleet, objective)
     if "outputs" in {*map(str, exchange)}:
         raise FieldError("exchange", NO_OUTPUTS)
     if launchable:
+        if formats := unlaunched_formats(job):
+            raise FieldError("dtype", f"expected bf16 or fp32, in which launch trains, got {formats[0]}")
         fleet, unused = _launched(fleet, together=together)
         left_out = {**left_out, **unused}
 
@@ -106,9 +117,12 @@ def plan(
             or (together and len(candidate.batches) < len(fleet.sites))
         )
 
-    search = Search(job, fleet, objective, allowed, progress)
-    rows = search.rows()
-    if not rows:
+    for offloaded in (None, True) if offload is None else (offload,):
+        layouts = Layouts(job, recompute=recompute, offload=offloaded)
+        search = Search(job, fleet, objective, allowed, progress, layouts)
+        if rows := search.rows():
+            break
+    else:
         raise FieldError("model", _nothing_fits(job, fleet, search))
     return Plan(
         job=job,
@@ -151,22 +165,16 @@ def _more_rails(fleet: Fleet, best: Planned) -> Iterator[str]:
             )
 
 
-def check(job: Job, fleet: Fleet, objective: str, left_out: Collection[str] = ()) -> None:
+def check(job: Job, fleet: Fleet, objective: str) -> None:
     """Refuse what makes no sense.
-
-    Args:
-        left_out: clusters beside the fleet that cannot take part; with them a fleet of one is an answer.
 
     Raises:
         FieldError: names the cluster or link, and what was expected.
     """
     if objective not in get_args(PlanObjective):
         raise FieldError("objective", f"expected {' or '.join(get_args(PlanObjective))}, got {objective!r}")
-    if len(fleet.sites) + len(left_out) < 2:
-        raise FieldError(
-            "clusters",
-            f"expected at least 2, got {len(fleet.sites)}: there is nothing to plan between clusters",
-        )
+    if not fleet.sites:
+        raise FieldError("clusters", "expected at least 1, got 0")
     for site in fleet.sites:
         for field in (
             "ranks",
@@ -184,6 +192,8 @@ def check(job: Job, fleet: Fleet, objective: str, left_out: Collection[str] = ()
             _from_zero(f"clusters.{site.name}.{field}", getattr(site, field))
         if objective == "cheapest" and site.usd_per_hour is None:
             raise FieldError(f"clusters.{site.name}.usd_per_hour", "required to plan for the cheapest")
+        if job.budget_usd is not None and site.usd_per_hour is None:
+            raise FieldError(f"clusters.{site.name}.usd_per_hour", "required to plan within a budget")
     for (i, j), path in fleet.paths.items():
         where = f"links.{fleet.sites[i].name}-{fleet.sites[j].name}"
         _above_zero(f"{where}.bytes_per_s", path.bytes_per_s)
@@ -220,6 +230,12 @@ def _nothing_fits(job: Job, fleet: Fleet, search: Search) -> str:
         range(len(fleet.sites)), key=lambda i: nearest[1][i].memory.total / fleet.sites[i].memory_bytes
     )
     needs, has = nearest[1][worst].memory.total, fleet.sites[worst].memory_bytes
+    for one, site in zip(nearest[1], fleet.sites, strict=True):
+        if needs <= USABLE_SHARE * has and one.memory.host > (site.host_memory_bytes or math.inf):
+            return (
+                f"{count(job.model).total / 1e9:.4g} billion parameters do not fit: a rank of {site.name} needs "
+                f"{one.memory.host / 1e9:.4g} GB of host memory; expected more host_memory, or more ranks"
+            )
     return (
         f"{count(job.model).total / 1e9:.4g} billion parameters do not fit: at best a rank of "
         f"{fleet.sites[worst].name} needs {needs / 1e9:.4g} GB of its {has / 1e9:.4g} GB (a tenth of which stays "

@@ -23,13 +23,16 @@ from moe_fragment.topology import Cluster, Link, MeasuredCompute, MeasuredRate, 
 from moe_fragment.topology.measured import MeasuredDtype, MeasuredLink
 from moe_fragment.units import format_duration, format_rate, format_size
 
-MOE_MFU = 0.39
-"""Model FLOPs utilisation of training a fine-grained mixture of experts on H100, exchange and bubbles included
-(Qwen2-57B-A14B; MoE Parallel Folding, arXiv:2504.14960). Coarse experts reach .49 there (Mixtral 8x22B), dense models
-.43 (INTELLECT-1 without communication, arXiv:2412.01152)."""
+PRODUCT_SHARE = 0.75
+"""Share of the best matmul rate that the matrix products of a well-tuned training reach. Fitted with
+`compute.PASSES`."""
 
 MATMUL_SHARE = 0.49
-"""The same as a share of the best matmul rate: .39 * 989 / 794.5 TFLOP/s of an H100."""
+"""Share of the best matmul rate that a whole training step reaches, for devices whose memory bandwidth is not known:
+39 % of an H100's data sheet, as a fine-grained mixture of experts did (Qwen2-57B-A14B, arXiv:2504.14960)."""
+
+SHEET_SHARE = 0.8
+"""The best matmul rate over the data sheet's, where nobody measured it: 794.5 of 989 TFLOP/s on an H100."""
 
 LIMITED = 0.95
 """Share of its bandwidth below which a link is said to be limited by something."""
@@ -66,8 +69,8 @@ def fleet_of(
         emulated: the fabric emulates the links on one machine, exactly as the topology has them: no TCP windows, no
             measured rates and delays; loss limits all flows together.
         model: what the job's model is called; steps measured with a model of another name are not used.
-        mfu: model FLOP/s over the data sheet's that clusters without a measurement reach; default ``MATMUL_SHARE`` of
-            the best matmul rate in the catalogue, or ``MOE_MFU`` where it has none.
+        mfu: model FLOP/s over the data sheet's that clusters without a measurement reach, whatever the model; by
+            default they compute as a well-tuned peer does (`compute.py`).
         own_accelerators: file with rows of one's own, which win.
         own_links: likewise.
 
@@ -149,7 +152,8 @@ def _site(
             f"expected another dtype for the job or another accelerator"
         )
     step_s = _step_s_per_token(cluster, measured, model, notes)
-    flops, source = _flops(cluster, field, name, row, measured, dtype, mfu, step_s)
+    flops, source, vector = _flops(cluster, field, name, row, measured, dtype, mfu, step_s)
+    gain = row.fp8_gain if row is not None and vector < math.inf else None
     if step_s is not None and measured is not None:
         notes.append(f"{cluster.name}: {step_s:.3g} s per token and rank (measured {measured.as_of})")
     else:
@@ -171,6 +175,8 @@ def _site(
         accelerator=name,
         flops=flops,
         flops_source=source,
+        fp8_flops=gain and gain * flops,
+        vector_bytes_per_s=vector,
         memory_bytes=memory,
         memory_bytes_per_s=row.memory_bandwidth if row and row.memory_bandwidth else math.inf,
         host_memory_bytes=cluster.host_memory_bytes,
@@ -186,6 +192,7 @@ def _site(
         interruptions_per_hour=cluster.interruptions_per_hour or 0.0,
         recovery_s=Site.recovery_s if cluster.recovery_s is None else cluster.recovery_s,
         step_s_per_token=step_s,
+        step_recomputed=measured and measured.step_recomputed,
     )
 
 
@@ -247,19 +254,26 @@ def _flops(
     dtype: MeasuredDtype,
     mfu: float | None,
     step_s: float | None,
-) -> tuple[float, str]:
-    """FLOP/s of a rank in training, and where they are from."""
+) -> tuple[float, str, float]:
+    """`Site.flops`, where they are from, and `Site.vector_bytes_per_s`."""
+    vector = row.memory_bandwidth if row is not None and row.memory_bandwidth else math.inf
+    share, where = (PRODUCT_SHARE, " in matrix products") if vector < math.inf else (MATMUL_SHARE, "")
     if measured is not None and measured.matmul_tflops is not None:
-        source = f"measured {measured.as_of}, {MATMUL_SHARE:.0%} of its matmul"
-        return MATMUL_SHARE * measured.matmul_tflops * 1e12, source
+        source = f"measured {measured.as_of}, {share:.0%} of its matmul{where}"
+        return share * measured.matmul_tflops * 1e12, source, vector
     if row is not None and dtype != "fp32":
-        matmul = row.matmul_flops(dtype)
-        if mfu is None and matmul is not None:
-            return MATMUL_SHARE * matmul, f"catalogue {name}, {MATMUL_SHARE:.0%} of its best matmul"
-        share = MOE_MFU if mfu is None else mfu
-        return share * row.dense_flops(dtype), f"catalogue {name}, {share:.0%} of its data sheet"
+        if mfu is not None:
+            return mfu * row.dense_flops(dtype), f"catalogue {name}, {mfu:.0%} of its data sheet", math.inf
+        if (matmul := row.matmul_flops(dtype)) is not None:
+            return share * matmul, f"catalogue {name}, {share:.0%} of its best matmul{where}", vector
+        share *= SHEET_SHARE
+        return (
+            share * row.dense_flops(dtype),
+            f"catalogue {name}, {share:.0%} of its data sheet{where}",
+            vector,
+        )
     if measured is not None and step_s is not None:
-        return PROPORTIONS_ONLY_FLOPS, f"not known; steps were measured {measured.as_of}"
+        return PROPORTIONS_ONLY_FLOPS, f"not known; steps were measured {measured.as_of}", math.inf
     raise ConfigError(
         f"{field}.measured: expected matmul_tflops in {dtype} for cluster '{cluster.name}', because no {dtype} "
         f"rate of '{name}' is known"

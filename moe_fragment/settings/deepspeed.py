@@ -67,6 +67,8 @@ def decided(config: Mapping[str, Any]) -> dict[str, Any]:
             found[section] = {
                 name: value for name, value in written.items() if name not in fields or value != AUTO
             }
+    if offloads(found):  # with torch's AdamW: DeepSpeed's own for hosts would have to be compiled
+        found["zero_force_ds_cpu_optimizer"] = False
     return found
 
 
@@ -87,8 +89,8 @@ def check_deepspeed_config(config: Mapping[str, Any], where: str) -> None:
         where: a name for it.
 
     Raises:
-        ConfigError: a field that belongs to the recipe, an unsupported stage, fp16 or offloading, or an `auto` that
-            nobody replaces.
+        ConfigError: a field that belongs to the recipe, an unsupported stage, fp16 or way to offload, or an `auto`
+            that nobody replaces.
     """
     for field, instead in FLEET_FIELDS.items():
         if config.get(field):
@@ -106,15 +108,39 @@ def check_deepspeed_config(config: Mapping[str, Any], where: str) -> None:
     if stage not in (1, 2, 3) or isinstance(stage, bool):
         raise ConfigError(f"{where}: zero_optimization.stage: expected 1, 2 or 3, got {stage!r}")
     _check_pipeline(config, stage, where)
-    for device in ("offload_optimizer", "offload_param"):
-        if _section(zero, device, f"{where}: zero_optimization").get("device", "none") != "none":
-            raise ConfigError(f"{where}: zero_optimization.{device}: offloading is not supported")
+    _check_offloading(zero, f"{where}: zero_optimization")
     if _section(config, "bf16", where).get("bf16_master_weights_and_grads"):
         raise ConfigError(f"{where}: bf16.bf16_master_weights_and_grads: master weights are fp32 here")
     if _section(config, "fp16", where).get("enabled"):
         raise ConfigError(f"{where}: fp16.enabled: fp16 is not supported, use bf16 or fp32")
     if (dotted := next(_undecided(config), None)) is not None:
         raise ConfigError(f"{where}: {dotted}: expected a value, got 'auto', which nothing here replaces")
+
+
+def offloads(config: Mapping[str, Any]) -> bool:
+    """Whether a DeepSpeed configuration keeps the optimizer in host memory."""
+    zero = config.get("zero_optimization")
+    optimizer = zero.get("offload_optimizer") if isinstance(zero, Mapping) else None
+    return isinstance(optimizer, Mapping) and optimizer.get("device") == "cpu"
+
+
+def _check_offloading(zero: Mapping[str, Any], where: str) -> None:
+    if _section(zero, "offload_param", where).get("device", "none") != "none":
+        raise ConfigError(
+            f"{where}.offload_param: offloading is not supported for parameters, only offload_optimizer"
+        )
+    optimizer = _section(zero, "offload_optimizer", where)
+    device = optimizer.get("device", "none")
+    if device == "none":
+        return
+    if device != "cpu":
+        raise ConfigError(f"{where}.offload_optimizer.device: expected cpu or none, got {device!r}")
+    if unknown := sorted(optimizer.keys() - {"device", "pin_memory"}):
+        raise ConfigError(
+            f"{where}.offload_optimizer.{unknown[0]}: is not supported, expected device, pin_memory"
+        )
+    if zero["stage"] != 3:
+        raise ConfigError(f"{where}.stage: expected 3 with offload_optimizer, got {zero['stage']}")
 
 
 def _undecided(config: Mapping[str, Any], within: str = "") -> Iterator[str]:

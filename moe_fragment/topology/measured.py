@@ -40,13 +40,16 @@ class MeasuredCompute(Form):
     """Compute seconds of one rank per token of its batch: forward, backward and optimizer, nothing waited for."""
     step_model: str | None = Field(default=None, min_length=1)
     """The model that ``step_s_per_token`` was measured with; None if it is the one to be planned."""
+    step_recomputed: bool | None = None
+    """Whether layers were recomputed in that step; None if as in the recipe that is planned for."""
 
     @model_validator(mode="after")
     def _check(self) -> MeasuredCompute:
         if self.matmul_tflops is None and self.step_s_per_token is None:
             raise FieldError("matmul_tflops", "expected it or step_s_per_token, got neither")
-        if self.step_model is not None and self.step_s_per_token is None:
-            raise FieldError("step_model", "expected it only beside step_s_per_token")
+        for field in ("step_model", "step_recomputed"):
+            if getattr(self, field) is not None and self.step_s_per_token is None:
+                raise FieldError(field, "expected it only beside step_s_per_token")
         return self
 
 

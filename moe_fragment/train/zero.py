@@ -5,7 +5,7 @@ bf16 variant of ZeRO-1 does the same with an fp32 gradient buffer; ZeRO-3 slices
 `ZeroShards` says for each of them which elements of which parameter lie where in the rank's flat fp32 buffers, and
 gives access to gradients (after the boundary's backward, before `engine.step`), master weights and moments. No
 collective is involved, but for matrices that Muon turns (`turning.py`); the reference it is tested against is
-`deepspeed.utils.safe_get_full_grad`.
+`deepspeed.utils.safe_get_full_grad`. Where ZeRO-3 offloads the optimizer, all these buffers are in host memory.
 
 A stacked expert parameter counts as one canonical parameter per expert, named `<parameter>#<global expert id>`. Experts
 that are spread over the cluster's ranks are in last flat buffers of their own, which DeepSpeed does not know of. A
@@ -21,6 +21,7 @@ from typing import Any
 import torch
 
 from moe_fragment.models.fragment import Fragmented
+from moe_fragment.schema import ConfigError
 from moe_fragment.settings.sections import OptimizerName
 from moe_fragment.train.cluster_engine import ClusterEngine
 from moe_fragment.train.local_experts import LocalExperts
@@ -64,6 +65,7 @@ class ZeroShards:
 
     Raises:
         ValueError: a trainable parameter is in no optimizer group (it would never be trained).
+        ConfigError: an offloaded optimizer beside experts that are spread, whose buffers stay on the accelerator.
     """
 
     def __init__(
@@ -80,6 +82,12 @@ class ZeroShards:
         self._fragmented = fragmented
         self._names = {id(parameter): name for name, parameter in engine.module.named_parameters()}
         self._kind = _kind_of(engine.deepspeed)
+        self._offloads = self._kind == "zero3" and bool(self.zero.offload_optimizer)
+        if self._offloads and self._local is not None:
+            raise ConfigError(
+                "experts.local_parallel: expected false with zero_optimization.offload_optimizer, under which ZeRO-3 "
+                "spreads the experts' states"
+            )
         self.canonical_sizes: dict[str, int] = {}
         """Elements of every canonical parameter of the cluster, on whatever rank."""
         self.shards: list[Shard] = []
@@ -139,7 +147,14 @@ class ZeroShards:
     def _turn(self, flats: list[torch.Tensor], turning: Turning) -> None:
         for flat in sorted(self._turned):
             self._optimizer(flat).add_momentum(self._state_key(flat), flats[flat])
-        turning.turn(flats)
+        # Ranks hand each other matrices by the accelerators' collectives, also of gradients that are offloaded.
+        here = [
+            (flat if at in self._turned else flat[:0]).to(self.engine.device) for at, flat in enumerate(flats)
+        ]
+        turning.turn(here)
+        for at in self._turned:
+            if here[at] is not flats[at]:
+                flats[at].copy_(here[at])
 
     def _layout(self) -> Iterator[tuple[int, tuple[Any, int, int, int]]]:
         """(flat index, (parameter, offset in parameter, elements held, position in flat buffer))."""
@@ -232,6 +247,10 @@ class ZeroShards:
         return [*self._zero_gradients(), *(self._local.gradients if self._local is not None else [])]
 
     def _zero_gradients(self) -> list[torch.Tensor]:
+        if self._offloads:
+            if self.engine.device.type != "cpu":  # DeepSpeed does not wait for its copies to the host
+                torch.accelerator.synchronize(self.engine.device)
+            return [master.grad for master in self.zero.fp32_partitioned_groups_flat]
         if self._kind == "bf16":
             return list(self.zero.fp32_groups_gradient_flat_partition)
         averaged = self.zero.averaged_gradients
@@ -255,8 +274,8 @@ class ZeroShards:
             for held, flat in zip(self._local.gradients, own, strict=True):
                 if held is not flat:
                     held.copy_(flat)
-        if self._kind == "bf16":
-            for held, flat in zip(self.zero.fp32_groups_gradient_flat_partition, flats, strict=True):
+        if self._kind == "bf16" or self._offloads:
+            for held, flat in zip(self._zero_gradients(), flats, strict=True):
                 if held is not flat:
                     held.copy_(flat)
             return
@@ -277,7 +296,14 @@ class ZeroShards:
         if self._kind == "flat":
             for index in range(self.num_zero_flats):
                 self.zero.all_grad_tensors[index] = None
+        self._clear_offloaded()
         engine.micro_steps -= engine.micro_steps % self.engine.accumulation
+
+    def _clear_offloaded(self) -> None:
+        """A parameter without a gradient in the next step would otherwise keep that of this one."""
+        if self._offloads:
+            for gradient in self._zero_gradients():
+                gradient.zero_()
 
     def set_learning_rate(self, rate: float) -> None:
         """Sets the learning rate of the next step, on all groups."""
@@ -288,6 +314,7 @@ class ZeroShards:
     def step(self) -> None:
         """Update all weights by the gradients that are set."""
         self.engine.step()
+        self._clear_offloaded()
         if self._local is not None:
             self._local.step()
 

@@ -31,6 +31,8 @@ class Accelerator(Section):
     """Data sheet rate, TFLOP/s; default that of bf16, as on all hardware that has both."""
     fp16_measured_tflops: Positive | None = None
     """Best matmul rate anyone measured, TFLOP/s; default that of bf16."""
+    fp8_dense_tflops: Positive | None = None
+    """Data sheet rate, TFLOP/s; None for a device that computes in 16 bits where FP8 is asked for."""
     lacks: tuple[RatedDtype, ...] = ()
     """Number formats without native arithmetic; a plan that asks for one is refused."""
     memory: Size
@@ -74,6 +76,12 @@ class Accelerator(Section):
     def is_launched(self) -> bool:
         """Whether `launch` can use it: torch has it as a CUDA or ROCm device."""
         return self.vendor.casefold() in ("nvidia", "amd")
+
+    @property
+    def fp8_gain(self) -> float | None:
+        """The data sheet's rate in FP8 over that in 16 bits; None without FP8."""
+        sixteen = self.bf16_dense_tflops or self.fp16_dense_tflops
+        return self.fp8_dense_tflops / sixteen if self.fp8_dense_tflops and sixteen else None
 
     def dense_flops(self, dtype: RatedDtype) -> float:
         """Data sheet FLOP/s in ``dtype``.

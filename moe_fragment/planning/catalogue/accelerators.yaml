@@ -72,6 +72,7 @@ accelerators:
     aliases: [h100, h100-80gb]
     bf16_dense_tflops: 989
     bf16_measured_tflops: 794.5
+    fp8_dense_tflops: 1979
     memory: 80 GB
     memory_bandwidth: 3.35 TB/s
     node_all_to_all: 450 GB/s
@@ -87,6 +88,7 @@ accelerators:
   H100-PCIe-80:
     vendor: NVIDIA
     bf16_dense_tflops: 756
+    fp8_dense_tflops: 1513
     memory: 80 GB
     memory_bandwidth: 2.0 TB/s
     node_all_to_all: 63 GB/s
@@ -120,6 +122,7 @@ accelerators:
     vendor: NVIDIA
     bf16_dense_tflops: 989
     bf16_measured_tflops: 794.5
+    fp8_dense_tflops: 1979
     memory: 141 GB
     memory_bandwidth: 4.8 TB/s
     node_all_to_all: 450 GB/s
@@ -136,6 +139,7 @@ accelerators:
     vendor: NVIDIA
     bf16_dense_tflops: 2250
     bf16_measured_tflops: 1745
+    fp8_dense_tflops: 4500
     memory: 180 GB
     memory_bandwidth: 8.0 TB/s
     node_all_to_all: 900 GB/s
@@ -151,6 +155,7 @@ accelerators:
     vendor: NVIDIA
     bf16_dense_tflops: 2500
     bf16_measured_tflops: 1822
+    fp8_dense_tflops: 5000
     memory: 186 GB
     memory_bandwidth: 8.0 TB/s
     node_all_to_all: 900 GB/s
@@ -203,6 +208,7 @@ accelerators:
     vendor: AMD
     bf16_dense_tflops: 1300
     bf16_measured_tflops: 668.4
+    fp8_dense_tflops: 2610
     memory: 192 GB
     memory_bandwidth: 5.3 TB/s
     node_all_to_all: 448 GB/s
@@ -217,6 +223,7 @@ accelerators:
     vendor: AMD
     bf16_dense_tflops: 1300
     bf16_measured_tflops: 784.9
+    fp8_dense_tflops: 2610
     memory: 256 GB
     memory_bandwidth: 6.0 TB/s
     node_all_to_all: 448 GB/s
@@ -229,6 +236,7 @@ accelerators:
     vendor: AMD
     bf16_dense_tflops: 2500
     bf16_measured_tflops: 1565
+    fp8_dense_tflops: 5000
     memory: 288 GB
     memory_bandwidth: 8.0 TB/s
     node_all_to_all: 535.5 GB/s
@@ -243,6 +251,7 @@ accelerators:
     vendor: Intel
     bf16_dense_tflops: 432
     bf16_measured_tflops: 418.7
+    fp8_dense_tflops: 865
     memory: 96 GB
     memory_bandwidth: 2.46 TB/s
     node_all_to_all: 300 GB/s
@@ -255,6 +264,7 @@ accelerators:
     vendor: Intel
     bf16_dense_tflops: 1677
     bf16_measured_tflops: 1243
+    fp8_dense_tflops: 1677
     memory: 128 GB
     memory_bandwidth: 3.7 TB/s
     node_all_to_all: 600 GB/s

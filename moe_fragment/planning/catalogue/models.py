@@ -1,4 +1,4 @@
-"""Public mixture-of-experts models by name: their shape, and what their publishers say they hold."""
+"""Public models by name, with experts or dense: their shape, and what their publishers say they hold."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-# Public mixture-of-experts models, one row each: the shape in the words of `ModelShape`, and the published counts
+# Public models, one row each: the shape in the words of `ModelShape`, and the published counts
 # (billions of parameters; `active` in whichever convention the publisher used). Shapes come from the publishers'
 # configurations; `as_of`: when they were collected.
 models:
@@ -306,3 +306,129 @@ models:
       active: 22
     source: Qwen3 report arXiv:2505.09388 (235B / 22B); shape yanring/Megatron-MoE-ModelZoo
     as_of: "2026-11"
+  # Dense models. Their publishers' counts are those in their names.
+  Llama-3.1-8B:
+    shape:
+      hidden_size: 4096
+      num_layers: 32
+      num_heads: 32
+      num_kv_heads: 8
+      intermediate_size: 14336
+      vocab_size: 128256
+    source: meta-llama/llama-models@084b88e models/sku_list.py
+    as_of: "2026-12"
+  Llama-3.1-70B:
+    shape:
+      hidden_size: 8192
+      num_layers: 80
+      num_heads: 64
+      num_kv_heads: 8
+      intermediate_size: 28672
+      vocab_size: 128256
+    source: meta-llama/llama-models@084b88e models/sku_list.py
+    as_of: "2026-12"
+  Llama-3.1-405B:
+    shape:
+      hidden_size: 16384
+      num_layers: 126
+      num_heads: 128
+      num_kv_heads: 8
+      intermediate_size: 53248
+      vocab_size: 128256
+    source: meta-llama/llama-models@084b88e models/sku_list.py
+    as_of: "2026-12"
+  OLMo-2-7B:
+    shape:
+      hidden_size: 4096
+      num_layers: 32
+      num_heads: 32
+      num_kv_heads: 32
+      intermediate_size: 11008
+      vocab_size: 100352
+      qk_norm: full
+    source: allenai/OLMo-core, TransformerConfig.olmo2_7B
+    as_of: "2026-12"
+  OLMo-2-13B:
+    shape:
+      hidden_size: 5120
+      num_layers: 40
+      num_heads: 40
+      num_kv_heads: 40
+      intermediate_size: 13824
+      vocab_size: 100352
+      qk_norm: full
+    source: allenai/OLMo-core, TransformerConfig.olmo2_13B
+    as_of: "2026-12"
+  OLMo-2-32B:
+    shape:
+      hidden_size: 5120
+      num_layers: 64
+      num_heads: 40
+      num_kv_heads: 8
+      intermediate_size: 27648
+      vocab_size: 100352
+      qk_norm: full
+    source: allenai/OLMo-core, TransformerConfig.olmo2_32B
+    as_of: "2026-12"
+  Qwen3-1.7B:
+    shape:
+      hidden_size: 2048
+      num_layers: 28
+      num_heads: 16
+      num_kv_heads: 8
+      intermediate_size: 6144
+      vocab_size: 151936
+      head_dim: 128
+      qk_norm: per_head
+      tie_word_embeddings: true
+    source: NVIDIA NeMo, Qwen3Config1P7B
+    as_of: "2026-12"
+  Qwen3-4B:
+    shape:
+      hidden_size: 2560
+      num_layers: 36
+      num_heads: 32
+      num_kv_heads: 8
+      intermediate_size: 9728
+      vocab_size: 151936
+      head_dim: 128
+      qk_norm: per_head
+      tie_word_embeddings: true
+    source: NVIDIA NeMo, Qwen3Config4B
+    as_of: "2026-12"
+  Qwen3-8B:
+    shape:
+      hidden_size: 4096
+      num_layers: 36
+      num_heads: 32
+      num_kv_heads: 8
+      intermediate_size: 12288
+      vocab_size: 151936
+      head_dim: 128
+      qk_norm: per_head
+    source: NVIDIA NeMo, Qwen3Config8B
+    as_of: "2026-12"
+  Qwen3-14B:
+    shape:
+      hidden_size: 5120
+      num_layers: 40
+      num_heads: 40
+      num_kv_heads: 8
+      intermediate_size: 17408
+      vocab_size: 151936
+      head_dim: 128
+      qk_norm: per_head
+    source: NVIDIA NeMo, Qwen3Config14B
+    as_of: "2026-12"
+  Qwen3-32B:
+    shape:
+      hidden_size: 5120
+      num_layers: 64
+      num_heads: 64
+      num_kv_heads: 8
+      intermediate_size: 25600
+      vocab_size: 151936
+      head_dim: 128
+      qk_norm: per_head
+    source: NVIDIA NeMo, Qwen3Config32B
+    as_of: "2026-12"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from moe_fragment.planning.check import kinds, training
+from moe_fragment.planning.check import kinds, plans, training
 from moe_fragment.planning.check.cases import Case, Unreadable, read_cases
 from moe_fragment.planning.check.tolerance import Ranking
 from moe_fragment.schema import ConfigError, FieldError, explain
@@ -23,6 +23,8 @@ KINDS: dict[str, type[kinds.Inputs]] = {
     "utilisation": kinds.Utilisation,
     "outer_utilisation": kinds.OuterUtilisation,
     "throughput": training.Throughput,
+    "rate": plans.Rate,
+    "plan": plans.WholePlan,
     "training_cost": training.TrainingCost,
     "parameters": kinds.ParameterCount,
     "wire": kinds.Wire,

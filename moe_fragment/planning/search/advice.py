@@ -16,6 +16,12 @@ _WAITS = {
     "meeting": "for other clusters to be done",
     "local": "for its own cluster's ranks",
 }
+_RATES = {
+    "measured": "this package's own, as it was measured",
+    "peer": "that of well-tuned peers (Megatron, OLMo-core), not this package's, which is likely slower; "
+    "`moe-fragment profile` measures it",
+    "flat": "one share of the peak for every model, not this package's own; `moe-fragment profile` measures it",
+}
 TOLD = 0.03
 """Shares of a step below it are not told."""
 CHEAPER = 0.95
@@ -33,6 +39,11 @@ def why(row: Planned) -> str:
         for what, seconds in waits
         if seconds > TOLD * row.prediction.step_s
     ]
+    if row.candidate.offload:
+        host = max(used.host for used in row.prediction.memory)
+        parts.append(f"offloads the optimizer, and needs {format_size(host)} of host memory per rank")
+    if row.excess > 1:
+        parts.append(f"over the limit: {_takes(row)}")
     if row.penalty.relative > 0:
         parts.append(f"loss {row.penalty.relative:.1%} higher")
     parts += [f"{what}, at a cost in loss that nobody has published" for what in row.penalty.unknown]
@@ -81,12 +92,68 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[Planned], objective: str) -> t
     """
     best = rows[0]
     return (
+        *_limits(job, best),
         *_tokens(best, rows),
         *_left_out(fleet, best, rows, objective),
         *_together(best, rows),
         *_failures(best),
         *_target(job, best, rows, objective),
+        *_batch(best),
+        *_recomputation(best),
+        *_rates(best),
     )
+
+
+def _takes(row: Planned) -> str:
+    """Time and dollars to the job's useful tokens."""
+    seconds, price = (row.job.tokens or 0.0) / row.useful_tokens_per_s, row.usd_per_hour
+    return format_duration(seconds) + (
+        "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"
+    )
+
+
+def _limits(job: Job, best: Planned) -> Iterator[str]:
+    limits = " and ".join(
+        [
+            *([format_duration(job.deadline_s)] if job.deadline_s else []),
+            *([f"{format_usd(job.budget_usd)} USD"] if job.budget_usd else []),
+        ]
+    )
+    if not limits or job.tokens is None:
+        return
+    if best.excess == 1:
+        yield f"Within {limits}: {job.tokens:.3g} useful tokens take {_takes(best)}"
+    else:
+        yield (
+            f"No plan stays within {limits}: the nearest takes {_takes(best)} for {job.tokens:.3g} useful tokens, "
+            f"and reaches {job.tokens / best.excess:.3g} within them"
+        )
+
+
+def _batch(best: Planned) -> Iterator[str]:
+    batch, full = best.candidate.sequences, best.full_batch
+    if full > (1 + TOLD) * batch:
+        crosses = best.candidate.exchange == "tokens" and len(best.clusters) > 1
+        yield (
+            f"A batch of {full:,} computes as long as one of {batch:,}, whose micro-batches are not all full: "
+            f"{full / batch - 1:.1%} more tokens a step are free{', but for their trips' if crosses else ''} "
+            f"(--batch {full})"
+        )
+
+
+def _recomputation(best: Planned) -> Iterator[str]:
+    if best.candidate.recomputes(best.job):
+        yield "Recompute layers in backward (model.activation_checkpointing: true): the times here count it"
+
+
+def _rates(best: Planned) -> Iterator[str]:
+    """Whose speed the plan promises."""
+    for rate, words in _RATES.items():
+        names = [site.name for site in best.fleet.sites if site.rate == rate]
+        if names:
+            yield f"Speed{'' if len(names) == len(best.clusters) else ' of ' + ', '.join(names)}: {words}"
+    if best.job.fp8 and (names := [s.name for s in best.fleet.sites if s.rate != "peer" or not s.fp8_flops]):
+        yield f"No FP8 rate is known of {', '.join(names)}: counted as {best.job.dtype}"
 
 
 def travels(row: Planned) -> bool:
@@ -133,6 +200,9 @@ def _left_out(fleet: Fleet, best: Planned, rows: Sequence[Planned], objective: s
         if having is None:
             yield f"Leave out {site.name}: with it nothing fits"
             continue
+        if having.excess > best.excess:
+            yield f"Leave out {site.name}: the plan with it that comes nearest to the limit takes {_takes(having)}"
+            continue
         if objective == "cheapest":
             yield (
                 f"Leave out {site.name}: with it a billion useful tokens cost {_price(having)} USD, without it "
@@ -177,17 +247,15 @@ def _failures(best: Planned) -> Iterator[str]:
 
 
 def _target(job: Job, best: Planned, rows: Sequence[Planned], objective: str) -> Iterator[str]:
-    if job.tokens is not None:
+    if job.tokens is not None and not (job.budget_usd or job.deadline_s):
         seconds, price = job.tokens / best.tokens_per_s, best.usd_per_hour
         cost = "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"
         yield f"{job.tokens:,.0f} tokens take {format_duration(seconds)}{cost}"
     priced = [row for row in rows if row.usd_per_hour is not None and not row.too_full]
     if objective == "fastest" and priced:
         cheap = min(priced, key=lambda row: row.better("cheapest"))
-        if (
-            cheap.clusters != best.clusters
-            and cheap.better("cheapest")[1] < CHEAPER * best.better("cheapest")[1]
-        ):
+        least, now = (row.usd_per_billion_useful_tokens for row in (cheap, best))
+        if cheap.clusters != best.clusters and least is not None and (now is None or least < CHEAPER * now):
             names = ", ".join(cheap.clusters)
             yield (
                 f"Cheapest to the same loss: {names} ({_price(cheap)} USD per billion useful tokens, the fastest plan "

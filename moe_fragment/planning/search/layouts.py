@@ -1,4 +1,4 @@
-"""How a cluster runs its part: ZeRO stage, pipeline stages, micro-batches, experts spread over ranks or not.
+"""How a cluster runs its part: ZeRO stage, pipeline stages, micro-batches, spread experts, recomputation, offloading.
 
 All clusters run the same number of stages and micro-batches, because their exchanges meet. The choice is by memory
 first, then by seconds per step without other clusters.
@@ -33,11 +33,28 @@ class Inside:
     fits: bool
 
 
-class Layouts:
-    """Finds layouts for one job; remembers what it computed of equal clusters."""
+def family(candidate: Candidate) -> object:
+    """What tells layouts apart for somebody who has one cluster."""
+    return candidate.zero, candidate.stages > 1, candidate.recompute, candidate.offload
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
+
+def filled(fleet: Fleet, candidate: Candidate) -> tuple[int, ...]:
+    """Sequences of each cluster if every micro-batch of every rank were as full as the fullest, which sets the pace."""
+    slots = [stage_ranks(site, candidate) * candidate.micro_batches for site in fleet.sites]
+    return tuple(math.ceil(batch / each) * each for batch, each in zip(candidate.batches, slots, strict=True))
+
+
+class Layouts:
+    """Finds layouts for one job; remembers what it computed of equal clusters.
+
+    Args:
+        job: what is trained.
+        recompute: whether layers are; None for whichever is faster and fits.
+        offload: whether the optimizer is; None for the same, on clusters that say how much memory their hosts have.
+    """
+
+    def __init__(self, job: Job, *, recompute: bool | None = None, offload: bool | None = None) -> None:
+        self._job, self._recompute, self._offload = job, recompute, offload
         self._known: dict[tuple[object, ...], Inside] = {}
         self._alike: dict[Site, int] = {}
         """Clusters by number, those that differ in name only by the same."""
@@ -52,7 +69,7 @@ class Layouts:
         key = (
             number,
             (c.strategy, c.replicated, c.fragments, c.codec, c.exchange, c.row_codec),
-            (c.zero, c.offload, c.stages, c.micro_batches, c.local_parallel),
+            (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
             cluster if c.strategy == "pipeline" else cluster == 0,  # its layers; it serves the syncer
         )
@@ -60,11 +77,12 @@ class Layouts:
             self._known[key] = self._inside(fleet, candidate, cluster)
         return self._known[key]
 
-    def best(self, fleet: Fleet, candidate: Candidate) -> list[Candidate]:
+    def best(self, fleet: Fleet, candidate: Candidate, *, every: bool = False) -> list[Candidate]:
         """The candidate with the layouts that are worth a closer look, the fastest inside its clusters first.
 
         The fastest, and the fastest with few micro-batches: where every micro-batch crosses the WAN, fewer are better.
         Where tokens travel, also the same of those whose micro-batches can take turns. Empty if nothing fits.
+        With ``every`` the fastest of each `family` instead.
         """
         found = [
             (self.slowest_s(fleet, way), way)
@@ -73,18 +91,26 @@ class Layouts:
         ]
         if not found:
             return []
+        if every:
+            families: dict[object, Candidate] = {}
+            for _, way in sorted(found, key=lambda pair: pair[0]):
+                families.setdefault(family(way), way)
+            return list(families.values())
         kinds = [found]
         if candidate.exchange == "tokens" and len(fleet.sites) > 1:
             kinds.append([pair for pair in found if pair[1].zero < 3])
         chosen: list[Candidate] = []
         for kind in filter(None, kinds):
             fastest = min(kind, key=lambda pair: pair[0])
-            few = min(kind, key=lambda pair: (pair[1].micro_batches, pair[0]))
+            few = min(kind, key=lambda pair: (pair[1].offload, pair[1].micro_batches, pair[0]))
             chosen += [way for _, way in (fastest, few) if way not in chosen]
         return chosen
 
     def _fitting(self, fleet: Fleet, layout: Candidate) -> list[Candidate]:
-        """A layout with every number of micro-batches that fits; without a pipeline more only add collectives."""
+        """A layout with every number of micro-batches that fits.
+
+        Without a pipeline more only add collectives: the fewest, and the fewest of those that waste least of the batch.
+        """
         counts = list(self._micro_batches(fleet, layout))
 
         def fits(count: int) -> bool:
@@ -96,7 +122,10 @@ class Layouts:
                 return []
             # More need less memory, but for the first few of a pipeline, which are all in flight.
             least = bisect.bisect_left(counts, True, lo=1, key=fits)
-        chosen = counts[least : least + 1 if layout.stages == 1 else None]
+        chosen = counts[least:]
+        if chosen and layout.stages == 1:
+            tight = min(chosen, key=lambda count: sum(filled(fleet, replace(layout, micro_batches=count))))
+            chosen = sorted({chosen[0], tight})
         return [replace(layout, micro_batches=count) for count in chosen if fits(count)]
 
     def _overflows(self, fleet: Fleet, candidate: Candidate) -> bool:
@@ -134,7 +163,21 @@ class Layouts:
         return best, [self.inside(fleet, best, i) for i in range(len(fleet.sites))]
 
     def _layouts(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
-        """Every split; all that `launch` runs, so neither ZeRO-0 nor offloading."""
+        """Every split that `launch` runs, recomputed or not; it offloads under ZeRO-3 without spread experts."""
+        for layout in self._splits(fleet, candidate):
+            offloads = [] if self._offload else [False]
+            known = all(site.host_memory_bytes is not None for site in fleet.sites)
+            if (
+                layout.zero == 3
+                and not layout.local_parallel
+                and (self._offload or (self._offload is None and known))
+            ):
+                offloads.append(True)
+            for offload in offloads:
+                for recompute in (False, True) if self._recompute is None else (self._recompute,):
+                    yield replace(layout, offload=offload, recompute=recompute)
+
+    def _splits(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         common = math.gcd(*(site.ranks for site in fleet.sites))
         clusters = len(fleet.sites) if candidate.strategy == "pipeline" else 1
         for count in (n for n in range(1, common + 1) if common % n == 0):
@@ -145,9 +188,12 @@ class Layouts:
                     yield replace(candidate, stages=count, zero=zero, local_parallel=spread)
 
     def _micro_batches(self, fleet: Fleet, candidate: Candidate) -> Iterator[int]:
-        """Powers of two, as long as a rank has a sequence in each; a pipeline begins with one per two stages."""
+        """Powers of two, each less those that its size makes needless, up to one per sequence of a rank.
+
+        A pipeline begins with one per two stages.
+        """
         most = max(
-            batch // stage_ranks(site, candidate)
+            math.ceil(batch / stage_ranks(site, candidate))
             for batch, site in zip(candidate.batches, fleet.sites, strict=True)
         )
         if candidate.strategy == "pipeline":
@@ -155,10 +201,11 @@ class Layouts:
         count = 1
         while count < min(candidate.stages // 2, most):
             count *= 2
-        yield count
-        while 2 * count <= min(most, MOST_MICRO_BATCHES):
+        most, last = max(1, most), 0
+        while last < most and count <= MOST_MICRO_BATCHES:
+            if last < (needed := math.ceil(most / math.ceil(most / count))):
+                yield (last := needed)
             count *= 2
-            yield count
 
     def _inside(self, fleet: Fleet, candidate: Candidate, cluster: int) -> Inside:
         job, site = self._job, fleet.sites[cluster]
@@ -173,6 +220,7 @@ class Layouts:
             site,
             tokens=micro_batch_tokens(job, site, candidate, cluster),
             updated_parameters=used.updated_parameters,
+            candidate=candidate,
         )
         local = local_collectives(job, site, candidate, experts_held=held, cluster=cluster)
         rows = expert_rows(job, site, candidate, experts_held=held, cluster=cluster)

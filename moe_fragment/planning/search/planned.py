@@ -13,8 +13,9 @@ from moe_fragment.planning.availability import (
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.layouts import filled
 from moe_fragment.planning.search.penalty import Penalty, penalty
-from moe_fragment.planning.search.variants import obstacles
+from moe_fragment.planning.search.variants import obstacles, unlaunched_formats
 from moe_fragment.planning.simulator import Prediction
 from moe_fragment.planning.trips import in_bytes
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
@@ -108,6 +109,10 @@ class Planned:
             words.append(f"{c.interleave} parts in turns")
         if c.local_parallel:
             words.append("experts spread")
+        if c.recomputes(self.job):
+            words.append("recomputed")
+        if c.offload:
+            words.append("offloaded")
         return ", ".join(words)
 
     @property
@@ -151,6 +156,18 @@ class Planned:
         return None if price is None else price * self.penalty.tokens_factor
 
     @property
+    def excess(self) -> float:
+        """How many times the job's budget or deadline it takes; 1 within both."""
+        return self.job.excess(self.useful_tokens_per_s, self.usd_per_hour)
+
+    @property
+    def full_batch(self) -> int:
+        """The largest batch whose ranks compute no longer than with this one."""
+        if self.candidate.strategy == "pipeline":
+            return self.candidate.sequences
+        return sum(filled(self.fleet, self.candidate))
+
+    @property
     def too_full(self) -> list[str]:
         """Clusters whose memory is too small."""
         return self.prediction.fits(self.fleet)
@@ -159,17 +176,18 @@ class Planned:
     def obstacles(self) -> tuple[str, ...]:
         """What `launch` cannot run yet."""
         unused = dict.fromkeys(site.accelerator for site in self.fleet.sites if not site.is_launched)
-        return *obstacles(self.candidate), *unused
+        return *obstacles(self.candidate), *unused, *unlaunched_formats(self.job)
 
     def better(self, objective: str) -> tuple[float, ...]:
-        """Sort key: what fits first, then fastest or cheapest per useful token; ties go to the faster, then to fewer
-        bytes."""
+        """Sort key: what fits first, then what keeps the limits or comes nearest, then fastest or cheapest per useful
+        token; ties go to the faster, then to fewer bytes."""
         sent = sum(self.prediction.wan_bytes.values())
         pace = self.useful_tokens_per_s
+        able = float(bool(self.too_full)), self.excess
         if objective == "cheapest":
             price = self.usd_per_hour
-            return float(bool(self.too_full)), float("inf") if price is None else price / pace, -pace, sent
-        return float(bool(self.too_full)), -pace, sent
+            return *able, float("inf") if price is None else price / pace, -pace, sent
+        return *able, -pace, sent
 
 
 def planned(job: Job, fleet: Fleet, candidate: Candidate, prediction: Prediction) -> Planned:

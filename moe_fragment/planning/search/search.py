@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 
 from moe_fragment.planning.availability import availability
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.compute import token_s
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import stage_ranks
-from moe_fragment.planning.parameters import training_flops_per_token
-from moe_fragment.planning.search.layouts import Layouts
+from moe_fragment.planning.search.layouts import Layouts, family
 from moe_fragment.planning.search.penalty import penalty
 from moe_fragment.planning.search.planned import Planned, planned
 from moe_fragment.planning.search.screen import Screen
@@ -42,6 +42,13 @@ class Screened:
     candidate: Candidate
     score: float
     """Useful tokens per second, or per dollar; more is better."""
+    excess: float = 1.0
+    """See `Job.excess`; it ranks before the score."""
+
+    @property
+    def merit(self) -> tuple[float, float]:
+        """More is better."""
+        return -self.excess, self.score
 
 
 COMPARISONS: tuple[Callable[[Screened], bool], ...] = (
@@ -70,6 +77,7 @@ class Search:
         objective: ``fastest`` or ``cheapest``.
         allowed: says of a candidate whether it may be looked at.
         progress: called with the name of each part of the search, and how much of it is done, 0 to 1.
+        layouts: finds them; by default with every choice open.
     """
 
     def __init__(
@@ -79,10 +87,11 @@ class Search:
         objective: str,
         allowed: Callable[[Candidate], bool],
         progress: Callable[[str, float], None] = lambda part, done: None,
+        layouts: Layouts | None = None,
     ) -> None:
         self._job, self._fleet, self._objective, self._allowed = job, fleet, objective, allowed
         self._progress = progress
-        self.layouts = Layouts(job)
+        self.layouts = layouts or Layouts(job)
         self._screened: dict[tuple[int, ...], list[Screened]] = {}
         self._twins: dict[object, tuple[int, ...]] = {}
 
@@ -91,7 +100,8 @@ class Search:
         everyone = tuple(range(len(self._fleet.sites)))
         for chosen in self._subsets(everyone):
             self._screen(chosen)
-        found = sorted((one for each in self._screened.values() for one in each), key=lambda one: -one.score)
+        every = (one for each in self._screened.values() for one in each)
+        found = sorted(every, key=lambda one: one.merit, reverse=True)
         best: dict[object, Screened] = {}
         for one in found:
             best.setdefault(self._kind(one), one)
@@ -100,7 +110,8 @@ class Search:
             first = next(filter(comparison, found), None)
             if first is not None and first not in chosen_kinds:
                 chosen_kinds.append(first)
-        chosen_kinds += self._of_clusters(found, {one.fleet.sites for one in chosen_kinds})
+        shown = {one.fleet.sites for one in chosen_kinds}
+        chosen_kinds += [one for one in self._of_clusters(found, shown) if one not in chosen_kinds]
         rows = []
         for index, one in enumerate(chosen_kinds):
             self._progress("simulating", index / len(chosen_kinds))
@@ -108,13 +119,13 @@ class Search:
         self._progress("simulating", 1.0)
         return sorted(rows, key=lambda row: row.better(self._objective))
 
-    def _of_clusters(self, found: list[Screened], known: set[tuple[Site, ...]]) -> Iterator[Screened]:
-        """The best candidate on each choice of clusters that has no row yet; of large fleets on each cluster alone."""
-        few = len(self._fleet.sites) <= WHOLE
+    def _of_clusters(self, found: list[Screened], shown: set[tuple[Site, ...]]) -> Iterator[Screened]:
+        """The best candidate on each choice of clusters; of large fleets on each alone and on those that are shown."""
+        few, known = len(self._fleet.sites) <= WHOLE, set()
         # A pipeline over clusters was not screened: its score says too much.
         for one in sorted(found, key=lambda one: one.candidate.strategy == "pipeline"):
             sites = one.fleet.sites
-            if sites not in known and (few or len(sites) == 1):
+            if sites not in known and (few or len(sites) == 1 or sites in shown):
                 known.add(sites)
                 yield one
 
@@ -175,15 +186,11 @@ class Search:
         return max(path.one_way_s + PROBE_BYTES / path.bytes_per_s for path in paths)
 
     def _speed(self, site: Site) -> float:
-        """Tokens per second that a cluster computes by itself, roughly: by its measured step, else by its FLOP/s."""
-        if site.step_s_per_token is not None:
-            return site.ranks / site.step_s_per_token
-        again = 4 / 3 if self._job.activation_checkpointing else 1.0
-        per_token = again * training_flops_per_token(self._job.model, self._job.sequence_length)
-        return site.ranks * site.flops / per_token
+        """Tokens per second that a cluster computes by itself, roughly."""
+        return site.ranks / token_s(self._job, site)
 
-    def _best(self, chosen: tuple[int, ...]) -> float:
-        return max((one.score for one in self._screen(chosen)), default=-math.inf)
+    def _best(self, chosen: tuple[int, ...]) -> tuple[float, float]:
+        return max((one.merit for one in self._screen(chosen)), default=(-math.inf, -math.inf))
 
     def _screen(self, chosen: tuple[int, ...]) -> list[Screened]:
         """All candidates that fit on these clusters; of clusters and links that are alike one set is enough."""
@@ -206,7 +213,7 @@ class Search:
                 screen = Screen.within_budget(self._job, with_rails, settled)
                 for candidate in self._strategies(settled):
                     if self._allowed(candidate):
-                        yield Screened(with_rails, candidate, self._score(with_rails, candidate, screen))
+                        yield self._screened_by(with_rails, candidate, screen)
         if len(fleet.sites) > 1:
             yield from self._across(fleet)
 
@@ -236,7 +243,7 @@ class Search:
 
     def settled(self, fleet: Fleet, start: Candidate) -> Iterator[Candidate]:
         """A placement with each layout that is worth a closer look, and batches to match; nothing if none fits."""
-        for layout in self.layouts.best(fleet, start):
+        for layout in self.layouts.best(fleet, start, every=len(self._fleet.sites) == 1):
             even = self._even(fleet, layout)
             if even.exchange == "tokens" and len(fleet.sites) > 1 and even.zero < 3:
                 ahead = self._job.ahead and even.stages == 1
@@ -272,10 +279,8 @@ class Search:
         if not self._allowed(start) or len(fleet.sites) > self._job.model.num_layers:
             return
         for layout in self.layouts.best(fleet, start)[:1]:
-            score = self._job.tokens_per_step / self.layouts.slowest_s(fleet, layout)
-            yield Screened(
-                fleet, layout, score if self._objective == "fastest" else score / self._rent(fleet)
-            )
+            pace = self._job.tokens_per_step / self.layouts.slowest_s(fleet, layout)
+            yield self._scored(fleet, layout, pace, 0.0)
 
     def _even(self, fleet: Fleet, candidate: Candidate) -> Candidate:
         """Batches such that clusters take equally long, in whole micro-batches of their ranks."""
@@ -297,25 +302,26 @@ class Search:
                 shares = [batch / s for batch, s in zip(even.batches, took, strict=True)]
         return best
 
-    def _score(self, fleet: Fleet, candidate: Candidate, screen: Screen) -> float:
+    def _screened_by(self, fleet: Fleet, candidate: Candidate, screen: Screen) -> Screened:
         step_s = screen.step_s(candidate)
         factor = penalty(screen.job, candidate).tokens_factor
         goodput = availability(self._job, fleet, candidate, step_s)
         pace = candidate.sequences * self._job.sequence_length / step_s * goodput / factor
-        if self._objective == "fastest":
-            return pace
-        return pace / (self._rent(fleet) + 3600 / step_s * goodput * screen.usd_per_step(candidate))
+        priced = self._objective == "cheapest" or self._job.budget_usd is not None
+        traffic = 3600 / step_s * goodput * screen.usd_per_step(candidate) if priced else 0.0
+        return self._scored(fleet, candidate, pace, traffic)
 
-    @staticmethod
-    def _rent(fleet: Fleet) -> float:
-        prices = [site.usd_per_hour for site in fleet.sites]
-        return (
-            sum(site.ranks * (price or 0.0) for site, price in zip(fleet.sites, prices, strict=True)) or 1.0
-        )
+    def _scored(
+        self, fleet: Fleet, candidate: Candidate, pace: float, traffic_usd_per_hour: float
+    ) -> Screened:
+        rent = sum(site.ranks * (site.usd_per_hour or 0.0) for site in fleet.sites)
+        score = pace if self._objective == "fastest" else pace / ((rent or 1.0) + traffic_usd_per_hour)
+        return Screened(fleet, candidate, score, self._job.excess(pace, rent + traffic_usd_per_hour))
 
-    @staticmethod
-    def _kind(one: Screened) -> object:
+    def _kind(self, one: Screened) -> object:
         c = one.candidate
+        if len(self._fleet.sites) == 1:
+            return family(c)
         line_ = "one" if not any(c.pinned) else "half" if c.replicated else "pinned"
         return one.fleet.sites, c.strategy, c.exchange, c.exchange_every, line_
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -50,6 +51,7 @@ def _choice_json(plan: Plan, row: Planned) -> dict[str, Any]:
         "useful_tokens_per_s": row.useful_tokens_per_s,
         "usd_per_billion_useful_tokens": price,
         "interruptions_per_hour": sum(site.interruptions_per_hour for site in row.fleet.sites),
+        "within_limits": row.excess == 1,
         "target_s": None if target is None else target / row.useful_tokens_per_s,
         "target_usd": None if target is None or price is None else target / 1e9 * price,
     }
@@ -81,8 +83,12 @@ def row_json(row: Planned) -> dict[str, Any]:
             "stages": c.stages,
             "micro_batches": c.micro_batches,
             "local_parallel": c.local_parallel,
+            "recompute": c.recomputes(row.job),
+            "offload": c.offload,
             "batches": dict(zip(row.clusters, c.batches, strict=True)),
         },
+        "full_batch": row.full_batch,
+        "rates": {site.name: site.rate for site in row.fleet.sites},
         "step_s": found.step_s,
         "tokens_per_s": row.tokens_per_s,
         "useful_tokens_per_s": row.useful_tokens_per_s,
@@ -105,6 +111,7 @@ def row_json(row: Planned) -> dict[str, Any]:
         "min_clusters": row.min_clusters,
         "usd_per_billion_tokens": row.usd_per_billion_tokens,
         "fits": not row.too_full,
+        "within_limits": row.excess == 1,
         "launch_cannot": list(row.obstacles),
         "why": why(row),
     }
@@ -136,9 +143,9 @@ def print_plan(
     )
     console.print(f"\n[bold]Best[/]: {escape(_title(plan.best))}: {escape(why(plan.best))}.")
     launched = plan.launched
-    if launched is None:
+    if launched is None and plan.best.excess == 1:
         console.print("Launch can run none of these.")
-    elif launched is not plan.best:
+    elif launched is not None and launched is not plan.best:
         console.print(
             f"[bold]Best that launch runs today[/]: {escape(_title(launched))}: {escape(why(launched))}."
         )
@@ -154,7 +161,7 @@ def _chosen(plan: Plan, shown: int) -> list[tuple[int, Planned]]:
     seen: set[object] = set()
     kinds = []
     for rank, row in enumerate(plan.rows, start=1):
-        kind = _kind(row)
+        kind = _kind(row) if len(plan.fleet.sites) > 1 else rank
         if kind not in seen:
             seen.add(kind)
             kinds.append((rank, row))
@@ -194,7 +201,7 @@ def _headings(width: int) -> tuple[str, ...]:
 
 
 def _described(row: Planned, width: int) -> str:
-    mark = " *" if row.obstacles else ""
+    mark = (" *" if row.obstacles else "") + (" (over the limit)" if row.excess > 1 else "")
     lines = [
         f"[bold]{escape(row.name)}{mark}[/]",
         escape(", ".join(row.clusters)),
@@ -230,14 +237,15 @@ def _choices(plan: Plan, console: Console) -> None:
     target = plan.job.tokens
     count_ = "10^9" if target is None else f"{target:.4g}"
     rows = []
-    for row in choices[:SHOWN]:
+    cheapest = min(choices, key=lambda row: row["usd_per_billion_useful_tokens"] or math.inf)
+    for row in [*choices[:SHOWN], *([] if cheapest in choices[:SHOWN] else [cheapest])]:
         seconds = row["target_s"] or 1e9 / row["useful_tokens_per_s"]
         usd = row["usd_per_billion_useful_tokens"] if target is None else row["target_usd"]
         lost = row["interruptions_per_hour"]
         rows.append(
             (
                 ", ".join(row["clusters"]),
-                row["name"],
+                row["name"] + ("" if row["within_limits"] else " (over the limit)"),
                 format_duration(3600 / lost) if lost else "-",
                 format_duration(seconds),
                 "-" if usd is None else format_usd(usd),
@@ -302,7 +310,7 @@ def _explain(plan: Plan, console: Console) -> None:
     factor = row.penalty.tokens_factor
     more = f"; the same loss takes {factor:.3g} times the tokens" if factor > 1 else ""
     console.print(
-        f"Model FLOPs utilisation {row.prediction.mfu:.1%} of what the ranks sustain. Loss penalty "
+        f"Model FLOPs utilisation {row.prediction.mfu:.1%} of what the ranks sustain in matrix products. Loss penalty "
         f"{row.penalty.relative:.2%} ({row.penalty.source}){more}. Goodput {row.goodput:.2%}."
     )
     console.print("\n[bold]Where the figures are from[/]")

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.strategies import TRIED
 from moe_fragment.planning.wire import described
 from moe_fragment.settings.sections import ExchangeMode
@@ -76,8 +77,11 @@ def obstacles(candidate: Candidate) -> tuple[str, ...]:
     found = []
     if candidate.strategy == "pipeline":
         found.append("a pipeline across clusters")
-    if candidate.offload:
-        found.append("offloading")
     if not candidate.zero:
         found.append("ZeRO-0")
     return tuple(found)
+
+
+def unlaunched_formats(job: Job) -> tuple[str, ...]:
+    """The number format of a job if `launch` does not train in it."""
+    return ("fp8",) if job.fp8 else ("fp16",) if job.dtype == "fp16" else ()

@@ -12,6 +12,7 @@ from moe_fragment.planning.search.advice import why
 from moe_fragment.planning.search.planned import Planned
 from moe_fragment.planning.search.variants import CODECS
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
+from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 from moe_fragment.topology import Topology
@@ -74,6 +75,7 @@ def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]
     written_for = names[0] if names[0] in recipe.fleet().names else recipe.fleet().names[0]
     decided = _sections(row, topology, recipe.deepspeed_config(written_for))
     data |= decided | {"train": data["train"] | decided["train"]}
+    data["model"]["activation_checkpointing"] = row.candidate.recomputes(row.job)
     if recipe.experts.home_bias and data["experts"]["exchange"] == "tokens":
         data["experts"]["home_bias"] = recipe.experts.home_bias
     if row.min_clusters > 1:
@@ -97,7 +99,7 @@ def _new(row: Planned, topology: Topology, name: str) -> dict[str, Any]:
         "model": {
             "architecture": family,
             "config": fields,
-            "activation_checkpointing": job.activation_checkpointing,
+            "activation_checkpointing": row.candidate.recomputes(job),
         },
         "data": {"sequence_length": job.sequence_length},
         **decided,
@@ -157,6 +159,10 @@ def _sections(row: Planned, topology: Topology, deepspeed: Mapping[str, Any]) ->
 def _topology(topology: Topology, row: Planned) -> dict[str, Any]:
     form = topology.only(row.clusters).to_dict()
     form["rails"] = min(row.fleet.rails, min(site.ranks for site in row.fleet.sites))
+    for cluster in form["clusters"]:
+        # A measured step is otherwise taken to be the written recipe's.
+        if "step_s_per_token" in cluster.get("measured", {}):
+            cluster["measured"].setdefault("step_recomputed", row.job.activation_checkpointing)
     return form
 
 
@@ -214,11 +220,15 @@ def _sync(row: Planned) -> dict[str, Any]:
 
 
 def _deepspeed(config: Mapping[str, Any], row: Planned) -> dict[str, Any]:
-    """The configuration with the plan's ZeRO stage and stages."""
+    """The configuration with the plan's ZeRO stage, offloading and stages."""
     c = row.candidate
     found = copy.deepcopy(dict(config))
     zero = {**found.get("zero_optimization", {}), "stage": c.zero}
     zero.pop("compute_grad_norm", None)
+    if not c.offload:
+        zero.pop("offload_optimizer", None)
+    elif not offloads(found):
+        zero["offload_optimizer"] = {"device": "cpu", "pin_memory": True}
     found["zero_optimization"] = zero
     found.pop("pipeline", None)
     if c.stages > 1:

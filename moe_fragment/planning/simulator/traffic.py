@@ -95,7 +95,9 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     ]
     tokens = [micro_batch_tokens(job, site, candidate, i) for i, site in enumerate(sites)]
     times = [
-        layer_times(job, site, tokens=tokens[i], updated_parameters=used[i].updated_parameters)
+        layer_times(
+            job, site, tokens=tokens[i], updated_parameters=used[i].updated_parameters, candidate=candidate
+        )
         for i, site in enumerate(sites)
     ]
     local = [
@@ -136,7 +138,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         guest_rows_s=guests * row_s,
         home_rows_s=own * row_s,
         ends_s=np.array([found.ends for found in times]).T,
-        recomputes=job.activation_checkpointing,
+        recomputes=candidate.recomputes(job),
         hop_s=np.array([found.stage_s for found in local]),
         experts_s=np.array([found.experts_s for found in local]),
         local_s=np.array([found.exposed_s(s) for found, s in zip(local, busy_s, strict=True)]),

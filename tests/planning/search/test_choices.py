@@ -1,0 +1,161 @@
+"""What people can ask of a plan: limits, one cluster, recomputation, offloading, a batch that wastes nothing."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from moe_fragment.planning import Plan, plan, predict
+from moe_fragment.planning.search.advice import why
+from moe_fragment.planning.search.layouts import filled
+from moe_fragment.planning.search.written import write_recipe
+from moe_fragment.schema import FieldError
+from moe_fragment.settings.deepspeed import offloads
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.planned import job_of
+from tests.planning.search.fleets import fleet, job, site
+
+TOKENS = 1e10
+UNEQUAL = fleet(site("cheap"), site("dear", usd_per_hour=20.0), bytes_per_s=1e10)
+
+
+def asked(objective: Any = "fastest", **limits: float) -> Plan:
+    return plan(job(tokens=TOKENS, **limits), UNEQUAL, objective=objective, exchange=["local"])
+
+
+@pytest.fixture(scope="module")
+def takes() -> dict[tuple[str, ...], tuple[float, float]]:
+    """Seconds and dollars by choice of clusters, without limits."""
+    return {
+        row.clusters: (
+            TOKENS / row.useful_tokens_per_s,
+            TOKENS / 1e9 * (row.usd_per_billion_useful_tokens or 0),
+        )
+        for row in asked().choices
+    }
+
+
+def test_a_budget_leaves_out_the_dear(takes: dict[tuple[str, ...], tuple[float, float]]) -> None:
+    found = asked(budget_usd=1.1 * takes["cheap",][1])
+    assert found.best.clusters == ("cheap",)
+    assert found.launched is found.best
+    assert found.advice[0].startswith("Within ")
+    both = next(row for row in found.rows if len(row.clusters) == 2)
+    assert "over the limit" in why(both)
+    assert asked(budget_usd=1.1 * takes["cheap", "dear"][1]).best.clusters == ("cheap", "dear")
+
+
+def test_a_deadline_takes_in_the_dear(takes: dict[tuple[str, ...], tuple[float, float]]) -> None:
+    alone_s = takes["cheap",][0]
+    assert asked("cheapest", deadline_s=1.1 * alone_s).best.clusters == ("cheap",)
+    assert asked("cheapest", deadline_s=0.9 * alone_s).best.clusters == ("cheap", "dear")
+
+
+def test_limits_that_nothing_keeps_are_said(takes: dict[tuple[str, ...], tuple[float, float]]) -> None:
+    found = asked(budget_usd=takes["cheap",][1] / 2)
+    assert found.launched is None
+    assert found.best.clusters == ("cheap",)
+    assert found.advice[0].startswith("No plan stays within ")
+    assert found.advice[0].endswith("reaches 5e+09 within them")
+
+
+def test_a_budget_needs_prices() -> None:
+    with pytest.raises(FieldError, match=r"clusters\.a\.usd_per_hour: required to plan within a budget"):
+        plan(job(tokens=TOKENS, budget_usd=1.0), fleet(site("a", usd_per_hour=None)))
+
+
+def test_one_cluster_is_told_its_layouts() -> None:
+    found = plan(job(), fleet(site("a", host_memory_bytes=1e11)))
+    assert {(row.candidate.recompute, row.candidate.offload) for row in found.rows} == {
+        (recompute, offload) for recompute in (False, True) for offload in (False, True)
+    }
+    assert len({row.inside for row in found.rows}) == len(found.rows)
+    assert (found.best.candidate.recompute, found.best.candidate.offload) == (False, False)
+
+
+def test_layers_are_recomputed_where_they_must() -> None:
+    long, tight = job(sequence_length=32768), fleet(site("a", ranks=1, memory_bytes=30e9))
+    found = plan(long, tight)
+    assert "recomputed" in found.best.inside
+    assert any(sentence.startswith("Recompute layers") for sentence in found.advice)
+    with pytest.raises(FieldError, match="do not fit"):
+        plan(long, tight, recompute=False, offload=False)
+
+
+def test_a_measured_step_pays_for_recomputation_too() -> None:
+    def step_s(recomputed: bool, recompute: bool) -> float:
+        measured = fleet(site("a", ranks=1, step_s_per_token=1e-3, step_recomputed=recomputed))
+        return plan(job(), measured, recompute=recompute).best.prediction.step_s / job().tokens_per_step
+
+    assert step_s(True, True) == pytest.approx(1e-3, rel=1e-3) == step_s(False, False)
+    assert 1.2e-3 < step_s(False, True) < 4e-3 / 3
+    assert 0.75e-3 < step_s(True, False) < 0.85e-3
+
+
+def test_the_optimizer_is_offloaded_where_nothing_else_fits() -> None:
+    small = site("a", ranks=1, memory_bytes=6e9)
+    best = plan(job(), fleet(small)).best
+    assert best.candidate.offload
+    assert not best.obstacles
+    assert "of host memory per rank" in why(best)
+    assert best.prediction.step_s > plan(job(), fleet(site("a", ranks=1))).best.prediction.step_s
+    with pytest.raises(FieldError, match="do not fit: at best a rank of a needs"):
+        plan(job(), fleet(small), offload=False)
+    with pytest.raises(FieldError, match=r"a rank of a needs [\d.]+ GB of host memory"):
+        plan(job(), fleet(replace(small, host_memory_bytes=1e9)))
+
+
+@pytest.mark.parametrize("chosen", [False, True])
+def test_both_are_written(tmp_path: Path, chosen: bool) -> None:
+    other = [f"model.activation_checkpointing={str(not chosen).lower()}"]
+    recipe = Recipe.load("demo", other + ([] if chosen else ["deepspeed=zero3-offload-fp32"]))
+    sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
+    row = plan(
+        job_of(recipe), sites, exchange=["local"], launchable=True, recompute=chosen, offload=chosen
+    ).best
+    written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
+    assert written.model.activation_checkpointing is chosen
+    assert offloads(written.deepspeed_config(row.clusters[0])) is chosen
+
+
+def test_a_batch_that_wastes_is_said() -> None:
+    found = plan(job(batch=50), fleet(site("a")))
+    best = found.best
+    assert best.full_batch == 56
+    assert any("A batch of 56 computes as long as one of 50" in sentence for sentence in found.advice)
+    full = replace(best.candidate, batches=filled(best.fleet, best.candidate))
+    assert predict(job(batch=56), best.fleet, full).step_s == pytest.approx(best.prediction.step_s)
+    assert not any("--batch" in sentence for sentence in plan(job(batch=56), fleet(site("a"))).advice)
+
+
+def test_micro_batches_need_not_be_a_power_of_two() -> None:
+    """Memory for one sequence at a time, and eleven of them on each rank."""
+    found = plan(job(batch=88, sequence_length=32768), fleet(site("a", memory_bytes=40e9)), recompute=False)
+    best = next(row for row in found.rows if row.candidate.stages == 1)
+    assert (best.candidate.micro_batches, best.full_batch) == (11, 88)
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"vector_bytes_per_s": 3e12}, "Speed: that of well-tuned peers"),
+        ({"vector_bytes_per_s": 3e12, "step_s_per_token": 1e-5}, "Speed: this package's own"),
+        ({}, "Speed: one share of the peak"),
+    ],
+)
+def test_whose_speed_is_promised_is_said(changes: dict[str, float], words: str) -> None:
+    assert plan(job(), fleet(site("a", **changes))).advice[-1].startswith(words)
+
+
+def test_fp8_is_planned_and_marked() -> None:
+    able = site("a", vector_bytes_per_s=3e12, fp8_flops=8e14)
+    found = plan(job(fp8=True), fleet(able))
+    assert found.best.obstacles == ("fp8",)
+    assert 1.1 < found.best.tokens_per_s / plan(job(), fleet(able)).best.tokens_per_s < 2
+    old = plan(job(fp8=True), fleet(replace(able, fp8_flops=None)))
+    assert old.advice[-1] == "No FP8 rate is known of a: counted as bf16"
+    with pytest.raises(FieldError, match="dtype: expected bf16 or fp32, in which launch trains, got fp8"):
+        plan(job(fp8=True), fleet(able), launchable=True)
