@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from moe_fragment.planning.check import kinds, training
+from moe_fragment.planning.check import kinds, plans, training
 from moe_fragment.planning.check.cases import Case, Unreadable, read_cases
 from moe_fragment.planning.check.tolerance import Ranking
 from moe_fragment.schema import ConfigError, FieldError, explain
@@ -23,6 +23,8 @@ KINDS: dict[str, type[kinds.Inputs]] = {
     "utilisation": kinds.Utilisation,
     "outer_utilisation": kinds.OuterUtilisation,
     "throughput": training.Throughput,
+    "rate": plans.Rate,
+    "plan": plans.WholePlan,
     "training_cost": training.TrainingCost,
     "parameters": kinds.ParameterCount,
     "wire": kinds.Wire,
@@ -48,7 +50,7 @@ class Outcome:
     def error(self) -> float | None:
         """Predicted over expected, less one, of the value furthest off; None if zero was expected and missed, or
         nothing predicted."""
-        errors = [_relative(value, self.case.expected[name]) for name, value in self.predicted.items()]
+        errors = [relative(value, self.case.expected[name]) for name, value in self.predicted.items()]
         worst = max(errors, key=abs, default=math.inf)
         return worst if math.isfinite(worst) else None
 
@@ -147,7 +149,8 @@ def _order(one: float, other: float) -> int:
     return (one > other) - (one < other)
 
 
-def _relative(predicted: float, expected: float) -> float:
+def relative(predicted: float, expected: float) -> float:
+    """Predicted over expected, less one; infinite if zero was expected and missed."""
     if expected == 0:
         return 0.0 if predicted == 0 else math.inf
     return predicted / expected - 1
