@@ -56,7 +56,7 @@ def place(
 
     target = None if write is None else new_file(write)
     found = Run(run)
-    if copies is None:
+    if copies is None or found.recipe.get("chain") is not None:
         proposal = proposal_for(found)
     else:
         budget, recipe = parse_size(copies), found.log.directories[0] / "recipe.yaml"

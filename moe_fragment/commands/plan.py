@@ -105,7 +105,8 @@ def plan(
     token_rows: Annotated[
         str | None,
         typer.Option(
-            metavar="LEVEL", help="Bits of tokens that travel, as experts.rows: exact, safe, half or deep."
+            metavar="LEVEL",
+            help="Bits of tokens that travel, as experts.rows or chain.rows: exact, safe, half or deep.",
         ),
     ] = None,
     link_bytes: Annotated[
@@ -114,7 +115,9 @@ def plan(
             metavar="SIZE", help="What they may take of each link in a step, as experts.link_bytes: 500GB."
         ),
     ] = None,
-    launchable: Annotated[bool, typer.Option("--launchable", help="Only what launch runs today.")] = False,
+    launchable: Annotated[
+        bool, typer.Option("--launchable", help="Leave out accelerators that launch cannot use.")
+    ] = False,
     together: Annotated[
         bool, typer.Option("--together", help="Leave no cluster out, even where that would be faster.")
     ] = False,
@@ -231,7 +234,8 @@ def plan(
         if found.best.excess > 1:
             raise ValueError(f"{found.advice[0]}; no recipe was written")
         if found.launched is None:
-            raise ValueError("launch can run none of the plans, so that no recipe was written")
+            why = next(iter(found.unlaunched), "None of the plans fits")
+            raise ValueError(f"{why}; no recipe was written")
         write_recipe(found.launched, question.whole(), write, loaded)
     if trace is not None:
         trace_of(found.best, trace)

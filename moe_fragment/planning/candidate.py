@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
 
 from moe_fragment.planning.job import Job
 from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import StrategyName
 
 PlannedStrategy = Literal[StrategyName, "pipeline"]
-"""Strategies of recipes, and one that only plans know."""
+"""Strategies of recipes, and what they call a `chain`."""
+
+
+class Engine(NamedTuple):
+    """How one cluster runs its layers; see `Candidate`."""
+
+    zero: Literal[0, 1, 2, 3]
+    offload: bool
+    stages: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +64,21 @@ class Candidate:
     """Micro-batches of a step."""
     local_parallel: bool = False
     """A cluster's experts are spread over its ranks (of a stage)."""
+    layers: tuple[int, ...] = ()
+    """Of a ``pipeline``, the decoder layers of each cluster; none for as many on all stages."""
+    cover: int = 0
+    """Of a ``pipeline``, micro-batches that go forward early for each link."""
+    engines: tuple[Engine, ...] = ()
+    """Of a ``pipeline``, each cluster's own `zero`, `offload` and `stages`; none if all have the same."""
+
+    def of(self, cluster: int) -> Candidate:
+        """The same with a cluster's own engine."""
+        return replace(self, **self.engines[cluster]._asdict()) if self.engines else self
+
+    @property
+    def stages_C(self) -> tuple[int, ...]:
+        """Stages of each cluster."""
+        return tuple(engine.stages for engine in self.engines) or (self.stages,) * len(self.batches)
 
     def recomputes(self, job: Job) -> bool:
         """Whether layers run forward again in backward."""

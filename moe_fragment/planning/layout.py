@@ -12,10 +12,13 @@ import math
 from typing import NamedTuple
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.chain import behind
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape
+from moe_fragment.planning.state import ITEM_BYTES
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.rows import ROW_LEVELS
 
 IMBALANCE = 1.25
 """Rows of the busiest group of experts (those of one cluster, or of one rank) over the average, in a micro-batch. An
@@ -74,21 +77,53 @@ def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[Stage
     """The stages of one cluster.
 
     1F1B (PipeDream-Flush, arXiv:2104.04473, section 2.2): of p stages stage s has at most p - s micro-batches in
-    flight. Under the strategy `pipeline` the clusters' stages follow each other.
+    flight. Under the strategy `pipeline` the clusters' stages follow each other, and a link counts as its cover.
 
     Raises:
         FieldError: fewer layers than stages.
     """
-    clusters = len(candidate.batches) if candidate.strategy == "pipeline" else 1
-    total = clusters * candidate.stages
+    part = part_of(shape, candidate, cluster)
+    return _stages(shape.num_layers, shape.dense_layers, *part, candidate.stages, candidate.micro_batches)
+
+
+def part_of(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int, int, int]:
+    """A cluster's first layer, how many it holds, and its `chain.behind`.
+
+    Raises:
+        FieldError: fewer layers than stages, or not those of the model.
+    """
+    stages_C = candidate.stages_C if candidate.strategy == "pipeline" else (candidate.stages,)
+    total = sum(stages_C)
     if total > shape.num_layers:
         raise FieldError(
             "stages", f"expected at most the model's {shape.num_layers} layers, got {total} stages in all"
         )
-    first = cluster * candidate.stages if clusters > 1 else 0
-    return _stages(
-        shape.num_layers, shape.dense_layers, total, first, candidate.stages, candidate.micro_batches
-    )
+    if len(stages_C) == 1:
+        return 0, shape.num_layers, 0
+    more = behind(stages_C, [candidate.cover] * (len(stages_C) - 1))[cluster]
+    layers = candidate.layers
+    if not layers:
+        low, high = (_bound(shape.num_layers, total, sum(stages_C[:at])) for at in (cluster, cluster + 1))
+        return low, high - low, more
+    if len(layers) != len(stages_C) or sum(layers) != shape.num_layers or layers[cluster] < stages_C[cluster]:
+        raise FieldError(
+            "layers",
+            f"expected the model's {shape.num_layers} on {len(stages_C)} clusters, one for each stage at least, "
+            f"got {list(layers)}",
+        )
+    return sum(layers[:cluster]), layers[cluster], more
+
+
+def handed_bytes(job: Job, candidate: Candidate) -> tuple[float, float]:
+    """Of a micro-batch between two clusters of a `pipeline`: its hidden vectors, and their gradients."""
+    rows = candidate.sequences * job.sequence_length / candidate.micro_batches
+    there, back = ROW_LEVELS[job.rows].row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
+    return rows * there, rows * back
+
+
+def _bound(layers: int, stages: int, stage: int) -> int:
+    """Layers before a stage."""
+    return stage * (layers // stages) + min(stage, layers % stages)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -100,21 +135,20 @@ def unlike(stages: tuple[StageLayers, ...]) -> tuple[StageLayers, ...]:
 
 @functools.lru_cache(maxsize=4096)  # a search asks for the same few a thousand times
 def _stages(
-    num_layers: int, dense_layers: int, total: int, first: int, count: int, micro_batches: int
+    num_layers: int, dense_layers: int, first: int, held: int, more: int, count: int, micro_batches: int
 ) -> tuple[StageLayers, ...]:
-    """Stages ``first`` to ``first + count`` of ``total``."""
-    bounds = [stage * (num_layers // total) + min(stage, num_layers % total) for stage in range(total + 1)]
+    """``count`` stages of a part of the model; see `part_of`."""
     found = []
-    for stage in range(first, first + count):
-        low, high = bounds[stage], bounds[stage + 1]
+    for stage in range(count):
+        low, high = (first + _bound(held, count, at) for at in (stage, stage + 1))
         dense = max(0, min(high, dense_layers) - low)
         found.append(
             StageLayers(
                 dense=dense,
                 sparse=high - low - dense,
-                is_first=stage == 0,
-                is_last=stage == total - 1,
-                in_flight=min(total - stage, micro_batches),
+                is_first=low == 0,
+                is_last=high == num_layers,
+                in_flight=min(count - stage + more, micro_batches),
             )
         )
     return tuple(found)

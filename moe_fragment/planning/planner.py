@@ -17,7 +17,7 @@ from moe_fragment.planning.search.advice import advice
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.planned import Planned
 from moe_fragment.planning.search.search import Search
-from moe_fragment.planning.search.variants import obstacles, unlaunched_formats
+from moe_fragment.planning.search.variants import unlaunched_formats
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.units import format_rate
@@ -59,6 +59,16 @@ class Plan:
         able = (row for row in self.rows if not row.obstacles and not row.too_full and row.excess == 1)
         return next(able, None)
 
+    @property
+    def unlaunched(self) -> tuple[str, ...]:
+        """A sentence if the question has accelerators or a number format that `launch` does not train with."""
+        what = dict.fromkeys(each for row in self.rows for each in row.obstacles)
+        return (
+            (f"Plans with {' or '.join(what)} are predictions only: launch does not train so",)
+            if what
+            else ()
+        )
+
 
 def plan(
     job: Job,
@@ -88,7 +98,7 @@ def plan(
         objective: ``fastest`` to a number of tokens, or ``cheapest``; the latter needs the rent of all clusters.
         strategies: only these; none for all.
         exchange: only these exchange modes; none for all.
-        launchable: only what `launch` runs today.
+        launchable: leave out clusters whose accelerators `launch` cannot use, and refuse such number formats.
         together: only plans that use every cluster.
         recompute: whether layers are recomputed in backward; None lets the search choose.
         offload: whether the optimizer is in host memory; None lets the search choose where clusters say how much
@@ -113,7 +123,6 @@ def plan(
         return not (
             (crosses and strategies and candidate.strategy not in strategies)
             or (crosses and exchange and candidate.exchange not in exchange)
-            or (launchable and obstacles(candidate))
             or (together and len(candidate.batches) < len(fleet.sites))
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from moe_fragment.planning.fleet import Site
+from moe_fragment.planning.layout import stages
 from moe_fragment.planning.memory import memory
 from moe_fragment.planning.outer_state import outer_state
 from moe_fragment.planning.parameters import count
@@ -44,10 +45,14 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
         site = Site(
             name=name, ranks=cluster.size, accelerator=cluster.accelerator, flops=1.0, flops_source=""
         )
-        used = memory(job, site, candidate, experts_held=held, cluster=at, rails=topology.num_rails)
+        parts = stages(job.model, candidate.of(at), at)
+        used = memory(job, site, candidate.of(at), experts_held=held, cluster=at, rails=topology.num_rails)
         outer = outer_state(candidate, synced, cluster=at, rails=1)
-        inside = counts.trunk - counts.embedding - counts.head + counts.experts * held / experts
-        ends = counts.embedding + counts.head
+        layer = counts.one_sparse_layer + held * counts.one_expert
+        first, last = parts[0].is_first, parts[-1].is_last
+        inside = last * counts.last_norm
+        inside += sum(part.dense * counts.one_dense_layer + part.sparse * layer for part in parts)
+        ends = (first or (last and not counts.head)) * counts.embedding + last * counts.head
         found[name] = {
             "states": used.states,
             "accelerator": used.total,

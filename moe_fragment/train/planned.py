@@ -37,7 +37,7 @@ def job_of(recipe: Recipe) -> Job:
                 getattr(configuration, "n_group", None) or 1,
                 getattr(configuration, "topk_group", None) or 1,
             ),
-            rows=recipe.experts.rows,
+            rows=(recipe.chain or recipe.experts).rows,
             link_bytes=recipe.experts.link_bytes and float(recipe.experts.link_bytes),
             link_share=recipe.experts.link_share,
             ahead=recipe.experts.ahead,

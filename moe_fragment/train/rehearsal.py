@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from moe_fragment.launch.fleet import place_ranks
 from moe_fragment.launch.ssh import host_of
 from moe_fragment.planning import fleet_of, predict
-from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.candidate import Candidate, Engine
+from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.schema import FieldError
+from moe_fragment.planning.search.chains import Cuts
+from moe_fragment.planning.search.layouts import Layouts
+from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.settings.codecs import read_codec
+from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 from moe_fragment.topology.measured import MeasuredCompute
@@ -29,8 +36,8 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         overrides: changes to it.
 
     Returns:
-        `run_dir`, `coordinator`, `clusters` (name, host, ranks, devices, sequences, experts, memory_bytes of the
-        fullest rank and what it has), `links` (from, to, bytes_per_step), `step_s` or None where nobody knows how fast
+        `run_dir`, `coordinator`, `clusters` (name, host, ranks, devices, sequences, layers, experts, memory_bytes
+        of the fullest rank and what it has), `links` (from, to, bytes_per_step), `step_s` or None where nobody knows how fast
         clusters compute, and `notes`.
 
     Raises:
@@ -60,6 +67,12 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             f"no time is predicted, as nobody has measured the speed of {' and '.join(guessed)} (`measured` in the "
             f"topology)"
         )
+    if candidate.layers:
+        held = ", ".join(
+            f"{name} {count}" for name, count in zip(topology.names, candidate.layers, strict=True)
+        )
+        how = "" if recipe.given_layers else ", as estimated; the run measures its clusters"
+        notes.append(f"layers of the chain: {held}{how}")
     clusters = [
         {
             "name": cluster.name,
@@ -68,7 +81,8 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             "ranks": cluster.size,
             "devices": devices.get(cluster.name) if cluster.accelerator != "cpu" else None,
             "accelerator": cluster.accelerator,
-            "sequences": candidate.batches[at],
+            "sequences": candidate.sequences if candidate.layers else candidate.batches[at],
+            "layers": candidate.layers[at] if candidate.layers else job.model.num_layers,
             "experts": candidate.pinned[at] + candidate.replicated,
             "memory_bytes": None if found is None else found.memory[at].total,
             "has_bytes": site.memory_bytes if math.isfinite(site.memory_bytes) else None,
@@ -94,6 +108,8 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
 
 def candidate_of(recipe: Recipe, job: Job) -> Candidate:
     """What a recipe chooses, for the planner."""
+    if recipe.chain is not None:
+        return _chain_of(recipe, job, recipe.chain.cover)
     topology, model, sync = recipe.fleet(), job.model, recipe.sync
     layers = range(model.dense_layers, model.num_layers)
     placement = recipe.place(topology, num_experts=model.num_experts, layers=layers, top_k=None)
@@ -120,6 +136,40 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         micro_batches=recipe.train.accumulation,
         local_parallel=bool(recipe.experts.local_parallel),
     )
+
+
+def _chain_of(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
+    """What a run would measure, layers and cover, is as the planner would choose it."""
+    topology, given = recipe.fleet(), recipe.given_layers
+    configs = [recipe.deepspeed_config(name) for name in topology.names]
+    layout = Candidate(
+        strategy="pipeline",
+        batches=recipe.batches(topology),
+        pinned=(0,) * len(configs),
+        replicated=job.model.num_experts,
+        exchange="local",
+        micro_batches=recipe.train.accumulation,
+        local_parallel=bool(recipe.experts.local_parallel),
+        layers=tuple(given[name] for name in topology.names) if given else (),
+        engines=tuple(
+            Engine(config["zero_optimization"]["stage"], offloads(config), recipe.stages_of(name))
+            for name, config in zip(topology.names, configs, strict=True)
+        ),
+    )
+    cuts = Cuts(job, _comparable(recipe, job), layout, Layouts(job))
+    if cover is None:
+        return next(cuts.fitting(), replace(cuts.fastest, cover=0))
+    return cuts.with_cover(cover) or replace(cuts.fastest, cover=cover)
+
+
+def _comparable(recipe: Recipe, job: Job) -> Fleet:
+    """A recipe's fleet; unless the speed of every cluster is known, all ranks count alike."""
+    topology = recipe.fleet()
+    fleet = partial(fleet_of, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate)
+    with contextlib.suppress(ConfigError, FieldError):
+        return fleet(topology)[0]
+    alike = [each.model_copy(update={"accelerator": "cpu", "measured": None}) for each in topology.clusters]
+    return fleet(_with_speeds(topology.model_copy(update={"clusters": tuple(alike)}))[0])[0]
 
 
 def _with_speeds(topology: Topology) -> tuple[Topology, list[str]]:

@@ -15,6 +15,11 @@ def proposal_for(run: Run, *, budget_bytes: float = 0.0, cost: CopyCost | None =
         PlacementError: see `propose`.
     """
     where = run.log.paths[0]
+    if run.recipe.get("chain") is not None:
+        raise RunLogError(
+            f"{where}: in a chain all experts of a layer are where the layer is, so that none can move; chain.layers "
+            f"says where layers are"
+        )
     if missing := [name for name in run.clusters if name not in run.log.present]:
         raise RunLogError(
             f"{where}: the log of {', '.join(missing)} is not there; copy the run directories of all clusters together"

@@ -47,8 +47,6 @@ def why(row: Planned) -> str:
     if row.penalty.relative > 0:
         parts.append(f"loss {row.penalty.relative:.1%} higher")
     parts += [f"{what}, at a cost in loss that nobody has published" for what in row.penalty.unknown]
-    if row.obstacles:
-        parts.append(f"launch cannot run it yet: {', '.join(row.obstacles)}")
     return "; ".join(parts)
 
 
@@ -178,7 +176,7 @@ def _tokens(best: Planned, rows: Sequence[Planned]) -> Iterator[str]:
         f"{format_duration(path.one_way_s + back.one_way_s)} round trip"
     )
     if sending is next((row for row in rows if not row.obstacles and not row.too_full), None):
-        condition = "" if sending is best else " until launch runs what is better"
+        condition = "" if sending is best else " where launch is to run it"
         yield f"Send tokens to their experts{condition}: clusters wait {share:.0%} of a step for it; {link}"
         return
     times = best.useful_tokens_per_s / sending.useful_tokens_per_s

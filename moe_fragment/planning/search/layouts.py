@@ -15,7 +15,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.compute import layer_times
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import expert_rows, micro_batch_tokens, stage_ranks, stages, unlike
+from moe_fragment.planning.layout import expert_rows, micro_batch_tokens, part_of, stage_ranks, stages, unlike
 from moe_fragment.planning.local_collectives import local_collectives
 from moe_fragment.planning.memory import USABLE_SHARE, Memory, memory
 
@@ -61,7 +61,7 @@ class Layouts:
 
     def inside(self, fleet: Fleet, candidate: Candidate, cluster: int) -> Inside:
         """What a candidate asks of one cluster."""
-        c, site = candidate, fleet.sites[cluster]
+        c, site = candidate.of(cluster), fleet.sites[cluster]
         number = self._alike.get(site)
         if number is None:
             number = self._alike.setdefault(replace(site, name="", flops_source=""), len(self._alike))
@@ -71,10 +71,11 @@ class Layouts:
             (c.strategy, c.replicated, c.fragments, c.codec, c.exchange, c.row_codec),
             (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
-            cluster if c.strategy == "pipeline" else cluster == 0,  # its layers; it serves the syncer
+            # Its layers; it serves the syncer.
+            part_of(self._job.model, c, cluster) if c.strategy == "pipeline" else cluster == 0,
         )
         if key not in self._known:
-            self._known[key] = self._inside(fleet, candidate, cluster)
+            self._known[key] = self._inside(fleet, c, cluster)
         return self._known[key]
 
     def best(self, fleet: Fleet, candidate: Candidate, *, every: bool = False) -> list[Candidate]:
@@ -105,6 +106,12 @@ class Layouts:
             few = min(kind, key=lambda pair: (pair[1].offload, pair[1].micro_batches, pair[0]))
             chosen += [way for _, way in (fastest, few) if way not in chosen]
         return chosen
+
+    def every(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
+        """The candidate with every layout and number of micro-batches, whether they fit or not."""
+        for layout in self._layouts(fleet, candidate):
+            for count in self._micro_batches(fleet, layout):
+                yield replace(layout, micro_batches=count)
 
     def _fitting(self, fleet: Fleet, layout: Candidate) -> list[Candidate]:
         """A layout with every number of micro-batches that fits.
@@ -183,7 +190,7 @@ class Layouts:
         for count in (n for n in range(1, common + 1) if common % n == 0):
             if count * clusters > self._job.model.num_layers:
                 break
-            for zero in (1, 2, 3) if count * clusters == 1 else (1,):
+            for zero in (1, 2, 3) if count == 1 else (1,):
                 for spread in (False, True) if self._job.model.num_experts else (False,):
                     yield replace(candidate, stages=count, zero=zero, local_parallel=spread)
 

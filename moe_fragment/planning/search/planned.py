@@ -13,9 +13,10 @@ from moe_fragment.planning.availability import (
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.layout import part_of
 from moe_fragment.planning.search.layouts import filled
 from moe_fragment.planning.search.penalty import Penalty, penalty
-from moe_fragment.planning.search.variants import obstacles, unlaunched_formats
+from moe_fragment.planning.search.variants import unlaunched_formats
 from moe_fragment.planning.simulator import Prediction
 from moe_fragment.planning.trips import in_bytes
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
@@ -53,8 +54,11 @@ class Planned:
 
     @property
     def min_clusters(self) -> int:
-        """How many should go on when others are lost: all, where it costs much less to stop until they are back."""
-        stop = ends(self.candidate) or is_better_stopped(self.goodput_stopped, self.goodput_apart)
+        """How many should go on when others are lost: all, where it costs much less to stop until they are back.
+
+        A pipeline waits for a lost cluster by itself.
+        """
+        stop = not ends(self.candidate) and is_better_stopped(self.goodput_stopped, self.goodput_apart)
         return len(self.clusters) if stop else 1
 
     @property
@@ -87,7 +91,8 @@ class Planned:
         if len(self.clusters) == 1:
             return "all here"
         if c.strategy == "pipeline":
-            return "layer by layer"
+            held = (part_of(self.job.model, c, at)[1] for at in range(len(self.clusters)))
+            return "layers " + "+".join(map(str, held))
         if not any(c.pinned):
             return "all replicated"
         words = "pinned " + "+".join(map(str, c.pinned))
@@ -105,6 +110,8 @@ class Planned:
             words.append(f"{c.stages} stages")
         if c.micro_batches > 1:
             words.append(f"{c.micro_batches} micro-batches")
+        if c.cover:
+            words.append(f"cover {c.cover}")
         if c.interleave > 1:
             words.append(f"{c.interleave} parts in turns")
         if c.local_parallel:
@@ -174,9 +181,9 @@ class Planned:
 
     @property
     def obstacles(self) -> tuple[str, ...]:
-        """What `launch` cannot run yet."""
+        """Accelerators and number format of the question that `launch` does not train with."""
         unused = dict.fromkeys(site.accelerator for site in self.fleet.sites if not site.is_launched)
-        return *obstacles(self.candidate), *unused, *unlaunched_formats(self.job)
+        return *unused, *unlaunched_formats(self.job)
 
     def better(self, objective: str) -> tuple[float, ...]:
         """Sort key: what fits first, then what keeps the limits or comes nearest, then fastest or cheapest per useful

@@ -6,8 +6,11 @@ is from here. Exchanges hide behind nothing, queues are empty, everybody is as s
 
 from __future__ import annotations
 
+from itertools import accumulate
+
 import numpy as np
 
+from moe_fragment.planning import chain
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -43,10 +46,14 @@ class Screen:
             part.sum(axis=0) + again * part[0] for part in (traffic.dense_s, traffic.trunk_s + rows)
         )
         one_sparse = one_sparse + (2 + again) * traffic.experts_s
-        layers = np.max([dense * one_dense + sparse * one_sparse for dense, sparse in traffic.layers], axis=0)
-        one = layers + traffic.ends_s.sum(axis=0) + 2 * traffic.hop_s
-        inside = (m + p - 1) * one + traffic.local_s + traffic.optimizer_s
-        self._inside_s = float(inside.max())
+        if candidate.strategy == "pipeline":
+            inside = self._chain_s(candidate, one_dense, one_sparse)
+        else:
+            layers = np.max(
+                [dense * one_dense + sparse * one_sparse for dense, sparse in traffic.layers], axis=0
+            )
+            inside = (m + p - 1) * (layers + traffic.ends_s.sum(axis=0) + 2 * traffic.hop_s)
+        self._inside_s = float((inside + traffic.local_s + traffic.optimizer_s).max())
         self._exchange_s = self._exchanges(candidate) if self._crosses else 0.0
         self._verdict_s = self._transfer(0.0) if self._clusters > 1 else 0.0
 
@@ -56,13 +63,45 @@ class Screen:
         job = at_rest(job, fleet, candidate, lambda tried: cls(tried, fleet, candidate)._passes_s(candidate))
         return cls(job, fleet, candidate)
 
+    def _chain_s(self, candidate: Candidate, dense_s: np.ndarray, sparse_s: np.ndarray) -> float:
+        """Seconds of a `pipeline`'s micro-batches, of which one takes [C] so long in a layer without and with experts.
+
+        Where a link is slower than the stages, or lacks cover, the micro-batches after the first follow at its pace.
+        """
+        traffic, links, m = self._traffic, self._links, candidate.micro_batches
+        homes = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
+        own_s = [
+            float(dense * dense_s[home] + sparse * sparse_s[home])
+            for home, (dense, sparse) in zip(homes, traffic.layers, strict=True)
+        ]
+        own_s[-1] += float(traffic.ends_s[:, -1].sum())
+        away_s = [2 * float(traffic.hop_s[home]) for home in homes[:-1]]
+        covers, pace_s = [0] * len(away_s), 0.0
+        for at, end in enumerate(accumulate(candidate.stages_C[:-1])):
+            ways = (at, at + 1), (at + 1, at)
+            serial_s = [
+                size / min(links.rate[way], links.egress[way[0]])
+                for size, way in zip(traffic.handed, ways, strict=True)
+            ]
+            away_s[end - 1] = sum(serial_s) + sum(links.delay[way] + links.late_alone[way] for way in ways)
+            covers[end - 1] = candidate.cover
+            round_s = own_s[end - 1] + away_s[end - 1] + own_s[end]
+            pace_s = max(
+                pace_s, *serial_s, round_s / (candidate.cover + 2) if m > candidate.cover + 2 else 0.0
+            )
+        forward = 1 / (3 + traffic.recomputes)
+        passes = [(forward * each, (1 - forward) * each) for each in own_s]
+        covered_s = chain.step_s(passes, away_s, chain.behind([1] * len(homes), covers), m)
+        return max(covered_s, sum(own_s) + sum(away_s) + (m - 1) * pace_s)
+
     def _passes_s(self, candidate: Candidate) -> float:
         return self._inside_s + self._exchange_s / candidate.exchange_every
 
     def step_s(self, candidate: Candidate) -> float:
         """Seconds of a step at least, under its strategy, H, fragments, overlap and codec."""
         base = self._passes_s(candidate)
-        drifts = candidate.exchange == "local" and candidate.strategy not in GRADIENT
+        every_step = candidate.strategy in (*GRADIENT, "pipeline")
+        drifts = candidate.exchange == "local" and not every_step
         if not drifts:
             base += self._verdict_s
         if self._clusters == 1:
@@ -73,7 +112,7 @@ class Screen:
             for payload in payloads(candidate, size / candidate.fragments, self._clusters)
         )
         work = sum(float(work_s(candidate, size, self._fleet).max()) for size in self._traffic.domains)
-        if candidate.strategy in GRADIENT:
+        if every_step:
             return base + whole + work
         per_round = candidate.fragments * (max(0.0, whole - candidate.overlap * base) + 2 * self._verdict_s)
         return base + (per_round + work) / candidate.every
@@ -89,12 +128,12 @@ class Screen:
         deepest = max(sparse for _, sparse in traffic.layers)
         serial = sum(self._serial(part) for part in parts)
         if candidate.interleave == 1:
-            chain = sum(self._transfer(part) for part in parts)
-            return max(m * total * serial, (m + p - 1) * deepest * chain)
+            waits_s = sum(self._transfer(part) for part in parts)
+            return max(m * total * serial, (m + p - 1) * deepest * waits_s)
         one = 1 / candidate.interleave
         meanwhile_s = (1 - one) * self._inside_s / ((m + p - 1) * deepest * len(parts))
-        chain = sum(max(0.0, self._transfer(one * part) - meanwhile_s) for part in parts)
-        return max(m * total * serial - self._inside_s, (m + p - 1) * deepest * chain)
+        waits_s = sum(max(0.0, self._transfer(one * part) - meanwhile_s) for part in parts)
+        return max(m * total * serial - self._inside_s, (m + p - 1) * deepest * waits_s)
 
     def _parts(self, candidate: Candidate) -> list[np.ndarray]:
         """[C, C] bytes of every exchange of a layer and micro-batch."""
@@ -123,6 +162,9 @@ class Screen:
         if self._crosses:
             parts = self._parts(candidate)
             sent = total * np.sum(parts, axis=0) / candidate.exchange_every
+        elif candidate.strategy == "pipeline":
+            there, back = (candidate.micro_batches * size for size in traffic.handed)
+            sent = there * np.eye(self._clusters, k=1) + back * np.eye(self._clusters, k=-1)
         if self._clusters > 1:
             synced = sum(sum(payloads(candidate, size, self._clusters)) for size in traffic.domains)
             sent = sent + away * synced / candidate.every

@@ -13,6 +13,7 @@ from moe_fragment.planning.compute import token_s
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import stage_ranks
+from moe_fragment.planning.search.chains import best_chain
 from moe_fragment.planning.search.layouts import Layouts, family
 from moe_fragment.planning.search.penalty import penalty
 from moe_fragment.planning.search.planned import Planned, planned
@@ -122,8 +123,7 @@ class Search:
     def _of_clusters(self, found: list[Screened], shown: set[tuple[Site, ...]]) -> Iterator[Screened]:
         """The best candidate on each choice of clusters; of large fleets on each alone and on those that are shown."""
         few, known = len(self._fleet.sites) <= WHOLE, set()
-        # A pipeline over clusters was not screened: its score says too much.
-        for one in sorted(found, key=lambda one: one.candidate.strategy == "pipeline"):
+        for one in found:
             sites = one.fleet.sites
             if sites not in known and (few or len(sites) == 1 or sites in shown):
                 known.add(sites)
@@ -268,7 +268,7 @@ class Search:
         return any(map(self._allowed, self._strategies(candidate)))
 
     def _across(self, fleet: Fleet) -> Iterator[Screened]:
-        """A pipeline over the clusters, in their order: for comparison, hence not screened but always looked at."""
+        """A pipeline over the clusters, in their order."""
         start = Candidate(
             strategy="pipeline",
             batches=split(self._job.batch, [1.0] * len(fleet.sites)),
@@ -278,9 +278,8 @@ class Search:
         )
         if not self._allowed(start) or len(fleet.sites) > self._job.model.num_layers:
             return
-        for layout in self.layouts.best(fleet, start)[:1]:
-            pace = self._job.tokens_per_step / self.layouts.slowest_s(fleet, layout)
-            yield self._scored(fleet, layout, pace, 0.0)
+        if (best := best_chain(self._job, fleet, start, self.layouts)) is not None:
+            yield self._screened_by(fleet, best, Screen(self._job, fleet, best))
 
     def _even(self, fleet: Fleet, candidate: Candidate) -> Candidate:
         """Batches such that clusters take equally long, in whole micro-batches of their ranks."""
@@ -309,14 +308,9 @@ class Search:
         pace = candidate.sequences * self._job.sequence_length / step_s * goodput / factor
         priced = self._objective == "cheapest" or self._job.budget_usd is not None
         traffic = 3600 / step_s * goodput * screen.usd_per_step(candidate) if priced else 0.0
-        return self._scored(fleet, candidate, pace, traffic)
-
-    def _scored(
-        self, fleet: Fleet, candidate: Candidate, pace: float, traffic_usd_per_hour: float
-    ) -> Screened:
         rent = sum(site.ranks * (site.usd_per_hour or 0.0) for site in fleet.sites)
-        score = pace if self._objective == "fastest" else pace / ((rent or 1.0) + traffic_usd_per_hour)
-        return Screened(fleet, candidate, score, self._job.excess(pace, rent + traffic_usd_per_hour))
+        score = pace if self._objective == "fastest" else pace / ((rent or 1.0) + traffic)
+        return Screened(fleet, candidate, score, self._job.excess(pace, rent + traffic))
 
     def _kind(self, one: Screened) -> object:
         c = one.candidate

@@ -36,7 +36,7 @@ def as_json(plan: Plan) -> dict[str, Any]:
         "launch": None if launched is None else row_json(launched),
         "choices": [_choice_json(plan, row) for row in plan.choices],
         "advice": list(plan.advice),
-        "notes": list(plan.notes),
+        "notes": [*plan.notes, *plan.unlaunched],
     }
 
 
@@ -70,6 +70,7 @@ def row_json(row: Planned) -> dict[str, Any]:
             "exchange": c.exchange,
             "exchange_every": c.exchange_every,
             "interleave": c.interleave,
+            "layers": dict(zip(row.clusters, c.layers, strict=False)),
         },
         "sync": {
             "strategy": c.strategy,
@@ -82,6 +83,7 @@ def row_json(row: Planned) -> dict[str, Any]:
             "zero": c.zero,
             "stages": c.stages,
             "micro_batches": c.micro_batches,
+            "cover": c.cover,
             "local_parallel": c.local_parallel,
             "recompute": c.recomputes(row.job),
             "offload": c.offload,
@@ -138,18 +140,14 @@ def print_plan(
     console.print(
         "useful: tokens per second, divided by what the loss penalty costs in tokens; it ranks the rows. busy: share "
         "of a step that computes. WAN: all links, per step. memory: of the fullest rank. USD: per billion tokens. "
-        "*: launch cannot run it yet. >=: part of the penalty is unknown.",
+        ">=: part of the penalty is unknown.",
         style="dim",
     )
     console.print(f"\n[bold]Best[/]: {escape(_title(plan.best))}: {escape(why(plan.best))}.")
     launched = plan.launched
-    if launched is None and plan.best.excess == 1:
-        console.print("Launch can run none of these.")
-    elif launched is not None and launched is not plan.best:
-        console.print(
-            f"[bold]Best that launch runs today[/]: {escape(_title(launched))}: {escape(why(launched))}."
-        )
-    for sentence in plan.advice:
+    if launched is not None and launched is not plan.best:
+        console.print(f"[bold]Best that launch runs[/]: {escape(_title(launched))}: {escape(why(launched))}.")
+    for sentence in (*plan.advice, *plan.unlaunched):
         console.print(f"- {escape(sentence)}.")
     _choices(plan, console)
     if explain:
@@ -201,7 +199,7 @@ def _headings(width: int) -> tuple[str, ...]:
 
 
 def _described(row: Planned, width: int) -> str:
-    mark = (" *" if row.obstacles else "") + (" (over the limit)" if row.excess > 1 else "")
+    mark = " (over the limit)" if row.excess > 1 else ""
     lines = [
         f"[bold]{escape(row.name)}{mark}[/]",
         escape(", ".join(row.clusters)),
@@ -297,7 +295,7 @@ def _explain(plan: Plan, console: Console) -> None:
             (
                 site.name,
                 f"{site.ranks} {site.accelerator}",
-                str(row.candidate.batches[i]),
+                str(row.candidate.sequences if row.candidate.layers else row.candidate.batches[i]),
                 str(row.candidate.pinned[i] + row.candidate.replicated),
                 format_size(used.states),
                 format_size(used.total),

@@ -72,16 +72,6 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
                 )
 
 
-def obstacles(candidate: Candidate) -> tuple[str, ...]:
-    """Why `launch` cannot run a candidate yet; empty if it can."""
-    found = []
-    if candidate.strategy == "pipeline":
-        found.append("a pipeline across clusters")
-    if not candidate.zero:
-        found.append("ZeRO-0")
-    return tuple(found)
-
-
 def unlaunched_formats(job: Job) -> tuple[str, ...]:
     """The number format of a job if `launch` does not train in it."""
     return ("fp8",) if job.fp8 else ("fp16",) if job.dtype == "fp16" else ()

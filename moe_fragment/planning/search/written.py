@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.planning.architecture import to_transformers
+from moe_fragment.planning.layout import part_of
 from moe_fragment.planning.search.advice import why
 from moe_fragment.planning.search.planned import Planned
 from moe_fragment.planning.search.variants import CODECS
@@ -74,11 +75,16 @@ def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]
     data["name"] = f"{recipe.name}-planned"
     written_for = names[0] if names[0] in recipe.fleet().names else recipe.fleet().names[0]
     decided = _sections(row, topology, recipe.deepspeed_config(written_for))
+    for section in ("placement", "sync", "chain"):
+        data.pop(section, None)
     data |= decided | {"train": data["train"] | decided["train"]}
     data["model"]["activation_checkpointing"] = row.candidate.recomputes(row.job)
-    if recipe.experts.home_bias and data["experts"]["exchange"] == "tokens":
+    if recipe.experts.home_bias and data["experts"].get("exchange") == "tokens":
         data["experts"]["home_bias"] = recipe.experts.home_bias
-    if row.min_clusters > 1:
+    if "chain" in data:  # which waits for whoever is lost, and goes back to one checkpoint
+        for field in ("min_clusters", "stale_experts"):
+            data.get("fabric", {}).pop(field, None)
+    elif row.min_clusters > 1:
         data["fabric"] = {**data.get("fabric", {}), "min_clusters": row.min_clusters}
     mixture = data.get("data", {}).get("mixture")
     if mixture:
@@ -115,7 +121,7 @@ def _check_placement(recipe: Recipe, row: Planned) -> None:
         ConfigError: one sentence.
     """
     model = row.job.model
-    if not model.num_experts:
+    if not model.num_experts or recipe.chain is not None:
         return
     layers = range(model.dense_layers, model.num_layers)
     recipe.place(recipe.fleet(), num_experts=model.num_experts, layers=layers, top_k=model.top_k)
@@ -127,7 +133,7 @@ def _heading(row: Planned) -> str:
 
 
 def _sections(row: Planned, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:
-    """`topology`, `placement`, `experts`, `sync`, `deepspeed`, and of `train` the batch and who takes what of it.
+    """`topology`, `placement` and `sync` or `chain`, `experts`, `deepspeed`, and of `train` who takes what.
 
     Args:
         row: that `launch` can run.
@@ -138,19 +144,27 @@ def _sections(row: Planned, topology: Topology, deepspeed: Mapping[str, Any]) ->
         ConfigError: `launch` cannot run the row.
     """
     if row.obstacles:
-        raise ConfigError(f"launch cannot run {row.name} yet: {', '.join(row.obstacles)}")
+        raise ConfigError(
+            f"launch cannot run {row.name}: it does not train with {' or '.join(row.obstacles)}"
+        )
     if row.too_full:
         raise ConfigError(f"{row.name} does not fit the memory of {', '.join(row.too_full)}")
     c, names = row.candidate, row.clusters
+    if c.strategy == "pipeline":
+        layers = {name: part_of(row.job.model, c, at)[1] for at, name in enumerate(names)}
+        chain = {"layers": layers, "rows": row.job.rows, "cover": c.cover}
+        across = {"chain": chain, "experts": {"local_parallel": c.local_parallel}}
+        saves = {"checkpoint_every": row.job.checkpoint_every}
+    else:
+        across, saves = {"placement": _placement(row), "experts": _experts(row), "sync": _sync(row)}, {}
     return {
         "topology": _topology(topology, row),
-        "placement": _placement(row),
-        "experts": _experts(row),
-        "sync": _sync(row),
+        **across,
         "train": {
             "batch": sum(c.batches),
             "shares": dict(zip(names, c.batches, strict=True)),
             "accumulation": c.micro_batches,
+            **saves,
         },
         "deepspeed": {"config": _deepspeed(deepspeed, row)},
     }
@@ -213,7 +227,7 @@ def _sync(row: Planned) -> dict[str, Any]:
     if len(row.clusters) == 1:
         return {"strategy": ALL_REDUCE}
     values = {"every": c.every, "fragments": c.fragments, "overlap": c.overlap, "codec": CODECS[c.codec]}
-    assert c.strategy != "pipeline", "an obstacle"
+    assert c.strategy != "pipeline", "a chain has no sync"
     known = STRATEGIES[c.strategy].options
     given = {field: value for field, value in values.items() if field in known and value is not None}
     return {"strategy": c.strategy, **given}

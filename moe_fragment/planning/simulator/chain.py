@@ -1,13 +1,14 @@
 """The strategy `pipeline`: layers split over the clusters in order, so that 1F1B runs over all clusters' stages.
 
 Hidden vectors, and their gradients on the way back, go from a cluster's last stage to the next one's first, message by
-message; a sender goes on at once. Nothing else crosses but the verdict on a step.
+message; a sender goes on at once. A link counts as so many stages as it has cover (`planning/chain.py`).
 """
 
 from __future__ import annotations
 
 import numpy as np
 
+from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.passes import WORDS, Pass, PassDirection, program
 from moe_fragment.planning.simulator.trace import Trace
@@ -17,28 +18,28 @@ class Chain:
     """One run of all stages of all clusters.
 
     Args:
-        stages: what each does, forward and backward; those of the first cluster first, all clusters having as many.
-        micro_batches: through them.
+        stages: what each does, forward and backward; those of the first cluster first.
+        candidate: has the stages of each cluster, micro-batches and cover.
         links: between clusters; their queues move.
         hop_s: [C] from a stage to the next of the same cluster.
-        activations: bytes of one micro-batch from a cluster to the next.
+        handed: bytes of one micro-batch from a cluster to the next, and back.
         trace: gets a span per pass and message; None for none.
     """
 
     def __init__(
         self,
         stages: list[dict[PassDirection, Pass]],
-        micro_batches: int,
+        candidate: Candidate,
         links: Links,
         hop_s: np.ndarray,
-        activations: float,
+        handed: tuple[float, float],
         trace: Trace | None = None,
     ) -> None:
-        self.links, self.hop_s, self.activations, self.trace = links, hop_s.tolist(), activations, trace
+        self.links, self.hop_s, self.handed, self.trace = links, hop_s.tolist(), handed, trace
         self._stages = stages
-        count, clusters = len(stages), len(hop_s)
-        self._home = [stage * clusters // count for stage in range(count)]
-        self._programs = [program(stage, count, micro_batches) for stage in range(count)]
+        self._home = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
+        places = [stage + home * candidate.cover for stage, home in enumerate(self._home)]
+        self._programs = [program(place, places[-1] + 1, candidate.micro_batches) for place in places]
         self._work_s = [
             {way: float(work.compute_s[home]) for way, work in stage.items()}
             for stage, home in zip(stages, self._home, strict=True)
@@ -80,7 +81,7 @@ class Chain:
             return start + float(self.hop_s[link[0]])
         other = 2 * link[0] - link[1]  # its neighbour on the other side, which it sends to in turns
         beside = (other,) if 0 <= other < len(self.hop_s) else ()
-        return self.links.send(start, link, self.activations, name, side=False, beside=beside)
+        return self.links.send(start, link, self.handed[target < stage], name, side=False, beside=beside)
 
     def _compute(self, stage: int, direction: PassDirection, batch: int, start: float) -> float:
         """Compute a pass of a stage; returns when it is done."""

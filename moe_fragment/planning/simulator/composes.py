@@ -44,6 +44,11 @@ def check(job: Job, candidate: Candidate) -> None:
             f"expected all {experts} with pipeline, where layers are split and not experts, "
             f"got {candidate.replicated}",
         )
+    for field in ("layers", "cover", "engines"):
+        if strategy != "pipeline" and getattr(candidate, field):
+            raise FieldError(field, f"has no effect with {strategy}, only with pipeline")
+    if candidate.cover < 0:
+        raise FieldError("cover", f"expected at least 0, got {candidate.cover}")
     if strategy in ASYNCHRONOUS and not STRATEGIES[strategy].in_parts:
         for field, value, only in (
             ("fragments", candidate.fragments, 1),

@@ -108,7 +108,7 @@ class Simulator:
         traffic, batches, links = self.traffic, self.candidate.micro_batches, self.links
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
         if self.candidate.strategy == "pipeline":
-            return Chain(stages, batches, links, traffic.hop_s, traffic.activations, trace)
+            return Chain(stages, self.candidate, links, traffic.hop_s, traffic.handed, trace)
         runs = [(stages, batches)]
         if self.candidate.ahead and exchanges and batches > 1 and len(links.rate) > 1:
             runs = [([paired(stages[0], self.candidate.interleave)], batches - 1), (stages, 1)]
@@ -136,7 +136,7 @@ class Simulator:
         self.now = self.now + self.traffic.local_s
         self._spent("local", before)
         before = self.now
-        if self.candidate.strategy in GRADIENT:
+        if self.candidate.strategy in (*GRADIENT, "pipeline"):
             for messages, work in zip(self._parts, self._work_s, strict=True):
                 self.now = self.now + work
                 self._reduce(messages)

@@ -29,7 +29,7 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
     clusters = len(fleet.sites)
     if clusters == 1:
         return np.zeros(1)
-    per_parameter = SUM_S if candidate.strategy in GRADIENT else ROUND_S
+    per_parameter = SUM_S if candidate.strategy in (*GRADIENT, "pipeline") else ROUND_S
     if bits_per_parameter(candidate.codec) < FP32_BITS:
         contributions = 1 if candidate.strategy in ASYNCHRONOUS else clusters
         per_parameter += ENCODE_S + DECODE_S * contributions
@@ -39,6 +39,10 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
 
 def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | np.ndarray]:
     """Bytes to every other cluster, or [C, C] by source and target, by exchange; of a sum of ``size`` fp32 bytes."""
+    if candidate.strategy == "pipeline":  # its first and last cluster scatter and gather
+        ends = np.zeros((clusters, clusters))
+        ends[0, -1] = ends[-1, 0] = size / 2
+        return [ends] * 2
     bits = bits_per_parameter(candidate.codec)
     if candidate.strategy in GRADIENT and STRATEGIES[candidate.strategy].pairwise:
         return [size * partners for partners in _butterfly(clusters)]

@@ -11,16 +11,13 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.compute import layer_times
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import micro_batch_tokens, stage_ranks, stages
+from moe_fragment.planning.layout import handed_bytes, micro_batch_tokens, stage_ranks, stages
 from moe_fragment.planning.local_collectives import local_collectives
 from moe_fragment.planning.memory import Memory, memory
 from moe_fragment.planning.parameters import count
 from moe_fragment.planning.simulator.composes import check
 from moe_fragment.planning.state import ITEM_BYTES
 from moe_fragment.planning.trips import trip_bytes, trips
-
-ACTIVATION_BYTES = 2
-"""Bytes per element that crosses from one cluster's stage to the next cluster's: bf16."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,11 +58,11 @@ class LayerTraffic:
     dispatch_gradient: np.ndarray
     weights: np.ndarray
     """Weights of pinned experts, by who sends them; their gradients go the other way."""
-    activations: float
-    """Bytes from one cluster's last stage to the next cluster's first, of a whole micro-batch."""
+    handed: tuple[float, float]
+    """Bytes of a whole micro-batch from one cluster's last stage to the next cluster's first, and back."""
     domains: tuple[float, ...]
-    """fp32 bytes of what is kept in sync by itself: the trunk, and replicated experts; nothing where no parameter has
-    two copies (`pipeline`)."""
+    """fp32 bytes of what is kept in sync by itself: the trunk, and replicated experts; of a `pipeline` a tied
+    embedding."""
     layers: tuple[tuple[int, int], ...]
     """(dense, with experts) of every stage; under the strategy `pipeline`, of all clusters' stages in order."""
     memory: tuple[Memory, ...]
@@ -89,45 +86,43 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     joined = candidate.strategy == "pipeline"
     check(job, candidate)
     held = [candidate.replicated + pinned for pinned in candidate.pinned]
+    own_C = [(i, site, candidate.of(i)) for i, site in enumerate(sites)]
     used = [
-        memory(job, site, candidate, experts_held=held[i], cluster=i, rails=min(rails, site.ranks))
-        for i, site in enumerate(sites)
+        memory(job, site, way, experts_held=held[i], cluster=i, rails=min(rails, site.ranks))
+        for i, site, way in own_C
     ]
-    tokens = [micro_batch_tokens(job, site, candidate, i) for i, site in enumerate(sites)]
+    tokens = [micro_batch_tokens(job, site, way, i) for i, site, way in own_C]
     times = [
-        layer_times(
-            job, site, tokens=tokens[i], updated_parameters=used[i].updated_parameters, candidate=candidate
-        )
-        for i, site in enumerate(sites)
+        layer_times(job, site, tokens=tokens[i], updated_parameters=used[i].updated_parameters, candidate=way)
+        for i, site, way in own_C
     ]
-    local = [
-        local_collectives(job, site, candidate, experts_held=held[i], cluster=i)
-        for i, site in enumerate(sites)
-    ]
+    local = [local_collectives(job, site, way, experts_held=held[i], cluster=i) for i, site, way in own_C]
     experts, top_k = max(1, shape.num_experts), shape.top_k
     row_s = np.array([found.expert_row for found in times]).T
     pinned = np.array(candidate.pinned, dtype=float)
     own = np.array(tokens, dtype=float) * top_k
     travels = candidate.exchange == "tokens" and len(sites) > 1
     batch_tokens = np.array(candidate.batches, dtype=float) * job.sequence_length / candidate.micro_batches
-    width = np.array([stage_ranks(site, candidate) for site in sites], dtype=float)
+    width = np.array([stage_ranks(site, way) for _, site, way in own_C], dtype=float)
     fetches = candidate.exchange == "weights" and len(sites) > 1
     at_home = own * (pinned + candidate.replicated) / experts if travels or fetches else own
     guests = (
         (batch_tokens.sum() - batch_tokens) * top_k * pinned / experts / width if travels else own - at_home
     )
     rows, trip = trips(job, candidate)[1] / candidate.micro_batches, trip_bytes(job, candidate)
-    layers = tuple(
-        (stage.dense, stage.sparse)
-        for cluster in (range(len(sites)) if joined else (0,))
-        for stage in stages(shape, candidate, cluster)
-    )
-    dense, sparse = shape.dense_layers, shape.num_layers - shape.dense_layers
+    parts = [stages(shape, way, i) for i, _, way in own_C]
+    layers = tuple((stage.dense, stage.sparse) for part in parts[: None if joined else 1] for stage in part)
     whole_s = [
-        found.stage_s(dense=dense, sparse=sparse, rows=rows, ends=True)
-        for found, rows in zip(times, own, strict=True)
+        found.stage_s(
+            dense=sum(stage.dense for stage in part),
+            sparse=sum(stage.sparse for stage in part),
+            rows=rows,
+            ends=part[-1].is_last,
+        )
+        for found, rows, part in zip(times, own, parts, strict=True)
     ]
-    compute_s = np.array(whole_s) / len(layers)
+    compute_s = np.array(whole_s) / candidate.stages_C
+    tied = () if counts.head or len(sites) == 1 else (4.0 * counts.embedding,)
     busy_s = candidate.micro_batches * compute_s
     replicated = 4.0 * counts.experts * candidate.replicated / experts
     return LayerTraffic(
@@ -148,12 +143,8 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         combine_gradient=rows * trip.combine_gradient,
         dispatch_gradient=rows.T * trip.dispatch_gradient,
         weights=pinned[:, None] * (1 - np.eye(len(sites))) * ITEM_BYTES[job.dtype] * counts.one_expert,
-        activations=sum(candidate.batches)
-        * job.sequence_length
-        / candidate.micro_batches
-        * shape.hidden_size
-        * ACTIVATION_BYTES,
-        domains=() if joined else (4.0 * counts.trunk, *((replicated,) if replicated else ())),
+        handed=handed_bytes(job, candidate),
+        domains=tied if joined else (4.0 * counts.trunk, *((replicated,) if replicated else ())),
         layers=layers,
         memory=tuple(used),
         compute_s=compute_s,

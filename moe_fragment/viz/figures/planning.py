@@ -88,7 +88,7 @@ def plan_table(rows: Sequence[Planned], chosen: int | None, words: str) -> Table
         words: on how far the search is, in the title.
     """
     return TableChart(
-        title=f"Ranked plans in numbers{words}; USD per 10^9 tokens; *: launch cannot run it yet",
+        title=f"Ranked plans in numbers{words}; USD per 10^9 tokens",
         headings=(
             "",
             "plan",
@@ -115,7 +115,7 @@ def _cells(place: int, row: Planned) -> tuple[str, ...]:
     has = "" if site.memory_bytes == float("inf") else f" ({used.total / site.memory_bytes:.0%})"
     return (
         str(place),
-        f"{row.name}{' *' if row.obstacles else ''}",
+        row.name,
         row.placement,
         str(len(row.clusters)),
         format_duration(found.step_s),

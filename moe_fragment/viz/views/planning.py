@@ -231,14 +231,7 @@ class PlanView(View):
         if self.rows:
             row = self.chosen
             told.append(f"{row.name}, {row.placement}, on {', '.join(row.clusters)}: {why(row)}")
-            if row.obstacles:
-                able = next((one for one in self.rows if not one.obstacles and not one.too_full), None)
-                told.append(
-                    "Launch can run none of these"
-                    if able is None
-                    else f"The best that launch can run is {self.rows.index(able) + 1}: {able.name}, {able.placement}"
-                )
-        self.told = (*told, *(() if plan is None else plan.advice))
+        self.told = (*told, *(() if plan is None else (*plan.advice, *plan.unlaunched)))
         self._words.value = "".join(
             f'<div style="line-height: 1.5">{html.escape(text)}.</div>' for text in self.told
         )
@@ -276,7 +269,7 @@ class PlanView(View):
         """Write the chosen plan as a recipe with its topology, which `moe-fragment launch` takes.
 
         Raises:
-            ViewError: `launch` cannot run that plan yet, or there is such a file; one sentence.
+            ViewError: `launch` cannot run that plan, or there is such a file; one sentence.
         """
         with sentences():
             return write_recipe(self.chosen, self.question().topology, Path(path))
