@@ -37,8 +37,8 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
 
     Returns:
         `run_dir`, `coordinator`, `clusters` (name, host, ranks, devices, sequences, layers, experts, memory_bytes
-        of the fullest rank and what it has), `links` (from, to, bytes_per_step), `step_s` or None where nobody knows how fast
-        clusters compute, and `notes`.
+        of the fullest rank and what it has), `links` (from, to, bytes_per_step), `step_s` or None where nobody
+        knows how fast clusters compute, and `notes`.
 
     Raises:
         ConfigError: it cannot be launched.

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from moe_fragment.fabric import Fabric
     from moe_fragment.topology import Topology
 
-NAMES = ("ada", "bob", "cyd")
+NAMES = ("ada", "bob", "cyd", "dan")
 START_TIMEOUT_S = 180.0
 CASE_TIMEOUT_S = 180.0
 GRACE_S = patient(8.0)
@@ -105,7 +105,7 @@ class FleetFailure(AssertionError):
 def topology_of(
     sizes: tuple[int, ...], *, bandwidth: str = "1 Gbit/s", rtt: str = "20 ms", jitter: str = "0 ms"
 ) -> Topology:
-    """Clusters ada, bob, cyd of these sizes on this machine, every pair linked alike."""
+    """Clusters ada, bob, cyd, dan of these sizes on this machine, every pair linked alike."""
     from moe_fragment.topology import Topology
 
     names = NAMES[: len(sizes)]

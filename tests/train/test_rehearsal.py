@@ -7,7 +7,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from moe_fragment.planning.parameters import count
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.needs import needs
+from moe_fragment.train.planned import job_of
 from moe_fragment.train.rehearsal import rehearse
 from tests.train.runs import recipe_for
 
@@ -45,6 +49,33 @@ def test_ranks_experts_and_traffic(tmp_path: Path) -> None:
     rare = rehearse(written(tmp_path), [*apart, "sync.codec=int8"])
     assert [cluster["experts"] for cluster in rare["clusters"]] == [experts] * 2
     assert rare["links"][0]["bytes_per_step"] < there["bytes_per_step"] / 50
+
+
+def chained(home: Path) -> Path:
+    """A pipeline of two stages, and one rank under ZeRO-3."""
+    inside = {"ada": "pipeline2-zero1-fp32", "bob": "zero3-fp32"}
+    recipe = recipe_for(home, config={"num_hidden_layers": 6}, sections={"deepspeed": {"clusters": inside}})
+    del recipe["placement"]
+    path = home / "recipe.yaml"
+    path.write_text(yaml.safe_dump({**recipe, "chain": {}}))
+    return path
+
+
+def test_a_chain_of_clusters_that_differ(tmp_path: Path) -> None:
+    found = rehearse(chained(tmp_path), ["train.accumulation=5"])
+    assert [(each["layers"], each["sequences"]) for each in found["clusters"]] == [(4, 5), (2, 5)]
+    assert "layers of the chain: ada 4, bob 2, as estimated; the run measures its clusters" in found["notes"]
+    given = rehearse(chained(tmp_path), ["train.accumulation=5", "chain.layers={ada: 2, bob: 4}"])
+    assert "layers of the chain: ada 2, bob 4" in given["notes"]
+    assert given["clusters"][0]["memory_bytes"] < found["clusters"][0]["memory_bytes"]
+    assert given["clusters"][1]["memory_bytes"] > found["clusters"][1]["memory_bytes"]
+
+
+def test_the_checkpoints_of_a_chain_hold_the_model_once(tmp_path: Path) -> None:
+    recipe = Recipe.load(chained(tmp_path), ["chain.layers={ada: 2, bob: 4}"])
+    ada, bob = needs(recipe, ["ada", "bob"]).values()
+    assert ada["checkpoint"] + bob["checkpoint"] == 12 * count(job_of(recipe).model).total
+    assert ada["checkpoint"] < bob["checkpoint"]
 
 
 def test_what_cannot_be_is_refused(tmp_path: Path) -> None:

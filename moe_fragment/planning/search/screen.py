@@ -6,7 +6,7 @@ is from here. Exchanges hide behind nothing, queues are empty, everybody is as s
 
 from __future__ import annotations
 
-from itertools import accumulate
+from itertools import accumulate, combinations_with_replacement
 
 import numpy as np
 
@@ -76,23 +76,31 @@ class Screen:
         ]
         own_s[-1] += float(traffic.ends_s[:, -1].sum())
         away_s = [2 * float(traffic.hop_s[home]) for home in homes[:-1]]
-        covers, pace_s = [0] * len(away_s), 0.0
-        for at, end in enumerate(accumulate(candidate.stages_C[:-1])):
+        ends = list(accumulate(candidate.stages_C[:-1]))
+        covers = [candidate.cover * (stage in ends) for stage in range(1, len(homes))]
+        behind, serial_s = chain.behind([1] * len(homes), covers), {}
+        for at, end in enumerate(ends):
             ways = (at, at + 1), (at + 1, at)
-            serial_s = [
-                size / min(links.rate[way], links.egress[way[0]])
+            serial_s[end] = [
+                float(size / min(links.rate[way], links.egress[way[0]]))
                 for size, way in zip(traffic.handed, ways, strict=True)
             ]
-            away_s[end - 1] = sum(serial_s) + sum(links.delay[way] + links.late_alone[way] for way in ways)
-            covers[end - 1] = candidate.cover
-            round_s = own_s[end - 1] + away_s[end - 1] + own_s[end]
-            pace_s = max(
-                pace_s, *serial_s, round_s / (candidate.cover + 2) if m > candidate.cover + 2 else 0.0
+            away_s[end - 1] = sum(serial_s[end]) + sum(
+                links.delay[way] + links.late_alone[way] for way in ways
             )
         forward = 1 / (3 + traffic.recomputes)
-        passes = [(forward * each, (1 - forward) * each) for each in own_s]
-        covered_s = chain.step_s(passes, away_s, chain.behind([1] * len(homes), covers), m)
-        return max(covered_s, sum(own_s) + sum(away_s) + (m - 1) * pace_s)
+        found_s = chain.step_s([(forward * each, (1 - forward) * each) for each in own_s], away_s, behind, m)
+        trip_s = sum(own_s) + sum(away_s)
+        for end, (there_s, back_s) in serial_s.items():
+            # No gradient comes back before the forwards that go ahead over there have crossed.
+            late_s = max(0.0, min(behind[end], m - 1) * there_s - sum(own_s[end:]) - sum(away_s[end:]))
+            found_s = max(found_s, trip_s + (m - 1) * there_s, trip_s + late_s + (m - 1) * back_s)
+        for first, last in combinations_with_replacement(ends, 2):
+            # From before one link to after another and back, so many micro-batches are under way at a time.
+            if (flying := behind[first - 1] - behind[last] + 1) < m:
+                round_s = sum(own_s[first - 1 : last + 1]) + sum(away_s[first - 1 : last])
+                found_s = max(found_s, trip_s + (m - 1) * round_s / flying)
+        return found_s
 
     def _passes_s(self, candidate: Candidate) -> float:
         return self._inside_s + self._exchange_s / candidate.exchange_every

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from dataclasses import replace
 from pathlib import Path as File
@@ -111,7 +112,8 @@ def test_what_people_know_is_compared(ordinary: Plan) -> None:
     assert "pipeline" in {strategy for strategy, _ in kinds}
     assert {"tokens", "weights", "local"} == {exchange for _, exchange in kinds}
     assert any(len(row.clusters) == 1 for row in ordinary.rows)
-    assert {row.candidate.strategy for row in ordinary.rows if row.obstacles} == {"pipeline"}
+    assert not any(row.obstacles for row in ordinary.rows)
+    assert not ordinary.unlaunched
 
 
 def test_asking_twice_gives_the_same(ordinary: Plan) -> None:
@@ -219,6 +221,8 @@ def test_launch_is_offered_no_accelerator_that_it_cannot_use() -> None:
     marked = plan(job(), clusters, together=True)
     assert marked.launched is None
     assert all("TPU-v5p" in row.obstacles for row in marked.rows)
+    said = "Plans with TPU-v5p are predictions only: launch does not train so"
+    assert json.dumps(as_json(marked)).count(said) == 1
     found = plan(job(), clusters, launchable=True)
     assert not any("pod" in row.clusters for row in found.rows)
     assert "Leave out pod: launch cannot use TPU-v5p" in found.advice
