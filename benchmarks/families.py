@@ -199,8 +199,8 @@ def compare(family: str) -> Result:
 
 
 def in_stages(family: str) -> float | None:
-    """Largest difference of logits, relative to the largest, where a model of four layers runs in stages of one; None if
-    it cannot be cut. What families do between layers is set to something that shows.
+    """Largest difference of logits, relative to the largest, where a model of four layers runs in stages of one; None
+    if it cannot be cut. What families do between layers is set to something that shows.
     """
     known = inspect.signature(CONFIG_MAPPING[family]).parameters
     fields = {

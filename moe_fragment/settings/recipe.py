@@ -223,6 +223,7 @@ class Recipe(Section):
                     )
         for field, is_given, why in (
             ("train.shares", self.train.shares == "auto", "every cluster computes all sequences"),
+            ("train.keep_batch", self.train.keep_batch, "steps always keep their size"),
             ("fabric.stale_experts", self.fabric.stale_experts is not None, "all go back to one checkpoint"),
         ):
             if is_given:
@@ -366,7 +367,7 @@ class Recipe(Section):
         Args:
             topology: the fleet.
             reading: indices of the clusters that read data in this step; None for all. The share of the others is left
-                out, or read by these under `train.keep_batch` and in a chain.
+                out, or read by these under `train.keep_batch`. In a chain all read every share.
 
         Raises:
             ValueError: shares leave out a cluster, or are all zero.
@@ -381,10 +382,10 @@ class Recipe(Section):
             weights = [shares[name] for name in topology.names]
             if not any(weights):
                 raise ValueError(f"train.shares: expected one of them above 0, got {weights}")
-        if reading is None:
+        if reading is None or self.chain is not None:
             return split_batch(self.train.batch, weights)
         left = [weight if cluster in reading else 0.0 for cluster, weight in enumerate(weights)]
-        if (self.train.keep_batch or self.chain is not None) and any(left):
+        if self.train.keep_batch and any(left):
             return split_batch(self.train.batch, left)
         whole = split_batch(self.train.batch, weights)
         return tuple(count if cluster in reading else 0 for cluster, count in enumerate(whole))

@@ -346,7 +346,7 @@ class ClusterRun:
         """Counts for all clusters that are here and have read; it holds for good once it is in everybody's trunk."""
         consumed, shares = self.position.consumed_by, self._pacing.shares(reading)
         usual = self._recipe.batches(self._topology)
-        for cluster in self._fabric.here(reading):
+        for cluster in self._fabric.here(reading) if self.trained.cut is None else self._fabric.everybody:
             name = self._clusters[cluster]
             consumed[name] = consumed.get(name, (self.position.step - 1) * usual[cluster]) + shares[cluster]
         if self._recipe.sync.is_gradient or any(sync.outcome == "merged" for sync in syncs):

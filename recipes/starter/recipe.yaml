@@ -91,6 +91,11 @@ sync: # how the clusters' copies of everything but the experts stay together
   # merge: average # of decoupled; default rda, which keeps the length of what points apart
   # staleness: 8 # of parameter_server: pushes that a cluster may be ahead of the slowest; default 4
 
+# chain: # instead of the three sections above: each cluster holds some layers and nothing else; docs/chain.md
+  # layers: {alpha: 1, beta: 1} # of each cluster; default measured: by its speed and memory
+  # rows: half # bits of the hidden vectors that cross, as in experts; default exact
+  # cover: 2 # micro-batches that go forward early for each link; default as many as it needs
+
 fabric: # how clusters talk
   emulate: true # hold messages back as long as the links would take; only for clusters on one machine
   # through: s3://bucket/prefix # or a shared directory, where clusters that train apart meet; default: they connect

@@ -6,7 +6,6 @@ import shutil
 import signal
 from collections.abc import Iterator
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -122,7 +121,4 @@ def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None
         command.process.send_signal(signal.SIGTERM)
     for command in (ada, bob, cyd, coordinator):
         assert command.ends(60.0) == 0, command.said
-    by_step = [loss for (cluster, _), loss in losses_of(home, recipe).items() if cluster == "ada"]
-    assert len(by_step) > back
-    assert max(later - loss for loss, later in pairwise(by_step)) < 0.3, "no layer began anew"
-    assert by_step[-1] < by_step[0] - 0.5
+    assert_losses_of_one_process(home, recipe, back + 1)

@@ -94,10 +94,12 @@ def test_launches_of_the_manual(tmp_path: Path, command: str) -> None:
         report = run("report", outcome["run_dir"])
         assert 0 < report["codec_error"] < 1
         assert report["error_feedback_norm"] > 0
+    if "chain" in command:
+        assert sent["dispatch"] > sent["trunk"] == sent["combine"] == 0
     if "pipeline" in command:
         clusters = run("report", outcome["run_dir"])["per_cluster"].values()
         assert [len(values["stages"]) for values in clusters] == [2, 2]
 
 
 def test_the_manual_has_launches() -> None:
-    assert len(LAUNCHES) == 3
+    assert len(LAUNCHES) == 4

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 
 from moe_fragment.placement import Placement
 
@@ -27,9 +26,7 @@ class Cut:
 
     def pieces(self, cluster: int) -> range:
         """Its part of `stages.pieces`."""
-        bounds = piece_bounds([0, *accumulate(self.layers)])
-        at = self.members.index(cluster)
-        return range(bounds[at], bounds[at + 1])
+        return pieces_of(self.held(cluster), sum(self.layers))
 
     def neighbours(self, cluster: int) -> tuple[int | None, int | None]:
         """The clusters before and after it; None at an end of the chain."""
@@ -66,6 +63,6 @@ class Cut:
         return f"a chain: {'; '.join(said)}"
 
 
-def piece_bounds(layer_bounds: Sequence[int]) -> list[int]:
-    """Bounds in decoder layers as bounds in pieces: the embedding goes with the first, norm and head with the last."""
-    return [0, *(bound + 1 for bound in layer_bounds[1:-1]), layer_bounds[-1] + 3]
+def pieces_of(held: range, layers: int) -> range:
+    """Some of a model's layers as `stages.pieces`: the embedding goes with the first, norm and head with the last."""
+    return range(held.start + 1 if held.start else 0, held.stop + (1 if held.stop < layers else 3))

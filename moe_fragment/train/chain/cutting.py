@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
+import operator
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import accumulate, pairwise
 from pathlib import Path
@@ -28,7 +29,7 @@ from moe_fragment.planning.memory import USABLE_SHARE
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.rows import ROW_LEVELS
-from moe_fragment.train.chain.cut import Cut, piece_bounds
+from moe_fragment.train.chain.cut import Cut, pieces_of
 from moe_fragment.train.checkpoint import Checkpoint
 from moe_fragment.train.filling import Weights
 from moe_fragment.train.layer_costs import Cost, measure_costs
@@ -134,7 +135,7 @@ def decide(offers: Sequence[Offer], recipe: Recipe, *, layers: int, hidden_size:
         return choice.cut(bounds, covers), ""
     bounds = choice.roomiest(covers)
     filled, name = max(
-        (choice.filled(at, *bounds[at : at + 2], covers), name) for at, name in enumerate(choice.names)
+        (choice.filled(at, bounds[at], bounds[at + 1], covers), name) for at, name in enumerate(choice.names)
     )
     warning = (
         f"its layers may not fit cluster {name}: they take about {filled:.0%} of the memory that a rank can use; a "
@@ -158,7 +159,7 @@ class _Choice:
         """What the recipe says, else the newest checkpoint, if that is about these clusters."""
         for given in (stored, recipe.given_layers or {}):
             counts = [given.get(name, 0) for name in self.names]
-            if sum(counts) == layers and all(map(int.__ge__, counts, self._stages_C)):
+            if sum(counts) == layers and all(map(operator.ge, counts, self._stages_C)):
                 self.settled = [0, *accumulate(counts)]
 
     def cut(self, bounds: Sequence[int], covers: Sequence[int]) -> Cut:
@@ -173,7 +174,9 @@ class _Choice:
     def fitting(self, covers: Sequence[int]) -> list[int] | None:
         """The fastest that fits; None if none does."""
         seconds, bounds = self._best(
-            lambda at, *held: self._seconds(at, *held) if self.filled(at, *held, covers) <= 1 else math.inf
+            lambda at, low, high: (
+                self._seconds(at, low, high) if self.filled(at, low, high, covers) <= 1 else math.inf
+            )
         )
         return bounds if seconds < math.inf else None
 
@@ -199,10 +202,10 @@ class _Choice:
         return sum(cost.seconds for cost in self._costs(at, low, high)) / self._stages_C[at]
 
     def _costs(self, at: int, low: int, high: int) -> Sequence[Cost]:
-        _, first, end, last = piece_bounds([0, low, high, self._layers])
-        return self._offers[at].costs_N[first if low else 0 : end if high < self._layers else last]
+        own = pieces_of(range(low, high), self._layers)
+        return self._offers[at].costs_N[own.start : own.stop]
 
-    def _best(self, cost: Any) -> tuple[float, list[int]]:
+    def _best(self, cost: Callable[[int, int, int], float]) -> tuple[float, list[int]]:
         if self.settled is not None:
             return max(cost(at, *held) for at, held in enumerate(pairwise(self.settled))), self.settled
         return least_of_the_largest(

@@ -25,7 +25,7 @@ from moe_fragment.directory import (
 )
 from moe_fragment.fabric import FleetError
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.recipe import Recipe, split_batch
 from moe_fragment.sync import SyncReport
 from moe_fragment.train.beginning import Beginning
 from moe_fragment.train.chain.cutting import NoLayersError
@@ -214,14 +214,12 @@ class ChainRun(ClusterRun):
 
     def _batches(self) -> list[Batch]:
         """Of what all clusters would read without a chain, one after the other."""
-        usual, position = self._recipe.batches(self._topology), self.position
-        firsts = [
-            position.consumed_by.get(name, position.step * own)
-            for name, own in zip(self._clusters, usual, strict=True)
-        ]
-        shares = self._pacing.shares(self._fabric.reading)
+        read, shares = self.position.consumed_by, self._recipe.batches(self._topology)
         sequences = torch.cat(
-            [text.sequences(*own) for text, *own in zip(self._texts, firsts, shares, strict=True)]
+            [
+                text.sequences(read.get(text.cluster, self.position.step * share), share)
+                for text, share in zip(self._texts, shares, strict=True)
+            ]
         )
         return [
             Batch.of(sequences[first:end], self.data.tokenizer.eos_token_id)
@@ -229,7 +227,8 @@ class ChainRun(ClusterRun):
         ]
 
     def _sync(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
-        """Each cluster's log has the loss, which the last one has found, and its share of the tokens."""
-        shares = self._pacing.shares(report.reading)
-        tokens = report.tokens * shares[self._place.index] // sum(shares)
+        """Each cluster's log has the loss, which the last one has found, and an equal part of the tokens."""
+        tokens = split_batch(report.tokens, [1] * len(report.reading))[
+            report.reading.index(self._place.index)
+        ]
         return super()._sync(replace(report, own_tokens=tokens, own_loss=report.loss))
