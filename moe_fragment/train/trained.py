@@ -45,7 +45,10 @@ class Trained:
         else:
             self.cut, warning = agree(model, weights, recipe, fabric)
             self.placement = self.cut.placement(topology.names, **experts_of(model))
-            self.notes += [("chain", said) for said in (self.cut.outline(topology.names), warning) if said]
+            if place.index == self.cut.members[0]:
+                self.notes += [
+                    ("chain", said) for said in (self.cut.outline(topology.names), warning) if said
+                ]
         self.configuration = model.config.to_dict()
         """The model's configuration, as transformers has it."""
         self.generation = generation_settings(recipe.model.pretrained)

@@ -33,8 +33,8 @@ def home(tmp_path: Path) -> Iterator[Path]:
         yield tmp_path
 
 
-def written(home: Path, **fabric: Any) -> tuple[dict[str, Any], Path]:
-    recipe = CASE.recipe(home, steps=100_000, schedule="constant", learning_rate=1e-3, checkpoint_every=5)
+def written(home: Path, case: Case = CASE, every: int = 5, **fabric: Any) -> tuple[dict[str, Any], Path]:
+    recipe = case.recipe(home, steps=100_000, schedule="constant", learning_rate=1e-3, checkpoint_every=every)
     recipe["fabric"] = {**limits(heartbeat=2), "copy_share": 1.0, **fabric}
     path = home / "chain.yaml"
     path.write_text(yaml.safe_dump(recipe))
@@ -46,6 +46,13 @@ def assert_losses_of_one_process(home: Path, recipe: dict[str, Any], steps: int)
     short = {**recipe, "train": {**recipe["train"], "steps": steps}}
     found = fleet_losses(losses_of(home, recipe), short)
     assert found == pytest.approx(fleet_losses(losses_alone(short), short), abs=5e-3)
+
+
+def coordinator_for(home: Path, recipe: dict[str, Any]) -> Command:
+    clusters, silence = len(recipe["topology"]["clusters"]), recipe["fabric"]["heartbeat_timeout"]
+    return Command(
+        home, "moe-fragment", "coordinator", "--clusters", clusters, "--heartbeat-timeout", silence, "--json"
+    )
 
 
 def newest(home: Path, cluster: str) -> int:
@@ -82,15 +89,7 @@ def test_the_others_wait_and_go_back_with_it(home: Path) -> None:
 @pytest.mark.timeout(LIMIT_S)
 def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None:
     recipe, path = written(home, adopt_after="1 s")
-    words = (
-        "coordinator",
-        "--clusters",
-        3,
-        "--heartbeat-timeout",
-        recipe["fabric"]["heartbeat_timeout"],
-        "--json",
-    )
-    coordinator = Command(home, "moe-fragment", *words)
+    coordinator = coordinator_for(home, recipe)
     address = address_of(coordinator)
     join = partial(Command, home, "moe-fragment", "join", "--coordinator", address, path)
     ada, cyd, bob = join("ada"), join("cyd"), one_rank(home, path, "bob", address)
@@ -117,8 +116,37 @@ def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None
     wait(lambda: newest(home, "bob") > back)
     assert held() == recipe["chain"]["layers"]
     assert not adopted_by(home / "run" / "ada")
-    for command in (ada, bob, cyd, coordinator):
-        command.process.send_signal(signal.SIGTERM)
-    for command in (ada, bob, cyd, coordinator):
-        assert command.ends(60.0) == 0, command.said
+    for commands in ((ada, bob, cyd), (coordinator,)):
+        for command in commands:
+            command.process.send_signal(signal.SIGTERM)
+        for command in commands:
+            assert command.ends(60.0) == 0, command.said
     assert_losses_of_one_process(home, recipe, back + 1)
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_one_that_is_told_to_leave_costs_no_step_and_one_that_never_saved_all(home: Path) -> None:
+    """Before the first checkpoint that is due they go back to the beginning, moments too."""
+    recipe, path = written(home, Case((1, 1), (1, 1), ("zero1",) * 2, accumulation=2), every=0, copy_share=0)
+    coordinator = coordinator_for(home, recipe)
+    join = partial(Command, home, "moe-fragment", "join", "--coordinator", address_of(coordinator), path)
+    ada, bob = join("ada"), join("bob")
+    wait = partial(wait_for, ada)
+    wait(lambda: len(losses(home, "run").get("bob", [])) > 3)
+    strike(home, "bob", signal.SIGKILL)
+    wait(lambda: len(events(home, "run", "joined")) == 2)
+    assert {event["step"] for event in events(home, "run", "joined")} == {0}
+    logged = len(losses(home, "run")["bob"])
+    wait(lambda: len(losses(home, "run")["bob"]) > logged + 3)
+    bob.process.send_signal(signal.SIGTERM)
+    assert bob.ends(60.0) == 0, bob.said
+    left, bob = newest(home, "bob"), join("bob")
+    wait(lambda: len(events(home, "run", "joined")) == 4)
+    assert {event["step"] for event in events(home, "run", "joined")} == {0, left}
+    assert f"the chain that stood at step {left} is whole" in {
+        event["message"] for event in events(home, "run", "joined")
+    }
+    for command in (ada, bob, coordinator):
+        command.process.send_signal(signal.SIGTERM)
+        assert command.ends(60.0) == 0, command.said
+    assert_losses_of_one_process(home, recipe, left)
