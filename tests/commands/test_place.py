@@ -74,6 +74,8 @@ def test_what_cannot_be_placed_gets_a_sentence(
     assert "expected" in refused(run, "--copies", "much")
     (run / "ada" / "recipe.yaml").write_text("experts: {exchange: local}\n")
     assert "tokens stay in their clusters" in refused(run)
+    (run / "ada" / "recipe.yaml").write_text("chain: {}\n")
+    assert "in a chain all experts of a layer are where the layer is" in refused(run, "--copies", "1GB")
     damaged = tmp_path / "damaged.json"
     damaged.write_text('{"version": 1}')
     with pytest.raises(ValueError, match=f"{damaged}: clusters: required, but not given"):
