@@ -9,7 +9,8 @@ of CPUs are given a speed first, as `moe-fragment profile` would. All of a writt
   most `FRAGMENTS` fragments.
 * Sequences have `LENGTH` tokens. There are at most `MICRO_BATCHES`, of a sequence for each rank or part that takes
   turns, of which there are at most two.
-* It trains until everything has been synced and exchanged once, and a step more.
+* It trains until everything has been synced and exchanged once, and a step more; with `--steps` no longer than that,
+  which leaves to rare syncs only the merge at the end of a run.
 
 Recipes that are equal then are trained once, after the check that a launch makes, by fleets of processes that stay up
 and whose links are not delayed. Of every plan the best row and the best chain go through `moe-fragment launch`. With
@@ -26,7 +27,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +84,13 @@ class Row:
         what = {**self.recipe, "topology": [sizes, self.recipe["topology"]["rails"]], "fabric": None}
         what = [self.topology, self.recipe] if self.is_launched else what
         return hashlib.sha256(json.dumps(what, sort_keys=True).encode()).hexdigest()[:12]
+
+    def within(self, steps: int | None) -> Row:
+        """The same with at most so many steps; None for no limit."""
+        own = self.recipe["train"]
+        return replace(
+            self, recipe=self.recipe | {"train": own | {"steps": min(own["steps"], steps or math.inf)}}
+        )
 
 
 def asked(topology: str, model: str) -> Recipe:
@@ -212,10 +220,11 @@ def main() -> None:
     parser = fleet.command_line("written", __doc__)
     parser.add_argument("--topologies", nargs="+", default=shipped("topology"), choices=shipped("topology"))
     parser.add_argument("--keep", type=Path, help="directory for what has passed, and recipes that have not")
+    parser.add_argument("--steps", type=int, help="of a recipe, at most")
     options = parser.parse_args()
     os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1")
     plans = {
-        (topology, model): list(rows_of(topology, model))
+        (topology, model): [row.within(options.steps) for row in rows_of(topology, model)]
         for topology in options.topologies
         for model in ("demo", *LARGE.get(topology, ())[:1])
     }

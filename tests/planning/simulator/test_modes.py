@@ -216,7 +216,7 @@ def piped(**changes: object) -> Candidate:
 def test_pipeline_over_clusters() -> None:
     """One micro-batch goes there and back; the other cluster's verdict comes while its gradients are worked on."""
     found = predict(JOB, fleet_of(), piped())
-    crossing = TOKENS * 256 * 2
+    crossing = TOKENS * 256 * 4
     assert found.step_s == pytest.approx(compute_s(TOKENS) + 2 * over(crossing))
     assert found.wan_bytes[0, 1] == pytest.approx(crossing + FRAME_BYTES + VERDICT)
     assert found.wan_bytes[1, 0] == pytest.approx(found.wan_bytes[0, 1])
@@ -228,7 +228,7 @@ def test_pipeline_over_a_slow_link() -> None:
     The other cluster's verdict follows right behind it.
     """
     found = predict(JOB, instant(fleet_of()), piped(micro_batches=4))
-    serial = (TOKENS // 4 * 256 * 2 + FRAME_BYTES) / RATE
+    serial = (TOKENS // 4 * 256 * 4 + FRAME_BYTES) / RATE
     assert found.step_s == pytest.approx(5 * serial + 4 * ONE_WAY_S + VERDICT / RATE)
     assert found.wan_bytes[0, 1] == pytest.approx(4 * serial * RATE + VERDICT)
 
@@ -236,7 +236,7 @@ def test_pipeline_over_a_slow_link() -> None:
 def test_pipeline_goes_through_clusters_in_order() -> None:
     fleet = fleet_of(4, ranks=1)
     found = predict(JOB, fleet, piped(batches=(2,) * 4, pinned=(0,) * 4))
-    crossing = TOKENS * 256 * 2 + FRAME_BYTES
+    crossing = TOKENS * 256 * 4 + FRAME_BYTES
     for (source, target), size in found.wan_bytes.items():
         assert size == pytest.approx(VERDICT + (crossing if abs(source - target) == 1 else 0))
 
