@@ -39,7 +39,10 @@ def main() -> None:
     while True:
         print(dict(zip(STEPS, now, strict=True)), f"{error(*now):.4f}")
         near = [
-            tuple(round(value + sign * step, 2) for value, sign, step in zip(now, signs, STEPS.values(), strict=True))
+            tuple(
+                round(value + sign * step, 2)
+                for value, sign, step in zip(now, signs, STEPS.values(), strict=True)
+            )
             for signs in itertools.product((-1, 0, 1), repeat=len(STEPS))
         ]
         best = min(now, *near, key=lambda point: error(*point))

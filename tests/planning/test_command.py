@@ -108,6 +108,20 @@ def test_json_has_what_was_promised(ask: Any) -> None:
     assert found["advice"]
 
 
+def test_a_dense_model_on_one_cluster_within_limits(ask: Any, home: Path) -> None:
+    (home / "fleet.yaml").write_text(yaml.safe_dump({"clusters": FLEET["clusters"][:1]}))
+    asked = [*ASKED[2:], "--model", "olmo-2-7b", "--topology", "fleet.yaml", "--tokens", "1e10"]
+    code, out, err = ask(*asked, "--deadline", "3 days", "--budget", "2000", "--recompute", "--json")
+    assert code == 0, err
+    found = json.loads(out)
+    assert found["launch"] == found["best"]
+    assert (found["best"]["inside"]["recompute"], found["best"]["rates"]) == (True, {"oregon": "peer"})
+    assert found["advice"][0].startswith("Within 3 d and 2,000 USD: 1e+10 useful tokens take ")
+    out = ask(*asked, "--deadline", "1 h", "--dtype", "fp8")[1]
+    assert "No plan stays within 1 h" in out
+    assert "one cluster * (over the limit)" in out
+
+
 def test_trace_opens(ask: Any, home: Path) -> None:
     ask(*ASKED, "--topology", "fleet.yaml", "--together", "--exchange", "tokens", "--trace", "trace.json")
     events = json.loads((home / "trace.json").read_text())["traceEvents"]
@@ -187,6 +201,15 @@ def test_of_a_good_cluster_and_an_old_one_the_good_one_is_planned(ask: Any, home
         ([*ASKED, "--topology", "fleet.yaml", "--batch", "0"], "batch"),
         ([*ASKED, "--topology", "fleet.yaml", "--mfu", "1.5"], "mfu: expected more than 0 and at most 1"),
         ([*ASKED, "--topology", "fleet.yaml", "--write", "x.yaml"], "--write: needs a RECIPE"),
+        (
+            [*ASKED, "--topology", "fleet.yaml", "--budget", "100"],
+            "tokens: required with a budget or a deadline",
+        ),
+        (
+            [*ASKED, "--topology", "fleet.yaml", "--tokens", "1e9", "--budget", "0"],
+            "budget_usd: expected more than 0",
+        ),
+        ([*ASKED, "--topology", "fleet.yaml", "--deadline", "30"], "--deadline: expected a duration"),
         (["none.yaml"], "none.yaml"),
     ],
 )
@@ -218,7 +241,6 @@ def test_where_a_recipe_cannot_be_written_is_said_before_the_search(
 @pytest.mark.parametrize(
     ("change", "sentence"),
     [
-        ({"clusters": FLEET["clusters"][:1], "links": []}, "clusters: expected at least 2, got 1"),
         ({"links": [{"between": ["oregon", "dublin"], "bandwidth": "0 Gbit/s", "rtt": "1 ms"}]}, "bandwidth"),
         ({"links": []}, "links"),
         ({"clusters": [{**c, "usd_per_hour": -1} for c in FLEET["clusters"]]}, "usd_per_hour"),  # type: ignore[dict-item]

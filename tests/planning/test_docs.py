@@ -11,19 +11,18 @@ import typer
 import yaml
 
 from moe_fragment.cli import app
-from moe_fragment.planning import Job, plan
+from moe_fragment.planning import Job, check_file, plan
 from moe_fragment.planning.ask import stale
 from moe_fragment.planning.catalogue import accelerators, topology_links
 from moe_fragment.planning.search.penalty import DATA_PARALLEL, DILOCO
 from moe_fragment.planning.search.show import as_json, row_json
-from moe_fragment.planning.sites import MATMUL_SHARE, MOE_MFU, fleet_of
+from moe_fragment.planning.sites import MATMUL_SHARE, SHEET_SHARE, fleet_of
 from moe_fragment.planning.wire import bits_per_parameter
 from moe_fragment.topology import Topology
 from tests.planning.search.fleets import fleet, job, site
 from tests.planning.test_command import FLEET, MODEL
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = DOCS / "planning.md"
 
 
 def test_the_fleet_across_machines_loads(tmp_path: Path) -> None:
@@ -67,13 +66,28 @@ def test_the_start_from_the_catalogue(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 def test_the_shares_of_rates() -> None:
-    sources = PAGE.read_text().split("## Sources")[1].split("\n## ")[0]
-    assert f"{MATMUL_SHARE:.0%} of `measured.matmul_tflops`".replace("%", " %") in sources
-    assert f"{MOE_MFU:.0%} of the data sheet's".replace("%", " %") in sources
     h100 = accelerators()["H100-SXM-80"]
     matmul = h100.matmul_flops("bf16")
     assert matmul is not None
-    assert abs(MOE_MFU * h100.dense_flops("bf16") / matmul - MATMUL_SHARE) < 0.006
+    assert abs(matmul / h100.dense_flops("bf16") - SHEET_SHARE) < 0.006
+    assert abs(MATMUL_SHARE * SHEET_SHARE - 0.39) < 0.006  # what was published
+
+
+def test_the_cases_that_the_planner_has_to_meet() -> None:
+    outcomes = check_file(DOCS / "data" / "planner" / "cases.json")
+    assert [outcome.case.id for outcome in outcomes if not outcome.passed] == []
+    errors = [outcome.error or 0.0 for outcome in outcomes if outcome.case.kind == "rate"]
+    assert len(errors) == 4
+    assert f"| {', '.join(f'{1 + error:.2f}' for error in errors)} |" in _page("compute")
+
+
+@pytest.mark.parametrize("name", ["fitted", "further"])
+def test_how_far_other_rates_are_off(name: str) -> None:
+    outcomes = check_file(DOCS / "data" / "planner" / f"{name}.json")
+    assert [outcome.problem for outcome in outcomes if outcome.problem] == []
+    ratios = [1 + (outcome.error or 0.0) for outcome in outcomes]
+    near = f"{sum(outcome.passed for outcome in outcomes)} of {len(outcomes)} within 15 %"
+    assert f"| {min(ratios):.2f} to {max(ratios):.2f}; {near} |" in _page("compute")
 
 
 def _page(name: str) -> str:

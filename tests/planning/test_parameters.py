@@ -19,7 +19,14 @@ from tests.patience import patient
 CATALOGUE = models()
 
 
-@pytest.mark.parametrize("name", CATALOGUE)
+@pytest.mark.parametrize("name", [name for name, row in CATALOGUE.items() if not row.shape.num_experts])
+def test_dense_models_are_as_large_as_their_names_say(name: str) -> None:
+    counted = count(CATALOGUE[name].shape)
+    assert counted.total == pytest.approx(float(name.rpartition("-")[2][:-1]) * 1e9, rel=0.06)
+    assert counted.active == counted.trunk == counted.total
+
+
+@pytest.mark.parametrize("name", [name for name, row in CATALOGUE.items() if row.shape.num_experts])
 def test_published_totals(name: str) -> None:
     row = CATALOGUE[name]
     counted = count(row.shape)

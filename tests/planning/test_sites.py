@@ -11,7 +11,7 @@ import pytest
 from moe_fragment.fabric import emulation
 from moe_fragment.planning.catalogue import accelerators
 from moe_fragment.planning.network import lossy_rate, stream_rate
-from moe_fragment.planning.sites import MATMUL_SHARE, MOE_MFU, fleet_of
+from moe_fragment.planning.sites import MATMUL_SHARE, PRODUCT_SHARE, SHEET_SHARE, fleet_of
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Topology
 
@@ -45,8 +45,9 @@ def test_the_catalogue_alone() -> None:
     alpha, beta = fleet.sites
     row = accelerators()["H100-SXM-80"]
     assert (alpha.name, alpha.ranks, alpha.ranks_per_node, beta.ranks) == ("alpha", 16, 8, 8)
-    assert alpha.flops == pytest.approx(MATMUL_SHARE * 794.5e12)
-    assert alpha.flops == pytest.approx(MOE_MFU * 989e12, rel=0.02)
+    assert alpha.flops == pytest.approx(PRODUCT_SHARE * 794.5e12)
+    assert alpha.fp8_flops == pytest.approx(1979 / 989 * alpha.flops)
+    assert (alpha.rate, alpha.vector_bytes_per_s, beta.fp8_flops) == ("peer", row.memory_bandwidth, None)
     assert alpha.memory_bytes == row.memory
     assert alpha.memory_bytes_per_s == row.memory_bandwidth
     assert alpha.node_bytes_per_s == pytest.approx(0.94 * 450e9)
@@ -57,7 +58,7 @@ def test_the_catalogue_alone() -> None:
     assert set(fleet.paths) == {(0, 1), (1, 0)}
     assert fleet.rails == 1
     assert any(
-        note.startswith("alpha: 389 TFLOP/s per rank in bf16 (catalogue H100-SXM-80, 49%") for note in notes
+        note.startswith("alpha: 596 TFLOP/s per rank in bf16 (catalogue H100-SXM-80, 75%") for note in notes
     )
     assert any("unlimited, bandwidth is not given" in note for note in notes)
     assert any("taken to be free" in note and "alpha to beta, beta to alpha" in note for note in notes)
@@ -92,8 +93,8 @@ def test_the_topology_wins_over_the_catalogue() -> None:
 def test_what_was_measured_wins() -> None:
     measured = {"as_of": DAY, "matmul_tflops": 600, "step_s_per_token": 2e-4, "step_model": "OLMoE"}
     fleet, notes = fleet_of(topology({"measured": measured}), dtype="bf16", model="olmoe")
-    assert fleet.sites[0].flops == pytest.approx(MATMUL_SHARE * 600e12)
-    assert fleet.sites[0].flops_source == f"measured {DAY}, 49% of its matmul"
+    assert fleet.sites[0].flops == pytest.approx(PRODUCT_SHARE * 600e12)
+    assert fleet.sites[0].flops_source == f"measured {DAY}, 75% of its matmul in matrix products"
     assert fleet.sites[0].step_s_per_token == 2e-4
     assert f"alpha: 0.0002 s per token and rank (measured {DAY})" in notes
     other, notes = fleet_of(topology({"measured": measured}), dtype="bf16", model="Mixtral")
@@ -104,7 +105,7 @@ def test_what_was_measured_wins() -> None:
 def test_a_measurement_in_another_format_is_not_used() -> None:
     measured = {"as_of": DAY, "dtype": "fp16", "matmul_tflops": 600, "step_s_per_token": 2e-4}
     fleet, notes = fleet_of(topology({"measured": measured}), dtype="bf16")
-    assert fleet.sites[0].flops == pytest.approx(MATMUL_SHARE * 794.5e12)
+    assert fleet.sites[0].flops == pytest.approx(PRODUCT_SHARE * 794.5e12)
     assert fleet.sites[0].step_s_per_token is None
     assert "alpha: measured in fp16, which says nothing about bf16" in notes
     fleet, _ = fleet_of(topology({"measured": measured}), dtype="fp16")
@@ -113,10 +114,10 @@ def test_a_measurement_in_another_format_is_not_used() -> None:
 
 def test_utilisation_that_somebody_gives_is_of_the_data_sheet() -> None:
     fleet, _ = fleet_of(topology(), dtype="bf16", mfu=0.5)
-    assert fleet.sites[0].flops == 0.5 * 989e12
+    assert (fleet.sites[0].flops, fleet.sites[0].rate) == (0.5 * 989e12, "flat")
     fleet, _ = fleet_of(topology({"accelerator": "l40s"}), dtype="bf16")  # nobody measured its matmul
-    assert fleet.sites[0].flops == pytest.approx(MOE_MFU * 362e12)
-    assert fleet.sites[0].flops_source == "catalogue L40S, 39% of its data sheet"
+    assert fleet.sites[0].flops == pytest.approx(PRODUCT_SHARE * SHEET_SHARE * 362e12)
+    assert fleet.sites[0].flops_source == "catalogue L40S, 60% of its data sheet in matrix products"
 
 
 def test_a_name_that_is_not_exact_is_said() -> None:
@@ -132,7 +133,7 @@ def test_devices_of_ones_own(tmp_path: Path) -> None:
         '    as_of: "2026-11"\n    bf16_dense_tflops: 100\n'
     )
     fleet, _ = fleet_of(topology({"accelerator": "ours"}), dtype="bf16", own_accelerators=own)
-    assert fleet.sites[0].flops == pytest.approx(MOE_MFU * 100e12)
+    assert fleet.sites[0].flops == pytest.approx(MATMUL_SHARE * SHEET_SHARE * 100e12)
     assert fleet.sites[0].usd_per_hour is None
     measured = {"as_of": DAY, "matmul_tflops": 50}
     fleet, notes = fleet_of(topology({"accelerator": "abacus", "measured": measured}), dtype="bf16")
@@ -171,7 +172,7 @@ def test_devices_that_cannot_be_planned(cluster: dict[str, Any], dtype: Any, sen
 
 def test_a_v100_trains_in_fp16() -> None:
     fleet, _ = fleet_of(topology({"accelerator": "v100"}), dtype="fp16")
-    assert fleet.sites[0].flops == pytest.approx(MATMUL_SHARE * 88.9e12)
+    assert fleet.sites[0].flops == pytest.approx(PRODUCT_SHARE * 88.9e12)
     assert fleet.sites[0].lacks == ("bf16",)
 
 
@@ -204,6 +205,13 @@ def test_streams_lift_the_limit_of_the_round_trip() -> None:
     assert fleet_of(rails, dtype="bf16", streams=2)[0].paths[0, 1].bytes_per_s == eight.bytes_per_s
 
 
+def test_a_link_that_reaches_its_bandwidth_is_not_called_limited() -> None:
+    near = topology(link={"bandwidth": "100 Gbit/s", "rtt": "0.1 ms"})
+    path = fleet_of(near, dtype="bf16")[0].paths[0, 1]
+    assert path.bytes_per_s == pytest.approx(12.5e9, rel=1e-3)
+    assert path.source == "topology, 1 stream"
+
+
 def test_loss_limits_every_stream() -> None:
     path = fleet_of(topology(link={"loss": "0.01 %"}), dtype="bf16", streams=4)[0].paths[0, 1]
     assert path.bytes_per_s == 4 * lossy_rate(1e-4, 0.1) < 4 * 2.7e7
@@ -224,8 +232,8 @@ def test_the_round_trip_is_that_of_both_ways() -> None:
         }
     )
     paths = fleet_of(there_and_back, dtype="fp32")[0].paths
-    assert paths[0, 1].bytes_per_s == pytest.approx(2.7e6 / 0.1)
-    assert paths[1, 0].bytes_per_s == pytest.approx(2.7e6 / 0.1)
+    assert paths[0, 1].bytes_per_s == pytest.approx(stream_rate(0.1, 1, math.inf))
+    assert paths[1, 0].bytes_per_s == pytest.approx(stream_rate(0.1, 1, math.inf))
     assert (paths[0, 1].one_way_s, paths[1, 0].one_way_s) == (0.01, 0.09)
 
 

@@ -89,6 +89,18 @@ def test_former_name_of_bf16() -> None:
             "zero_optimization.offload_param: offloading is not supported",
         ),
         (
+            {"zero_optimization": {"stage": 2, "offload_optimizer": {"device": "cpu"}}},
+            "zero_optimization.stage: expected 3 with offload_optimizer, got 2",
+        ),
+        (
+            {"zero_optimization": {"stage": 3, "offload_optimizer": {"device": "nvme"}}},
+            "zero_optimization.offload_optimizer.device: expected cpu or none, got 'nvme'",
+        ),
+        (
+            {"zero_optimization": {"stage": 3, "offload_optimizer": {"device": "cpu", "ratio": 0.5}}},
+            "zero_optimization.offload_optimizer.ratio: is not supported",
+        ),
+        (
             {"data_types": {"grad_accum_dtype": "auto"}},
             "data_types.grad_accum_dtype: expected a value, got 'auto', which nothing here replaces",
         ),

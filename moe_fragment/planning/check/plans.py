@@ -6,6 +6,8 @@ import functools
 from dataclasses import replace
 from typing import Any, Literal
 
+from pydantic import Field
+
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.planning.check.kinds import Inputs, Predictions, Word
 from moe_fragment.planning.job import Job
@@ -81,6 +83,8 @@ class WholePlan(_Asked):
 
     topology: dict[str, Any]
     """As a topology's file has it."""
+    clusters: list[str] = Field(default_factory=list)
+    """A choice of them, for ``listed_over_alone``."""
 
     def predictions(self) -> Predictions:
         found = functools.cache(lambda: self._plan(self.topology, "topology"))
@@ -93,13 +97,14 @@ class WholePlan(_Asked):
             return predict(job, best.fleet, full).step_s / best.prediction.step_s
 
         def listed_over_alone() -> float:
-            """Time of a choice of clusters in the table over that when only they are asked about; the worst."""
-            ratios = []
-            for row in found().choices:
-                alone = self._plan(self.topology, "topology", row.clusters)
-                own = next(one for one in alone.choices if one.clusters == row.clusters)
-                ratios.append(own.useful_tokens_per_s / row.useful_tokens_per_s)
-            return max(ratios, key=lambda ratio: abs(ratio - 1))
+            """Time of `clusters` in the table of choices over that when only they are asked about."""
+            listed = next((row for row in found().choices if row.clusters == tuple(self.clusters)), None)
+            if listed is None:
+                known = "; ".join(", ".join(row.clusters) for row in found().choices)
+                raise FieldError("clusters", f"expected a choice that the plan lists ({known})")
+            alone = self._plan(self.topology, "topology", listed.clusters).choices
+            own = next(row for row in alone if row.clusters == listed.clusters)
+            return own.useful_tokens_per_s / listed.useful_tokens_per_s
 
         return {
             "step_s": lambda: found().best.prediction.step_s,

@@ -41,7 +41,14 @@ def why(row: Planned) -> str:
     ]
     if row.candidate.offload:
         host = max(used.host for used in row.prediction.memory)
-        parts.append(f"offloads the optimizer, and needs {format_size(host)} of host memory per rank")
+        rest = (
+            1
+            - row.prediction.compute_utilisation
+            - sum(row.prediction.terms.values()) / row.prediction.step_s
+        )
+        parts.append(
+            f"the offloaded optimizer takes {rest:.0%}, and {format_size(host)} of host memory per rank"
+        )
     if row.excess > 1:
         parts.append(f"over the limit: {_takes(row)}")
     if row.penalty.relative > 0:
@@ -218,7 +225,7 @@ def _left_out(fleet: Fleet, best: Planned, rows: Sequence[Planned], objective: s
 
 def _price(row: Planned) -> str:
     price = row.usd_per_billion_useful_tokens
-    return "?" if price is None else f"{price:,.0f}"
+    return "?" if price is None else format_usd(price)
 
 
 def _together(best: Planned, rows: Sequence[Planned]) -> Iterator[str]:

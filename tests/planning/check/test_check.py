@@ -29,6 +29,8 @@ STEP = {
 }
 TABLE_4 = {"layers": 24, "params": 1e9, "step_s": 0.1, "sync_every": 1, "strategy": "dp", "bits": 16}
 NVL = {"bytes": 2**32, "nodes": 4, "gpus_per_node": 8, "intra_GBps": 900, "inter_GBps": 50}
+SEVEN = {"model": "OLMo-2-7B", "seq": 4096, "batch": 1024}
+ONE = {"clusters": [{"name": "a", "processes": 8, "accelerator": "h100"}]}
 V3 = {"tokens": 14.8e12, "gpu_hours_per_trillion_tokens": 180e3}
 
 # Kind, inputs, published values, tolerance.
@@ -66,6 +68,8 @@ GOOD: list[tuple[str, dict[str, Any], dict[str, float], Any]] = [
         {"gpu_hours": 10},
         "1%",
     ),
+    ("rate", {**SEVEN, "gpu": "h100", "gpus": 64}, {"tokens_per_s_per_gpu": 10_000}, "15%"),
+    ("plan", {**SEVEN, "batch": 1020, "topology": ONE}, {"full_batch": 1024, "full_over_asked": 1}, "0.1%"),
     ("parameters", {"config": "Kimi-K2"}, {"total": 1.026e12, "active": 32.6e9}, "1.5%"),
     ("wire", {"params": 72.7e9, "codec": TOPK}, {"ratio": 146.3, "bytes": 1.988e9}, "0.1%"),
     ("goodput", {"chips": 1.2e6, "mtbi_years": 1, "clusters": 8}, {"goodput": 0.88}, "0.03"),
@@ -215,9 +219,10 @@ def test_the_table_counts_by_kind(tmp_path: Path) -> None:
     assert isinstance(console.file, io.StringIO)
     text = console.file.getvalue()
     for piece in (
-        "gbps 1.048",
-        "gbps 1.06",
-        "-1.2%",
+        "tcp: gbps",
+        "1.049",
+        "1.06",
+        "-1.0%",
         "10%",
         "pass",
         "fail",
@@ -227,6 +232,18 @@ def test_the_table_counts_by_kind(tmp_path: Path) -> None:
         "1 of 2",
     ):
         assert piece in text, piece
+
+
+def test_a_case_is_a_line_of_80_columns_and_a_mistake_is_said_once(tmp_path: Path) -> None:
+    wrong = [case("tcp", {"rtt": 5}, {"gbps": 1}, "1%", f"wrong-{index}") for index in range(74)]
+    console = Console(file=io.StringIO(), width=80)
+    print_check(check_file(write(tmp_path, case(*GOOD[6], name="t4-1B-DP-0.5"), *wrong)), console)
+    assert isinstance(console.file, io.StringIO)
+    text = console.file.getvalue()
+    line = next(line for line in text.splitlines() if line.startswith("t4-1B-DP-0.5")).split()
+    assert (line[2], line[-1]) == ("86.8", "pass")
+    assert text.count("Not evaluated") == 1
+    assert "and 73 more alike" in " ".join(text.split())
 
 
 BAD: list[tuple[dict[str, Any], str]] = [

@@ -265,7 +265,7 @@ def changed(**changes: Any) -> Fleet:
 @pytest.mark.parametrize(
     ("clusters", "field"),
     [
-        (fleet(site("a")), "clusters"),
+        (Fleet(sites=(), paths={}), "clusters"),
         (fleet(site("a"), site("b"), bytes_per_s=0.0), r"links\.a-b\.bytes_per_s"),
         (fleet(site("a"), site("b"), bytes_per_s=math.nan), r"links\.a-b\.bytes_per_s"),
         (fleet(site("a"), site("b"), one_way_s=-1.0), r"links\.a-b\.one_way_s"),
