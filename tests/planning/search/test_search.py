@@ -18,6 +18,7 @@ from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.search.search import Search, railed
 from moe_fragment.planning.search.show import as_json
+from moe_fragment.planning.search.strategies import PLANNED
 from moe_fragment.planning.search.written import write_recipe
 from moe_fragment.planning.simulator import predict
 from moe_fragment.schema import FieldError
@@ -163,7 +164,9 @@ def test_tokens_are_not_sent_across_a_slow_link(ordinary: Plan) -> None:
 
 def test_tokens_are_sent_where_the_model_is_too_large_and_the_link_is_not_slow() -> None:
     near = fleet(site("a"), site("b"), bytes_per_s=4e11, one_way_s=1e-5)
-    found = plan(job(model=LARGE, sequence_length=4096), near, launchable=True)
+    large = job(model=LARGE, sequence_length=4096)
+    assert plan(large, near).launched.candidate.strategy == "pipeline"  # type: ignore[union-attr]
+    found = plan(large, near, strategies=[name for name in PLANNED if name != "pipeline"])  # type: ignore[misc]
     assert travels(found.best)
     assert found.advice[0].startswith("Send tokens to their experts: ")
     assert all(len(row.clusters) == 2 for row in found.rows if not row.too_full)
@@ -269,7 +272,7 @@ def changed(**changes: Any) -> Fleet:
 @pytest.mark.parametrize(
     ("clusters", "field"),
     [
-        (fleet(site("a")), "clusters"),
+        (Fleet(sites=(), paths={}), "clusters"),
         (fleet(site("a"), site("b"), bytes_per_s=0.0), r"links\.a-b\.bytes_per_s"),
         (fleet(site("a"), site("b"), bytes_per_s=math.nan), r"links\.a-b\.bytes_per_s"),
         (fleet(site("a"), site("b"), one_way_s=-1.0), r"links\.a-b\.one_way_s"),
