@@ -49,7 +49,9 @@ def test_a_chain_sends_what_is_predicted(fleets: Fleets, tmp_path: Path, rows: s
     fleets(1, 1, 1).run(train, recipe)
     sent_CC = RunLog(tmp_path / "run").wan_bytes()[0, ..., 0].sum(axis=-1)
     expected = [
-        sent_CC[source, target] + VERDICT_BYTES + FRAME_BYTES * (3 + case.accumulation * (abs(source - target) == 1))
+        sent_CC[source, target]
+        + VERDICT_BYTES
+        + FRAME_BYTES * (3 + case.accumulation * (abs(source - target) == 1))
         for source in range(3)
         for target in range(3)
         if source != target
