@@ -13,7 +13,7 @@ of CPUs are given a speed first, as `moe-fragment profile` would. All of a writt
   which leaves to rare syncs only the merge at the end of a run.
 
 Recipes that are equal then are trained once, after the check that a launch makes, by fleets of processes that stay up
-and whose links are not delayed. Of every plan the best row and the best chain go through `moe-fragment launch`. With
+and whose links are not delayed. Of every plan the best row on several clusters goes through `moe-fragment launch`. With
 `--keep` a sweep goes on where it was, and tries again what failed.
 """
 
@@ -114,12 +114,12 @@ def rows_of(topology: str, model: str) -> Iterator[Row]:
     recipe = asked(topology, model)
     question = Question().over(job_of(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
     rows = question.plan(objective="fastest").rows
-    chain = next((row for row in rows if row.candidate.strategy == "pipeline"), None)
+    launched = next(row for row in rows if len(row.clusters) > 1)
     for row in rows:
         with tempfile.TemporaryDirectory(prefix="written-") as home:
             written = load_yaml(write_recipe(row, recipe.fleet(), Path(home) / "recipe.yaml", recipe))
         words = f"{row.name}, {row.placement}, on {', '.join(row.clusters)}; {row.inside}"
-        yield Row(topology, model, words, shrunk(written), is_launched=row is rows[0] or row is chain)
+        yield Row(topology, model, words, shrunk(written), is_launched=row is launched)
 
 
 def shrunk(written: dict[str, Any]) -> dict[str, Any]:
