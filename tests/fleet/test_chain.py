@@ -13,17 +13,20 @@ from unittest import mock
 
 import pytest
 import torch
+from transformers import AutoModelForCausalLM
 
 from moe_fragment.codecs.rows import VectorLayout
 from moe_fragment.directory import checkpoint_path
 from moe_fragment.observe import RunLog
 from moe_fragment.settings.rows import ROW_LEVELS, RowFormat
 from moe_fragment.train.checkpoint import Checkpoint
+from moe_fragment.train.data import ClusterData
 from moe_fragment.train.export import export, open_checkpoints, whole_state
+from moe_fragment.train.loss import Batch, micro_batch_losses
 from tests.fleet.alone import run_alone
 from tests.fleet.harness import NAMES, Fleets, Rank
 from tests.fleet.test_resume import assert_same_bits, cut
-from tests.train.runs import DEEPSPEED, losses_of, recipe_for, run_on, state_of, train
+from tests.train.runs import DEEPSPEED, load, losses_of, recipe_for, refused, run_on, state_of, train
 
 STEPS = 3
 
@@ -145,8 +148,6 @@ def farthest(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) 
 
 
 def fleet_losses(by_cluster: dict[tuple[str, int], float], recipe: dict[str, Any]) -> list[float]:
-    from tests.train.runs import load
-
     loaded = load(recipe)
     shares = dict(zip(loaded.fleet().names, loaded.batches(loaded.fleet()), strict=True))
     found = []
@@ -161,12 +162,6 @@ def fleet_losses(by_cluster: dict[tuple[str, int], float], recipe: dict[str, Any
 @pytest.mark.parametrize("name", CASES)
 def test_same_as_one_process(fleets: Fleets, tmp_path: Path, name: str) -> None:
     """Every gradient, every loss, the evaluation and the exported model; with rounding, of one that rounds alike."""
-    from transformers import AutoModelForCausalLM
-
-    from moe_fragment.train.data import ClusterData
-    from moe_fragment.train.loss import Batch, micro_batch_losses
-    from tests.train.runs import load
-
     case = CASES[name]
     recipe = case.recipe(tmp_path)
     fleets(*case.sizes).run(train, recipe)
@@ -261,11 +256,41 @@ def test_it_goes_on_as_it_was_cut_otherwise_and_without_a_chain(fleets: Fleets, 
 
 
 def test_a_lost_disk_without_a_copy_is_said(fleets: Fleets, tmp_path: Path) -> None:
-    from tests.train.runs import refused
-
     recipe = CASES["two"].recipe(tmp_path, steps=1)
     fleets(1, 1).run(train, recipe)
     shutil.rmtree(tmp_path / "run" / "bob")
     for (said,) in fleets(1, 1).run(refused, {**recipe, "train": {**recipe["train"], "steps": 2}}):
         assert "cluster bob has no checkpoint" in said
         assert "fabric.copy_share" in said
+
+
+@pytest.mark.parametrize("others_have_its_step", [True, False])
+def test_layers_come_back_from_the_copy(fleets: Fleets, tmp_path: Path, others_have_its_step: bool) -> None:
+    """All go back to its step if they can; else its layers are older, and nothing is read twice."""
+    recipe = CASES["two"].recipe(tmp_path)
+    fleets(1, 1).run(train, recipe)
+    life, run = cut(tmp_path, recipe, 2, "lost"), tmp_path / "lost"
+    shutil.move(checkpoint_path(run / "bob", 1), checkpoint_path(run / "ada" / "copies" / "bob", 1))
+    shutil.rmtree(run / "bob")
+    if not others_have_its_step:
+        shutil.rmtree(checkpoint_path(run / "ada", 1))
+    step = 1 if others_have_its_step else 2
+    assert fleets(1, 1).run(train, life) == [[step], [step]]
+    said = f"goes on from step {step}; its own layers are of step 1, of which cluster ada had a copy"
+    assert said in {*RunLog(run).events["message"]}
+    found, expected = state_of(tmp_path, life, STEPS), state_of(tmp_path, recipe, STEPS)
+    assert [found[f"{name} consumed"] for name in NAMES[:2]] == [
+        expected[f"{name} consumed"] for name in NAMES[:2]
+    ]
+    if others_have_its_step:
+        assert_same_bits(
+            *({key: own[key] for key in own if " random " not in key} for own in (found, expected))
+        )
+
+
+@pytest.mark.parametrize("name", ["a pipeline first", "wider first, ZeRO-3"])
+def test_in_bf16(fleets: Fleets, tmp_path: Path, name: str) -> None:
+    recipe = CASES[name].recipe(tmp_path, dtype="bf16")
+    fleets(2, 1).run(train, recipe)
+    expected = fleet_losses(run_alone(recipe)[0], recipe)
+    assert fleet_losses(losses_of(tmp_path, recipe), recipe) == pytest.approx(expected, abs=0.02)
