@@ -48,6 +48,8 @@ def test_a_run_that_merges_and_is_resumed_ends_as_one_that_does_not_offload(
 
 
 def test_spread_experts_are_refused_beside_it(fleets: Fleets, tmp_path: Path) -> None:
-    recipe = recipe_for(tmp_path, sizes=(2, 2), zero="zero3-offload-fp32", sections={"experts": {"local_parallel": True}})
+    recipe = recipe_for(
+        tmp_path, sizes=(2, 2), zero="zero3-offload-fp32", sections={"experts": {"local_parallel": True}}
+    )
     for ranks in fleets(2, 2).run(refused, recipe):
         assert all("experts.local_parallel: expected false with" in said for said in ranks)

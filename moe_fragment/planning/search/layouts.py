@@ -84,11 +84,15 @@ class Layouts:
         Where tokens travel, also the same of those whose micro-batches can take turns. Empty if nothing fits.
         With ``every`` the fastest of each `family` instead.
         """
-        found = [
-            (self.slowest_s(fleet, way), way)
-            for layout in self._layouts(fleet, candidate)
-            for way in self._fitting(fleet, layout)
-        ]
+        found: list[tuple[float, Candidate]] = []
+        roomy: set[Candidate] = set()
+        for layout in self._layouts(fleet, candidate):
+            # What fits with its fewest micro-batches gains nothing by recomputing.
+            if every or replace(layout, recompute=False) not in roomy:
+                ways = self._fitting(fleet, layout)
+                found += [(self.slowest_s(fleet, way), way) for way in ways]
+                if ways and ways[0].micro_batches == next(self._micro_batches(fleet, layout)):
+                    roomy.add(layout)
         if not found:
             return []
         if every:

@@ -189,7 +189,7 @@ def test_results_follow_from_inputs_not_from_names(tmp_path: Path) -> None:
     slow = case("tcp", {"rtt_ms": 100, "streams": 1, "nic_gbps": 100}, {"gbps": 1}, "1%", "same")
     fast = case("tcp", {"rtt_ms": 50, "streams": 1, "nic_gbps": 100}, {"gbps": 1}, "1%", "same")
     (first,), (second,) = check_file(write(tmp_path, slow)), check_file(write(tmp_path, fast))
-    assert second.predicted["gbps"] == pytest.approx(2 * first.predicted["gbps"])
+    assert second.predicted["gbps"] == pytest.approx(2 * (940 + 100) / (940 + 50) * first.predicted["gbps"])
 
 
 def test_rankings_hold_among_cases_of_one_prefix(tmp_path: Path) -> None:

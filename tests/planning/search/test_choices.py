@@ -152,9 +152,13 @@ def test_whose_speed_is_promised_is_said(changes: dict[str, float], words: str) 
 
 def test_fp8_is_planned_and_marked() -> None:
     able = site("a", vector_bytes_per_s=3e12, fp8_flops=8e14)
-    found = plan(job(fp8=True), fleet(able))
-    assert found.best.obstacles == ("fp8",)
-    assert 1.1 < found.best.tokens_per_s / plan(job(), fleet(able)).best.tokens_per_s < 2
+    wide, narrow = (
+        plan(job(model=model, fp8=True), fleet(able)).best.tokens_per_s
+        / plan(job(model=model), fleet(able)).best.tokens_per_s
+        for model in ("OLMo-2-7B", "Granite-3.0-1B-A400M")
+    )
+    assert narrow < 1.1 < 1.3 < wide < 2
+    assert plan(job(fp8=True), fleet(able)).best.obstacles == ("fp8",)
     old = plan(job(fp8=True), fleet(replace(able, fp8_flops=None)))
     assert old.advice[-1] == "No FP8 rate is known of a: counted as bf16"
     with pytest.raises(FieldError, match="dtype: expected bf16 or fp32, in which launch trains, got fp8"):
