@@ -192,7 +192,7 @@ def _site(
         interruptions_per_hour=cluster.interruptions_per_hour or 0.0,
         recovery_s=Site.recovery_s if cluster.recovery_s is None else cluster.recovery_s,
         step_s_per_token=step_s,
-        step_recomputed=measured and measured.step_recomputed,
+        step_recomputed=measured.step_recomputed if measured else None,
     )
 
 

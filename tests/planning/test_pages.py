@@ -23,7 +23,7 @@ PAGES = {path.stem: path.read_text() for path in (DOCS / "planning").glob("*.md"
 FITTED = {
     name
     for path in CODE.glob("**/*.py")
-    for name in re.findall(r'^([A-Z_]+) = [^\n]+\n"""[^"]*\bFitted\b', path.read_text(), re.MULTILINE)
+    for name in re.findall(r'^([A-Z_0-9]+) = [^\n]+\n"""[^"]*\bFitted\b', path.read_text(), re.MULTILINE)
 }
 
 

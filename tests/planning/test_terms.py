@@ -78,9 +78,10 @@ def test_bubble_by_hand() -> None:
 
 
 def test_goodput_of_decoupled_clusters() -> None:
-    # arXiv:2604.21428; two clusters were fitted, eight were not.
-    assert goodput(1.2e6, YEAR_S, 2) == pytest.approx(0.70, abs=0.005)
-    assert goodput(1.2e6, YEAR_S, 8) == pytest.approx(0.88, abs=0.03)
+    # arXiv:2604.21428; one cluster and eight were fitted, two were not.
+    assert goodput(1.2e6, YEAR_S, 1) == pytest.approx(0.58, abs=0.005)
+    assert goodput(1.2e6, YEAR_S, 8) == pytest.approx(0.88, abs=0.005)
+    assert goodput(1.2e6, YEAR_S, 2) == pytest.approx(0.70, abs=0.01)
     assert goodput(1000, 3600, 10, lost_s=0) == 1
 
 

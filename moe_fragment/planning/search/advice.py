@@ -40,7 +40,7 @@ def why(row: Planned) -> str:
         if seconds > TOLD * row.prediction.step_s
     ]
     if row.candidate.offload:
-        host = max(used.host for used in row.prediction.memory)
+        host = max(used.host or used.offloaded for used in row.prediction.memory)
         rest = (
             1
             - row.prediction.compute_utilisation
