@@ -41,11 +41,12 @@ def _pace(row: dict[str, Any]) -> str:
 def test_the_halls_of_the_examples(answer: Any) -> None:
     found = answer(PLANS["metro"])
     assert found["best"]["name"] == "pipeline across clusters"
-    assert found["launch"]["placement"]["exchange"] == "tokens"
-    assert found["launch"]["placement"]["pinned"] == {"north": 120, "south": 136}
-    assert found["advice"][0].startswith("Send tokens to their experts")
+    assert found["launch"] == found["best"]
+    assert found["best"]["placement"]["layers"] == {"north": 30, "south": 31}
+    sending = next(row for row in found["strategies"] if row["placement"]["exchange"] == "tokens")
+    assert sending["placement"]["pinned"] == {"north": 120, "south": 136}
     part = EXAMPLES.split("## Two halls")[1].split("\n## ")[0]
-    assert f"{_pace(found['launch'])} tokens" in part
+    assert f"{_pace(sending)} tokens" in part
     assert f"{_pace(found['best'])} tokens" in part
 
 
