@@ -13,6 +13,7 @@ import typer
 from moe_fragment import __version__
 from moe_fragment.commands import Json, Overrides, Owner, Quiet, print_json, run_directories, shipped_or_file
 from moe_fragment.commands.collect import collect
+from moe_fragment.commands.diagnose import diagnose
 from moe_fragment.commands.doctor import doctor
 from moe_fragment.commands.init import init
 from moe_fragment.commands.join import join
@@ -358,6 +359,7 @@ for _command in (
     profile,
     sweep,
     report,
+    diagnose,
     place,
     export,
     notebooks,

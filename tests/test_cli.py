@@ -46,9 +46,7 @@ def main(
 def test_help_of_every_command_needs_nothing_heavy() -> None:
     found = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=patient(60))
     assert found.returncode == 0, found.stderr
-    names = (
-        "demo init doctor launch plan profile sweep report place export notebooks coordinator join collect"
-    )
+    names = "demo init doctor launch plan profile sweep report diagnose place export notebooks coordinator join collect"
     assert found.stdout == f"{names.split()} []\n"
 
 

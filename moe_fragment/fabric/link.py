@@ -112,6 +112,12 @@ class Link:
         self._frame: Frame | None = None
         self._body = torch.empty(0, dtype=torch.uint8)
         self._why = ""
+        self.head_at_s = self.whole_at_s = 0.0
+        """When the first and the last byte of the last message were taken."""
+
+    def took_s(self, frame: Frame) -> float:
+        """From the first byte of the last message until it was whole, and an emulated link had let it through."""
+        return max(self.whole_at_s, frame.deliver_at_s) - self.head_at_s
 
     def waits(self, *, sends: bool, receives: bool) -> Iterator[tuple[int, int]]:
         """The descriptor of each connection, and what is to be polled for there; 0 for nothing."""
@@ -189,7 +195,7 @@ class Link:
                 if frame.kind == FAREWELL:
                     raise self._farewell(frame)
                 admit(frame)
-                self._frame = frame
+                self._frame, self.head_at_s = frame, time.monotonic()
                 self._body = torch.empty(frame.size, dtype=torch.uint8)
                 for way, part in zip(self._ways, self._spread(self._body), strict=False):
                     way.missing = part
@@ -298,7 +304,7 @@ def move(
             if link in awaited:
                 message = link.read(lambda frame, link=link: admit(link, frame))  # type: ignore[misc]
                 if message is not None:
-                    heard[link] = message
+                    heard[link], link.whole_at_s = message, time.monotonic()
                     awaited.discard(link)
             watch(link)
     return heard

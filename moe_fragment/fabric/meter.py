@@ -25,6 +25,8 @@ class PeerBytes:
     received_framing: int = 0
     messages: int = 0
     """Sent ones."""
+    receiving_s: float = 0.0
+    """From the first byte of each received message to its last."""
 
 
 class ByteMeter:
@@ -52,6 +54,11 @@ class ByteMeter:
             traffic.sent_framing += sent_framing
             traffic.received_framing += received_framing
             traffic.messages += sent_framing > 0
+
+    def time(self, peer: int, channel: str, receiving_s: float) -> None:
+        """Count how long a message from cluster `peer` took to come in."""
+        with self._lock:
+            self._counts[peer, channel].receiving_s += receiving_s
 
     def sent(self, channels: Collection[str]) -> dict[int, int]:
         """Payload bytes sent to each cluster on some channels since the last drain."""

@@ -220,6 +220,7 @@ class Rail:
             received[cluster] = data
             deliver_at_s = max(deliver_at_s, frame.deliver_at_s)
             self._meter.count(cluster, posted.channel, received=frame.size, received_framing=FRAME_BYTES)
+            self._meter.time(cluster, posted.channel, link.took_s(frame))
         if self.emulator:
             self._hold(deliver_at_s - time.monotonic(), mine)
         return received

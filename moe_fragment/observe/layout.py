@@ -49,6 +49,8 @@ SYNC_FAILED = "sync_failed"
 """Kind of the event that says: a merge did not arrive everywhere and is tried again."""
 SYNC_REFUSED = "sync_refused"
 """Kind of the event that says: trunk copies were too far apart to be merged."""
+WEIGHTS_CHANGED = "weights_changed"
+"""Kind of the event that says: weights of a rank changed while nothing wrote to them."""
 
 SCALARS = (
     "loss",  # mean over this cluster's loss-bearing tokens of the step, nats
@@ -74,10 +76,16 @@ SCALARS = (
     "codec_error",  # relative L2 error of what a codec sent; only in steps in which it did
     "error_feedback_norm",  # L2 norm of what error feedback adds to the next merge, relative to what the clusters had
     # to contribute to this one by themselves; only in steps with a merge and error feedback
+    "trunk_change",  # L2 norm of what this cluster brought to a merge, relative to the trunk; only in steps with one
+    "trunk_behind",  # merges of the others that this cluster's push had missed; only of asynchronous merges
+    "read_s",  # longest that a rank took to read its sequences, seconds, part of compute_s
+    "data_surprise",  # how unlike those read before the step's pairs of tokens are, nats; not in a life's first steps
+    "applied_learning_rate",  # what the optimizers had when they stepped; of the rank that is furthest off
 )
 """What the training loop writes; others may be added freely, `loss` and `tokens` may not be missing.
 
-Of each stage of a pipeline also `stage_<number>_idle_s` and `stage_<number>_wan_wait_s`, seconds.
+Of each stage of a pipeline also `stage_<number>_idle_s` and `stage_<number>_wan_wait_s`, seconds. Of each other
+cluster `link_<its index>_s`: seconds from the first byte of its messages to the last, on a rail on average.
 """
 
 

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from moe_fragment.placement.policies import PolicyName
-from moe_fragment.schema import Count, FieldError, Section, Share, Size
+from moe_fragment.schema import NAME, Count, FieldError, Section, Share, Size
 from moe_fragment.settings.data import Weight
 from moe_fragment.settings.rows import RowLevel
 
@@ -187,6 +187,19 @@ class TrackersConfig(Section):
         return value
 
 
+class ReplayConfig(Section):
+    """A step of another run that this one takes again."""
+
+    of: str = Field(pattern=NAME)
+    """Name of that run, whose directory is in the same `out`. Required."""
+    step: Count
+    """Which step, counted from 1. Required."""
+    elsewhere: bool = False
+    """Have each cluster compute the next one's micro-batches in it. Default off."""
+    stop_before: bool = False
+    """Save and end just before it, to go on with another recipe. Default off."""
+
+
 class TrainConfig(Section):
     """The `train` section."""
 
@@ -236,6 +249,8 @@ class TrainConfig(Section):
     """Seed of dropout and everything else that draws random numbers while training. Default 0."""
     only_measure: bool = False
     """Measure clusters and links instead of training, as `moe-fragment profile` does. Default off."""
+    replay: ReplayConfig | None = None
+    """Take a step of another run again and end, as `moe-fragment diagnose --replay` does. Default none."""
     trackers: TrackersConfig = TrackersConfig()
     """Who is told each cluster's scalars besides its log."""
     tensorboard: bool = False

@@ -315,7 +315,7 @@ class AsynchronousSync:
         self._pushed = None
         masters = self._masters()
         own = fragment.vector.collect(masters)
-        square = torch.zeros(5, dtype=torch.float64)
+        square = torch.zeros(6, dtype=torch.float64)
         if pushed.answer is not None:
             answer = pushed.answer.result()
             since = own - pushed.captured if pushed.healthy else torch.zeros_like(own)
@@ -324,6 +324,8 @@ class AsynchronousSync:
             if fragment.feedback is not None and fragment.feedback.pending is not None:
                 square[2] = square_norm(fragment.feedback.pending)
                 square[3] = square_norm(fragment.base - pushed.captured)
+            if fabric.local_rank == 0:
+                square[5] = max(0, answer.version - fragment.version - 1)
             fragment.base, fragment.version, fragment.counts = answer.weights, answer.version, answer.counts
             own = answer.weights + since
             if fabric.local_rank == 0:
@@ -331,7 +333,7 @@ class AsynchronousSync:
         settle(fragment.feedback, pushed.healthy)
         fragment.vector.distribute(own, masters)
         self._publish()
-        distance, norm, lost, changed, pace = fabric.cluster_sum(square).tolist()
+        distance, norm, lost, changed, pace, behind = fabric.cluster_sum(square).tolist()
         if self._by_pace and pace:
             self._own_every = max(1, round(self._every * pace))
         poisoned = [] if pushed.healthy else [fabric.cluster]
@@ -342,6 +344,7 @@ class AsynchronousSync:
             distance=math.sqrt(distance / norm) if norm else 0.0,
             error_feedback_norm=norm_owed(fragment.feedback, lost, changed),
             poisoned=poisoned,
+            behind=int(behind),
         )
         return [report]
 

@@ -290,6 +290,7 @@ class ParameterSync:
             codec_error=math.sqrt(lost / given) if given else None,
             error_feedback_norm=norm_owed(fragment.feedback, lost, changed),
             poisoned=flying.poisoned,
+            change=math.sqrt(flying.squares[self._fabric.cluster] / (flying.outer_square or math.inf)),
         )
         if self._guard is not None:
             floor = self._rounds.overlap * len(self.fragments) + 1

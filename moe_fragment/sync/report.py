@@ -10,7 +10,7 @@ from moe_fragment.sync.guard import Judgement
 
 @dataclass(frozen=True)
 class SyncReport:
-    """One sync of one fragment; the same on every rank of the fleet.
+    """One sync of one fragment; the same on every rank of the fleet, but for `change` and `behind`.
 
     Attributes:
         step: fleet step after which it ended.
@@ -24,6 +24,8 @@ class SyncReport:
         experts: whether it is of replicated experts, not of the trunk.
         poisoned: clusters whose contribution was not finite and was refused.
         reason: a sentence for people; empty if there is nothing to say.
+        change: L2 norm of what this cluster brought, relative to the global copy; None where clusters do not meet.
+        behind: where they do not, merges of the others that this cluster's push had missed; else None.
     """
 
     step: int
@@ -36,6 +38,8 @@ class SyncReport:
     experts: bool = False
     poisoned: list[int] = field(default_factory=list)
     reason: str = ""
+    change: float | None = None
+    behind: int | None = None
 
     def judged(self, judgement: Judgement) -> SyncReport:
         """The report with what the guard said."""

@@ -26,6 +26,7 @@ def evaluate(
     filler: int,
     retries: int,
     come_together: Callable[[], None] = lambda: None,
+    recompute: Callable[[Batch], None] | None = None,
 ) -> tuple[float, int]:
     """Mean cross-entropy (nats per token) of `sequences` and how many tokens that is; collective over the fleet.
 
@@ -39,6 +40,7 @@ def evaluate(
         filler: token of the batch that a rank with nothing left runs.
         retries: how often a failed exchange is tried again.
         come_together: called before each attempt, for clusters that may be at different steps.
+        recompute: called on every rank with the same sequence, while tokens can travel.
 
     Raises:
         FleetError: it keeps failing.
@@ -56,6 +58,8 @@ def evaluate(
             forwards = math.ceil(math.ceil(len(sequences) / ranks) / _BATCH)
             batches = [Batch.of(own[at * _BATCH : (at + 1) * _BATCH], filler) for at in range(forwards)]
             sums = torch.tensor(engine.evaluate(batches), dtype=torch.float64)
+            if recompute is not None:
+                recompute(Batch.of(sequences[:1], filler))
             verdict = meeting.decide(OK, fabric.cluster_sum(sums).tolist())
         if verdict.outcome != FAILED:
             tokens, total = (sum(row[part] for row in verdict.values_CV) for part in (0, 1))

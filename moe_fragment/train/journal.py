@@ -101,12 +101,12 @@ class Journal:
             if sync.reason:
                 self.event(f"sync_{sync.outcome}", sync.reason, step)
 
-    def evaluation(self, step: int, loss: float, tokens: int, sent_bytes: int) -> None:
-        """A held-out loss in nats per token, and what leaving the cluster it took."""
+    def evaluation(self, step: int, loss: float, tokens: int, sent_bytes: int, **evidence: Any) -> None:
+        """A held-out loss in nats per token, what leaving the cluster it took, and what else its event is to hold."""
         if self._writer is not None:
             self._writer.evaluation(step, loss, tokens)
             message = f"loss {loss:.4f} on {tokens:,} tokens"
-            self._writer.event("evaluation", message, step=step, wan_sent_bytes=sent_bytes)
+            self._writer.event("evaluation", message, step=step, wan_sent_bytes=sent_bytes, **evidence)
         if self._trackers is not None:
             self._trackers.evaluation(step, loss)
         if self._progress is not None:

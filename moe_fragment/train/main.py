@@ -93,6 +93,7 @@ def _train(recipe: Recipe, world: World, watch: PeerWatch) -> None:
     with heavy_imports():
         from deepspeed.accelerator import get_accelerator
 
+        from moe_fragment.train.replaying import ReplayedRun
         from moe_fragment.train.run import ClusterRun
 
     logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
@@ -101,7 +102,7 @@ def _train(recipe: Recipe, world: World, watch: PeerWatch) -> None:
     check_device(cluster, accelerator, place)
     accelerator.set_device(place)
     init_cluster(accelerator.communication_backend_name())
-    run = ClusterRun(recipe, world, watch)
+    run = (ClusterRun if recipe.train.replay is None else ReplayedRun)(recipe, world, watch)
     try:
         if recipe.train.only_measure:
             run.measure()

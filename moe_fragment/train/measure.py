@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy.typing as npt
 import torch
@@ -28,6 +28,8 @@ class Measurements:
     load_LE: npt.NDArray
     chosen_LSK: npt.NDArray | None = None
     """See `ExpertStatistics`; of all ranks. None for a model that does not say how many experts a token chooses."""
+    seen: torch.Tensor = field(default_factory=lambda: torch.zeros(0))
+    """Sum of what `measure` was given besides."""
 
     @property
     def sent_bytes(self) -> int:
@@ -52,6 +54,7 @@ def measure(
     stages: int = 1,
     micro_batches: int = 1,
     exchange_every: int = 1,
+    seen: torch.Tensor | None = None,
 ) -> Measurements:
     """Bring together what was measured in a step and in the syncs after it; collective over the cluster.
 
@@ -63,6 +66,7 @@ def measure(
         stages: of the cluster's pipeline; 1 for none.
         micro_batches: of a step.
         exchange_every: steps from one in which tokens travel to the next.
+        seen: more numbers of this rank, summed on the way.
     """
     waits = [report.step_s, report.wan_wait_s, report.wan_hidden_s, report.local_wait_s, report.sync_s]
     pairs = [
@@ -72,9 +76,10 @@ def measure(
         statistics.remote_rows,
     ]
     wan = torch.zeros(len(names), len(CHANNELS), 2, dtype=torch.float64)
-    framing = 0
+    framing, receiving_C = 0, [0.0] * len(names)
     for (peer, channel), traffic in fabric.meter.drain().items():
         framing += traffic.sent_framing
+        receiving_C[peer] += traffic.receiving_s / len(fabric.gateways)
         if channel in CHANNELS:
             wan[peer, CHANNELS.index(channel)] = torch.tensor([traffic.sent, traffic.received])
         else:
@@ -82,8 +87,12 @@ def measure(
     own = torch.tensor([1.0, *waits, *pairs, framing, *codec_loss], dtype=torch.float64)
     times_R = _stage_times(fabric, report)
     parts = [own, wan, statistics.traffic_LC, statistics.load_LE, statistics.chosen_LSK, times_R]
+    seen = torch.zeros(0) if seen is None else seen
+    parts += [torch.tensor(receiving_C), seen]
     total = fabric.cluster_sum(torch.cat([part.double().reshape(-1) for part in parts]))
-    sums, wan_sum, traffic, load, chosen, times = total.split([part.numel() for part in parts])
+    sums, wan_sum, traffic, load, chosen, times, receiving, seen_sum = total.split(
+        [part.numel() for part in parts]
+    )
     ranks, step_s, wan_wait_s, hidden_s, local_s, sync_s, *pair_sums, rows, framing_sum = sums[:11].tolist()
     local_pairs, remote_pairs, dropped_pairs = pair_sums
     lost, given, owed, changed = sums[11:].tolist()
@@ -100,6 +109,7 @@ def measure(
         "dropped_pairs": dropped_pairs,
         "rows_without_dedup": remote_pairs,
         "framing_bytes": framing_sum,
+        **{f"link_{peer}_s": took for peer, took in enumerate(receiving.tolist()) if peer != fabric.cluster},
         **({"exchange_every": exchange_every} if exchange_every > 1 else {}),
         **({"codec_error": math.sqrt(lost / given)} if given else {}),
         **({"error_feedback_norm": math.sqrt(owed / changed)} if changed else {}),
@@ -121,6 +131,7 @@ def measure(
         traffic.view(statistics.traffic_LC.shape).long().numpy(),
         load.view(statistics.load_LE.shape).long().numpy(),
         chosen.view(statistics.chosen_LSK.shape).long().numpy() if chosen.numel() else None,
+        seen_sum.view(seen.shape),
     )
 
 
@@ -155,9 +166,15 @@ def _of_merges(syncs: Sequence[SyncReport]) -> dict[str, float]:
     """Means over the trunk's merges of a step; nothing if there was none."""
     if not syncs:
         return {}
+    fields = {
+        "codec_error": "codec_error",
+        "error_feedback_norm": "error_feedback_norm",
+        "trunk_change": "change",
+        "trunk_behind": "behind",
+    }
     found = {
-        name: [value for sync in syncs if (value := getattr(sync, name)) is not None]
-        for name in ("codec_error", "error_feedback_norm")
+        name: [value for sync in syncs if (value := getattr(sync, attribute)) is not None]
+        for name, attribute in fields.items()
     }
     return {
         "trunk_distance": sum(sync.distance for sync in syncs) / len(syncs),

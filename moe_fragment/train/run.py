@@ -233,7 +233,7 @@ class ClusterRun:
         while True:
             report = self.trained.stepper.step(
                 self.position.step,
-                self._batches,
+                lambda: self._recorder.witness.read(self._batches),
                 learning_rate=learning_rate(self._recipe.train, self.position.step),
             )
             if report.outcome != FAILED:
@@ -343,10 +343,12 @@ class ClusterRun:
         """Checkpoint this cluster, if it has the whole trunk; collective over the cluster only. See `Saver.save`."""
         if self._place.index not in self._fabric.reading:
             return
+        began_s = time.monotonic()
         self.saver.save(self.position, scheduled=scheduled)
         if self._copies is not None:
             self._copies.saved(checkpoint_path(self.saver.directory, self.position.step))
-        self._journal.event("checkpoint", f"saved step {self.position.step}", self.position.step)
+        step, took_s = self.position.step, time.monotonic() - began_s
+        self._journal.event("checkpoint", f"saved step {step}", step, took_s=took_s)
 
     def close(self) -> None:
         """Leave the fleet."""
@@ -430,7 +432,8 @@ class ClusterRun:
 
     def _evaluate(self) -> None:
         step = self.position.step
-        self._recorder.evaluation(step, *self.trained.evaluate(step, self._come_together))
+        found = self.trained.evaluate(step, self._come_together, self._recorder.witness.recompute)
+        self._recorder.evaluation(step, *found)
 
     def _save_what_there_is(self) -> None:
         """Saves before the run ends badly; the other clusters may not have this step, so no checkpoint goes for it."""

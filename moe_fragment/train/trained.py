@@ -12,6 +12,7 @@ from moe_fragment.train.balance import balance_of
 from moe_fragment.train.data import ClusterData
 from moe_fragment.train.engine import build_engine
 from moe_fragment.train.evaluation import evaluate
+from moe_fragment.train.loss import Batch
 from moe_fragment.train.model import draft_model, parameter_shapes, place_model, split_groups
 from moe_fragment.train.place import Place
 from moe_fragment.train.pretrained import generation_settings
@@ -93,14 +94,16 @@ class Trained:
         self._route_as_trained()
         seed_everything(train.seed, place.index, place.rank)
 
-    def evaluate(self, step: int, come_together: Callable[[], None]) -> tuple[float, int]:
+    def evaluate(
+        self, step: int, come_together: Callable[[], None], recompute: Callable[[Batch], None] | None = None
+    ) -> tuple[float, int]:
         """Held-out loss in nats per token and the number of tokens, over the fleet.
 
         Tokens go to all experts here, whatever they do in training; only where their own cluster has all do they stay.
 
         Args:
             step: after which this happens.
-            come_together: see `evaluation.evaluate`.
+            come_together, recompute: see `evaluation.evaluate`.
         """
         stay = self._recipe.experts.exchange == "local" and self.placement.is_everywhere
         self._fragmented.route_locally(stay)
@@ -114,6 +117,7 @@ class Trained:
             filler=self._data.tokenizer.eos_token_id,
             retries=self._recipe.fabric.max_retries,
             come_together=come_together,
+            recompute=recompute,
         )
         self._route_as_trained()
         return loss, tokens

@@ -80,6 +80,9 @@ class ZeroShards:
         self._fragmented = fragmented
         self._names = {id(parameter): name for name, parameter in engine.module.named_parameters()}
         self._kind = _kind_of(engine.deepspeed)
+        self.before_step: Callable[[], None] = lambda: None
+        self.after_publish: Callable[[], None] = lambda: None
+        """Called before the optimizer changes weights, and after anything else has."""
         self.canonical_sizes: dict[str, int] = {}
         """Elements of every canonical parameter of the cluster, on whatever rank."""
         self.shards: list[Shard] = []
@@ -287,6 +290,7 @@ class ZeroShards:
 
     def step(self) -> None:
         """Update all weights by the gradients that are set."""
+        self.before_step()
         self.engine.step()
         if self._local is not None:
             self._local.step()
@@ -328,6 +332,7 @@ class ZeroShards:
     @torch.no_grad()
     def publish_masters(self) -> None:
         """Make the model's (working precision) parameters follow the master weights; collective in the cluster."""
+        self.after_publish()
         if self._local is not None:
             self._local.publish()
         if self._kind != "zero3":

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from moe_fragment.viz.training import Training
     from moe_fragment.viz.views.compare import CompareView
     from moe_fragment.viz.views.compression import CompressionView
+    from moe_fragment.viz.views.diagnosis import DiagnosisView
     from moe_fragment.viz.views.live import LiveView
     from moe_fragment.viz.views.placing import PlaceView
     from moe_fragment.viz.views.planning import PlanView
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = [
     "CompareView",
     "CompressionView",
+    "DiagnosisView",
     "LiveView",
     "PlaceView",
     "PlanView",
@@ -41,6 +43,7 @@ __all__ = [
 _HOMES = {
     "CompareView": "moe_fragment.viz.views.compare",
     "CompressionView": "moe_fragment.viz.views.compression",
+    "DiagnosisView": "moe_fragment.viz.views.diagnosis",
     "LiveView": "moe_fragment.viz.views.live",
     "PlaceView": "moe_fragment.viz.views.placing",
     "PlanView": "moe_fragment.viz.views.planning",

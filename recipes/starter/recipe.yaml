@@ -131,5 +131,6 @@ train:
   # max_skipped_steps: 3 # in a row, for numbers that are not finite, before the run stops; default 10
   # seed: 1 # of dropout; default 0
   # only_measure: true # the fleet instead of training; see `moe-fragment profile`; default false
+  # replay: {of: other, step: 9, elsewhere: true, stop_before: false} # see `moe-fragment diagnose --replay`; default none
   # tensorboard: true # write TensorBoard events too; default false
   # trackers: {wandb: my-project, prometheus: 9464} # a project of Weights & Biases, a port for Prometheus; default neither

@@ -1,0 +1,192 @@
+"""The same anomaly gets another cause by the evidence beside it; any log is read as far as it goes."""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from moe_fragment.diagnosis import diagnose
+from moe_fragment.diagnosis.show import print_diagnosis
+from moe_fragment.observe import RunLogError, RunWriter
+from tests.damage import DAMAGES, damage
+from tests.diagnosis.written import NAMES, Change, during, event, written
+from tests.patience import patient
+
+ROOT = Path(__file__).parents[2]
+SPIKE, SLOW = during(44, 46, loss=2.0), during(41, 60, step_s=2.0)
+FLIP = event(44, "bob", "weights_changed", rank=1, weights="lm_head.weight", bit=30)
+
+
+def evaluation(step: int, *losses: float, trunks: tuple[int, ...] = (7, 7, 7)) -> list[Change]:
+    return [
+        event(step, name, "evaluation", recomputed=[loss], trunk=trunk, bits=32)
+        for name, loss, trunk in zip(NAMES, losses, trunks, strict=True)
+    ]
+
+
+def saves(cyd_s: float) -> list[Change]:
+    return [
+        event(step, name, "checkpoint", took_s=cyd_s if name == "cyd" else 0.5)
+        for step in (25, 50, 75)
+        for name in NAMES
+    ]
+
+
+CASES: dict[str, tuple[list[Change], str, tuple[str, ...]]] = {
+    "spike by itself": ([SPIKE], "unknown", ()),
+    "spike, odd text": ([SPIKE, during(44, 46, "cyd", data_surprise=3.0)], "bad_data", ("cyd",)),
+    "spike, changed weights": ([SPIKE, FLIP], "flipped_bit", ("bob",)),
+    "spike, a codec's bad step": (
+        [SPIKE, during(1, 100, codec_error=0.01), during(44, 44, codec_error=0.3)],
+        "coarse_codec",
+        (),
+    ),
+    "spike, late push": (
+        [SPIKE, during(30, 30, trunk_behind=1), during(40, 40, "ada", trunk_behind=12)],
+        "stale_merge",
+        ("ada",),
+    ),
+    "spike after a merge": ([during(51, 53, loss=2.0)], "harmful_merge", ()),
+    "spike, other numbers": (
+        [SPIKE, *evaluation(30, 3, 3, 3), *evaluation(60, 3, 3.1, 3)],
+        "wrong_arithmetic",
+        ("bob",),
+    ),
+    "spike, other trunks": ([SPIKE, *evaluation(60, 3, 3.1, 3, trunks=(7, 8, 7))], "unknown", ()),
+    "spike, cluster away": ([SPIKE, during(44, 60, absent=("cyd",))], "lost_cluster", ("cyd",)),
+    "schedules differ": (
+        [during(41, 100, "ada", learning_rate=0.1, applied_learning_rate=0.1)],
+        "wrong_rate",
+        ("ada",),
+    ),
+    "not finite": (
+        [during(44, 44, "bob", loss=math.nan), event(44, None, "step_skipped", "given up")],
+        "overflow",
+        (),
+    ),
+    "a failed step": ([event(44, None, "step_discarded", "cluster bob closed the link")], "failing_link", ()),
+    "slow, reading": ([SLOW, during(41, 60, "bob", read_s=2.0, compute_s=2.0)], "slow_disk", ("bob",)),
+    "slow, computing": ([SLOW, during(41, 60, "bob", compute_s=2.0)], "slow_host", ("bob",)),
+    "slow, a link": ([SLOW, during(41, 60, "cyd", link_0_s=2.0)], "slow_link", ("ada", "cyd")),
+    "slow, saving": (saves(20.0), "slow_disk", ("cyd",)),
+    "a stall": ([during(45, 45, step_s=60.0), during(45, 45, "ada", compute_s=60.0)], "slow_host", ("ada",)),
+    "slow by itself": ([during(41, 60, step_s=9.0)], "unknown", ()),
+}
+"""Changes to a healthy run, the one cause that is to be found, and its clusters."""
+HARMLESS: dict[str, list[Change]] = {
+    "nothing": [],
+    "odd text that does no harm": [during(44, 46, "cyd", data_surprise=3.0)],
+    "a narrow codec with error feedback": [during(1, 100, codec_error=0.98, error_feedback_norm=9.0)],
+    "rounding": evaluation(60, 3, 3.00001, 3),
+    "a hiccup": [during(45, 45, step_s=2.0), during(45, 45, "ada", compute_s=2.0)],
+    "a slow link that nobody waits for": [during(41, 60, "cyd", link_0_s=2.0)],
+    "checkpoints": saves(0.9),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_evidence_decides(tmp_path: Path, case: str) -> None:
+    changes, cause, clusters = CASES[case]
+    found = diagnose(written(tmp_path, *changes))
+    assert [(each.cause, each.clusters) for each in found.findings] == [(cause, clusters)]
+    assert json.loads(json.dumps(found.to_dict(), allow_nan=False))["findings"][0]["advice"]
+
+
+@pytest.mark.parametrize("case", HARMLESS)
+def test_silence(tmp_path: Path, case: str) -> None:
+    assert diagnose(written(tmp_path, *HARMLESS[case])).findings == ()
+
+
+def test_harm_comes_before_time_and_other_causes_are_ruled_out(tmp_path: Path) -> None:
+    early = during(11, 30, step_s=2.0), during(11, 30, "bob", compute_s=2.0)
+    first, second = diagnose(
+        written(tmp_path, *early, SPIKE, FLIP, during(1, 100, codec_error=0.01))
+    ).findings
+    assert (first.cause, first.place, second.cause) == ("flipped_bit", "rank 1 of cluster bob", "slow_host")
+    assert [(each.kind, each.first_step, each.last_step) for each in first.anomalies] == [("loss", 44, 46)]
+    assert {"the data was as usual", "the codec lost 1.0% at most"} <= set(first.ruled_out)
+    assert "no weight changed by itself" not in first.ruled_out
+    assert second.lost_s == pytest.approx(40, rel=0.05)
+
+
+def test_a_cluster_that_contributes_little(tmp_path: Path) -> None:
+    slow = during(41, 100, "bob", tokens=-900), during(41, 100, "ada", tokens=900, compute_s=0.7)
+    (found,) = diagnose(written(tmp_path, *slow)).findings
+    assert (found.cause, found.clusters) == ("slow_host", ("bob",))
+    assert "little" in {each.kind for each in found.anomalies}
+
+
+def test_what_a_later_life_has_undone_is_not_told(tmp_path: Path) -> None:
+    written(tmp_path, FLIP)
+    RunWriter(
+        tmp_path / "bob", cluster="bob", clusters=NAMES, layers=1, experts=4, emulated=False, resume_step=40
+    ).close()
+    assert diagnose(tmp_path).findings == ()
+
+
+def test_a_host_is_named(tmp_path: Path) -> None:
+    hosts = [{"host": "one", "slots": 1}, {"host": "two", "slots": 1}]
+    links = [{"between": ["ada", "bob"], "bandwidth": "1 Gbit/s", "rtt": "1 ms"}]
+    fleet = {"clusters": [{"name": "ada", "processes": 1}, {"name": "bob", "hosts": hosts}], "links": links}
+    (written(tmp_path, FLIP, names=NAMES[:2]) / "ada" / "topology.yaml").write_text(json.dumps(fleet))
+    assert diagnose(tmp_path).findings[0].place == "rank 1 of cluster bob (host two)"
+
+
+def test_words_of_a_log_stay_words(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    odd = event(44, "bob", "weights_changed", rank=0, weights="[red]w[/x]\x1b[2J", bit="?")
+    print_diagnosis(
+        diagnose(written(tmp_path, odd, event(60, None, "evaluation", recomputed={"a": 1}, bits=[])))
+    )
+    assert "[red]w[/x] [2J" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("how", DAMAGES)
+def test_a_damaged_log_is_read_as_far_as_it_goes(tmp_path: Path, how: str) -> None:
+    whole = written(tmp_path / "whole", SPIKE, FLIP, steps=50)
+    (whole / "ada" / "topology.yaml").write_text("clusters: 2\n")
+    for name in ("metrics.jsonl", "events.jsonl", "load.bin", "wan.bin", "topology.yaml"):
+        run = shutil.copytree(whole, tmp_path / name)
+        damage(run / "ada" / name, how)
+        if how == "directory" and name != "topology.yaml":
+            continue  # the system's own sentence, if it is read at all
+        assert diagnose(run).findings[0].cause == "flipped_bit"
+
+
+def test_short_and_partial_logs(tmp_path: Path) -> None:
+    with pytest.raises(RunLogError, match="no step has been recorded yet"):
+        diagnose(written(tmp_path / "none", steps=0))
+    assert "So few steps" in diagnose(written(tmp_path / "one", steps=1)).unseen[-1]
+    assert diagnose(written(tmp_path / "alone", SPIKE, names=("ada",))).findings[0].cause == "unknown"
+    found = diagnose(written(tmp_path / "all", FLIP) / "bob")
+    assert (found.findings[0].cause, found.unseen[0]) == (
+        "flipped_bit",
+        "The log of ada and cyd is not here.",
+    )
+
+
+def test_logs_of_earlier_versions(tmp_path: Path) -> None:
+    with tarfile.open(ROOT / "tests" / "released" / "runs.tar.xz") as packed:
+        packed.extractall(tmp_path, filter="data")
+    runs = [
+        *(tmp_path / "runs" / "released").glob("*-s0"),
+        ROOT / "notebooks" / "recorded" / "three-clusters",
+    ]
+    assert len(runs) == 3
+    for found in map(diagnose, runs):
+        assert found.findings == ()
+        assert found.unseen[0].startswith("An earlier version")
+
+
+def test_the_command_needs_no_torch(tmp_path: Path) -> None:
+    code = "import sys; sys.modules['torch'] = None; from moe_fragment.cli import main; main()"
+    words = [sys.executable, "-c", code, "diagnose", str(written(tmp_path, SPIKE, FLIP)), "--json"]
+    found = subprocess.run(words, capture_output=True, text=True, timeout=patient(60))
+    assert found.returncode == 0, found.stderr
+    assert json.loads(found.stdout)["findings"][0]["anomalies"][0]["kind"] == "loss"

@@ -1,0 +1,53 @@
+"""What a replay launches, and what it refuses; `tests/fleet/test_diagnose.py` has it run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from moe_fragment.launch.replay import replay_launches
+from moe_fragment.observe import RunLog
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.recipe import Recipe
+from tests.diagnosis.written import written
+
+APART = ("experts.exchange=local", "sync.strategy=diloco")
+
+
+def run_of(home: Path, *overrides: str) -> RunLog:
+    """A log of ten steps, with the demo's recipe."""
+    run = written(home / "moved", steps=10, names=("alpha", "beta"))
+    (run / "alpha" / "recipe.yaml").write_text(Recipe.load("demo", overrides).dump())
+    return RunLog(run)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "step", "how", "said"),
+    [
+        ((), 11, "exact", "expected a step of run moved, up to 10, got 11"),
+        ((), 0, "exact", "got 0"),
+        ((), 5, "uncompressed", "compresses nothing"),
+        (APART, 5, "elsewhere", "do not compute the same model"),
+        ((*APART, "sync.strategy=decoupled"), 5, "exact", "no step comes again"),
+    ],
+)
+def test_refused(tmp_path: Path, overrides: tuple[str, ...], step: int, how: Any, said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        replay_launches(run_of(tmp_path, *overrides), step, how)
+
+
+@pytest.mark.parametrize(
+    "sync", ["{preset: sparseloco}", "{preset: streaming_fp4, every: 24}", "{codec: int8}"]
+)
+def test_without_compression_all_else_stays(tmp_path: Path, sync: str) -> None:
+    log = run_of(tmp_path, f"sync={sync}", "experts.rows=half")
+    (tmp_path / "moved-replay-1").mkdir()
+    path, directory, launches = replay_launches(log, 5, "uncompressed")
+    before, after = (Recipe.load(path, overrides) for overrides in launches)
+    assert before.run_directory == after.run_directory == directory == tmp_path / "moved-replay-2"
+    assert before.sync == Recipe.load(path).sync
+    assert (after.sync.codec, after.sync.error_feedback, after.experts.rows) == (None, None, "exact")
+    for field in ("strategy", "every", "fragments", "overlap", "mix", "outer"):
+        assert getattr(after.sync, field) == getattr(before.sync, field)
