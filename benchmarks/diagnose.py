@@ -79,7 +79,10 @@ def row_of(cause: str, trials: list[dict[str, Any]]) -> dict[str, Any]:
 def record_story(fleets: Fleets, home: Path) -> None:
     """The run of the notebook, without checkpoints and paths."""
     sizes = (1, 1, 1)
-    longer = {"train": {"steps": 120, "eval_every": 20, "checkpoint_every": 0}, "sync": {"codec": "int8"}}
+    longer = {
+        "train": {"steps": 120, "eval_every": 20, "checkpoint_every": 0, "batch": 48},
+        "sync": {"codec": "int8"},
+    }
     fleets(*sizes).run(train_with, recipe_of(home.resolve(), "eventful", sizes, 1, longer), STORY)
     for cluster in (home / "eventful").iterdir():
         for name in ("checkpoints", "tokenizer"):

@@ -12,7 +12,7 @@ from tests.notebooks.execute import HOME, folder
 from tests.notebooks.lab import Lab
 
 FIGURES = Path(__file__).parent
-VIEWS = {"2-routing-traffic": 0}
+VIEWS = {"2-routing-traffic": 0, "8-diagnose": 2}
 """Which view a picture is of, where it is not the last."""
 
 

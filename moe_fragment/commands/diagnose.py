@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, cast
 
 import typer
 
@@ -57,7 +57,7 @@ def diagnose(
       moe-fragment diagnose runs/demo --replay 230 --how elsewhere
     """
     from moe_fragment import diagnosis
-    from moe_fragment.diagnosis.replayed import compare
+    from moe_fragment.diagnosis import replayed
     from moe_fragment.diagnosis.show import print_diagnosis, print_replay
     from moe_fragment.observe import RunLog
     from moe_fragment.schema import ConfigError
@@ -74,9 +74,9 @@ def diagnose(
         return
     from moe_fragment.launch.replay import replay as take_again
 
-    way = (how or How.exact).value
-    replayed = compare(log, RunLog(take_again(log, replay, way, quiet=quiet)), replay, way)
+    way = cast("replayed.How", (how or How.exact).value)
+    compared = replayed.compare(log, RunLog(take_again(log, replay, way, quiet=quiet)), replay, way)
     if as_json:
-        print_json(replayed.to_dict())
+        print_json(compared.to_dict())
     else:
-        print_replay(replayed)
+        print_replay(compared)

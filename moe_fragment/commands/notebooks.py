@@ -24,8 +24,9 @@ def notebooks(
 ) -> None:
     """Write the notebooks and open them in JupyterLab.
 
-    Seven notebooks, with the recorded runs that they show: a first training, where tokens go, what compression costs, a
-    planner, runs side by side, your own model, and a lost cluster. Called again it opens them as you left them.
+    Eight notebooks, with the recorded runs that they show: a first training, where tokens go, what compression costs, a
+    planner, runs side by side, your own model, a lost cluster, and a diagnosis. Called again it opens them as you left
+    them.
 
     \b
       moe-fragment notebooks

@@ -61,7 +61,8 @@ def _loss(evidence: Evidence) -> Iterator[Anomaly]:
     table = evidence.table("loss")
     usual = table.apply(lambda own: usual_loss(own.dropna())).reindex(table.index)
     spread = table.apply(lambda own: noise(own.dropna())).reindex(table.index)
-    high = (table - usual > SIGMAS * spread) & (table > (1 + _LOSS_RISE) * usual)
+    rise = table - usual
+    high = (_lasts(rise > SIGMAS * spread, 2) | (rise > 2 * SIGMAS * spread)) & (rise > _LOSS_RISE * usual)
     yield from _peaks("loss", "loss", table, usual, high)
 
 
@@ -69,8 +70,15 @@ def _norm(evidence: Evidence) -> Iterator[Anomaly]:
     table = evidence.table("grad_norm")
     logs = np.log(table.where(table > 0))
     usual = np.exp(logs.apply(before))
-    high = (logs - np.log(usual) > SIGMAS * logs.apply(noise)) & (table > _NORM_TIMES * usual)
+    far = logs - np.log(usual) > SIGMAS * logs.apply(noise)
+    high = (_lasts(far, 3) & (table > _NORM_TIMES * usual)) | (far & (table > _NORM_TIMES**2 * usual))
     yield from _peaks("norm", "gradient norm", table, usual, high)
+
+
+def _lasts(far: pd.DataFrame, steps: int) -> pd.DataFrame:
+    """Where it holds for so many steps on end: now and then any text has one batch that is harder than most."""
+    ends = far.rolling(steps).min().fillna(0.0)
+    return ends[::-1].rolling(steps, min_periods=1).max()[::-1] > 0
 
 
 def _drift(evidence: Evidence) -> Iterator[Anomaly]:

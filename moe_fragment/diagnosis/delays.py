@@ -50,6 +50,8 @@ class Pace:
         self.took = evidence.table("step_s").copy()
         for start in (0, *(event.step for event in evidence.events("resumed", "joined"))):
             self.took.loc[start + 1 : start + _COLD_STEPS] = np.nan
+        if evidence.has("trunk_behind"):  # in their last step asynchronous clusters wait for the slowest
+            self.took.loc[evidence.last] = np.nan
         self.usual = self.usual_of(self.took)
         self.over = self.took - self.usual
         self.slow = (self.took > _SLOW_TIMES * self.usual) & (self.over > _SLOW_S)
@@ -124,7 +126,7 @@ def _saving(pace: Pace) -> Iterator[Suspect]:
 def _links(pace: Pace) -> Iterator[Suspect]:
     names = pace.evidence.log.clusters
     ways: dict[tuple[str, ...], list[tuple[str, pd.Series, str]]] = {}
-    for index, source in enumerate(names):
+    for index, source in enumerate(names if pace.slow.any(axis=None) else ()):
         seconds = pace.evidence.table(f"link_{index}_s")
         usual = pace.usual_of(seconds)
         over = seconds - usual
@@ -154,7 +156,10 @@ def _links(pace: Pace) -> Iterator[Suspect]:
 def _computing(pace: Pace) -> Iterator[Suspect]:
     """One that is slower for some steps on end, or stands still, while the others are not."""
     evidence = pace.evidence
-    seconds = evidence.table("compute_s") - evidence.table("read_s").fillna(0.0)
+    before_sync = pace.took - evidence.table("sync_s").fillna(
+        0.0
+    )  # not every wait in a merge is booked as one
+    seconds = np.minimum(evidence.table("compute_s"), before_sync) - evidence.table("read_s").fillna(0.0)
     tokens = evidence.table("tokens").where(lambda table: table > 0)
     usual = pace.usual_of(seconds / tokens) * tokens
     over, times = seconds - usual, seconds / usual

@@ -44,7 +44,12 @@ class Evidence:
         self.clusters = log.present
         self.steps = pd.Index(log.step_numbers, name="step")
         self.last = int(self.steps[-1])
-        self._rows = log.steps.assign(cluster=log.steps["cluster"].astype(str)).set_index(["step", "cluster"])
+        self._rows = rows = log.steps
+        self._columns = pd.Index(self.clusters)
+        self._cells = (
+            self.steps.get_indexer(rows["step"]),
+            self._columns.get_indexer(rows["cluster"].astype(str)),
+        )
         self._tables: dict[str, pd.DataFrame] = {}
 
     def has(self, scalar: str) -> bool:
@@ -54,9 +59,11 @@ class Evidence:
     def table(self, scalar: str) -> pd.DataFrame:
         """A scalar by step and cluster."""
         if scalar not in self._tables:
-            found = self._rows[scalar].astype(float).unstack() if scalar in self._rows else pd.DataFrame()
-            whole = found.reindex(index=self.steps, columns=list(self.clusters)).astype(float)
-            self._tables[scalar] = whole.where(np.isfinite(whole))
+            values_SC = np.full((len(self.steps), len(self.clusters)), np.nan)
+            if scalar in self._rows:
+                values_SC[self._cells] = self._rows[scalar]
+            values_SC[np.isinf(values_SC)] = np.nan
+            self._tables[scalar] = pd.DataFrame(values_SC, self.steps, self._columns)
         return self._tables[scalar]
 
     def events(self, *kinds: str) -> list[Event]:

@@ -1,7 +1,8 @@
 """Which suspect explains which anomaly, and in which order they are told.
 
 A suspect explains what begins while it is at work or shortly after, if it can bring that kind about. What harms the
-model comes first, the earliest before what may follow from it; then what only took time, the longest first.
+model comes first, the earliest before what may follow from it; then what only took time, the longest first;
+last what has neither a cause nor an effect on the loss.
 """
 
 from __future__ import annotations
@@ -115,8 +116,10 @@ def _by_default(anomaly: Anomaly) -> Suspect:
 
 def _gravity(suspect: Suspect) -> tuple[int, float]:
     kinds = {anomaly.kind for anomaly in suspect.anomalies}
-    if suspect.lost_s or suspect.cause == "failing_link" or kinds == {"slow"}:
-        return 2 + (suspect.cause == "unknown"), -suspect.lost_s
+    if suspect.cause == "unknown" and kinds <= {"norm", "slow"}:
+        return 3, suspect.first_step
+    if suspect.lost_s or suspect.cause == "failing_link":
+        return 2, -suspect.lost_s
     began = min((anomaly.first_step for anomaly in suspect.anomalies), default=suspect.last_step)
     return int(suspect.cause in ("unknown", "starved_expert")), began
 

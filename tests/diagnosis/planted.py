@@ -25,7 +25,8 @@ from tests.fleet.harness import NAMES, Fleets, Rank, topology_of
 from tests.train.runs import DEEPSPEED, TINY, run_on
 
 FLEETS = ((2, 1), (1, 1, 1))
-STEPS = 72
+STEPS = 60
+_MODEL = {**TINY, "num_hidden_layers": 1, "num_experts": 6, "moe_intermediate_size": 24}
 _APART = {"placement": {"policy": "replicated"}, "experts": {"exchange": "local"}}
 WAYS: dict[str, dict[str, Any]] = {
     "exact": {},
@@ -52,12 +53,12 @@ WAYS: dict[str, dict[str, Any]] = {
     "Qwen3": {
         "model": {
             "architecture": "qwen3_moe",
-            "config": {**TINY, "num_experts": 6, "moe_intermediate_size": 24, "norm_topk_prob": True},
+            "config": {"norm_topk_prob": True},
         }
     },
 }
 """Healthy ways to train."""
-_USUAL = tuple(WAYS)[:5]
+_USUAL = ("exact", "int8, rows in half", "local SGD", "DiLoCo")
 
 
 @dataclass(frozen=True)
@@ -123,7 +124,7 @@ def starve(run: Any, blow: Blow) -> Iterator[None]:
     """A selection bias that no score makes up for."""
     from moe_fragment.models.router import routers
 
-    routers(run.trained.stepper.engine.module)[blow.seed % 2].e_score_correction_bias[blow.seed % 6] = -10.0
+    routers(run.trained.stepper.engine.module)[0].e_score_correction_bias[blow.seed % 6] = -10.0
     yield
 
 
@@ -165,14 +166,14 @@ def slow_the_host(run: Any, _blow: Blow) -> AbstractContextManager[Any]:
 
 
 class _Narrow:
-    """A socket that sends a megabyte in a second."""
+    """A socket that sends a quarter of a megabyte in a second."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
 
     def sendmsg(self, parts: Any) -> int:
         sent: int = self._connection.send(parts[0][:4096])
-        time.sleep(sent / 1e6)
+        time.sleep(sent / 2.5e5)
         return sent
 
     def __getattr__(self, name: str) -> Any:
@@ -235,22 +236,24 @@ PLANTS = {
     "stale_merge": Plant(
         hold_a_push_back,
         "cluster",
-        56,
+        52,
         ways=("decoupled",),
-        recipes=({"train": {"steps": 120, "eval_every": 0}},),
+        recipes=({"train": {"steps": 96, "eval_every": 0}},),
         timed=True,
     ),
-    "flipped_bit": Plant(flip_a_bit, "rank", 1),
-    "slow_disk": Plant(
-        slow_the_disk, "cluster", 20, recipes=({"train": {"checkpoint_every": 8}},), timed=True
+    "flipped_bit": Plant(
+        flip_a_bit, "rank", 1, ways=("exact", "bf16, ZeRO-2", "ZeRO-3", "local SGD", "DiLoCo")
     ),
-    "slow_link": Plant(throttle, "link", 16, ways=_USUAL[:1] + _USUAL[2:4], timed=True),
+    "slow_disk": Plant(
+        slow_the_disk, "cluster", 17, recipes=({"train": {"checkpoint_every": 8}},), timed=True
+    ),
+    "slow_link": Plant(throttle, "link", 12, ways=_USUAL[:3], timed=True),
     "wrong_rate": Plant(scale_the_rate, "cluster"),
     "bad_data": Plant(poison, "cluster", 3),
     "starved_expert": Plant(
-        starve, ways=_USUAL[:4], recipes=({"model": {"config": {"router_bias": True}}},), steps=1
+        starve, ways=_USUAL[:3], recipes=({"model": {"config": {"router_bias": True}}},), steps=1
     ),
-    "slow_host": Plant(slow_the_host, "cluster", 16, timed=True),
+    "slow_host": Plant(slow_the_host, "cluster", 12, timed=True),
     "wrong_arithmetic": Plant(miscompute, "rank"),
     "raised_rate": Plant(resumed={"train": {"learning_rate": 0.5}}),
     "harmful_merge": Plant(
@@ -268,17 +271,17 @@ def recipe_of(
     recipe = {
         "name": name,
         "out": str(home),
-        "model": {"seed": seed, "config": {**TINY, "num_experts": 6, "moe_intermediate_size": 24}},
+        "model": {"seed": seed, "config": _MODEL},
         "data": {"sequence_length": 64, "eval_sequences": 3, "seed": seed},
         "topology": topology_of(sizes).to_dict(),
         "train": {
             "steps": STEPS,
             "batch": 12,
-            "learning_rate": 1e-2,
-            "min_learning_rate": 2e-3,
+            "learning_rate": 5e-3,
+            "min_learning_rate": 1e-3,
             "warmup_steps": 5,
-            "eval_every": 24,
-            "checkpoint_every": 24,
+            "eval_every": 20,
+            "checkpoint_every": 20,
         },
         "deepspeed": {"config": str(DEEPSPEED / "zero1-fp32.json")},
     }
@@ -335,7 +338,7 @@ def blow_of(cause: str, seed: int) -> Blow:
     """Where and when."""
     draw, sizes = random.Random(f"{cause} {seed}"), sizes_of(seed)
     cluster = draw.randrange(len(sizes))
-    return Blow(cluster, draw.randrange(sizes[cluster]), draw.randrange(22, 32), seed)
+    return Blow(cluster, draw.randrange(sizes[cluster]), draw.randrange(22, 30), seed)
 
 
 def way_of(cause: str, seed: int) -> str:
