@@ -12,7 +12,11 @@ from __future__ import annotations
 
 import os
 import shutil
+import statistics
 import sys
+import tempfile
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +32,8 @@ from tests.diagnosis.planted import (
     train_with,
     way_of,
 )
-from tests.fleet.harness import Fleets
+from tests.fleet.harness import Fleets, Rank
+from tests.train.runs import run_on
 
 RUNS, NEEDED = 5, 0.8
 HEALTHY = "none"
@@ -91,6 +96,55 @@ def record_story(fleets: Fleets, home: Path) -> None:
             (cluster / name).unlink(missing_ok=True)
 
 
+def time_the_evidence(rank: Rank, recipe: dict[str, Any]) -> tuple[float, float, int]:
+    """Case: seconds that this rank's thread computes for evidence in a step, and for all of it; its parameters."""
+    spent_s, shares = [0.0], []
+
+    def timed(act: Callable[[], Any]) -> Callable[[], Any]:
+        def acting() -> Any:
+            began_s = time.thread_time()
+            found = act()
+            spent_s[0] += time.thread_time() - began_s
+            return found
+
+        return acting
+
+    with run_on(rank, recipe) as run:
+        witness, shards = run._recorder.witness, run.trained.stepper.shards
+        witness.seen, shards.before_step = timed(witness.seen), timed(shards.before_step)
+        for _ in range(recipe["train"]["steps"]):
+            spent_s[0], began_s = 0.0, time.thread_time()
+            run.step()
+            shares.append((spent_s[0], time.thread_time() - began_s))
+        evidence_s, step_s = map(statistics.median, zip(*shares, strict=True))
+        return evidence_s, step_s, sum(shards.canonical_sizes.values())
+
+
+def cost(fleets: Fleets) -> dict[str, Any]:
+    """What evidence takes of a step of 2,048 tokens a rank."""
+    config = {
+        "hidden_size": 256,
+        "head_dim": 64,
+        "num_hidden_layers": 4,
+        "num_experts": 16,
+        "moe_intermediate_size": 256,
+    }
+    larger = {
+        "model": {"config": config},
+        "data": {"sequence_length": 256},
+        "train": {"steps": 12, "batch": 16},
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        recipe = recipe_of(Path(directory), "cost", (1, 1), 0, larger)
+        evidence_s, step_s, parameters = fleets(1, 1).run(time_the_evidence, recipe)[0][0]
+    return {
+        "parameters": parameters,
+        "evidence_s": evidence_s,
+        "step_s": step_s,
+        "share": evidence_s / step_s,
+    }
+
+
 def main() -> None:
     """Run it; ends with 1 unless every cause is named in four of five runs and all healthy ones are silent."""
     parser = fleet.command_line("diagnose", __doc__, COLUMNS)
@@ -103,6 +157,7 @@ def main() -> None:
         "--story", action="store_true", help="record the notebook's run instead, as OUT/eventful"
     )
     parser.add_argument("--runs", type=int, default=RUNS, help="of each cause; twice as many healthy ones")
+    parser.add_argument("--cost", action="store_true", help="measure what evidence takes of a step instead")
     options = parser.parse_args()
     os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1")
     causes = options.only or [*PLANTS, HEALTHY]
@@ -113,6 +168,11 @@ def main() -> None:
     ]
     fleets = Fleets()
     try:
+        if options.cost:
+            found = cost(fleets)
+            text = "{parameters:,} parameters a rank: {evidence_s:.4f} s of a step of {step_s:.3f} s, {share:.2%}"
+            fleet.answer("diagnose", found, text.format(**found), as_json=options.json)
+            return
         if options.story:
             record_story(fleets, options.out)
             return

@@ -78,7 +78,8 @@ class Evidence:
                 standing.append(Event(int(row.step), row.cluster, row.kind, row.message, row.fields))
             if row.kind == "resumed":
                 kept[row.cluster] = min(kept[row.cluster], row.step)
-        return sorted(standing[::-1], key=lambda event: event.step)
+        standing.reverse()
+        return sorted(standing, key=lambda event: event.step)
 
     @cached_property
     def topology(self) -> Topology | None:

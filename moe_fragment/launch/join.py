@@ -209,7 +209,7 @@ class _Watch:
         finally:
             interruption.politely = None
             self._end(launchers[0])
-        if interruption.asked_at_s is None and not (self.is_complete or recipe.train.only_measure):
+        if interruption.asked_at_s is None and not (self.is_complete or recipe.train.is_trial):
             if why := asked_again(self._directory):
                 self._say(f"{why}; all clusters start again")
                 return True

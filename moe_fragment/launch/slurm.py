@@ -87,6 +87,8 @@ def run_jobs(
                 )
             if not state.startswith(("COMPLETED", "TIMEOUT", "PREEMPTED", "NODE_FAIL")):
                 raise LaunchError(f"Slurm job {job} ended ({state}); {directory}/slurm.log says why")
+            if recipe.train.is_trial and state.startswith("COMPLETED"):
+                return
 
 
 def job_script(

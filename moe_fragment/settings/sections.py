@@ -256,6 +256,11 @@ class TrainConfig(Section):
     tensorboard: bool = False
     """Write the scalars of each cluster's log as TensorBoard events too, beside it. Default off."""
 
+    @property
+    def is_trial(self) -> bool:
+        """Whether the run is through without its last step and checkpoint: it measures, or replays."""
+        return self.only_measure or self.replay is not None
+
     @field_validator("betas")
     @classmethod
     def _betas(cls, value: tuple[float, float]) -> tuple[float, float]:

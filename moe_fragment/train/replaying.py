@@ -42,9 +42,10 @@ class ReplayedRun(ClusterRun):
         """The steps up to the one in question; then either a checkpoint, or that step and the next."""
         replay = self._replay
         last = replay.step - 1 if replay.stop_before else min(replay.step + 1, self._recipe.train.steps)
-        while self.position.step < last:
+        alone = not self.trained.stepper.meets
+        while self.position.step < last and not self._fabric.is_to_stop(alone=alone):
             self.step()
-        if replay.stop_before:
+        if replay.stop_before and self.position.step == last:
             if last not in saved_steps(self.saver.directory):
                 self.save(scheduled=False)
         elif self._place.is_first:

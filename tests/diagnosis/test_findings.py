@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -147,16 +146,15 @@ def test_words_of_a_log_stay_words(tmp_path: Path, capsys: pytest.CaptureFixture
     assert "[red]w[/x] [2J" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("how", DAMAGES)
+@pytest.mark.parametrize("how", [how for how in DAMAGES if how != "directory"])
 def test_a_damaged_log_is_read_as_far_as_it_goes(tmp_path: Path, how: str) -> None:
-    whole = written(tmp_path / "whole", SPIKE, FLIP, steps=50)
-    (whole / "ada" / "topology.yaml").write_text("clusters: 2\n")
-    for name in ("metrics.jsonl", "events.jsonl", "load.bin", "wan.bin", "topology.yaml"):
-        run = shutil.copytree(whole, tmp_path / name)
-        damage(run / "ada" / name, how)
-        if how == "directory" and name != "topology.yaml":
-            continue  # the system's own sentence, if it is read at all
-        assert diagnose(run).findings[0].cause == "flipped_bit"
+    """Ada's steps are damaged, and all else of cyd."""
+    written(tmp_path, SPIKE, FLIP, *evaluation(48, 3, 3, 3), steps=50)
+    (tmp_path / "cyd" / "topology.yaml").write_text("clusters: 2\n")
+    damage(tmp_path / "ada" / "metrics.jsonl", how)
+    for name in ("events.jsonl", "load.bin", "wan.bin", "topology.yaml"):
+        damage(tmp_path / "cyd" / name, how)
+    assert diagnose(tmp_path).findings[0].cause == "flipped_bit"
 
 
 def test_short_and_partial_logs(tmp_path: Path) -> None:

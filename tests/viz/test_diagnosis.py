@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from moe_fragment.diagnosis import diagnose
+from moe_fragment.diagnosis.causes import CAUSES
+from moe_fragment.diagnosis.evidence import Evidence
+from moe_fragment.observe import RunLog
 from moe_fragment.viz import DiagnosisView, ViewError
+from moe_fragment.viz.figures import diagnosis as figures
 from tests.diagnosis.test_findings import CASES
 from tests.diagnosis.written import during, written
 
@@ -25,15 +31,16 @@ def test_the_recorded_run() -> None:
         DiagnosisView(RECORDED, finding=4)
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_evidence_is_drawn(tmp_path: Path, case: str) -> None:
-    view = DiagnosisView(written(tmp_path, *CASES[case][0]), finding=1)
-    assert view.panels["seen"].lines
-    assert view.panels["evidence"].lines
+def test_evidence_of_every_cause_is_drawn(tmp_path: Path) -> None:
+    run = written(
+        tmp_path, during(1, 100, codec_error=0.01, trunk_behind=1), *CASES["spike, other numbers"][0]
+    )
+    evidence, (found,) = Evidence(RunLog(run)), diagnose(run).findings
+    assert all(figures.telling(evidence, replace(found, cause=cause)).lines for cause in CAUSES)
 
 
 def test_a_long_run_keeps_its_spike(tmp_path: Path) -> None:
-    view = DiagnosisView(written(tmp_path, during(3333, 3333, loss=5.0), steps=4500, names=("ada",)))
+    view = DiagnosisView(written(tmp_path, during(2222, 2222, loss=5.0), steps=2500, names=("ada",)))
     (line,) = view.panels["seen"].lines
     assert len(line.x) <= 2000
-    assert line.x[line.y.argmax()] == 3333
+    assert line.x[line.y.argmax()] == 2222

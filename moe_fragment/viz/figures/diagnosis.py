@@ -9,11 +9,12 @@ import pandas as pd
 from moe_fragment.diagnosis import Finding
 from moe_fragment.diagnosis.anomalies import loads, starved
 from moe_fragment.diagnosis.evidence import Evidence, span
+from moe_fragment.diagnosis.show import headline, lines
 from moe_fragment.diagnosis.suspects import recomputations
 from moe_fragment.viz import palette
 from moe_fragment.viz.charts import Axis, Line, Lines, Span, TableChart, floats
 
-_MOST_POINTS = 2000
+_MOST_POINTS, _MOST_LINES = 2000, 6
 _SCALARS = {
     "loss": ("Loss of each cluster", "loss (nats per token)"),
     "grad_norm": ("Gradient norm", "norm before clipping"),
@@ -60,13 +61,19 @@ def seen(evidence: Evidence, finding: Finding) -> Lines:
 def telling(evidence: Evidence, finding: Finding) -> Lines:
     """The evidence for a finding."""
     caption = _sentence(finding.evidence[0]) if finding.evidence else ""
-    own = {"slow_link": _links, "wrong_arithmetic": _recomputed, "starved_expert": _loads}.get(finding.cause)
-    if own is None:
-        return scalar(evidence, _TELLS.get(finding.cause, "grad_norm"), [finding], caption)
-    title, label, table = own(evidence)
-    return _lines(
-        title, label, table, [finding], caption, lambda at, _: palette.run(at), points=own is _recomputed
-    )
+    if finding.cause == "slow_link":
+        return _lines(*_links(evidence), [finding], caption, lambda at, _: palette.link(at))
+    if finding.cause == "wrong_arithmetic":
+        return _lines(*_recomputed(evidence), [finding], caption, _cluster_colour(evidence), points=True)
+    if finding.cause == "starved_expert":
+        return _lines(*_loads(evidence), [finding], caption, lambda at, _: palette.run(at))
+    return scalar(evidence, _TELLS.get(finding.cause, "grad_norm"), [finding], caption)
+
+
+def words(finding: Finding, number: int) -> TableChart:
+    """All about one finding."""
+    headings = ("likely cause", headline(finding))
+    return TableChart(title=f"Finding {number}", headings=headings, rows=(*lines(finding),), widths=(1, 8))
 
 
 def overview(findings: Sequence[Finding], unseen: Sequence[str]) -> TableChart:
@@ -96,7 +103,7 @@ def _links(evidence: Evidence) -> tuple[str, str, pd.DataFrame]:
         for target, seconds in evidence.table(f"link_{index}_s").items()
         if target != source
     }
-    slowest = sorted(ways, key=lambda way: -ways[way].sum())[: palette.MOST]
+    slowest = sorted(ways, key=lambda way: -ways[way].sum())[:_MOST_LINES]
     return "From the first byte of messages to their last", "time in a step (s)", pd.DataFrame(ways)[slowest]
 
 
@@ -106,7 +113,7 @@ def _recomputed(evidence: Evidence) -> tuple[str, str, pd.DataFrame]:
         for (cluster, rank), loss in losses.items():
             ranks.setdefault(f"{cluster}, rank {rank}", {})[step] = loss
     table = pd.DataFrame(ranks).sort_index()
-    furthest = table.sub(table.median(axis=1), axis=0).abs().max().nlargest(palette.MOST).index
+    furthest = table.sub(table.median(axis=1), axis=0).abs().max().nlargest(_MOST_LINES).index
     return "The same sequence on every rank", "loss (nats per token)", table[furthest]
 
 
@@ -114,12 +121,12 @@ def _loads(evidence: Evidence) -> tuple[str, str, pd.DataFrame]:
     layer = min(starved(evidence), default=(0, 0, 0))[1]
     load = loads(evidence, layer)
     shares = load.div(load.mean(axis=1), axis=0).rename(columns="expert {}".format)
-    least = shares.iloc[-1].nsmallest(palette.MOST).index
+    least = shares.iloc[-1].nsmallest(_MOST_LINES).index
     return f"The least busy experts of MoE layer {layer}", "tokens (even shares)", shares[least]
 
 
 def _cluster_colour(evidence: Evidence) -> Callable[[int, str], str]:
-    return lambda _, name: palette.cluster(evidence.log.clusters.index(name))
+    return lambda _, name: palette.cluster(evidence.log.clusters.index(name.partition(",")[0]))
 
 
 def _lines(
@@ -132,20 +139,20 @@ def _lines(
     *,
     points: bool = False,
 ) -> Lines:
-    lines = []
+    curves = []
     for at, (name, column) in enumerate(table.items()):
         own = column.dropna()
         if len(own) > _MOST_POINTS:  # the highest of each part, so that no spike is lost
             own = own[own.groupby(pd.RangeIndex(len(own)) * _MOST_POINTS // len(own)).idxmax()]
         if len(own):
             x, y = floats(own.index), floats(own)
-            lines.append(Line(label=str(name), x=x, y=y, colour=colour(at, str(name)), points=points))
+            curves.append(Line(label=str(name), x=x, y=y, colour=colour(at, str(name)), points=points))
     spans = tuple(
         Span(start=each.first_step - 0.5, end=each.last_step + 0.5, label=each.title, colour=palette.TROUBLE)
         for each in findings
     )
     return Lines(
-        title=title, caption=caption, x=Axis(label="step"), y=Axis(label=label), lines=(*lines,), spans=spans
+        title=title, caption=caption, x=Axis(label="step"), y=Axis(label=label), lines=(*curves,), spans=spans
     )
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import ipywidgets as widgets
 
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.diagnosis.evidence import Evidence
-from moe_fragment.diagnosis.show import headline, lines
+from moe_fragment.diagnosis.show import headline
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.errors import ViewError, sentences
 from moe_fragment.viz.figures import diagnosis as figures
@@ -56,23 +55,15 @@ class DiagnosisView(View):
     def charts(self) -> dict[str, Chart]:
         """What was seen, what tells its cause, and the words."""
         evidence, findings = self._evidence, self.diagnosis.findings
-        table = figures.overview(findings, self.diagnosis.unseen)
         if self._finding.value == ALL:
             return {
                 "seen": figures.scalar(evidence, "loss", [each for each in findings if not each.lost_s]),
                 "evidence": figures.scalar(evidence, "step_s", [each for each in findings if each.lost_s]),
-                "words": table,
+                "words": figures.overview(findings, self.diagnosis.unseen),
             }
         finding = findings[self._finding.value - 1]
         return {
             "seen": figures.seen(evidence, finding),
             "evidence": figures.telling(evidence, finding),
-            "words": replace(
-                table,
-                title=headline(finding),
-                caption="",
-                headings=("", ""),
-                rows=(*lines(finding),),
-                widths=(1, 9),
-            ),
+            "words": figures.words(finding, self._finding.value),
         }
