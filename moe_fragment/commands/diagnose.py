@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, cast
+from typing import Annotated
 
 import typer
 
@@ -74,7 +74,7 @@ def diagnose(
         return
     from moe_fragment.launch.replay import replay as take_again
 
-    way = cast("replayed.How", (how or How.exact).value)
+    way: replayed.How = (how or How.exact).value
     compared = replayed.compare(log, RunLog(take_again(log, replay, way, quiet=quiet)), replay, way)
     if as_json:
         print_json(compared.to_dict())

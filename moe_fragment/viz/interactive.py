@@ -28,7 +28,7 @@ from moe_fragment.viz.charts import (
     Timeline,
 )
 from moe_fragment.viz.network import draw_flow, draw_map
-from moe_fragment.viz.specs import SCALE, Spec, faint, nothing, plain
+from moe_fragment.viz.specs import SCALE, Spec, faint, literal, nothing, plain
 from moe_fragment.viz.text import NUMBERS, cells, corners, table_lines
 from moe_fragment.viz.tiles import draw_tiles
 
@@ -355,13 +355,13 @@ def _table(chart: TableChart, data: list[Spec], layout: Spec) -> None:
             "name": "table",
             "columnwidth": list(chart.widths),
             "header": {
-                "values": [f"<b>{heading}</b>" for heading in chart.headings],
+                "values": [f"<b>{literal(heading)}</b>" for heading in chart.headings],
                 "align": "left",
                 "fill": {"color": palette.SHADE},
                 "line": {"color": palette.GRID},
             },
             "cells": {
-                "values": [list(column) for column in zip(*chart.rows, strict=True)],
+                "values": [[*map(literal, column)] for column in zip(*chart.rows, strict=True)],
                 "align": "left",
                 "height": 24,
                 "fill": {"color": [fills]},

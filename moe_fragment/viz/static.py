@@ -348,6 +348,7 @@ def _table(chart: TableChart, axes: Axes) -> None:
     drawn.auto_set_font_size(False)
     drawn.set_fontsize(8)
     for (row, column), cell in drawn.get_celld().items():
+        cell.set_text_props(parse_math=False)
         cell.PAD = 0.008 / parts[column]  # of the cell's width
         cell.set(
             edgecolor=palette.GRID, facecolor=palette.CHOSEN if row - 1 == chart.chosen else palette.PAPER

@@ -13,8 +13,9 @@ from moe_fragment.diagnosis.evidence import Evidence
 from moe_fragment.observe import RunLog
 from moe_fragment.viz import DiagnosisView, ViewError
 from moe_fragment.viz.figures import diagnosis as figures
+from moe_fragment.viz.interactive import spec
 from tests.diagnosis.test_findings import CASES
-from tests.diagnosis.written import during, written
+from tests.diagnosis.written import during, event, written
 
 RECORDED = Path(__file__).parents[2] / "notebooks" / "recorded" / "eventful"
 
@@ -26,7 +27,6 @@ def test_the_recorded_run() -> None:
     for finding, odd in ((1, "cyd"), (2, "bob, rank 0"), (3, "ada to bob")):
         view.set(finding=finding)
         assert max(view.panels["evidence"].lines, key=lambda line: line.y.max()).label == odd
-    assert view.picture().startswith(b"\x89PNG")
     with pytest.raises(ViewError, match="one of the 3 of the run, got 4"):
         DiagnosisView(RECORDED, finding=4)
 
@@ -37,6 +37,13 @@ def test_evidence_of_every_cause_is_drawn(tmp_path: Path) -> None:
     )
     evidence, (found,) = Evidence(RunLog(run)), diagnose(run).findings
     assert all(figures.telling(evidence, replace(found, cause=cause)).lines for cause in CAUSES)
+
+
+def test_words_of_a_log_stay_words(tmp_path: Path) -> None:
+    odd = event(9, "bob", "weights_changed", rank=0, weights=r"<i>$\frac{$</i>", bit=3)
+    view = DiagnosisView(written(tmp_path, odd, steps=10), finding=1)
+    assert "&lt;i&gt;$" in str(spec(view.panels["words"]))
+    assert view.picture().startswith(b"\x89PNG")
 
 
 def test_a_long_run_keeps_its_spike(tmp_path: Path) -> None:
