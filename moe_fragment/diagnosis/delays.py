@@ -124,16 +124,18 @@ def _saving(pace: Pace) -> Iterator[Suspect]:
 
 
 def _links(pace: Pace) -> Iterator[Suspect]:
+    """A busy machine hardly changes this evidence, so that less of it will do than makes a step slow."""
+    least = np.maximum(pace.usual / 10, _SLOW_S / 2)
     names = pace.evidence.log.clusters
     ways: dict[tuple[str, ...], list[tuple[str, pd.Series, str]]] = {}
-    for index, source in enumerate(names if pace.slow.any(axis=None) else ()):
+    for index, source in enumerate(names if (pace.over > least).any(axis=None) else ()):
         seconds = pace.evidence.table(f"link_{index}_s")
         usual = pace.usual_of(seconds)
         over = seconds - usual
-        held = pace.slow & (seconds > 2 * usual) & (over > _SLOW_S) & (over > pace.over / 3)
+        held = (seconds > 2 * usual) & (np.minimum(over, pace.over) > least) & (over > pace.over / 3)
         for target in held.columns[held.any()]:
             lost = np.minimum(over[target], pace.over[target])[held[target]]
-            if pace.matters(lost):
+            if pace.matters(lost, 0.5):
                 size = pd.Series(pace.received_SCC[:, names.index(target), index], pace.evidence.steps)
                 now, was = (
                     float(size[lost.index].sum() / max(each[target][lost.index].sum(), 1e-6))

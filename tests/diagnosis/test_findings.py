@@ -74,6 +74,11 @@ CASES: dict[str, tuple[list[Change], str, tuple[str, ...]]] = {
     "slow, reading": ([SLOW, during(41, 60, "bob", read_s=2.0, compute_s=2.0)], "slow_disk", ("bob",)),
     "slow, computing": ([SLOW, during(41, 60, "bob", compute_s=2.0)], "slow_host", ("bob",)),
     "slow, a link": ([SLOW, during(41, 60, "cyd", link_0_s=2.0)], "slow_link", ("ada", "cyd")),
+    "a little slow, a link": (
+        [during(41, 60, step_s=0.3), during(41, 60, "cyd", link_0_s=0.3)],
+        "slow_link",
+        ("ada", "cyd"),
+    ),
     "slow, saving": (saves(20.0), "slow_disk", ("cyd",)),
     "a stall": ([during(45, 45, step_s=60.0), during(45, 45, "ada", compute_s=60.0)], "slow_host", ("ada",)),
     "slow by itself": ([during(41, 60, step_s=9.0)], "unknown", ()),
