@@ -27,6 +27,7 @@ def evaluate(
     retries: int,
     come_together: Callable[[], None] = lambda: None,
     shares: Sequence[tuple[int, int]] | None = None,
+    recompute: Callable[[Batch], None] | None = None,
 ) -> tuple[float, int]:
     """Mean cross-entropy (nats per token) of `sequences` and how many tokens that is; collective over the fleet.
 
@@ -41,6 +42,7 @@ def evaluate(
         retries: how often a failed exchange is tried again.
         come_together: called before each attempt, for clusters that may be at different steps.
         shares: first and end of each of this rank's batches, where every cluster runs all sequences.
+        recompute: called on every rank with the same sequence, while tokens can travel.
 
     Raises:
         FleetError: it keeps failing.
@@ -55,6 +57,8 @@ def evaluate(
                 parts = [sequences[first:end] for first, end in shares]
             batches = [Batch.of(part, filler) for part in parts]
             sums = torch.tensor(engine.evaluate(batches), dtype=torch.float64)
+            if recompute is not None:
+                recompute(Batch.of(sequences[:1], filler))
             verdict = meeting.decide(OK, fabric.cluster_sum(sums).tolist())
         if verdict.outcome != FAILED:
             tokens, total = (sum(row[part] for row in verdict.values_CV) for part in (0, 1))

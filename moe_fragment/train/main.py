@@ -93,7 +93,7 @@ def _train(recipe: Recipe, world: World, watch: PeerWatch) -> None:
     with heavy_imports():
         from deepspeed.accelerator import get_accelerator
 
-        from moe_fragment.train.chain.run import begin_run
+        from moe_fragment.train.runs import begin_run
 
     logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
     accelerator = get_accelerator()

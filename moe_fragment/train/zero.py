@@ -88,6 +88,9 @@ class ZeroShards:
                 "experts.local_parallel: expected false with zero_optimization.offload_optimizer, under which ZeRO-3 "
                 "spreads the experts' states"
             )
+        self.before_step: Callable[[], None] = lambda: None
+        self.after_publish: Callable[[], None] = lambda: None
+        """Called before the optimizer changes weights, and after anything else has."""
         self.canonical_sizes: dict[str, int] = {}
         """Elements of every canonical parameter of the cluster, on whatever rank."""
         self.shards: list[Shard] = []
@@ -313,6 +316,7 @@ class ZeroShards:
 
     def step(self) -> None:
         """Update all weights by the gradients that are set."""
+        self.before_step()
         self.engine.step()
         self._clear_offloaded()
         if self._local is not None:
@@ -355,6 +359,7 @@ class ZeroShards:
     @torch.no_grad()
     def publish_masters(self) -> None:
         """Make the model's (working precision) parameters follow the master weights; collective in the cluster."""
+        self.after_publish()
         if self._local is not None:
             self._local.publish()
         if self._kind != "zero3":

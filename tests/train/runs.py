@@ -130,8 +130,8 @@ _lives = itertools.count()
 def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
     """A `ClusterRun` on the test fleet's fabric, which it neither joins nor leaves."""
     from moe_fragment.train import run as running
-    from moe_fragment.train.chain.run import begin_run
     from moe_fragment.train.peers import Peer
+    from moe_fragment.train.runs import begin_run
     from moe_fragment.train.world import World
 
     fabric, number = rank.fabric, next(_lives)

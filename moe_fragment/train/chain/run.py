@@ -8,7 +8,6 @@ layers, and so they do for a cluster that comes to a chain which has begun witho
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -41,13 +40,6 @@ from moe_fragment.train.step import StepReport
 from moe_fragment.train.world import World
 
 _LOOK_S = 0.5
-
-
-def begin_run(recipe: Recipe, world: World, watch: PeerWatch) -> ClusterRun | None:
-    """The `ClusterRun` of a recipe; None for a cluster that has asked a chain to start again with it."""
-    with contextlib.suppress(NoLayersError):
-        return (ClusterRun if recipe.chain is None else ChainRun)(recipe, world, watch)
-    return None
 
 
 class ChainBeginning(Beginning):
