@@ -24,7 +24,9 @@ from moe_fragment.train.data import ClusterData
 from moe_fragment.train.export import export, open_checkpoints, whole_state
 from moe_fragment.train.loss import Batch, micro_batch_losses
 from tests.fleet.alone import run_alone
+from tests.fleet.commands import nobody_outlives
 from tests.fleet.harness import NAMES, Fleets, Rank
+from tests.fleet.test_diagnose import differing, of_numbers, replayed
 from tests.fleet.test_resume import assert_same_bits, cut
 from tests.train.runs import DEEPSPEED, load, losses_of, recipe_for, refused, run_on, state_of, train
 
@@ -294,3 +296,13 @@ def test_in_bf16(fleets: Fleets, tmp_path: Path, name: str) -> None:
     fleets(2, 1).run(train, recipe)
     expected = fleet_losses(run_alone(recipe)[0], recipe)
     assert fleet_losses(losses_of(tmp_path, recipe), recipe) == pytest.approx(expected, abs=0.02)
+
+
+def test_a_healthy_chain_has_no_finding_and_takes_a_step_again(fleets: Fleets, tmp_path: Path) -> None:
+    case = Case((1, 1), (1, 1), ("zero1", "zero1"), rows="deep", accumulation=2)
+    fleets(1, 1).run(train, case.recipe(tmp_path, steps=24, checkpoint_every=8, eval_every=8))
+    assert not of_numbers(tmp_path / "run")
+    with nobody_outlives(tmp_path):
+        plain = replayed(tmp_path, 10, "--how", "uncompressed")
+    assert (plain["from_step"], plain["parted_at"]) == (8, None)
+    assert (10, "grad_norm", "ada") in differing(plain)
