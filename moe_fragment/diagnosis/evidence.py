@@ -140,5 +140,5 @@ def span(first: int, last: int) -> str:
 
 def listed(names: Iterable[str]) -> str:
     """`a, b and c`."""
-    *first, last = names
+    *first, last = [*names] or [""]
     return f"{', '.join(first)} and {last}" if first else last

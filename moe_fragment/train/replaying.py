@@ -13,6 +13,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from moe_fragment.directory import adopted_by, checkpoint_path, final_path, saved_steps, write_adopted
+from moe_fragment.launch.phases import tell
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.data import ClusterData
@@ -40,6 +41,7 @@ class ReplayedRun(ClusterRun):
 
     def train(self) -> None:
         """The steps up to the one in question; then either a checkpoint, or that step and the next."""
+        tell("taking the first step")  # or a launch takes it for a cluster that has missed the end
         replay = self._replay
         last = replay.step - 1 if replay.stop_before else min(replay.step + 1, self._recipe.train.steps)
         alone = not self.trained.stepper.meets

@@ -70,6 +70,7 @@ CASES: dict[str, tuple[list[Change], str, tuple[str, ...]]] = {
         "overflow",
         (),
     ),
+    "a gradient is not finite": ([event(44, None, "step_skipped", "given up")], "overflow", ()),
     "a failed step": ([event(44, None, "step_discarded", "cluster bob closed the link")], "failing_link", ()),
     "slow, reading": ([SLOW, during(41, 60, "bob", read_s=2.0, compute_s=2.0)], "slow_disk", ("bob",)),
     "slow, computing": ([SLOW, during(41, 60, "bob", compute_s=2.0)], "slow_host", ("bob",)),
