@@ -172,6 +172,8 @@ def _unseen(evidence: Evidence) -> Iterator[str]:
         yield f"The log of {listed(missing)} is not here."
     if not evidence.has("read_s"):
         yield "An earlier version wrote this log: it has no evidence on memory, arithmetic, data, disks and links."
+    elif evidence.events("chain"):
+        yield "The clusters of a chain have no layer in common, so that nobody checks their arithmetic."
     elif not any(recomputations(evidence)):
         yield "No two ranks have computed the same sequence with the same trunk yet; they do at evaluations."
     if len(evidence.steps) < 20:

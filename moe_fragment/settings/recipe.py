@@ -31,6 +31,7 @@ from moe_fragment.settings.deepspeed import (
     check_deepspeed_config,
     decided,
     is_bf16,
+    offloads,
     partition_method,
     pipeline_stages,
 )
@@ -131,6 +132,11 @@ class Recipe(Section):
                 raise ConfigError(
                     f"{where}: experts.ahead: cluster {name} runs ZeRO-3 or a pipeline, which have their own order of "
                     f"forwards and backwards; use stage 1 or 2, or experts.interleave in a pipeline"
+                )
+            if offloads(config) and self.local_shares(topology, name) is not None:
+                raise ConfigError(
+                    f"{where}: experts.local_parallel: expected false with zero_optimization.offload_optimizer "
+                    f"(cluster {name}), under which ZeRO-3 spreads the experts' states"
                 )
             if is_bf16(config) != is_bf16(self.deepspeed_config(topology.names[0])):
                 raise ConfigError(

@@ -21,7 +21,6 @@ from typing import Any
 import torch
 
 from moe_fragment.models.fragment import Fragmented
-from moe_fragment.schema import ConfigError
 from moe_fragment.settings.sections import OptimizerName
 from moe_fragment.train.cluster_engine import ClusterEngine
 from moe_fragment.train.local_experts import LocalExperts
@@ -83,11 +82,9 @@ class ZeroShards:
         self._names = {id(parameter): name for name, parameter in engine.module.named_parameters()}
         self._kind = _kind_of(engine.deepspeed)
         self._offloads = self._kind == "zero3" and bool(self.zero.offload_optimizer)
-        if self._offloads and self._local is not None:
-            raise ConfigError(
-                "experts.local_parallel: expected false with zero_optimization.offload_optimizer, under which ZeRO-3 "
-                "spreads the experts' states"
-            )
+        assert not (self._offloads and self._local), (
+            "recipes refuse spread experts beside an offloaded optimizer"
+        )
         self.before_step: Callable[[], None] = lambda: None
         self.after_publish: Callable[[], None] = lambda: None
         """Called before the optimizer changes weights, and after anything else has."""

@@ -13,7 +13,7 @@ from tests.fleet.harness import Fleets
 from tests.fleet.test_faults import check_as_if_not
 from tests.fleet.test_parity import check_same_as_one_process
 from tests.fleet.training import Scenario
-from tests.train.runs import recipe_for, refused, state_of, train, train_to
+from tests.train.runs import load, recipe_for, state_of, train, train_to
 
 OFFLOADED = Scenario(sizes=(2, 1), zero="zero3-offload-fp32", accumulation=2, steps=3)
 
@@ -47,9 +47,9 @@ def test_a_run_that_merges_and_is_resumed_ends_as_one_that_does_not_offload(
     assert all(torch.equal(found[name], expected[name]) for name in expected)
 
 
-def test_spread_experts_are_refused_beside_it(fleets: Fleets, tmp_path: Path) -> None:
+def test_spread_experts_are_refused_beside_it(tmp_path: Path) -> None:
     recipe = recipe_for(
         tmp_path, sizes=(2, 2), zero="zero3-offload-fp32", sections={"experts": {"local_parallel": True}}
     )
-    for ranks in fleets(2, 2).run(refused, recipe):
-        assert all("experts.local_parallel: expected false with" in said for said in ranks)
+    with pytest.raises(ValueError, match=r"experts\.local_parallel: expected false with"):
+        load(recipe)
