@@ -24,7 +24,7 @@ from tests.train.runs import losses_of
 
 SEED = 4
 """Of a fleet of 2 + 1 ranks."""
-SHORT = {"train": {"steps": 33, "checkpoint_every": 0}}
+SHORT = {"train": {"steps": 40, "checkpoint_every": 0}}
 
 
 @pytest.fixture
