@@ -2,8 +2,8 @@
 
 Clusters of one rank each are network namespaces, and every packet between them is delayed (needs root). Layers sleep
 until their time is up, forward and twice as long backward, so that three stages do not wait for two cores. The formula
-is `planning.chain.step_s`; it knows the layers' times and the links as they are set.
-Figures are medians over steps; the first is dropped.
+is `planning.chain.step_s`; it is told the links as they are set, and how long each cluster was busy, since
+embedding, head and engine take their time too. Figures are medians over steps; the first is dropped.
 """
 
 from __future__ import annotations
@@ -115,7 +115,8 @@ def measure(setting: Setting, steps: int) -> dict[str, Any]:
     ):
         ranks = group.run(run, setting, setting.behind(covered=True), 0, steps)
         bare = group.run(run, setting, setting.behind(covered=False), steps + 1, 1)
-    passes_C = [(FORWARD_S * count, 2 * FORWARD_S * count) for count in setting.layers]
+    busy_C = [(rank["step_s"] - rank["wan_wait_s"]) / setting.micro_batches for rank in ranks]
+    passes_C = [(busy_s / 3, 2 * busy_s / 3) for busy_s in busy_C]
     away_s = [2 * setting.transfer_s + rtt_s] * (clusters - 1)
     # The others hear the first cluster's verdict while its next forward is on its way to them.
     expected_s = chain.step_s(passes_C, away_s, setting.behind(covered=True), setting.micro_batches)
