@@ -30,8 +30,9 @@ import sys
 from pathlib import Path
 from moe_fragment import Recipe
 sync = "sync={{strategy: streaming_diloco, codec: [topk, int8]}}"
-recipes = [Recipe.load(path, given) for path in Path({recipes!r}).glob("*.yaml") for given in ([], [sync])]
-print(len(recipes) > 2, [name for name in {heavy!r} if name in sys.modules])
+recipes = {{path: Recipe.load(path) for path in Path({recipes!r}).glob("*.yaml")}}
+synced = [Recipe.load(path, [sync]) for path, recipe in recipes.items() if recipe.chain is None]
+print(len(synced) > 2, [name for name in {heavy!r} if name in sys.modules])
 """
 LAUNCH = """
 import sys

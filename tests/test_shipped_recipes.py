@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.deepspeed import check_deepspeed_config, load_deepspeed_config
+from moe_fragment.settings.deepspeed import check_deepspeed_config, load_deepspeed_config, offloads
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 from moe_fragment.train.model import check_model
@@ -39,6 +39,11 @@ def test_shipped_parts_fit_together(path: Path, config: Path, topology: Path) ->
         with pytest.raises(
             ConfigError, match=r"pipeline\.stages: 2 stages cannot be of equal width on cluster"
         ):
+            Recipe.load(path, overrides)
+        return
+    spreads = Recipe.load(path).experts.local_parallel and max(Topology.load(topology).sizes) > 1
+    if spreads and offloads(load_deepspeed_config(config)):
+        with pytest.raises(ConfigError, match=r"local_parallel: expected false with .*offload_optimizer"):
             Recipe.load(path, overrides)
         return
     recipe = Recipe.load(path, overrides)

@@ -32,8 +32,10 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.shipped import home, shipped
 from moe_fragment.topology import Topology
 configs = [f"deepspeed={name}" for name in shipped("DeepSpeed configuration") if "pipeline" not in name]
+for config in configs:
+    Recipe.load("demo", [config])
 for name in (*shipped("recipe"), "own"):
-    Recipe.load(name, configs)
+    Recipe.load(name, ["deepspeed=zero3-fp32"])
 for name in shipped("topology"):
     Topology.load(name)
 print(moe_fragment.__file__, home())

@@ -112,9 +112,10 @@ def old_deepspeed(bed: Bed) -> None:
 def names_that_have_moved(bed: Bed) -> None:
     """A DeepSpeed that keeps other names to itself, in a process that has not imported the right one."""
     package = bed.home / "site" / "deepspeed"
-    for name in ("", "accelerator", "pipe"):
+    kept = "get_accelerator = BackwardPass = RecvGrad = SendActivation = TrainSchedule = object\n"
+    for name in ("", "accelerator", "pipe", "runtime/pipe/schedule"):
         (package / name).mkdir(parents=True, exist_ok=True)
-        (package / name / "__init__.py").write_text("def get_accelerator(): ...\n")
+        (package / name / "__init__.py").write_text(kept)
     bed.patch.setenv("PYTHONPATH", f"{package.parent}:{ROOT}")
     bed.options["within_s"] = patient(60.0)
 
