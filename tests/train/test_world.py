@@ -168,7 +168,8 @@ def test_other_ranks_do_not_join_the_run_that_has_the_port(monkeypatch: pytest.M
     """Only rank 0 learns that the port is taken; a rank of its launcher would be one too many in the other run."""
     port = free_port()
     other = find(environment(0, 3, port))
-    monkeypatch.setattr(os, "getppid", lambda: 1)
+    another = os.getppid() + 1  # not simply 1, which is the parent of a pytest that runs in the background
+    monkeypatch.setattr(os, "getppid", lambda: another)
     with pytest.raises(
         WorldError, match=f"^port {port} belongs to another run; give the deepspeed launcher another"
     ):
