@@ -119,7 +119,8 @@ def test_a_dense_model_on_one_cluster_within_limits(ask: Any, home: Path) -> Non
     assert found["advice"][0].startswith("Within 3 d and 2,000 USD: 1e+10 useful tokens take ")
     out = ask(*asked, "--deadline", "1 h", "--dtype", "fp8")[1]
     assert "No plan stays within 1 h" in out
-    assert "one cluster * (over the limit)" in out
+    assert "one cluster (over the limit)" in out
+    assert "Plans with fp8 are predictions only: launch does not train so." in out
 
 
 def test_trace_opens(ask: Any, home: Path) -> None:
