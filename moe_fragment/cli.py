@@ -11,7 +11,16 @@ from typing import Annotated
 import typer
 
 from moe_fragment import __version__
-from moe_fragment.commands import Json, Overrides, Owner, Quiet, print_json, run_directories, shipped_or_file
+from moe_fragment.commands import (
+    Json,
+    Overrides,
+    Owner,
+    Quiet,
+    Run,
+    print_json,
+    run_directories,
+    shipped_or_file,
+)
 from moe_fragment.commands.collect import collect
 from moe_fragment.commands.diagnose import diagnose
 from moe_fragment.commands.doctor import doctor
@@ -271,14 +280,7 @@ def coordinator(
 
 
 def report(
-    run: Annotated[
-        list[Path],
-        typer.Argument(
-            metavar="RUN",
-            help="Run directory, or several clusters' directories of one run.",
-            autocompletion=run_directories,
-        ),
-    ],
+    run: Run,
     html: Annotated[
         bool,
         typer.Option(

@@ -42,3 +42,13 @@ def shipped_or_file(kind: Kind) -> Callable[[str], list[str]]:
 def run_directories(incomplete: str) -> list[str]:
     """What completes a run directory: those in `runs`."""
     return [str(path) for path in sorted(Path("runs").glob("*/")) if str(path).startswith(incomplete)]
+
+
+Run = Annotated[
+    list[Path],
+    typer.Argument(
+        metavar="RUN",
+        help="Run directory, or several clusters' directories of one run.",
+        autocompletion=run_directories,
+    ),
+]

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from moe_fragment.commands import Json, Quiet, print_json, run_directories
+from moe_fragment.commands import Json, Quiet, Run, print_json
 
 
 class How(StrEnum):
@@ -20,14 +19,7 @@ class How(StrEnum):
 
 
 def diagnose(
-    run: Annotated[
-        list[Path],
-        typer.Argument(
-            metavar="RUN",
-            help="Run directory, or several clusters' directories of one run.",
-            autocompletion=run_directories,
-        ),
-    ],
+    run: Run,
     replay: Annotated[
         int | None,
         typer.Option(metavar="STEP", help="Have the run's fleet take this step again, and say what changes."),

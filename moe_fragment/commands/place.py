@@ -8,21 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from moe_fragment.commands import Json, print_json, run_directories
+from moe_fragment.commands import Json, Run, print_json
 
 if TYPE_CHECKING:
     from moe_fragment.planning.placing import CopyCost
 
 
 def place(
-    run: Annotated[
-        list[Path],
-        typer.Argument(
-            metavar="RUN",
-            help="Run directory, or several clusters' directories of one run.",
-            autocompletion=run_directories,
-        ),
-    ],
+    run: Run,
     write: Annotated[
         Path | None, typer.Option(metavar="FILE.json", help="Write the placement, for `launch` to take.")
     ] = None,
