@@ -28,6 +28,7 @@ WARM_UP, LEAST_STEPS, LEAST_PERIODS = 4, 12, 3
 NEVER = {"strategy": "local_sgd", "every": 10**6}
 SMALL_BYTES, LARGE_BYTES = 16, 8 * 2**20
 ROUNDS = 30
+TURNS, STEPS_OF_A_TURN = 9, 4
 ATTEMPTS, MOST_OTHERS, PATIENCE_S = 3, 0.08, 300.0
 """Tries of a measurement, share of the cores that other jobs may take, and how long to wait for them to end."""
 
@@ -337,6 +338,28 @@ def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
         "wan_wait_s": max(statistics.mean(answer["waits"]) for answer in timed.answers),
         "others": timed.others,
     }
+
+
+def measure_in_turns(setting: Setting) -> tuple[Compute, float]:
+    """What `measure_compute` and `measure` find, in turns: the speed of a shared machine drifts within a minute.
+
+    Computing and seconds of a step, for clusters of one rank that never sync, on emulated links.
+    """
+    work = setting.workload
+    every = work.exchange_every
+    count = math.ceil(STEPS_OF_A_TURN / every) * every
+    computed, took = [], []
+    with fleet.start(Wiring(sizes=work.sizes), Wiring(sizes=work.sizes, links=setting.links())) as groups:
+        for group in groups:
+            group.run(build, work, NEVER, setting.exchange)
+            group.run(steps, work, 0, WARM_UP * every, 0)
+        for turn in range(TURNS):
+            fast, slow = (group.run(steps, work, WARM_UP * every, count, turn) for group in groups)
+            computed.append([computed_s(answer, every) for answer in fast])
+            took += map(max, *(periods(answer["ends"], every) for answer in slow))
+    return Compute(tuple(map(statistics.median, zip(*computed, strict=True)))), statistics.median(
+        took
+    ) / every
 
 
 def periods(ends: list[float], every: int) -> list[float]:

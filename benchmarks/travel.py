@@ -2,7 +2,8 @@
 
 For each link and way the planner's step is put over that of its best plan whose tokens stay. With `--measure` two ranks
 of this machine then train a small model in the same way, over a link that is emulated such that bytes and round trips
-take as many times their computing as at the large sites; the planner predicts that too. Its trunk is never synced.
+take as many times their computing as at the large sites; the planner predicts that too, from what the same model
+computes in turns with it, on a link as fast as the machine. Its trunk is never synced.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from benchmarks.predicted_settings import SMALL, Setting
 from benchmarks.predicted_settings import fleet_of as small_fleet
 from moe_fragment.planning import Job, fleet_of, plan, predict
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.search.planned import Planned
+from moe_fragment.planning.search.planned import Planned, planned
 from moe_fragment.planning.trips import trip_bytes, trips
 from moe_fragment.topology import Topology
 from moe_fragment.viz.frames_travel import savings
@@ -33,6 +34,8 @@ WAYS = {
 }
 """Rows, part of the trips that the budget allows, and `exchange_every`; by the run of the sweep that has their loss."""
 MEASURED = ("deep-budget-60", "every-10-deep-budget-60")
+ONE_STAGE: dict[str, Any] = {"stages": 1, "zero": 3, "recompute": True, "micro_batches": 2}
+"""How the search lays a site out where round trips are short."""
 LOSSES = fleet.ROOT / "notebooks" / "recorded" / "travel"
 
 
@@ -42,7 +45,10 @@ def link_bytes(job: Job, candidate: Candidate) -> float:
 
 
 def plans(bandwidth: str, rtt: str) -> dict[str, Planned]:
-    """The best whose tokens `stay`, and of each way the best with all experts pinned."""
+    """The best whose tokens `stay`, and of each way the best with all experts pinned.
+
+    None has a pipeline inside its sites: stages wait for their round trips side by side, which two ranks cannot show.
+    """
     site = {"processes": 64, "ranks_per_node": 8, "accelerator": "h100", "bandwidth": "400 Gbit/s"}
     topology = {
         "clusters": [{"name": name, **site} for name in ("one", "other")],
@@ -62,6 +68,9 @@ def plans(bandwidth: str, rtt: str) -> dict[str, Planned]:
             for row in plan(job, sites, exchange=["tokens"], together=True).rows
             if row.candidate.exchange_every == every and not row.candidate.replicated
         )
+        if found[name].candidate.stages > 1:
+            how = replace(found[name].candidate, **ONE_STAGE)
+            found[name] = planned(job, sites, how, predict(job, sites, how))
     return found
 
 
@@ -77,17 +86,18 @@ def in_small(large: Planned, way: str, inputs: Inputs) -> dict[str, float]:
     taken = part * link_bytes(work.job(), setting.candidate())
     setting = replace(setting, workload=replace(work, link_bytes=round(taken / every)))
     compute, messages, _ = inputs.of(setting)
-    step_s, job = max(compute.step_s), setting.workload.job()
+    before_s, job = max(compute.step_s), setting.workload.job()
     setting = replace(
         setting,
-        bandwidth=f"{8e-6 * taken / (transfer * step_s):.4f} Mbit/s",
-        rtt=f"{1e3 * delay * step_s / (2 * job.model.num_layers):.3f} ms",
+        bandwidth=f"{8e-6 * taken / (transfer * before_s):.4f} Mbit/s",
+        rtt=f"{1e3 * delay * before_s / (2 * job.model.num_layers):.3f} ms",
     )
-    measured_s = predicted_runs.measure(setting)["step_s"]
+    compute, measured_s = predicted_runs.measure_in_turns(setting)
+    step_s = max(compute.step_s)
     predicted_s = predict(job, small_fleet(setting, compute, messages), setting.candidate()).step_s
     return {
-        "transfer": transfer,
-        "delay": delay,
+        "transfer": transfer * before_s / step_s,
+        "delay": delay * before_s / step_s,
         "measured": measured_s / step_s,
         "error": predicted_s / measured_s - 1,
     }
