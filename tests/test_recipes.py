@@ -279,10 +279,6 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         {"sync": {"strategy": "decoupled"}, "experts": {"exchange_every": 4}},
         "sync.strategy: decoupled lets clusters be at different steps, between which no token can travel",
     ),
-    "router bias apart": (
-        {"sync": {"strategy": "diloco"}, "experts": {"exchange": "local"}, "model": {"config": {"router_bias": True}}},
-        "model.config.router_bias: follows the whole fleet's load in every step",
-    ),
     "other stages": (
         piped({"pipeline": {"stages": 1}}),
         "deepspeed: pipeline.stages: 1 on cluster bob, 2 on cluster ada; a layer must be on the same stage of all",

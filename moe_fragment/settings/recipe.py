@@ -205,15 +205,6 @@ class Recipe(Section):
                 f"{where}: train.shares: cluster {name} has no sequence of a batch, and where tokens stay "
                 f"(experts.exchange: local) and clusters train apart nothing to do"
             )
-        if (
-            self.experts.exchange == "local"
-            and not self.sync.is_gradient
-            and self.model.config.get("router_bias")
-        ):
-            raise ConfigError(
-                f"{where}: model.config.router_bias: follows the whole fleet's load in every step, which clusters that "
-                f"train apart (experts.exchange: local, sync.strategy: {self.sync.strategy}) do not know"
-            )
 
     def _check_chain(self, topology: Topology, where: str) -> None:
         """Refuse what is about copies of the trunk or experts elsewhere, of which a chain has none."""

@@ -2,6 +2,8 @@
 
 FragmentMoe's routers count what they choose and know their rate. Of stock routers it is what their experts were given
 that counts, and the recipe has the rate. All clusters come to the same biases, since all are told the same load.
+
+Clusters that train apart know only their own load. Each follows that, and biases are merged when trunks are.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from typing import Any
 
 import torch
 
-from moe_fragment.fabric import Fabric
+from moe_fragment.fabric import OK, Fabric
 from moe_fragment.models.fragment import Fragmented, expert_layers
 from moe_fragment.models.router import reset_router_load, router_load, routers, update_router_bias
 from moe_fragment.models.selection_bias import selection_biases
@@ -30,12 +32,22 @@ class RouterBalance:
         fabric: of this rank.
         rate: what a stock router's biases move by in a step; 0 leaves them, None is the usual `RATE`.
         alone: no other cluster has these layers.
+        apart: clusters do not meet in their steps.
     """
 
-    def __init__(self, model: Any, fabric: Fabric, rate: float | None = None, *, alone: bool = False) -> None:
+    def __init__(
+        self,
+        model: Any,
+        fabric: Fabric,
+        rate: float | None = None,
+        *,
+        alone: bool = False,
+        apart: bool = False,
+    ) -> None:
         self._model = model
+        self._fabric = fabric
         self._fragmented: Fragmented = model.fragmented
-        self._summed = fabric.cluster_sum if alone else fabric.fleet_sum
+        self._summed = fabric.cluster_sum if alone or apart else fabric.fleet_sum
         self._rate = RATE if rate is None else rate
         self._is_own = model.config.model_type == "moe_fragment"
         if self._is_own:
@@ -43,6 +55,8 @@ class RouterBalance:
         else:  # also of a stage without any, whose load belongs to the sum
             self._learns = self._rate > 0 and any(fabric.cluster_gather(any(self._fragmented.biases)))
         self._before_LE = torch.zeros(0)
+        self.drifts = self._learns and apart
+        """Whether the clusters' biases come to differ, and need `merge`."""
 
     def begin_step(self) -> None:
         """What experts are given from now on counts."""
@@ -50,8 +64,8 @@ class RouterBalance:
             self._before_LE = self._fragmented.statistics.load_LE.clone()
 
     def fleet_load(self) -> torch.Tensor | None:
-        """Tokens per expert of this rank's layers over the whole fleet [L, E]; collective over it. None if there is
-        nothing to move.
+        """Tokens per expert of this rank's layers over all clusters that step together [L, E]; collective over them.
+        None if there is nothing to move.
         """
         if not self._learns:
             return None
@@ -79,6 +93,34 @@ class RouterBalance:
                 if bias is not None and (among_E is None or among_E.any()):
                     bias.move(load_E, self._rate, among_E)
 
+    @torch.no_grad()
+    def merge(self, step: int) -> bool:
+        """Give every expert the mean of its biases on the ranks that hold it; collective over the fleet.
+
+        Returns whether that went well; if not, all have what they had.
+        """
+        fabric, fragmented = self._fabric, self._fragmented
+        if self._is_own:
+            biases = [router.e_score_correction_bias for router in routers(self._model)]
+        else:
+            biases = [None if bias is None else bias.values for bias in fragmented.biases]
+        own = [
+            (at, layer.index, bias.view(-1))
+            for at, layer, bias in zip(fragmented.positions(), fragmented.layers, biases, strict=True)
+            if bias is not None
+        ]
+        sums_LE, ranks_LE = both = torch.zeros(2, *fragmented.statistics.load_LE.shape, dtype=torch.float64)
+        with fabric.meeting(step) as meeting:
+            for at, index, bias_E in own if fabric.cluster in fabric.reading else ():
+                ranks_LE[at, list(fragmented.placement.experts_of(index, fabric.cluster))] = 1
+                sums_LE[at] = ranks_LE[at] * bias_E.cpu()
+            sums_LE, ranks_LE = fabric.fleet_sum(both)
+            if meeting.decide().outcome != OK:
+                return False
+        for at, _, bias_E in own:
+            bias_E.copy_(torch.where(ranks_LE[at] > 0, sums_LE[at] / ranks_LE[at], bias_E.cpu()))
+        return True
+
 
 def balance_of(model: Any) -> str | None:
     """What keeps a model's experts equally busy: `loss`, `bias`, `loss and bias`; None for nothing."""
@@ -92,7 +134,7 @@ def balance_of(model: Any) -> str | None:
 
 
 def check_balance(model: Any, recipe: Recipe) -> None:
-    """Refuse biases that would follow a load that nobody knows, and a rate of none.
+    """Refuse a rate for biases that a model does not have.
 
     Args:
         model: whole; its weights are not looked at.
@@ -107,12 +149,4 @@ def check_balance(model: Any, recipe: Recipe) -> None:
         raise ConfigError(
             f"model.router_bias_update_rate: {type(model).__name__} has no selection bias that it could move"
             + (" (FragmentMoe has a rate of its own in `config`)" if own else "")
-        )
-    learns = own[0].e_score_correction_bias is not None if own else stock and rate != 0
-    if learns and recipe.experts.exchange == "local" and not recipe.sync.is_gradient:
-        raise ConfigError(
-            f"model.{'config.router_bias' if own else 'router_bias_update_rate'}: the selection biases of "
-            f"{type(model).__name__} follow the whole fleet's "
-            f"load in every step, which clusters that train apart (experts.exchange: local, sync.strategy: "
-            f"{recipe.sync.strategy}) do not know" + ("" if own else "; 0 leaves them as they are")
         )

@@ -396,6 +396,10 @@ class ClusterRun:
                 self.position.step, tokens, read=self.position.consumed
             )
             self._journal.syncs(syncs, self.position.step)
+            balance = self.trained.stepper.balance
+            merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
+            if balance.drifts and merged and not self._recipe.sync.is_asynchronous:
+                balance.merge(self.position.step)  # or with the next merge
         if isinstance(arrivals := self.trained.stepper.arrivals, ArrivalsApart):
             arrivals.after_step(self.position.step, merged=bool(syncs))
         return report.plus(time.monotonic() - started, self._fabric.clock.reset()), syncs
@@ -447,6 +451,8 @@ class ClusterRun:
 
     def _evaluate(self) -> None:
         step = self.position.step
+        if step == self._recipe.train.steps or self._recipe.sync.is_asynchronous:  # meet at no other time
+            self.trained.merge_biases(step, self._come_together)
         found = self.trained.evaluate(step, self._come_together, self._recorder.witness.recompute)
         self._recorder.evaluation(step, *found)
 

@@ -145,8 +145,12 @@ class Stepper:
         self._visited = [shard for shard in self.shards.shards if shard.name in visited]
         """Experts that other clusters' tokens may come to."""
         self._own = [shard for shard in self.shards.shards if shard.name not in visited]
-        self._balance = RouterBalance(
-            engine.module, fabric, router_bias_update_rate, alone=engine.shared is not None
+        self.balance = RouterBalance(
+            engine.module,
+            fabric,
+            router_bias_update_rate,
+            alone=engine.shared is not None,
+            apart=not self.meets,
         )
 
     def step(
@@ -175,13 +179,13 @@ class Stepper:
             batches = batches() if callable(batches) else batches
             if len(batches) != self.engine.accumulation:
                 raise ValueError(f"expected {self.engine.accumulation} micro-batches, got {len(batches)}")
-            self._balance.begin_step()
+            self.balance.begin_step()
             sums = self.engine.run(batches, self._expected_tokens)
             flats = self.shards.gradients()
             for flat in flats[: self.shards.num_zero_flats]:
                 flat.mul_(self.engine.width)  # DeepSpeed averaged over the ranks
             trunk, experts = self._sync_and_measure(flats, number)
-            load_LE = self._balance.fleet_load()
+            load_LE = self.balance.fleet_load()
             of_links = [] if self.budget is None else self.budget.numbers()
             own_sums = torch.tensor([*sums, experts, *of_links], dtype=torch.float64)
             numbers = self.fabric.cluster_sum(own_sums).tolist()
@@ -293,7 +297,7 @@ class Stepper:
         self.shards.set_gradients(flats)
         self.shards.set_learning_rate(learning_rate)
         self.shards.step()
-        self._balance.move(load_LE)
+        self.balance.move(load_LE)
 
 
 def _square(flats: list[torch.Tensor], shards: list[Shard]) -> float:

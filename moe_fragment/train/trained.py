@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from moe_fragment.fabric import Fabric
+from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.rows import ROW_LEVELS
@@ -155,6 +155,23 @@ class Trained:
         )
         self._route_as_trained()
         return loss, tokens
+
+    def merge_biases(self, step: int, come_together: Callable[[], None]) -> None:
+        """`RouterBalance.merge` where it is needed, tried again as an evaluation is.
+
+        Raises:
+            FleetError: it keeps failing.
+        """
+        if not self.stepper.balance.drifts:
+            return
+        tries = self._recipe.fabric.max_retries + 1
+        for _ in range(tries):
+            come_together()
+            if self.stepper.balance.merge(step):
+                return
+        raise FleetError(
+            f"merging the routers' biases after step {step} failed {tries} times in a row: {self._fabric.cause()}"
+        )
 
     def _route_as_trained(self) -> None:
         try:

@@ -1,8 +1,6 @@
-"""Recipes whose selection biases nobody could move are refused before they train."""
+"""What keeps experts equally busy, and a rate for biases that a model does not have."""
 
 from __future__ import annotations
-
-import re
 
 import pytest
 
@@ -13,21 +11,9 @@ from moe_fragment.shipped import shipped
 from moe_fragment.train.balance import balance_of, check_balance
 from moe_fragment.train.model import outline
 
-APART = ["experts.exchange=local", "sync={strategy: diloco}", "placement={policy: replicated}"]
-
 
 def check(family: str, *overrides: str) -> None:
     check_balance(outline(small(family), "eager"), Recipe.load(shipped("recipe")["demo"], overrides))
-
-
-def test_clusters_that_train_apart_do_not_know_the_load() -> None:
-    with pytest.raises(
-        ConfigError, match=re.escape("(experts.exchange: local, sync.strategy: diloco)")
-    ) as said:
-        check("deepseek_v3", *APART)
-    assert str(said.value).endswith("; 0 leaves them as they are")
-    check("deepseek_v3", *APART, "model.router_bias_update_rate=0")
-    check("deepseek_v3")
 
 
 def test_what_keeps_experts_busy() -> None:
@@ -42,3 +28,4 @@ def test_what_keeps_experts_busy() -> None:
 def test_a_rate_needs_a_bias() -> None:
     with pytest.raises(ConfigError, match="MixtralForCausalLM has no selection bias that it could move"):
         check("mixtral", "model.router_bias_update_rate=0.01")
+    check("deepseek_v3", "model.router_bias_update_rate=0.01")

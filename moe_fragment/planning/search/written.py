@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.planning.architecture import to_transformers
-from moe_fragment.planning.availability import meets
 from moe_fragment.planning.layout import part_of
 from moe_fragment.planning.search.advice import why
 from moe_fragment.planning.search.planned import Planned
@@ -60,15 +59,11 @@ def write_recipe(row: Planned, topology: Topology, path: Path, recipe: Recipe | 
     """
     path = new_file(path)
     data = _new(row, topology, path.stem) if recipe is None else _changed(row, topology, recipe)
-    heading = _heading(row)
-    if _freezes_biases(row):
-        data["model"]["router_bias_update_rate"] = 0
-        heading += "# The routers' selection biases stay as they are: clusters that train apart do not know the load.\n"
     written = Recipe.from_dict(copy.deepcopy(data), where=str(path))
     _check_placement(written, row)
     try:
         with path.open("x", encoding="utf-8") as file:
-            file.write(heading + dump_yaml(data))
+            file.write(_heading(row) + dump_yaml(data))
     except OSError as error:
         raise ConfigError(f"{path}: cannot be written ({error.strerror})") from None
     return path
@@ -130,11 +125,6 @@ def _check_placement(recipe: Recipe, row: Planned) -> None:
         return
     layers = range(model.dense_layers, model.num_layers)
     recipe.place(recipe.fleet(), num_experts=model.num_experts, layers=layers, top_k=model.top_k)
-
-
-def _freezes_biases(row: Planned) -> bool:
-    """Whether a model of DeepSeek-V3's family is trained by clusters that do not meet in every step."""
-    return row.job.model.router_bias and row.job.model.attention == "mla" and not meets(row.candidate)
 
 
 def _heading(row: Planned) -> str:
