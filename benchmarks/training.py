@@ -120,6 +120,7 @@ def build_fragmented(
     ahead: bool = False,
     rows: str = "exact",
     stays: bool = False,
+    replicated: bool = False,
     apart: bool = False,
     chain: Any = None,
 ) -> int:
@@ -134,6 +135,7 @@ def build_fragmented(
         partition: how many layers each stage has, or how they are cut.
         interleave, ahead, rows: of the recipe's `experts`.
         stays: whether tokens use the experts of their own cluster only.
+        replicated: whether every cluster has all experts, so that tokens need not travel.
         apart: whether steps are those between two merges of a DiLoCo, which sum no gradient.
         chain: the `Cut` of a pipeline across the clusters.
     """
@@ -148,9 +150,10 @@ def build_fragmented(
     model = stock_model(case)
     parameters = sum(parameter.numel() for parameter in model.parameters())
     experts = {"num_experts": case.experts, "layers": range(case.layers)}
-    placement = (
-        chain.placement(rank.topology.names, **experts) if chain else place_experts(rank.topology, **experts)
-    )
+    if chain:
+        placement = chain.placement(rank.topology.names, **experts)
+    else:
+        placement = place_experts(rank.topology, policy="replicated" if replicated else "even", **experts)
     config = load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-{case.dtype}.json")
     engine = build_engine(
         model,
@@ -168,7 +171,7 @@ def build_fragmented(
         eps=1e-8,
         weight_decay=0.1,
     )
-    engine.fragmented.route_locally(stays or chain is not None)
+    engine.fragmented.route_locally(stays or replicated or chain is not None)
     sync = SyncConfig(strategy="diloco" if apart else "allreduce")
     rank.keep["stepper"] = Stepper(
         engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM, sync=sync
@@ -196,21 +199,27 @@ def batches_of(rank: Rank, case: Case, step: int) -> list[Any]:
     ]
 
 
+def plain_optimizer(model: Any) -> Any:
+    """AdamW as `build_fragmented` has it."""
+    import torch
+
+    named = sorted(model.named_parameters())
+    groups = [
+        {"params": [p for _, p in named if p.ndim > 1], "weight_decay": 0.1},
+        {"params": [p for _, p in named if p.ndim == 1], "weight_decay": 0.0},
+    ]
+    return torch.optim.AdamW(groups, lr=LEARNING_RATE, betas=(0.9, 0.99), eps=1e-8)
+
+
 def build_plain(rank: Rank, case: Case) -> int:
     """Stock DeepSpeed data parallel over all ranks; returns the parameters of the model."""
     import deepspeed
-    import torch
 
     from moe_fragment.settings.deepspeed import load_deepspeed_config
 
     rank.keep["before"] = fleet.held_bytes()
     model = stock_model(case)
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    named = sorted(model.named_parameters())
-    groups = [
-        {"params": [p for _, p in named if p.ndim > 1], "weight_decay": 0.1},
-        {"params": [p for _, p in named if p.ndim == 1], "weight_decay": 0.0},
-    ]
     config = {
         **load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-{case.dtype}.json"),
         "zero_optimization": {"stage": case.stage},
@@ -218,8 +227,9 @@ def build_plain(rank: Rank, case: Case) -> int:
         "train_micro_batch_size_per_gpu": case.sequences,
         "gradient_clipping": CLIP_NORM,
     }
-    optimizer = torch.optim.AdamW(groups, lr=LEARNING_RATE, betas=(0.9, 0.99), eps=1e-8)
-    rank.keep["engine"], *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
+    rank.keep["engine"], *_ = deepspeed.initialize(
+        model=model, optimizer=plain_optimizer(model), config=config
+    )
     fleet.forget_peak()
     return parameters
 
