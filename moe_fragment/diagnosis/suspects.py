@@ -23,7 +23,7 @@ _ROUNDING = {32: 1e-3, 16: 3e-2}
 """How far losses of the same sequence may be apart on different devices, relative, by the bits that they compute in."""
 _LOSES, _LOSES_WITH_FEEDBACK, _OWES = 0.5, 0.995, 20.0
 """Error of a codec that is too coarse; with error feedback runs end at the exact loss that lose 0.98 and owe 9."""
-_STALE_ROUNDS = 4
+_STALE_ROUNDS, _STALE_STEPS = 4, 16
 _RATE_JUMP = 2.5
 """More than from the first step of a warm-up to the second."""
 
@@ -156,18 +156,29 @@ def _raised(evidence: Evidence) -> Iterator[Suspect]:
 
 
 def _stale(evidence: Evidence) -> Iterator[Suspect]:
-    others = max(1, len(evidence.log.clusters) - 1)
-    for cluster, column in evidence.table("trunk_behind").items():
+    """Merges missed say as much of the clusters' paces as of a push: a quick one misses few however long its push lies,
+    and one that pauses for a moment misses several. So its own steps in the meantime count too.
+    """
+    others, behind = max(1, len(evidence.log.clusters) - 1), evidence.table("trunk_behind")
+    trained = (evidence.table("tokens") > 0).cumsum()
+    for cluster, column in behind.items():
         own = column.dropna()
-        if steps := where(own >= _STALE_ROUNDS * others):
-            worst = int(own.idxmax())
-            said = (
+        gaps = trained[cluster][own.index].diff()
+        lay = (gaps >= max(_STALE_ROUNDS * gaps.quantile(0.5), _STALE_STEPS)) & (own >= others)
+        if steps := where(lay | (own >= _STALE_ROUNDS * others)):
+            worst = int(own[steps].idxmax())
+            said = [
                 f"what it had pushed came back after step {worst}, {own[worst]:.0f} merges of the others behind, where "
-                f"{evidence.table('trunk_behind').stack().median():.0f} is usual"
-            )
+                f"{behind.stack().median():.0f} is usual"
+            ]
+            if lay.any():
+                said.append(
+                    f"it trained {gaps[lay].max():.0f} steps without a merge, usually {gaps.median():.0f}"
+                )
+            said += [f"{len(steps)} of its {len(own)} pushes were that late"] * (len(steps) > 1)
             since = max((int(step) for step in own.index if step < steps[0]), default=0) + 1
-            more = [f"{len(steps)} of its {len(own)} pushes were that late"] * (len(steps) > 1)
-            yield _of(str(cluster), "stale_merge", since, steps[-1], said, *more)
+            by_itself = bool(lay.any() or own[worst] >= 2 * _STALE_ROUNDS * others)
+            yield _of(str(cluster), "stale_merge", since, steps[-1], *said, by_itself=by_itself)
 
 
 def _codec(evidence: Evidence) -> Iterator[Suspect]:

@@ -38,6 +38,10 @@ def saves(cyd_s: float) -> list[Change]:
     ]
 
 
+def merges(*without: int) -> list[Change]:
+    return [during(step, step, "ada", trunk_behind=0) for step in range(4, 101, 4) if step not in without]
+
+
 CASES: dict[str, tuple[list[Change], str, tuple[str, ...]]] = {
     "spike by itself": ([SPIKE], "unknown", ()),
     "spike, odd text": ([SPIKE, during(44, 46, "cyd", data_surprise=3.0)], "bad_data", ("cyd",)),
@@ -49,6 +53,12 @@ CASES: dict[str, tuple[list[Change], str, tuple[str, ...]]] = {
     ),
     "spike, late push": (
         [SPIKE, during(30, 30, trunk_behind=1), during(40, 40, "ada", trunk_behind=12)],
+        "stale_merge",
+        ("ada",),
+    ),
+    "a push far behind": ([*merges(40), during(40, 40, "ada", trunk_behind=16)], "stale_merge", ("ada",)),
+    "a push of a quick cluster lies": (
+        [*merges(*range(24, 61)), during(60, 60, "ada", trunk_behind=2)],
         "stale_merge",
         ("ada",),
     ),
@@ -89,6 +99,8 @@ HARMLESS: dict[str, list[Change]] = {
     "nothing": [],
     "odd text that does no harm": [during(44, 46, "cyd", data_surprise=3.0)],
     "a narrow codec with error feedback": [during(1, 100, codec_error=0.98, error_feedback_norm=9.0)],
+    "a push misses some merges": [*merges(40), during(40, 40, "ada", trunk_behind=9)],
+    "a push lies while nobody merges": merges(*range(24, 60)),
     "rounding": evaluation(60, 3, 3.00001, 3),
     "a hiccup": [during(45, 45, step_s=2.0), during(45, 45, "ada", compute_s=2.0)],
     "a slow link that nobody waits for": [during(41, 60, "cyd", link_0_s=2.0)],
