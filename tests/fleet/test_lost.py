@@ -103,6 +103,7 @@ def test_the_others_go_on_and_it_comes_back(
         optimizer="muon" if keeps else "adamw",
         fabric={**limits(heartbeat=2), "copy_share": float(bool(keeper))},
         sections={**({"sync": sync} if sync else {}), "experts": experts},
+        **({"model": "qwen3"} if stay else {}),
     )
     # A launch sees whether its processes stand still, and warm ones are not quite its own.
     command = Command(home, "moe-fragment", "launch", recipe, "--quiet", cold=how == signal.SIGSTOP)
