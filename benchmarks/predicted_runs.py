@@ -357,9 +357,8 @@ def measure_in_turns(setting: Setting) -> tuple[Compute, float]:
             fast, slow = (group.run(steps, work, WARM_UP * every, count, turn) for group in groups)
             computed.append([computed_s(answer, every) for answer in fast])
             took += map(max, *(periods(answer["ends"], every) for answer in slow))
-    return Compute(tuple(map(statistics.median, zip(*computed, strict=True)))), statistics.median(
-        took
-    ) / every
+    compute = Compute(tuple(map(statistics.median, zip(*computed, strict=True))))
+    return compute, statistics.median(took) / every
 
 
 def periods(ends: list[float], every: int) -> list[float]:
