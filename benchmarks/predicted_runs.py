@@ -88,6 +88,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         clip_norm=1.0,
         sync=SyncConfig.model_validate(sync),
         exchange_tokens=exchange != "local",
+        defer=work.defer,
         exchange_every=work.exchange_every,
     )
     if work.link_bytes or (work.link_share and rank.wiring.links):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from benchmarks.fleet import NAMES
@@ -89,12 +89,13 @@ class Workload:
     micro_batches: int = 1
     checkpointing: bool = False
     rows: str = "exact"
-    """As the section `experts` of a recipe has it, like the next five."""
+    """As the section `experts` of a recipe has it, like the next six."""
     link_bytes: int | None = None
     link_share: float | None = None
     exchange_every: int = 1
     interleave: int = 1
     ahead: bool = False
+    defer: int = 0
     pauses_s: tuple[float, ...] = ()
     """Seconds each cluster's ranks sleep per layer and forward, and twice that in backward: a slower accelerator."""
 
@@ -181,6 +182,7 @@ class Setting:
             exchange_every=work.exchange_every,
             interleave=work.interleave,
             ahead=work.ahead,
+            defer=work.defer,
             row_codec="fp32",
             micro_batches=work.micro_batches,
         )
@@ -293,6 +295,13 @@ SETTINGS = (
         ("ahead", "200 Mbit/s", "4 ms", LOCAL_SGD),
         ("ahead, slow", "50 Mbit/s", "10 ms", LOCAL_SGD),
         ("ahead, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
+    ),
+    *usual(
+        replace(WIDE, interleave=2, defer=2),
+        "tokens",
+        ("deferred", "1 Gbit/s", "10 ms", {}),
+        ("deferred, slow", "300 Mbit/s", "10 ms", {}),
+        ("deferred, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
     ),
     *usual(
         Workload(model="small", batches=(16, 16), link_share=0.4),

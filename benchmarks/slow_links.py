@@ -6,9 +6,8 @@ of a step, on each link:
 * `DeepSpeed`: `expert_parallel` of its configuration (AutoEP) over the same two ranks, an all-to-all of a row for each
   token and expert; really delayed links only, as it knows no emulated ones.
 * `one by one`: this package, a micro-batch at a time: where its tokens travel, nobody computes.
-* `turns`: the same with `experts.interleave`. `apart`: and without a sum of the trunk's gradient, as between two
-  merges of a DiLoCo. `deep`: and with `experts.rows: deep`.
-* `ahead`: `turns` with `experts.ahead`, which needs more than one micro-batch.
+* `turns`: the same with `experts.interleave`; `deferred` and `ahead` have that and `experts.defer` or `experts.ahead`.
+* `all three`: of these options.
 * `stay`: `exchange: local`, tokens use the experts of their own cluster.
 
 Links are emulated, or with `--real` delayed for each packet, between two network namespaces (needs root). Both ranks
@@ -38,23 +37,24 @@ from benchmarks.training import (
 WAYS: dict[str, dict[str, Any]] = {
     "one by one": {},
     "turns": {"interleave": 4},
-    "turns, apart": {"interleave": 4, "apart": True},
+    "deferred": {"interleave": 4, "defer": 2},
     "ahead": {"interleave": 4, "ahead": True},
-    "turns, apart, deep": {"interleave": 4, "apart": True, "rows": "deep"},
+    "all three": {"interleave": 4, "ahead": True, "defer": 2},
     "stay": {"stays": True},
 }
 """Arguments of `build_fragmented`."""
 DEEPSPEED = "DeepSpeed"
+USUAL = [DEEPSPEED, "one by one", "deferred", "all three", "stay"]
 CASE = Case(
     sizes=(1, 1), stage=1, hidden=256, experts=32, top_k=8, layers=2, sequence=256, sequences=8, balanced=True
 )
 
 
 def measure(
-    mbit_per_s: float, rtt_ms: float, turns: int, *, real: bool, ways: list[str], micro_batches: int
+    mbit_per_s: float, rtt_ms: float, turns: int, *, real: bool, ways: list[str], sequences: int
 ) -> list[dict[str, Any]]:
     """A row for each way over one link."""
-    case = replace(CASE, sequences=micro_batches * CASE.sequences)
+    case = replace(CASE, sequences=sequences)
     if not real:
         wiring = Wiring(sizes=(1, 1), bandwidth=f"{mbit_per_s:g} Mbit/s", rtt=f"{rtt_ms:g} ms")
         return take_turns(
@@ -88,6 +88,7 @@ def take_turns(
             {
                 "mbit_per_s": mbit_per_s,
                 "rtt_ms": rtt_ms,
+                "sequences": case.sequences,
                 "way": way,
                 "step_s": step_s,
                 "tokens_per_s": case.tokens / step_s,
@@ -119,7 +120,8 @@ def _turn(rank: fleet.Rank, case: Case, way: str, turn: int) -> dict[str, Any]:
 
 def _build(rank: fleet.Rank, case: Case, way: str) -> None:
     if way != DEEPSPEED:
-        build_fragmented(rank, case, micro_batches=case.sequences // CASE.sequences, **WAYS[way])
+        micro_batches = max(case.sequences // CASE.sequences, 2 if "ahead" in WAYS[way] else 1)
+        build_fragmented(rank, case, micro_batches=micro_batches, **WAYS[way])
         return
     import deepspeed
     from transformers.utils import output_capturing
@@ -149,6 +151,7 @@ def _build(rank: fleet.Rank, case: Case, way: str) -> None:
 
 COLUMNS = {
     "link": "{mbit_per_s:g} Mbit/s, {rtt_ms:g} ms",
+    "sequences": "{sequences}",
     "way": "{way}",
     "tokens/s": "{tokens_per_s:,.0f}",
     "**times one by one**": "**{over_one_by_one:.2f}**",
@@ -184,34 +187,30 @@ def main() -> None:
     )
     parser.add_argument("--real", action="store_true", help="delay packets instead of emulating links")
     parser.add_argument(
-        "--rate", type=float, nargs="+", default=[1000, 300, 80], metavar="MBIT", help="(1000 300 80)"
+        "--rate", type=float, nargs="+", default=[1000, 300, 100], metavar="MBIT", help="(1000 300 100)"
     )
     parser.add_argument("--rtt", type=float, nargs="+", default=[5, 50], metavar="MS", help="(5 50)")
-    parser.add_argument("--turns", type=int, default=2, help="steps of each way that count (2)")
+    parser.add_argument("--turns", type=int, default=3, help="steps of each way that count (3)")
     parser.add_argument(
-        "--micro-batches", type=int, default=8, metavar="N", help="of a step; DeepSpeed takes them as one (8)"
+        "--sequences",
+        type=int,
+        nargs="+",
+        choices=[8, 16, 32, 64],
+        default=[8],
+        help="of a rank in a step, 8 to a micro-batch; `ahead` needs two at least, DeepSpeed has one (8)",
     )
     parser.add_argument(
         "--ways",
         nargs="+",
         choices=[DEEPSPEED, *WAYS],
+        default=USUAL,
         metavar="WAY",
-        help="only these (DeepSpeed, one by one, ahead, stay; of one micro-batch all but ahead)",
+        help=f"({', '.join(USUAL)})",
     )
     options = parser.parse_args()
-    usual = ["one by one", "ahead", "stay"]
-    if options.micro_batches == 1:
-        usual = [way for way in WAYS if way != "ahead"]
     rows = []
-    for rate, rtt in itertools.product(options.rate, options.rtt):
-        rows += measure(
-            rate,
-            rtt,
-            options.turns,
-            real=options.real,
-            ways=options.ways or [DEEPSPEED, *usual],
-            micro_batches=options.micro_batches,
-        )
+    for sequences, rate, rtt in itertools.product(options.sequences, options.rate, options.rtt):
+        rows += measure(rate, rtt, options.turns, real=options.real, ways=options.ways, sequences=sequences)
     fleet.answer("slow_links", {"rows": rows}, render(rows), as_json=options.json)
 
 

@@ -118,6 +118,7 @@ def build_fragmented(
     partition: str | list[int] = "parameters",
     interleave: int = 1,
     ahead: bool = False,
+    defer: int = 0,
     rows: str = "exact",
     stays: bool = False,
     replicated: bool = False,
@@ -133,7 +134,7 @@ def build_fragmented(
         stages: of each cluster's pipeline.
         micro_batches: of a step.
         partition: how many layers each stage has, or how they are cut.
-        interleave, ahead, rows: of the recipe's `experts`.
+        interleave, ahead, defer, rows: of the recipe's `experts`.
         stays: whether tokens use the experts of their own cluster only.
         replicated: whether every cluster has all experts, so that tokens need not travel.
         apart: whether steps are those between two merges of a DiLoCo, which sum no gradient.
@@ -174,7 +175,7 @@ def build_fragmented(
     engine.fragmented.route_locally(stays or replicated or chain is not None)
     sync = SyncConfig(strategy="diloco" if apart else "allreduce")
     rank.keep["stepper"] = Stepper(
-        engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM, sync=sync
+        engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM, sync=sync, defer=defer
     )
     fleet.forget_peak()
     return parameters

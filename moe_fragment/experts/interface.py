@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -87,9 +88,10 @@ def cluster_experts(
     `work` is what `ExpertPath.work` says of the slots.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
-    if path.local_path is None:
-        return experts(module, hidden_TD, slots_TK, weights_TK, *work)
-    return path.local_path(hidden_TD, slots_TK, weights_TK, functools.partial(experts, module), work)
+    with nullcontext() if path.deferred is None else path.deferred.of(module):
+        if path.local_path is None:
+            return experts(module, hidden_TD, slots_TK, weights_TK, *work)
+        return path.local_path(hidden_TD, slots_TK, weights_TK, functools.partial(experts, module), work)
 
 
 def experts(

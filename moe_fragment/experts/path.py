@@ -15,6 +15,7 @@ import torch
 
 from moe_fragment.codecs import to_device
 from moe_fragment.experts.counts import counted, kept, recalled
+from moe_fragment.experts.deferred import Deferred
 from moe_fragment.experts.exchange import Exchange
 from moe_fragment.experts.fetching import Fetching
 from moe_fragment.experts.parallel import ExpertParallel, ParallelPath
@@ -124,6 +125,8 @@ class ExpertPath:
         """Brings other clusters' experts here in training (`exchange: weights`); None where tokens go to them."""
         self.thrift: Thrift | None = None
         """Which trips to other clusters are left out in training; None for none, or where the router sees to it."""
+        self.deferred: Deferred | None = None
+        """Takes the gradients of the experts' weights out of the backward; None where they are part of it."""
         self._exchanges: list[weakref.ref[Exchange]] = []
         """Those whose backward is to come, in order; they live as long as their autograd graphs."""
 

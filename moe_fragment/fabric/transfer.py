@@ -9,14 +9,25 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 import torch
 
 T = TypeVar("T")
+_LOOK_S = 1e-4
+"""How often a wait that may be filled looks whether the accelerator has run out of work."""
+
+
+class Filler(Protocol):
+    """Pieces of work that may be done at any time."""
+
+    def __len__(self) -> int: ...
+
+    def do_one(self) -> None:
+        """Do the next piece."""
 
 
 class Moment:
@@ -28,6 +39,11 @@ class Moment:
         if device is not None and device.type != "cpu":
             self._event = torch.Event(device, enable_timing=True)
             self._event.record()
+
+    @property
+    def has_come(self) -> bool:
+        """Whether it is past."""
+        return self._event is None or self._event.query()
 
     def seconds_to(self, later: Moment) -> float:
         """From here to a later one; waits for it to come."""
@@ -46,6 +62,8 @@ class WaitClock:
     local_s: float = 0.0
     device: torch.device | None = None
     """Where the work is done that waits keep up; None for the host."""
+    filler: Filler | None = None
+    """What is done instead of waiting for a transfer, as long as there is any of it."""
     _queued: list[tuple[Moment, Moment, float | None]] = field(default_factory=list, repr=False)
     """Waits of an accelerator that may be to come, and how long each transfer took; None for a local one."""
 
@@ -60,7 +78,14 @@ class WaitClock:
 
     def wait(self, future: Future[tuple[T, float]]) -> T:
         """Result of a transfer that took so many seconds."""
+        # An accelerator gets one piece at a time: all of them would hold up what comes after the wait.
         before = Moment(self.device)
+        while self.filler and not future.done():
+            if before.has_come:
+                self.filler.do_one()
+                before = Moment(self.device)
+            else:
+                wait([future], _LOOK_S)
         result, took_s = future.result()
         self._felt(before, took_s)
         return result

@@ -50,6 +50,8 @@ class Candidate:
     """Parts of a micro-batch that take turns while tokens travel."""
     ahead: bool = False
     """Whether a forward runs in the waits of the backward before it."""
+    defer: int = 0
+    """Layers of a micro-batch whose experts may put off their weights' gradients."""
     row_codec: str = "bf16"
     """How dispatched and combined rows are encoded, as ``wire`` writes it."""
     zero: Literal[0, 1, 2, 3] = 1

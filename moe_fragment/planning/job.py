@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Literal
 
-from pydantic import model_validator
+from pydantic import Field, model_validator
 
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.schema import Count, FieldError, Positive, Section, Share
@@ -46,6 +46,8 @@ class Job(Section):
     """What that comes to on one fleet, by source and target; `trips.in_bytes` sets it."""
     ahead: bool = False
     """Whether plans have forwards run ahead wherever they can, as a recipe has it."""
+    defer: int = Field(default=0, ge=0)
+    """Likewise, of how many layers experts put off their weights' gradients."""
     groups: tuple[Count, Count] = (1, 1)
     """Groups of experts, and from how many of them a token chooses: `n_group` and `topk_group` of a recipe's model."""
     checkpoint_every: Count = 100

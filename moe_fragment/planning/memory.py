@@ -230,16 +230,19 @@ class _Rank:
         experts = own(alone, dtype, turned=float(self.job.optimizer == "muon"))
         logits = (self.item + 8.0) * self.tokens * self.job.model.vocab_size if stage.is_last else 0.0
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 sums gradients in one buffer, and steps with another
+        late = 0.0
+        if self.candidate.defer and not self.candidate.local_parallel:
+            late = 4.0 * stage.sparse * self.experts * self.counts.one_expert
         return Memory(
             weights=state.weights,
-            gradients=0.0 if offload and zero > 1 else state.gradients,
+            gradients=(0.0 if offload and zero > 1 else state.gradients) + late,
             masters=0.0 if offload else state.masters,
             optimizer=0.0 if offload else state.moments,
             expert_weights=experts.weights,
             expert_gradients=experts.gradients,
             expert_masters=experts.masters,
             expert_optimizer=experts.moments,
-            activations=self.kept(stage),
+            activations=self.kept(stage) + self.put_off(stage),
             logits=logits,
             exchange_buffers=self.vectors(stage),
             workspace=self.workspace(stage, shared),
@@ -295,6 +298,11 @@ class _Rank:
             return stage.in_flight * (stage.dense * dense + stage.sparse * sparse) + handed_on
         kept = self.tokens * activations.kept_bytes(shape, item) * (stage.dense + stage.sparse)
         return stage.in_flight * kept + max(dense, sparse) + handed_on
+
+    def put_off(self, stage: StageLayers) -> float:
+        """Inputs of experts' products and gradients of their outputs, while their weights' gradients wait."""
+        layers = min(self.candidate.defer, stage.sparse * self.candidate.micro_batches)
+        return layers * self.rows * activations.deferred_row_bytes(self.job.model, self.item)
 
     def vectors(self, stage: StageLayers) -> float:
         """Vectors of one layer on their way; dispatched ones and answers."""

@@ -126,12 +126,11 @@ class Recipe(Section):
                     f"{where}: experts.interleave: ZeRO-3 (cluster {name}) gathers a layer's weights for one part of a "
                     f"micro-batch at a time; use stage 1 or 2, or set train.accumulation for smaller micro-batches"
                 )
-            if self.experts.ahead and (
-                config["zero_optimization"]["stage"] == 3 or pipeline_stages(config) > 1
-            ):
+            reorders = "ahead" if self.experts.ahead else "defer" if self.experts.defer else None
+            if reorders and (config["zero_optimization"]["stage"] == 3 or pipeline_stages(config) > 1):
                 raise ConfigError(
-                    f"{where}: experts.ahead: cluster {name} runs ZeRO-3 or a pipeline, which have their own order of "
-                    f"forwards and backwards; use stage 1 or 2, or experts.interleave in a pipeline"
+                    f"{where}: experts.{reorders}: cluster {name} runs ZeRO-3 or a pipeline, which have their own "
+                    f"order of forwards and backwards; use stage 1 or 2, or experts.interleave in a pipeline"
                 )
             if offloads(config) and self.local_shares(topology, name) is not None:
                 raise ConfigError(

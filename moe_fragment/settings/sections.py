@@ -91,6 +91,9 @@ class ExpertsConfig(Section):
     ahead: bool = False
     """Whether the next micro-batch goes forward while the gradients of this one are on their way.
     Under ZeRO 1 and 2, without a pipeline. Default off."""
+    defer: int = Field(default=0, ge=0, strict=True)
+    """Of how many layers of a micro-batch experts may put off the gradients of their weights, to compute them where a
+    rank would wait for tokens or for the trunk's sum. Under ZeRO 1 and 2, without a pipeline. Default 0."""
     local_parallel: bool | dict[str, list[Annotated[float, Field(gt=0, allow_inf_nan=False)]]] = False
     """Whether a cluster's experts are spread over its ranks, each on one, and tokens travel inside the cluster too;
     otherwise every rank has all of them. Or: cluster to its ranks' shares of the experts, relative to each other. In a
@@ -113,7 +116,11 @@ class ExpertsConfig(Section):
 
     @model_validator(mode="after")
     def _waits(self) -> ExpertsConfig:
-        for field, is_on in (("interleave", self.interleave > 1), ("ahead", self.ahead)):
+        for field, is_on in (
+            ("interleave", self.interleave > 1),
+            ("ahead", self.ahead),
+            ("defer", self.defer),
+        ):
             if is_on and self.exchange != "tokens":
                 raise FieldError(
                     field, f"has no effect with exchange: {self.exchange}, where no token is waited for"

@@ -10,7 +10,7 @@ like exact sums, as C - 1 encoded vectors would be more than that. Trunk copies 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
@@ -61,12 +61,15 @@ class GradientSync:
         """What the last step on this gateway lost: squared L2 norms of what the codec lost and of what it was given;
         with error feedback also of what that adds to the next step, and of this step's gradient."""
 
-    def reduce(self, flats: Sequence[torch.Tensor], *, seed: int = 0) -> float:
+    def reduce(
+        self, flats: Sequence[torch.Tensor], *, seed: int = 0, meanwhile: Callable[[], None] = lambda: None
+    ) -> float:
         """Sum this rank's runs over the clusters, in place.
 
         Args:
             flats: 1-D buffers the runs point into, any device.
             seed: of stochastic rounding.
+            meanwhile: called once on every rank while the vector travels; it leaves these runs alone.
 
         Returns:
             the squared L2 norm of the summed interval on gateways (in fp64, the same on every cluster), else 0; not a
@@ -76,25 +79,29 @@ class GradientSync:
         squared = 0.0
         if self._fabric.is_gateway:
             if self._codec is None or self._wire is not None:
-                interval = self._summed(interval)
+                interval = self._summed(interval, meanwhile)
             else:
-                interval = self._encoded(interval, seed)
+                interval = self._encoded(interval, seed, meanwhile)
             squared = square_norm(interval)
+        else:
+            meanwhile()
         self._vector.distribute(interval, flats)
         return squared
 
-    def _summed(self, interval: torch.Tensor) -> torch.Tensor:
+    def _summed(self, interval: torch.Tensor, meanwhile: Callable[[], None]) -> torch.Tensor:
         among = self._fabric.here(self.among)
         if self._butterfly:
-            self._fabric.collective(butterfly, interval, "trunk", among).wait()
-            return interval
-        if self._wire is not None:
-            lost = interval - interval.to(self._wire)
-            self.codec_loss = square_norm(lost), square_norm(interval), 0.0, 0.0
-        self._fabric.collective(all_reduce, interval, "trunk", among, self._wire).wait()
+            transfer = self._fabric.collective(butterfly, interval, "trunk", among)
+        else:
+            if self._wire is not None:
+                lost = interval - interval.to(self._wire)
+                self.codec_loss = square_norm(lost), square_norm(interval), 0.0, 0.0
+            transfer = self._fabric.collective(all_reduce, interval, "trunk", among, self._wire)
+        meanwhile()
+        transfer.wait()
         return interval
 
-    def _encoded(self, interval: torch.Tensor, seed: int) -> torch.Tensor:
+    def _encoded(self, interval: torch.Tensor, seed: int, meanwhile: Callable[[], None]) -> torch.Tensor:
         codec, fabric = self._codec, self._fabric
         assert codec is not None
         seed = seed * fabric.clusters + fabric.cluster
@@ -109,6 +116,7 @@ class GradientSync:
         transfer = fabric.collective(all_gather, sent, "trunk", among)
         if payload is not None:
             self.codec_loss = self._lost(codec, payload, interval)  # while it travels
+        meanwhile()
         ok, payloads = transfer.wait()
         if not ok:
             return interval

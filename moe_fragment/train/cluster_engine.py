@@ -69,7 +69,7 @@ class ClusterEngine:
         self.deepspeed = engine
         self.module = model
         self.local_experts = local_experts
-        self._turns = turns
+        self.turns = turns
         self._ahead: Ahead[Losses] | None = Ahead(self.device) if ahead else None
         self.matrices = matrices
 
@@ -112,7 +112,7 @@ class ClusterEngine:
 
         def forward(index: int) -> Losses:
             with self.fragmented.micro_batch(index, counted=not batches[index].filler):
-                return micro_batch_losses(self.deepspeed, batches[index].to(self.device), turns=self._turns)
+                return micro_batch_losses(self.deepspeed, batches[index].to(self.device), turns=self.turns)
 
         def backward(index: int, losses: Losses) -> None:
             nonlocal tokens

@@ -66,10 +66,14 @@ class LocalExperts:
         buffer, part = self._parts[name]
         return buffers[buffer].detach()[part]
 
+    def gradient(self, name: str) -> torch.Tensor:
+        """What has been collected for a stack, flat."""
+        return self._part(self.gradients, name)
+
     def _collector(self, name: str) -> object:
         def collect(parameter: torch.Tensor) -> None:
             assert parameter.grad is not None
-            self._part(self.gradients, name).add_(parameter.grad.reshape(-1))
+            self.gradient(name).add_(parameter.grad.reshape(-1))
             parameter.grad = None
 
         return collect

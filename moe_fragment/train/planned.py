@@ -41,6 +41,7 @@ def job_of(recipe: Recipe) -> Job:
             link_bytes=recipe.experts.link_bytes and float(recipe.experts.link_bytes),
             link_share=recipe.experts.link_share,
             ahead=recipe.experts.ahead,
+            defer=recipe.experts.defer,
         )
     except ValidationError as error:
         raise ConfigError(explain(error, recipe.name)) from None

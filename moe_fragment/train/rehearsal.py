@@ -130,6 +130,7 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         exchange_every=recipe.experts.exchange_every,
         interleave=recipe.experts.interleave,
         ahead=recipe.experts.ahead,
+        defer=recipe.experts.defer,
         row_codec=job.dtype,
         zero=deepspeed.get("zero_optimization", {}).get("stage", 0),
         stages=recipe.stages,

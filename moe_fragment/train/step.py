@@ -4,7 +4,7 @@ The order, the same on every rank of every cluster:
 
 1. begin with the other clusters, and meet them first if the last step failed;
 2. forward and backward of all micro-batches, tokens exchanged in every MoE layer; DeepSpeed reduces inside the cluster;
-3. under a gradient strategy, sum the trunk's gradient over the clusters;
+3. under a gradient strategy, sum the trunk's gradient over the clusters; meanwhile, what experts have put off;
 4. verdict: outcome, token counts, losses and squared norms of every cluster;
 5. all step, or all discard: a failed step is run again with the same data, a
    step with non-finite numbers (or without a single loss-bearing token) is given up.
@@ -27,6 +27,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 import torch
@@ -38,6 +39,7 @@ from moe_fragment.train.arriving_apart import ArrivalsApart
 from moe_fragment.train.balance import RouterBalance
 from moe_fragment.train.budget import Budget
 from moe_fragment.train.cluster_engine import ClusterEngine, StageTimes
+from moe_fragment.train.late_gradients import LateGradients
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.syncing import FleetSync, expert_holders
 from moe_fragment.train.zero import Shard, ZeroShards
@@ -99,6 +101,8 @@ class Stepper:
         exchange_tokens: whether tokens meet other clusters' experts, whichever of them travel.
         exchange_every: steps from one in which they do to the next.
         router_bias_update_rate: see `RouterBalance`.
+        defer: layers whose experts may put off their weights' gradients (`experts.defer`); not under ZeRO-3 or
+            in a pipeline.
     """
 
     def __init__(
@@ -112,6 +116,7 @@ class Stepper:
         exchange_tokens: bool = True,
         exchange_every: int = 1,
         router_bias_update_rate: float | None = None,
+        defer: int = 0,
     ) -> None:
         self.engine = engine
         self.fabric = fabric
@@ -120,6 +125,7 @@ class Stepper:
         fragmented = engine.fragmented
         sync = sync or SyncConfig()
         self.shards = ZeroShards(engine, fragmented, fabric.cluster_gather, equal_copies=sync.is_gradient)
+        self._late = LateGradients(self.shards, fabric.clock, defer) if defer else None
         self.statistics = fragmented.statistics
         self._expected_tokens = max(1, expected_tokens)
         self._clip_norm = clip_norm
@@ -180,7 +186,8 @@ class Stepper:
             if len(batches) != self.engine.accumulation:
                 raise ValueError(f"expected {self.engine.accumulation} micro-batches, got {len(batches)}")
             self.balance.begin_step()
-            sums = self.engine.run(batches, self._expected_tokens)
+            with nullcontext() if self._late is None else self._late.filling_waits():
+                sums = self.engine.run(batches, self._expected_tokens)
             flats = self.shards.gradients()
             for flat in flats[: self.shards.num_zero_flats]:
                 flat.mul_(self.engine.width)  # DeepSpeed averaged over the ranks
@@ -271,12 +278,18 @@ class Stepper:
         """Squared norms: of the whole trunk after its sum over the fleet, and of this rank's expert elements. Under a
         parameter strategy: of what only this cluster's tokens train, and of this rank's elements of the rest.
         """
+
+        def complete() -> None:
+            if self._late is not None:
+                self._late.add_to(flats)
+
         self.sync.align(flats)
         if not self.sync.trunk_is_global:
+            complete()
             own = torch.tensor([_square(flats, self._own)], dtype=torch.float64)
             return float(self.fabric.cluster_sum(own)), _square(flats, self._visited)
         intervals = torch.zeros(len(self.fabric.gateways), dtype=torch.float64)
-        square = self.sync.reduce(flats, step=number)
+        square = self.sync.reduce(flats, step=number, meanwhile=complete)
         if self.fabric.is_gateway:
             intervals[self.fabric.lane.layout.rail] = square
         return sum(self.fabric.cluster_sum(intervals).tolist()), _square(flats, self._normed)

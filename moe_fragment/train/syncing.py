@@ -262,16 +262,20 @@ class FleetSync:
         if self._mirrored is not None:
             self._mirrored.distribute(self._mirrored.collect(flats), flats)
 
-    def reduce(self, flats: Sequence[torch.Tensor], *, step: int) -> float:
-        """Sum gradients in place under a gradient strategy.
+    def reduce(
+        self, flats: Sequence[torch.Tensor], *, step: int, meanwhile: Callable[[], None] = lambda: None
+    ) -> float:
+        """Sum gradients in place under a gradient strategy; `meanwhile` may complete those of experts, while the
+        trunk's travel.
 
         Returns:
             the squared norm of this gateway's interval of the trunk's sum; 0 on other ranks.
         """
-        squares = [
-            sync.reduce(flats, seed=step * len(self.gradients) + at) for at, sync in enumerate(self.gradients)
-        ]
-        return squares[0]
+        first = step * len(self.gradients)
+        square = self.gradients[0].reduce(flats, seed=first, meanwhile=meanwhile)
+        for seed, sync in enumerate(self.gradients[1:], first + 1):
+            sync.reduce(flats, seed=seed)
+        return square
 
     def settle(self, committed: bool) -> None:
         """End a step of a gradient strategy. No collective."""

@@ -92,6 +92,7 @@ class Trained:
             expected_tokens=train.batch * recipe.data.sequence_length,
             clip_norm=train.clip_norm,
             sync=sync,
+            defer=recipe.experts.defer,
             exchange_tokens=recipe.experts.exchange != "local",
             exchange_every=recipe.experts.exchange_every,
             router_bias_update_rate=recipe.model.router_bias_update_rate,

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import copy
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 import torch
 
+from moe_fragment.experts.deferred import Deferred
 from moe_fragment.experts.interface import experts
 from moe_fragment.models.fragment import expert_layers
 from tests.fleet.models import EXPERTS, HIDDEN, build
@@ -34,10 +36,11 @@ def looped(module: Any, hidden_TD: torch.Tensor, slots_TK: torch.Tensor, weights
     return total_TD
 
 
+@pytest.mark.parametrize("defers", [False, True])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("busy", BUSY)
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
-def test_experts_without_tokens(device: str, busy: str, dtype: torch.dtype) -> None:
+def test_experts_without_tokens(device: str, busy: str, dtype: torch.dtype, defers: bool) -> None:
     """Outputs and all gradients are those of a loop; without a token an expert's gradient is exactly zero."""
     module = expert_layers(build("qwen3"))[0].module.to(device, dtype)
     generator = torch.Generator().manual_seed(0)
@@ -47,15 +50,20 @@ def test_experts_without_tokens(device: str, busy: str, dtype: torch.dtype) -> N
     weights_TK = torch.rand(TOKENS, 2, generator=generator).to(device, dtype)
     gradient_TD = torch.randn(TOKENS, HIDDEN, generator=generator).to(device)
 
-    def run(compute: Any, dtype: torch.dtype) -> list[torch.Tensor]:
+    def run(compute: Any, dtype: torch.dtype, defers: bool = False) -> list[torch.Tensor]:
         own = copy.deepcopy(module).to(dtype)
         inputs = [tensor.to(dtype, copy=True).requires_grad_() for tensor in (hidden_TD, weights_TK)]
-        output = compute(own, inputs[0], slots_TK, inputs[1])
+        late = {stack: torch.zeros_like(stack).float() for stack in (own.gate_up_proj, own.down_proj)}
+        deferred = Deferred(2, late.__getitem__)
+        with deferred.of(own) if defers else nullcontext():
+            output = compute(own, inputs[0], slots_TK, inputs[1])
         output.backward(gradient_TD.to(dtype))
-        return [output, *(tensor.grad for tensor in (*inputs, own.gate_up_proj, own.down_proj))]
+        deferred.do_all()
+        stacks = [total if stack.grad is None else stack.grad for stack, total in late.items()]
+        return [output, *(tensor.grad for tensor in inputs), *stacks]
 
     for _ in range(3):  # freed memory with numbers in it is what a kernel that writes nothing leaves
-        found = run(experts, dtype)
+        found = run(experts, dtype, defers)
     idle = [expert for expert in range(EXPERTS) if not (slots_TK == expert).any()]
     for ours, exact in zip(found, run(looped, torch.float64), strict=True):
         tolerance = 1e-5 if dtype == torch.float32 else 2e-2

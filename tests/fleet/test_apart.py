@@ -29,6 +29,7 @@ SCENARIOS = {
     "tokens in every third step": Scenario(
         sizes=(2, 1), sync=DILOCO, layout="scattered", exchange_every=3, steps=10
     ),
+    "deferred": Scenario(sizes=(2, 1), sync=DILOCO, layout="scattered", exchange_every=2, defer=1, steps=10),
     "local, replicated": Scenario(
         sizes=(2, 1), sync=DILOCO, layout="replicated", exchange="local", zero="zero3-fp32", steps=10
     ),
@@ -222,9 +223,10 @@ def test_butterfly_gradients_equal_the_all_reduce(fleets: Fleets) -> None:
     assert max(abs(one - other) for one, other in zip(found.losses, exact.losses, strict=True)) < 1e-5
 
 
-def test_replicated_experts_under_a_gradient_strategy(fleets: Fleets) -> None:
+@pytest.mark.parametrize("defer", [0, 2])
+def test_replicated_experts_under_a_gradient_strategy(fleets: Fleets, defer: int) -> None:
     """Experts 1 and 6 on both clusters: gradients are summed over the copies, and the run is one process's."""
-    scenario = Scenario(sizes=(2, 1), layout="hot", steps=12)
+    scenario = Scenario(sizes=(2, 1), layout="hot", steps=12, defer=defer)
     histories = fleets(2, 1).run(train, scenario)
     alone = reference(scenario)
     assert max(abs(a - b) for a, b in zip(histories[0][0].losses, alone.losses, strict=True)) < 1e-5

@@ -1,4 +1,4 @@
-"""Parts of a micro-batch that take turns, and forwards that take turns with backwards."""
+"""What fills waits: parts of a micro-batch, forwards beside backwards, gradients of weights that are put off."""
 
 from __future__ import annotations
 
@@ -43,6 +43,15 @@ CASES = {
     "2-ahead-spread-experts": Scenario(
         sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, ahead=True
     ),
+    "2-deferred": Scenario(model="fragment", accumulation=2, interleave=2, ahead=True, defer=2),
+    "2-deferred-zero2-recomputed": Scenario(
+        sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, checkpointing=True, defer=1
+    ),
+    "2-deferred-starved": Scenario(sizes=(2, 2), share="idle", steered="starved", defer=9),
+    "2-deferred-no-experts": Scenario(sizes=(2, 1), layout="none", defer=1),
+    "2-deferred-spread-experts": Scenario(
+        sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, ahead=True, defer=1
+    ),
 }
 
 
@@ -85,11 +94,14 @@ def test_at_stage_0_too(fleets: Fleets, ahead: bool) -> None:
         ("zero1-fp32", "local", "has no effect"),
     ],
 )
-def test_where_no_forward_can_run_ahead(tmp_path: Path, zero: str, exchange: str, said: str) -> None:
-    experts = {"exchange": exchange, "ahead": True}
+@pytest.mark.parametrize(("field", "value"), [("ahead", True), ("defer", 2)])
+def test_where_the_order_of_work_is_not_ours(
+    tmp_path: Path, zero: str, exchange: str, said: str, field: str, value: int
+) -> None:
+    experts = {"exchange": exchange, field: value}
     recipe = recipe_for(tmp_path, sizes=(2, 2), zero=zero, sections={"experts": experts}, accumulation=2)
     (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
-    with pytest.raises(ConfigError, match=f"experts.ahead: .*{said}"):
+    with pytest.raises(ConfigError, match=f"experts.{field}: .*{said}"):
         Recipe.load(tmp_path / "recipe.yaml")
 
 
@@ -111,3 +123,21 @@ def test_ahead_changes_no_bit(fleets: Fleets, tmp_path: Path) -> None:
         fleets(1, 1).run(train, recipe)
         states.append(state_of(tmp_path, recipe, 5))
     assert_same_bits(*states)
+
+
+def test_no_bit_depends_on_when_deferred_gradients_are_computed(fleets: Fleets, tmp_path: Path) -> None:
+    """Of a launched step in bf16 with an encoded trunk; the moments are those of one that puts off nothing."""
+    states = []
+    for defer in (0, 1, 9):
+        sections = {"experts": {"defer": defer, "ahead": True}, "sync": {"codec": "int8"}}
+        recipe = recipe_for(
+            tmp_path, name=f"defer-{defer}", zero="zero1-bf16", sections=sections, accumulation=2, steps=1
+        )
+        fleets(2, 1).run(train, recipe)
+        states.append(state_of(tmp_path, recipe, 1))
+    plain, soon, late = states
+    assert_same_bits(soon, late)
+    moments = [name for name in plain if " exp_avg " in name and "#" in name]
+    assert any(plain[name].any() for name in moments)
+    for name in moments:
+        assert (late[name] - plain[name]).norm() <= 1e-2 * plain[name].norm(), name

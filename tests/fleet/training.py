@@ -62,6 +62,7 @@ class Scenario:
     exchange_every: int = 1
     interleave: int = 1
     ahead: bool = False
+    defer: int = 0
     rows: str = "exact"
     parallel: tuple[tuple[float, ...], ...] = ()
     """Of each cluster's ranks, their shares of its experts; none where each rank holds them all."""
@@ -217,6 +218,7 @@ def start(rank: Rank, scenario: Scenario) -> Stepper:
         sync=SyncConfig(**scenario.sync),
         exchange_tokens=scenario.exchange != "local",
         exchange_every=scenario.exchange_every,
+        defer=scenario.defer,
     )
 
 

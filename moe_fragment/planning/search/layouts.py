@@ -69,7 +69,7 @@ class Layouts:
         key = (
             number,
             (c.strategy, c.replicated, c.fragments, c.codec, c.exchange, c.row_codec),
-            (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel),
+            (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel, c.defer),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
             # Its layers; it serves the syncer.
             part_of(self._job.model, c, cluster) if c.strategy == "pipeline" else cluster == 0,

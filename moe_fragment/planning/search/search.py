@@ -246,10 +246,16 @@ class Search:
         for layout in self.layouts.best(fleet, start, every=len(self._fleet.sites) == 1):
             even = self._even(fleet, layout)
             if even.exchange == "tokens" and len(fleet.sites) > 1 and even.zero < 3:
-                ahead = self._job.ahead and even.stages == 1
-                yield replace(even, interleave=self._parts(fleet, even), ahead=ahead)
-            else:
-                yield even
+                even = replace(even, interleave=self._parts(fleet, even))
+                if even.stages == 1:
+                    even = self._deferring(fleet, replace(even, ahead=self._job.ahead))
+            yield even
+
+    def _deferring(self, fleet: Fleet, candidate: Candidate) -> Candidate:
+        """With the job's `defer`, if there is room for it."""
+        wanted = replace(candidate, defer=self._job.defer)
+        fits = not wanted.defer or math.isfinite(self.layouts.slowest_s(fleet, wanted))
+        return wanted if fits else candidate
 
     def _parts(self, fleet: Fleet, candidate: Candidate) -> int:
         """In how many parts a micro-batch can take turns: the sequences that it has on every rank, up to `TURNS`."""

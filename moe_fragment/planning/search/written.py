@@ -190,6 +190,8 @@ def _experts(row: Planned) -> dict[str, Any]:
         found["interleave"] = c.interleave
     if c.ahead:
         found["ahead"] = True
+    if c.defer:
+        found["defer"] = c.defer
     if exchange == "tokens":
         if row.job.link_bytes:
             found["link_bytes"] = f"{row.job.link_bytes:.0f} B"

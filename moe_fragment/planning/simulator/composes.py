@@ -61,7 +61,10 @@ def check(job: Job, candidate: Candidate) -> None:
     if candidate.interleave > 1 and (exchange != "tokens" or candidate.zero == 3):
         why = f"with {exchange}" if exchange != "tokens" else "with ZeRO-3"
         raise FieldError("interleave", f"expected 1 {why}, got {candidate.interleave}")
-    if candidate.ahead and (exchange != "tokens" or candidate.zero == 3 or candidate.stages > 1):
-        raise FieldError("ahead", "expected tokens that travel, without ZeRO-3 or a pipeline")
+    for field in ("ahead", "defer"):
+        if getattr(candidate, field) and (
+            exchange != "tokens" or candidate.zero == 3 or candidate.stages > 1
+        ):
+            raise FieldError(field, "expected tokens that travel, without ZeRO-3 or a pipeline")
     if candidate.exchange_every > 1 and exchange not in ("tokens", "weights"):
         raise FieldError("exchange_every", f"expected 1 with {exchange}, got {candidate.exchange_every}")

@@ -12,6 +12,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.ahead import InOrder, paired
 from moe_fragment.planning.simulator.chain import Chain
 from moe_fragment.planning.simulator.composes import ASYNCHRONOUS, GRADIENT, PARAMETER
+from moe_fragment.planning.simulator.deferred import PutOff, without_weights
 from moe_fragment.planning.simulator.fast import Fast
 from moe_fragment.planning.simulator.links import Links, Messages, ticks
 from moe_fragment.planning.simulator.passes import passes
@@ -23,6 +24,7 @@ from moe_fragment.settings.strategies import STRATEGIES
 
 VERDICT_BYTES = 40
 """Size of a verdict, per rail: how it went, and four numbers."""
+_PUT_OFF = "experts: backward of parameters"
 
 
 class StepState(NamedTuple):
@@ -67,6 +69,10 @@ class Simulator:
             exchanges: self._engine(exchanges, trace, plain=plain or trace is not None)
             for exchanges in {False, candidate.exchange != "local"}
         }
+        self._put_off = {
+            exchanges: PutOff(self.traffic, candidate, fleet, exchanges=exchanges)
+            for exchanges in (self._engines if candidate.defer else ())
+        }
         self._departures = departures(candidate)
         self._known: dict[tuple[object, ...], tuple[np.ndarray, np.ndarray, np.ndarray, float]] = {}
         self._remembers = not plain and trace is None
@@ -106,6 +112,8 @@ class Simulator:
 
     def _engine(self, exchanges: bool, trace: Trace | None, *, plain: bool) -> InOrder | Chain:
         traffic, batches, links = self.traffic, self.candidate.micro_batches, self.links
+        if self.candidate.defer:
+            traffic = without_weights(traffic)
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
         if self.candidate.strategy == "pipeline":
             return Chain(stages, self.candidate, links, traffic.hop_s, traffic.handed, trace)
@@ -131,15 +139,21 @@ class Simulator:
 
     def step(self, index: int) -> None:
         """Run step ``index``, counted from 0."""
+        begun = self.now
         self._micro_batches(self.exchanges(index))
+        left_s = self._catch_up(self.exchanges(index), begun)
         before = self.now
         self.now = self.now + self.traffic.local_s
         self._spent("local", before)
-        before = self.now
+        before = self.now + left_s
+        if self.candidate.defer and self.links.trace is not None:
+            self.links.trace.work(_PUT_OFF, 0, self.now, before)
         if self.candidate.strategy in (*GRADIENT, "pipeline"):
             for messages, work in zip(self._parts, self._work_s, strict=True):
                 self.now = self.now + work
                 self._reduce(messages)
+                self.now = np.maximum(self.now, before + self._work_s[0])
+        self.now = np.maximum(self.now, before)
         self._spent("sync", before)
         if not self.drifts:
             self._agree()
@@ -182,6 +196,17 @@ class Simulator:
             if not alone:
                 links.free[0] = first + free
         self.waits["exchange"] += known[3] / len(self.traffic.layers)
+
+    def _catch_up(self, exchanges: bool, begun: np.ndarray) -> np.ndarray | float:
+        """Count what experts have put off in the micro-batches just run; returns [C] seconds that are left of it."""
+        if not self.candidate.defer:
+            return 0.0
+        before = self.now
+        filled_s, on_top_s, left_s = self._put_off[exchanges].split(before - begun)
+        self.waits["exchange"] -= float(filled_s.mean())
+        self.now = before + on_top_s
+        self._show(_PUT_OFF, before)
+        return left_s
 
     def _run(self, exchanges: bool) -> tuple[np.ndarray, float]:
         """Run the micro-batches of a step: [C] when they are done, and seconds waited, summed over stages."""

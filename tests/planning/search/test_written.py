@@ -33,7 +33,9 @@ def test_rows_stay_as_they_are_if_tokens_travel(tmp_path: Path, exchange: Any, r
 
 
 @pytest.mark.parametrize("exchange", ["tokens", "local"])
-@pytest.mark.parametrize("setting", ["link_share=0.5", "link_bytes=2MB", "home_bias=1", "ahead=true"])
+@pytest.mark.parametrize(
+    "setting", ["link_share=0.5", "link_bytes=2MB", "home_bias=1", "ahead=true", "defer=2"]
+)
 def test_so_does_all_else_about_their_trips(tmp_path: Path, exchange: Any, setting: str) -> None:
     recipe = Recipe.load("many-experts", [f"experts.{setting}"])
     sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))

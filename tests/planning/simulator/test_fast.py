@@ -63,6 +63,8 @@ CASES: list[tuple[dict[str, object], dict[str, object]]] = [
     ({"strategy": "allreduce", "micro_batches": 8}, {"rate": 1e7}),
     ({"strategy": "allreduce", "micro_batches": 4, "interleave": 2}, {"rate": 1e8}),
     ({"strategy": "allreduce", "micro_batches": 4, "interleave": 2, "ahead": True}, {"rate": 1e8}),
+    ({"strategy": "allreduce", "micro_batches": 2, "ahead": True, "defer": 2}, {"rate": 1e8}),
+    ({"strategy": "diloco", "every": 4, "exchange_every": 2, "defer": 1}, {"rate": 1e9}),
     ({"strategy": "butterfly", "stages": 4, "micro_batches": 8, "interleave": 4}, {"rate": 1e9}),
     ({"strategy": "butterfly", "stages": 4, "micro_batches": 8}, {"rate": 1e7}),
     ({"strategy": "diloco", "every": 5, "stages": 2, "micro_batches": 16}, {"rate": 1e8}),
@@ -137,3 +139,26 @@ def test_ahead_a_step_takes_the_longer_of_computing_and_transfer(ratio: float) -
     assert same == pytest.approx(sent)
     assert with_s == pytest.approx(max(1, ratio) * computing_s, rel=0.03)
     assert (without_s > 1.08 * with_s) == (ratio == 0.9)
+
+
+@pytest.mark.parametrize("ratio", [1e-6, 0.6, 3.0])
+def test_what_is_deferred_fills_waits_and_is_not_lost(ratio: float) -> None:
+    job = Job(model={**SHAPE, "first_k_dense": 0, "vocab_size": 64}, sequence_length=128, batch=9216)
+    how = Candidate(strategy="allreduce", batches=(3072,) * 3, pinned=(8,) * 3, micro_batches=2)
+
+    def step(rate: float, defer: int) -> Simulator:
+        simulator = Simulator(job, fleet_of(rate=rate, uneven=False), replace(how, defer=defer))
+        simulator.step(0)
+        return simulator
+
+    def busy_s(simulator: Simulator) -> float:
+        return simulator.now.mean() - sum(simulator.waits.values())
+
+    free = step(1e15, 0)
+    computing_s, sent = free.now.max(), free.links.sent.max()
+    plain, deferring = (step(sent / (ratio * computing_s), defer) for defer in (0, 2))
+    assert busy_s(deferring) == pytest.approx(busy_s(plain))
+    assert min(deferring.waits.values()) >= 0
+    assert max(busy_s(plain), ratio * computing_s) <= deferring.now.max() <= plain.now.max()
+    assert (plain.now.max() - deferring.now.max() > 0.05 * computing_s) == (ratio > 0.1)
+    assert deferring.traffic.memory[0].total > plain.traffic.memory[0].total
