@@ -37,9 +37,9 @@ from benchmarks.training import (
 WAYS: dict[str, dict[str, Any]] = {
     "one by one": {},
     "turns": {"interleave": 4},
-    "deferred": {"interleave": 4, "defer": 2},
+    "deferred": {"interleave": 4, "defer": 4},
     "ahead": {"interleave": 4, "ahead": True},
-    "all three": {"interleave": 4, "ahead": True, "defer": 2},
+    "all three": {"interleave": 4, "ahead": True, "defer": 4},
     "stay": {"stays": True},
 }
 """Arguments of `build_fragmented`."""

@@ -122,7 +122,6 @@ def build_fragmented(
     rows: str = "exact",
     stays: bool = False,
     replicated: bool = False,
-    apart: bool = False,
     chain: Any = None,
 ) -> int:
     """Model, engine and stepper of this package; returns the parameters of the whole model.
@@ -137,13 +136,11 @@ def build_fragmented(
         interleave, ahead, defer, rows: of the recipe's `experts`.
         stays: whether tokens use the experts of their own cluster only.
         replicated: whether every cluster has all experts, so that tokens need not travel.
-        apart: whether steps are those between two merges of a DiLoCo, which sum no gradient.
         chain: the `Cut` of a pipeline across the clusters.
     """
     from moe_fragment.placement import place_experts
     from moe_fragment.settings.deepspeed import load_deepspeed_config
     from moe_fragment.settings.rows import ROW_LEVELS
-    from moe_fragment.settings.sync import SyncConfig
     from moe_fragment.train.engine import build_engine
     from moe_fragment.train.step import Stepper
 
@@ -173,9 +170,8 @@ def build_fragmented(
         weight_decay=0.1,
     )
     engine.fragmented.route_locally(stays or replicated or chain is not None)
-    sync = SyncConfig(strategy="diloco" if apart else "allreduce")
     rank.keep["stepper"] = Stepper(
-        engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM, sync=sync, defer=defer
+        engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM, defer=defer
     )
     fleet.forget_peak()
     return parameters
