@@ -67,6 +67,7 @@ experts:
   # rows: half # of the bytes that tokens take between clusters in bf16; or safe: 3/4, deep: 2/5; default exact: unrounded
   # interleave: 4 # parts of a micro-batch that take turns: while the tokens of one travel, another computes; default 1
   # ahead: true # the next micro-batch goes forward while the gradients of this one travel; default false
+  # defer: 4 # layers whose experts compute their weights' gradients later, where a rank would wait; default 0
   # local_parallel: true # spread a cluster's experts over its ranks; default false: every rank has all of them
 
 sync: # how the clusters' copies of everything but the experts stay together

@@ -160,5 +160,5 @@ def test_what_is_deferred_fills_waits_and_is_not_lost(ratio: float) -> None:
     assert busy_s(deferring) == pytest.approx(busy_s(plain))
     assert min(deferring.waits.values()) >= 0
     assert max(busy_s(plain), ratio * computing_s) <= deferring.now.max() <= plain.now.max()
-    assert (plain.now.max() - deferring.now.max() > 0.05 * computing_s) == (ratio > 0.1)
+    assert (plain.now.max() - deferring.now.max() > 0.02 * computing_s) == (ratio > 0.1)
     assert deferring.traffic.memory[0].total > plain.traffic.memory[0].total
