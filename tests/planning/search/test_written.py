@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.planning import plan
+from moe_fragment.planning import Job, plan
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.search.planned import planned
 from moe_fragment.planning.search.written import write_recipe
@@ -43,3 +43,13 @@ def test_so_does_all_else_about_their_trips(tmp_path: Path, exchange: Any, setti
     written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
     like, field = recipe if exchange == "tokens" else Recipe.load("many-experts"), setting.partition("=")[0]
     assert getattr(written.experts, field) == getattr(like.experts, field)
+
+
+@pytest.mark.parametrize(("defer", "kept"), [(2, 2), (48, 0)])
+def test_experts_defer_only_where_there_is_room(defer: int, kept: int) -> None:
+    job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=256, defer=defer)
+    sites = fleet(site("a", ranks=16), site("b", ranks=16))
+    rows = plan(job, sites, strategies=["allreduce"], exchange=["tokens"], together=True).rows
+    assert {row.candidate.defer for row in rows if row.candidate.zero < 3 and row.candidate.stages == 1} == {
+        kept
+    }
