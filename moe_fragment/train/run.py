@@ -263,7 +263,11 @@ class ClusterRun:
                 )
         self.position.step += 1
         self.position.consumed += self._pacing.shares(report.reading)[self._place.index]
-        report, syncs = self._sync(report)
+        try:
+            report, syncs = self._sync(report)
+        except FleetError:  # the step is saved all the same, and no later life takes it again
+            self._recorder.step(self.position.step, report, [])
+            raise
         computed_s = self._recorder.step(self.position.step, report, syncs)
         self._pacing.measured(computed_s)
         self._look_who_is_gone(self.position.step - 1)
@@ -393,9 +397,8 @@ class ClusterRun:
             syncs = self._last_sync(tokens)
         else:
             syncs = self.trained.stepper.sync.after_step(
-                self.position.step, tokens, read=self.position.consumed
+                self.position.step, tokens, read=self.position.consumed, tell=self._journal.syncs
             )
-            self._journal.syncs(syncs, self.position.step)
             balance = self.trained.stepper.balance
             merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
             if balance.drifts and merged and not self._recipe.sync.is_asynchronous:
@@ -413,8 +416,9 @@ class ClusterRun:
         syncs: list[SyncReport] = []
         for _ in range(self._recipe.fabric.max_retries + 1):
             self._come_together(last=True)
-            batch = self.trained.stepper.sync.after_step(self.position.step, tokens, last=True)
-            self._journal.syncs(batch, self.position.step)
+            batch = self.trained.stepper.sync.after_step(
+                self.position.step, tokens, last=True, tell=self._journal.syncs
+            )
             syncs += batch
             failed = [sync.reason for sync in batch if sync.outcome == "failed"]
             if not failed:

@@ -283,18 +283,30 @@ class FleetSync:
             sync.settle(committed)
 
     def after_step(
-        self, step: int, tokens: float, *, read: int | None = None, last: bool = False
+        self,
+        step: int,
+        tokens: float,
+        *,
+        read: int | None = None,
+        last: bool = False,
+        tell: Callable[[Sequence[SyncReport], int], None] = lambda *_: None,
     ) -> list[SyncReport]:
-        """What is due after fleet step `step`, counted from 1; see the strategies' own."""
-        reports = []
-        for index, sync in enumerate(self.rounds):
-            reports += [
-                replace(report, experts=index > 0) for report in sync.after_step(step, tokens, last=last)
-            ]
-        for mixing in self.mixings:
-            reports += mixing.after_step(step)
-        if self.asynchronous is not None:
-            reports += self.asynchronous.after_step(step, tokens, read=read, last=last)
+        """What is due after fleet step `step`, counted from 1; see the strategies' own.
+
+        `tell` gets the reports and the step, also when the experts' merge raises after the trunk's has failed.
+        """
+        reports: list[SyncReport] = []
+        try:
+            for index, sync in enumerate(self.rounds):
+                reports += [
+                    replace(report, experts=index > 0) for report in sync.after_step(step, tokens, last=last)
+                ]
+            for mixing in self.mixings:
+                reports += mixing.after_step(step)
+            if self.asynchronous is not None:
+                reports += self.asynchronous.after_step(step, tokens, read=read, last=last)
+        finally:
+            tell(reports, step)
         return reports
 
     @property

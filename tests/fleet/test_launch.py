@@ -252,7 +252,8 @@ def test_lost_cluster_costs_no_step(home: Path) -> None:
     """The other cluster saves where it stands before it gives up, and says who is missing."""
     quick = {**limits(exchange=4, quorum=6, heartbeat=2), "max_retries": 0, "min_clusters": 2}
     recipe = write(home, "lost", sizes=(1, 1), steps=4000, checkpoint_every=0, fabric=quick)
-    coordinator = Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json")
+    words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", quick["heartbeat_timeout"], "--json")
+    coordinator = Command(home, "moe-fragment", *words)
     address = address_of(coordinator)
     try:
         ada, bob = (one_rank(home, recipe, name, address) for name in ("ada", "bob"))
@@ -292,7 +293,8 @@ def test_cluster_lost_while_a_fragment_is_under_way_gets_its_state_back(home: Pa
     def clusters(address: str) -> list[Command]:
         return [one_rank(home, recipe, name, address) for name in ("ada", "bob")]
 
-    coordinators = [Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json") for _ in range(2)]
+    words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", quick["heartbeat_timeout"], "--json")
+    coordinators = [Command(home, "moe-fragment", *words) for _ in range(2)]
     try:
         ada, bob = clusters(address_of(coordinators[0]))
         # It flies from step 28 to step 48.
@@ -300,6 +302,7 @@ def test_cluster_lost_while_a_fragment_is_under_way_gets_its_state_back(home: Pa
         os.killpg(bob.process.pid, signal.SIGKILL)
         assert ada.ends(90.0) == 1, ada.said
         (saved,) = steps_in(home / "unfinished" / "ada" / "checkpoints")[1:]
+        assert "sync_failed" in set(RunLog(home / "unfinished").events["kind"])
         shutil.rmtree(home / "unfinished" / "bob")
         for command in clusters(address_of(coordinators[1])):
             assert command.ends() == 0, command.said
@@ -309,11 +312,10 @@ def test_cluster_lost_while_a_fragment_is_under_way_gets_its_state_back(home: Pa
             coordinator.ends(10.0)
     log = RunLog(home / "unfinished")
     kinds = {cluster: list(events["kind"]) for cluster, events in log.events.groupby("cluster")}
-    assert "sync_failed" in kinds["ada"], "the kill was to hit a fragment under way"
     assert "healed" in kinds["bob"]
-    assert log.steps.groupby("cluster")["step"].agg(["min", "max"]).to_dict("index") == {
-        "ada": {"min": 1, "max": 96},
-        "bob": {"min": saved + 1, "max": 96},
+    assert log.steps.groupby("cluster")["step"].agg(list).to_dict() == {
+        "ada": [*range(1, 97)],
+        "bob": [*range(saved + 1, 97)],
     }
     assert all(is_merged(home / "unfinished" / name, 96) for name in ("ada", "bob"))
 
