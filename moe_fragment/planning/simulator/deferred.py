@@ -17,7 +17,7 @@ from moe_fragment.planning.simulator.passes import Pass, Work, passes
 from moe_fragment.planning.simulator.plain import Plain
 from moe_fragment.planning.simulator.traffic import LayerTraffic
 
-PRODUCT_SHARE = 0.45
+DEFERRED_SHARE = 0.45
 """Of the time that counts as experts' backward of parameters, the products themselves: a step's time is shared out by
 arithmetic, and has much else in it. Measured on a processor, with the model of `benchmarks.slow_links`."""
 _NOTHING = Pass(before=Work(), layers=0, exchanges=(), tail=Work(), after=Work())
@@ -25,7 +25,7 @@ _NOTHING = Pass(before=Work(), layers=0, exchanges=(), tail=Work(), after=Work()
 
 def without_weights(traffic: LayerTraffic) -> LayerTraffic:
     """What is left in the micro-batches."""
-    kept = np.array([[1.0], [1.0], [1 - PRODUCT_SHARE]])
+    kept = np.array([[1.0], [1.0], [1 - DEFERRED_SHARE]])
     return replace(
         traffic,
         own_rows_s=traffic.own_rows_s * kept,
@@ -39,7 +39,7 @@ class PutOff:
 
     def __init__(self, traffic: LayerTraffic, candidate: Candidate, fleet: Fleet, *, exchanges: bool) -> None:
         rows_s = traffic.own_rows_s + traffic.guest_rows_s if exchanges else traffic.home_rows_s
-        layer_s = PRODUCT_SHARE * rows_s[2]
+        layer_s = DEFERRED_SHARE * rows_s[2]
         self._all_s = candidate.micro_batches * traffic.layers[0][1] * layer_s
         self._most_s = candidate.defer * layer_s
         links = Links(fleet, None)
