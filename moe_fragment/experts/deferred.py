@@ -12,7 +12,7 @@ Legend: P pairs of a token and an expert, E experts, I and O the widths that go 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -40,11 +40,9 @@ class Deferred:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def of(self, module: torch.nn.Module) -> TorchFunctionMode:
-        """Inside, products with the stacks of an experts module leave their weights' gradients to this."""
-        return _Deferring(
-            [getattr(module, name, None) for name in ("gate_up_proj", "up_proj", "down_proj")], self._put_off
-        )
+    def taking(self) -> TorchFunctionMode:
+        """Inside, products with a stack of experts leave their weights' gradients to this."""
+        return _Deferring(self._put_off)
 
     @torch.no_grad()
     def do_one(self) -> None:
@@ -83,9 +81,9 @@ class Deferred:
 class _Deferring(TorchFunctionMode):
     """Finds the products in transformers' experts, whose gates, biases and layouts differ from family to family."""
 
-    def __init__(self, stacks: Sequence[torch.Tensor | None], put_off: Callable[..., None]) -> None:
+    def __init__(self, put_off: Callable[..., None]) -> None:
         super().__init__()
-        self._stacks, self._put_off = stacks, put_off
+        self._put_off = put_off
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
@@ -94,7 +92,7 @@ class _Deferring(TorchFunctionMode):
         if func is torch._grouped_mm and args[0].requires_grad and args[1].requires_grad:
             rows_PI, weight_EIO = args
             parameter = weight_EIO if weight_EIO.is_leaf else weight_EIO._base
-            if any(parameter is stack for stack in self._stacks if stack is not None):
+            if isinstance(parameter, torch.nn.Parameter):
                 put_off = partial(self._put_off, parameter, weight_EIO is not parameter)
                 return _Product.apply(rows_PI, weight_EIO.detach(), kwargs["offs"], put_off)
         return func(*args, **kwargs)

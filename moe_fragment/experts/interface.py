@@ -88,7 +88,7 @@ def cluster_experts(
     `work` is what `ExpertPath.work` says of the slots.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
-    with nullcontext() if path.deferred is None else path.deferred.of(module):
+    with nullcontext() if path.deferred is None else path.deferred.taking():
         if path.local_path is None:
             return experts(module, hidden_TD, slots_TK, weights_TK, *work)
         return path.local_path(hidden_TD, slots_TK, weights_TK, functools.partial(experts, module), work)

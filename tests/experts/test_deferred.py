@@ -36,7 +36,7 @@ def gradients(module: Any, room: int, *, of_inputs: bool = True) -> tuple[list[t
     late = {parameter: torch.zeros_like(parameter) for parameter in module.parameters()}
     deferred, waiting = Deferred(room, late.__getitem__), []
     for seed in range(3):
-        with deferred.of(module):
+        with deferred.taking():
             loss = loss_of(module, seed, of_inputs=of_inputs)
         loss.backward()
         waiting.append(len(deferred))

@@ -55,7 +55,7 @@ def test_experts_without_tokens(device: str, busy: str, dtype: torch.dtype, defe
         inputs = [tensor.to(dtype, copy=True).requires_grad_() for tensor in (hidden_TD, weights_TK)]
         late = {stack: torch.zeros_like(stack).float() for stack in (own.gate_up_proj, own.down_proj)}
         deferred = Deferred(2, late.__getitem__)
-        with deferred.of(own) if defers else nullcontext():
+        with deferred.taking() if defers else nullcontext():
             output = compute(own, inputs[0], slots_TK, inputs[1])
         output.backward(gradient_TD.to(dtype))
         deferred.do_all()
