@@ -22,6 +22,7 @@ from moe_fragment.placement import Placement
 from moe_fragment.settings.deepspeed import MEASURED, is_bf16, partition_method, pipeline_stages
 from moe_fragment.settings.rows import ROW_LEVELS, RowFormats
 from moe_fragment.settings.sections import MUON_MOMENTUM, OptimizerName
+from moe_fragment.train.adamw import AdamW
 from moe_fragment.train.chain.cut import Cut
 from moe_fragment.train.chain.ends import Ends
 from moe_fragment.train.chain.engines import ChainedEngine, ChainedPipelineEngine
@@ -138,8 +139,6 @@ def build_engine(
         # DeepSpeed's own norm takes a collective over all stages for each parameter group, of which a stage may have
         # none (DeepSpeed#1522): it would wait for ever.
         own["zero_optimization"] = {**config["zero_optimization"], "compute_grad_norm": False}
-    if optimizer != "adamw":
-        own["zero_allow_untested_optimizer"] = True  # its step works element by element, as AdamW's does
     full = {
         "steps_per_print": 10**9,
         **config,
@@ -149,13 +148,13 @@ def build_engine(
         "gradient_clipping": 0.0,
     }
     logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
-    _import_muon()
+    _introduce_optimizers()
     device = torch.device(get_accelerator().current_device_name())
     dtype = torch.bfloat16 if is_bf16(config) else torch.float32
     partitions = config["zero_optimization"]["stage"] == 3
     fill(model, weights, device=device, dtype=dtype, settle=PartitionAtOnce(full) if partitions else None)
     matrices = matrices_of(model, model.fragmented) if optimizer == "muon" else None
-    kind = partial(MuonAdamW, momentum=muon_momentum) if optimizer == "muon" else torch.optim.AdamW
+    kind = partial(MuonAdamW, momentum=muon_momentum) if optimizer == "muon" else AdamW
     optimize = partial(kind, lr=learning_rate, betas=betas, eps=eps)
     parameters = parameter_groups(model, model.fragmented, weight_decay, matrices or ())
     if turns > 1 and part is None:
@@ -203,12 +202,15 @@ def _shared(model: Any, chain: Cut) -> Shared:
     return Shared(names, tuple(sorted({first, last})))
 
 
-def _import_muon() -> None:
-    """Import an optimizer of DeepSpeed's that it looks at to see that ours is another.
+def _introduce_optimizers() -> None:
+    """Tell ZeRO that ours step element by element, and import one of DeepSpeed's that it compares them with.
 
     By itself it would load torch's compiler for that one's functions, which takes longer than anything else between the
     start of a rank and its first step. Nobody uses them here, and they do the same without.
     """
+    from deepspeed.runtime.zero.utils import ZERO_SUPPORTED_OPTIMIZERS
+
+    ZERO_SUPPORTED_OPTIMIZERS.extend({AdamW, MuonAdamW}.difference(ZERO_SUPPORTED_OPTIMIZERS))
     compile_ = torch.compile
     torch.compile = lambda function: function  # type: ignore[assignment]
     try:

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from moe_fragment.settings.sections import MUON_MOMENTUM
+from moe_fragment.train.adamw import AdamW
 
 NEWTON_SCHULZ_STEPS = 5
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
@@ -33,7 +34,7 @@ TURNED = "turned"
 def parameter_group(
     parameters: Sequence[torch.Tensor], weight_decay: float, *, turned: bool
 ) -> dict[str, Any]:
-    """For `torch.optim.AdamW` or, where any group is `turned`, for `MuonAdamW`."""
+    """For `AdamW` or, where any group is `turned`, for `MuonAdamW`."""
     return {"params": parameters, "weight_decay": weight_decay, **({TURNED: True} if turned else {})}
 
 
@@ -83,7 +84,7 @@ def directions(matrices_NRC: torch.Tensor, *, alike: bool = False) -> torch.Tens
     return orthogonalise(matrices_NRC) * (ADAMW_RMS * math.sqrt(max(matrices_NRC.shape[1:])))
 
 
-class MuonAdamW(torch.optim.AdamW):
+class MuonAdamW(AdamW):
     """AdamW whose groups marked `TURNED` move by their gradients, which `add_momentum` and `directions` have made."""
 
     def __init__(self, params: Any, *, momentum: float = MUON_MOMENTUM, **of_adamw: Any) -> None:
