@@ -4,7 +4,7 @@ The order, the same on every rank of every cluster:
 
 1. begin with the other clusters, and meet them first if the last step failed;
 2. forward and backward of all micro-batches, tokens exchanged in every MoE layer; DeepSpeed reduces inside the cluster;
-3. under a gradient strategy, sum the trunk's gradient over the clusters; meanwhile, what experts have put off;
+3. under a gradient strategy, sum the trunk's gradient over the clusters; meanwhile, experts' gradients are completed;
 4. verdict: outcome, token counts, losses and squared norms of every cluster;
 5. all step, or all discard: a failed step is run again with the same data, a
    step with non-finite numbers (or without a single loss-bearing token) is given up.
@@ -42,7 +42,7 @@ from moe_fragment.train.cluster_engine import ClusterEngine, StageTimes
 from moe_fragment.train.late_gradients import LateGradients
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.syncing import FleetSync, expert_holders
-from moe_fragment.train.zero import Shard, ZeroShards
+from moe_fragment.train.zero import Shard, ZeroShards, is_expert
 
 
 @dataclass(frozen=True)
@@ -151,6 +151,9 @@ class Stepper:
         self._visited = [shard for shard in self.shards.shards if shard.name in visited]
         """Experts that other clusters' tokens may come to."""
         self._own = [shard for shard in self.shards.shards if shard.name not in visited]
+        held = [*self.shards.shards, *self.shards.mirrors]
+        self._of_trunk = {shard.flat for shard in held if not is_expert(shard.name)}
+        """Flat buffers in which this rank has some of the trunk."""
         self.balance = RouterBalance(
             engine.module,
             fabric,
@@ -188,10 +191,7 @@ class Stepper:
             self.balance.begin_step()
             with nullcontext() if self._late is None else self._late.filling_waits():
                 sums = self.engine.run(batches, self._expected_tokens)
-            flats = self.shards.gradients()
-            for flat in flats[: self.shards.num_zero_flats]:
-                flat.mul_(self.engine.width)  # DeepSpeed averaged over the ranks
-            trunk, experts = self._sync_and_measure(flats, number)
+            flats, trunk, experts = self._sync_and_measure(number)
             load_LE = self.balance.fleet_load()
             of_links = [] if self.budget is None else self.budget.numbers()
             own_sums = torch.tensor([*sums, experts, *of_links], dtype=torch.float64)
@@ -274,25 +274,49 @@ class Stepper:
         self._windows.hear(verdict)
         return verdict
 
-    def _sync_and_measure(self, flats: list[torch.Tensor], number: int) -> tuple[float, float]:
-        """Squared norms: of the whole trunk after its sum over the fleet, and of this rank's expert elements. Under a
-        parameter strategy: of what only this cluster's tokens train, and of this rank's elements of the rest.
+    def _summed(self, flat: int) -> torch.Tensor:
+        """A buffer of gradients, as a sum over the cluster's ranks."""
+        gradient, width = self.shards.gradient(flat), self.engine.width
+        is_mean = flat < self.shards.num_zero_flats and width > 1
+        return gradient.mul_(width) if is_mean else gradient
+
+    def _sync_and_measure(self, number: int) -> tuple[list[torch.Tensor], float, float]:
+        """Gradients, and squared norms: of the whole trunk after its sum over the fleet, and of this rank's expert
+        elements. Under a parameter strategy: of what only this cluster's tokens train, and of this rank's elements of
+        the rest.
+
+        The link is idle until the trunk leaves, and after it has come: experts are seen to between.
         """
+        flats = [
+            self._summed(flat) if flat in self._of_trunk else master[:0]
+            for flat, master in enumerate(self.shards.masters())
+        ]
+        experts: float | None = None
 
         def complete() -> None:
+            for flat in range(len(flats)):
+                if flat not in self._of_trunk:
+                    flats[flat] = self._summed(flat)
             if self._late is not None:
                 self._late.add_to(flats)
+
+        def meanwhile() -> None:
+            nonlocal experts
+            complete()
+            if len(self.sync.domains) == 1 and self.engine.shared is None:  # no sum changes them any more
+                experts = _square(flats, self._normed)
 
         self.sync.align(flats)
         if not self.sync.trunk_is_global:
             complete()
             own = torch.tensor([_square(flats, self._own)], dtype=torch.float64)
-            return float(self.fabric.cluster_sum(own)), _square(flats, self._visited)
+            return flats, float(self.fabric.cluster_sum(own)), _square(flats, self._visited)
         intervals = torch.zeros(len(self.fabric.gateways), dtype=torch.float64)
-        square = self.sync.reduce(flats, step=number, meanwhile=complete)
+        square = self.sync.reduce(flats, step=number, meanwhile=meanwhile)
         if self.fabric.is_gateway:
             intervals[self.fabric.lane.layout.rail] = square
-        return sum(self.fabric.cluster_sum(intervals).tolist()), _square(flats, self._normed)
+        trunk = sum(self.fabric.cluster_sum(intervals).tolist())
+        return flats, trunk, _square(flats, self._normed) if experts is None else experts
 
     def _clip_factor(self, norm: float) -> float:
         return min(1.0, self._clip_norm / (norm + 1e-6)) if self._clip_norm > 0 else 1.0

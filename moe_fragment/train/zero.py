@@ -244,26 +244,30 @@ class ZeroShards:
 
     def gradients(self) -> list[torch.Tensor]:
         """Flat fp32 gradients; valid after the boundary's backward. See `num_zero_flats`."""
-        return [*self._zero_gradients(), *(self._local.gradients if self._local is not None else [])]
+        return [self.gradient(flat) for flat in range(len(self.masters()))]
 
-    def _zero_gradients(self) -> list[torch.Tensor]:
+    def gradient(self, flat: int) -> torch.Tensor:
+        """One of `gradients`."""
+        if self._local is not None and flat >= self.num_zero_flats:
+            return self._local.gradients[flat - self.num_zero_flats]
+        master = self._zero_masters()[flat]
         if self._offloads:
             if self.engine.device.type != "cpu":  # DeepSpeed does not wait for its copies to the host
                 torch.accelerator.synchronize(self.engine.device)
-            return [master.grad for master in self.zero.fp32_partitioned_groups_flat]
+            assert master.grad is not None
+            return master.grad
         if self._kind == "bf16":
-            return list(self.zero.fp32_groups_gradient_flat_partition)
-        averaged = self.zero.averaged_gradients
-        flats = []
-        for flat, master in enumerate(self._zero_masters()):
-            parts = [part.reshape(-1).to(master.dtype) for part in averaged[flat]]
-            gradient = torch.cat(parts)
-            if gradient.numel() != master.numel():
-                raise RuntimeError(
-                    f"gradient buffer {flat} has {gradient.numel()} elements of {master.numel()}"
-                )
-            flats.append(gradient)
-        return flats
+            held: torch.Tensor = self.zero.fp32_groups_gradient_flat_partition[flat]
+            return held
+        gradient = torch.cat(
+            [part.reshape(-1).to(master.dtype) for part in self.zero.averaged_gradients[flat]]
+        )
+        if gradient.numel() != master.numel():
+            raise RuntimeError(f"gradient buffer {flat} has {gradient.numel()} elements of {master.numel()}")
+        return gradient
+
+    def _zero_gradients(self) -> list[torch.Tensor]:
+        return [self.gradient(flat) for flat in range(self.num_zero_flats)]
 
     def set_gradients(self, flats: list[torch.Tensor]) -> None:
         """Give the optimizers these flat gradients for their next step; with Muon collective in the cluster."""
