@@ -7,7 +7,7 @@ of a step, on each link:
   token and expert; really delayed links only, as it knows no emulated ones.
 * `one by one`: this package, a micro-batch at a time: where its tokens travel, nobody computes.
 * `turns`: the same with `experts.interleave`; `deferred` and `ahead` have that and `experts.defer` or `experts.ahead`.
-* `all three`: of these options.
+* `all`: these three options, and the trunk's sum in one exchange (`sync.strategy: butterfly`).
 * `stay`: `exchange: local`, tokens use the experts of their own cluster.
 
 Links are emulated, or with `--real` delayed for each packet, between two network namespaces (needs root). Both ranks
@@ -39,12 +39,12 @@ WAYS: dict[str, dict[str, Any]] = {
     "turns": {"interleave": 4},
     "deferred": {"interleave": 4, "defer": 4},
     "ahead": {"interleave": 4, "ahead": True},
-    "all three": {"interleave": 4, "ahead": True, "defer": 4},
+    "all": {"interleave": 4, "ahead": True, "defer": 4, "strategy": "butterfly"},
     "stay": {"stays": True},
 }
 """Arguments of `build_fragmented`."""
 DEEPSPEED = "DeepSpeed"
-USUAL = [DEEPSPEED, "one by one", "deferred", "all three", "stay"]
+USUAL = [DEEPSPEED, "one by one", "deferred", "all", "stay"]
 CASE = Case(
     sizes=(1, 1), stage=1, hidden=256, experts=32, top_k=8, layers=2, sequence=256, sequences=8, balanced=True
 )

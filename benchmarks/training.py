@@ -120,6 +120,7 @@ def build_fragmented(
     ahead: bool = False,
     defer: int = 0,
     rows: str = "exact",
+    strategy: Any = "allreduce",
     stays: bool = False,
     replicated: bool = False,
     chain: Any = None,
@@ -134,6 +135,7 @@ def build_fragmented(
         micro_batches: of a step.
         partition: how many layers each stage has, or how they are cut.
         interleave, ahead, defer, rows: of the recipe's `experts`.
+        strategy: of its `sync`, one of those that sum gradients.
         stays: whether tokens use the experts of their own cluster only.
         replicated: whether every cluster has all experts, so that tokens need not travel.
         chain: the `Cut` of a pipeline across the clusters.
@@ -141,6 +143,7 @@ def build_fragmented(
     from moe_fragment.placement import place_experts
     from moe_fragment.settings.deepspeed import load_deepspeed_config
     from moe_fragment.settings.rows import ROW_LEVELS
+    from moe_fragment.sync import SyncConfig
     from moe_fragment.train.engine import build_engine
     from moe_fragment.train.step import Stepper
 
@@ -171,7 +174,12 @@ def build_fragmented(
     )
     engine.fragmented.route_locally(stays or replicated or chain is not None)
     rank.keep["stepper"] = Stepper(
-        engine, rank.fabric, expected_tokens=case.tokens, clip_norm=CLIP_NORM, defer=defer
+        engine,
+        rank.fabric,
+        expected_tokens=case.tokens,
+        clip_norm=CLIP_NORM,
+        sync=SyncConfig(strategy=strategy),
+        defer=defer,
     )
     fleet.forget_peak()
     return parameters

@@ -19,6 +19,8 @@ FP64_IMPLEMENTATION = "batched_mm"
 """torch's grouped matmul has no fp64, which is for comparisons only."""
 ATTRIBUTE = "cross_cluster_path"
 """Where an experts module keeps its `ExpertPath`."""
+PAUSES = 2
+"""How often a layer gives way where tokens travel."""
 
 
 def register() -> None:
@@ -56,10 +58,12 @@ def cross_cluster_experts_forward(
     weights_TK, out_TK = path.keep_worthy(ids_TK, weights_TK, training=module.training)
     dispatch = path.dispatch_preprocess(ids_TK, training=module.training, out_TK=out_TK)
     exchange, ticket = path.token_dispatch(dispatch, hidden_TD, weights_TK)
-    local_TD = cluster_experts(module, hidden_TD, dispatch.slots_TK, weights_TK, dispatch.work)
+    own = functools.partial(cluster_experts, module, hidden_TD, dispatch.slots_TK, weights_TK, dispatch.work)
+    local_TD = None if path.own_last else own()
     give_way()
     sums_MD = cluster_experts(module, *path.dispatch_postprocess(exchange, ticket))
     ticket = path.token_combine(exchange, sums_MD)
+    local_TD = own() if local_TD is None else local_TD
     use_the_wait()
     give_way()
     return path.combine_postprocess(dispatch, exchange, ticket, local_TD)

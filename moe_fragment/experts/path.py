@@ -127,6 +127,9 @@ class ExpertPath:
         """Which trips to other clusters are left out in training; None for none, or where the router sees to it."""
         self.deferred: Deferred | None = None
         """Takes the gradients of the experts' weights out of the backward; None where they are part of it."""
+        self.own_last = False
+        """Whether own tokens meet the experts after those that came. Where other parts fill the waits, the link
+        then has work sooner in a forward, and until later in a backward."""
         self._exchanges: list[weakref.ref[Exchange]] = []
         """Those whose backward is to come, in order; they live as long as their autograd graphs."""
 

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from moe_fragment.experts.ahead import Ahead
+from moe_fragment.experts.interface import ATTRIBUTE, PAUSES
 from moe_fragment.models.fragment import Fragmented
 from moe_fragment.train.local_experts import LocalExperts
 from moe_fragment.train.loss import Batch, Losses, micro_batch_losses
@@ -70,7 +71,12 @@ class ClusterEngine:
         self.module = model
         self.local_experts = local_experts
         self.turns = turns
-        self._ahead: Ahead[Losses] | None = Ahead(self.device) if ahead else None
+        self._ahead: Ahead[Losses] | None = None
+        if ahead:
+            for layer in self.fragmented.layers:
+                getattr(layer.module, ATTRIBUTE).own_last = turns > 1
+            pauses = PAUSES * turns * len(self.fragmented.layers)
+            self._ahead = Ahead(self.device, lead=turns // 2, pauses=pauses)
         self.matrices = matrices
 
     @property

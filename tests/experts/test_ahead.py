@@ -48,3 +48,20 @@ def test_the_order_is_fixed_also_after_an_error_of_either(fails):
         with pytest.raises(MemoryError, match=fails):
             order_of(runs, fails)
         assert order_of(runs) == "F0a F0b F0c F1a B0c F1b B0b F1c B0a F2a B1c F2b B1b F2c B1a B2c B2b B2a"
+
+
+@pytest.mark.parametrize("fails", ["F0b", "F0c", "F1a", "F1b", "F1c", "F2a", "B0c", "B1a"])
+@pytest.mark.parametrize(
+    ("lead", "pauses", "order"),
+    [
+        (1, 2, "F0a F0b F1a F0c B0c F1b B0b B0a F2a F1c B1c F2b B1b B1a F2c B2c B2b B2a"),
+        (2, 2, "F0a F0b F1a F1b F0c B0c B0b B0a F2a F2b F1c B1c B1b B1a F2c B2c B2b B2a"),
+        (1, 9, "F0a F0b F0c F1a B0c F1b B0b F1c B0a F2a B1c F2b B1b F2c B1a B2c B2b B2a"),
+    ],
+)
+def test_a_forward_begins_in_the_last_pause_of_the_one_before(lead, pauses, order, fails):
+    """But never inside a backward, which DeepSpeed would take for ended. Fetched experts make no pauses."""
+    with closing(Ahead(torch.device("cpu"), lead=lead, pauses=pauses)) as runs:
+        with pytest.raises(MemoryError, match=fails):
+            order_of(runs, fails)
+        assert order_of(runs) == order

@@ -103,11 +103,15 @@ def test_weights_that_come_to_one_rank_of_two(fleets: Fleets) -> None:
     check_as_if_not(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (0, 2)])
 
 
-@pytest.mark.parametrize("defer", [0, 2])
-def test_a_forward_and_a_backward_under_way_together(fleets: Fleets, defer: int) -> None:
+@pytest.mark.parametrize(("defer", "parts"), [(0, 1), (2, 2)])
+def test_a_forward_and_a_backward_under_way_together(fleets: Fleets, defer: int, parts: int) -> None:
     """An exchange of either fails; both are run to their end, and what was put off goes with the step."""
-    scenario = Scenario(sizes=(2, 1), zero="zero2-fp32", accumulation=2, ahead=True, defer=defer)
-    check_as_if_not(fleets, scenario, [Drop(index, cluster=index % 2) for index in (6, 7)])
+    scenario = Scenario(
+        sizes=(2, 1), zero="zero2-fp32", accumulation=2, ahead=True, defer=defer, interleave=parts
+    )
+    check_as_if_not(
+        fleets, scenario, [Drop(index, cluster=index % 2) for index in (6 * parts, 6 * parts + 1)]
+    )
 
 
 def test_three_clusters(fleets: Fleets) -> None:

@@ -40,8 +40,17 @@ CASES = {
     "2-ahead-recomputed-parts": Scenario(
         model="glm4", accumulation=2, checkpointing=True, interleave=2, ahead=True
     ),
+    "4-ahead-with-fillers": Scenario(
+        sizes=(2, 2),
+        model="fragment",
+        zero="zero2-fp32",
+        share="idle",
+        accumulation=3,
+        interleave=4,
+        ahead=True,
+    ),
     "2-ahead-spread-experts": Scenario(
-        sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, ahead=True
+        sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, interleave=2, ahead=True
     ),
     "2-deferred": Scenario(model="fragment", accumulation=2, interleave=2, ahead=True, defer=2),
     "2-deferred-zero2-recomputed": Scenario(
