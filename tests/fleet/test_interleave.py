@@ -52,7 +52,9 @@ CASES = {
     "2-ahead-spread-experts": Scenario(
         sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, interleave=2, ahead=True
     ),
-    "2-deferred": Scenario(model="fragment", accumulation=2, interleave=2, ahead=True, defer=2),
+    "2-deferred": Scenario(
+        model="fragment", accumulation=2, interleave=2, ahead=True, defer=2, sync={"strategy": "butterfly"}
+    ),
     "2-deferred-zero2-recomputed": Scenario(
         sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, checkpointing=True, defer=1
     ),
