@@ -244,7 +244,7 @@ def coordinator(
     heartbeat_timeout: Annotated[
         str,
         typer.Option(
-            help="Silence after which a cluster leaves the membership; keep to fabric.heartbeat_timeout."
+            help="Silence after which a cluster leaves the membership, as fabric.heartbeat_timeout."
         ),
     ] = "5 s",
     as_json: Json = False,

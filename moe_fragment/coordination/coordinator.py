@@ -247,7 +247,8 @@ class Coordinator:
         )
         for topic, value, among, kept in hello["said"]:
             self._roll.remind(caller.cluster, topic, value, among, kept=kept)
-        tell({"fleet": self._fleet, "late": self._roll.comes_late(caller.cluster), "stops": self._roll.stops})
+        late, stops = self._roll.comes_late(caller.cluster), self._roll.stops
+        tell({"fleet": self._fleet, "late": late, "stops": stops, "heartbeat_s": self._heartbeat_s})
         return caller
 
     async def _introduced(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Message:

@@ -295,6 +295,8 @@ class Member:
         if not self.fleet:
             self.fleet, self.is_late = answer["fleet"], answer["late"]
         self.stops = self.stops or answer["stops"]
+        # One that was started by hand knows no recipe.
+        self._beat_s = min(self._heartbeat_s, answer["heartbeat_s"]) / BEATS
         return line
 
     def _attend(self) -> None:
@@ -321,7 +323,7 @@ class Member:
                 except FleetError as refused:
                     self._refuse(str(refused))
                     return
-                heard_at_s = self._way.now()
+                next_beat_s, heard_at_s = time.monotonic(), self._way.now()
 
     def _take(self, message: Message) -> None:
         if "answer" in message:

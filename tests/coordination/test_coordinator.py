@@ -265,12 +265,22 @@ def test_too_few_do_not_go_on() -> None:
     end(coordinator, ada)
 
 
+def test_gateways_speak_as_often_as_a_less_patient_coordinator_wants() -> None:
+    """As one that is started by hand may be."""
+    coordinator = Coordinator(2, heartbeat_timeout_s=(heartbeat_s := patient(1.0)))
+    both = [member(coordinator, name, heartbeat_timeout_s=1e6) for name in NAMES[:2]]
+    time.sleep(2 * heartbeat_s)
+    assert at_once(*(lambda each=each: hear(each, "still", 1) for each in both)) == [{"ada": 1, "bob": 1}] * 2
+    end(coordinator, *both)
+
+
 def test_a_silent_gateway_is_given_up_and_told() -> None:
     """Others hear of it without asking, and it hears of it when it can listen again."""
     coordinator = Coordinator(2, heartbeat_timeout_s=0.5)
     heard: list[tuple[str, str]] = []
     ada = member(coordinator, "ada", heartbeat_timeout_s=0.5, gone=lambda *news: heard.append(news))
-    bob = member(coordinator, "bob", heartbeat_timeout_s=1e6)  # speaks too seldom
+    bob = member(coordinator, "bob", heartbeat_timeout_s=1e6)
+    bob._beat_s = 1e6  # speaks too seldom
     deadline = time.monotonic() + patient(10.0)
     while not heard and time.monotonic() < deadline:
         time.sleep(0.01)
