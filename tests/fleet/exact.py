@@ -103,21 +103,21 @@ def worst_zero_gradient(rank: Rank, scenario: Scenario) -> tuple[float, int]:
 
     stepper = start(rank, scenario)
     parameters = dict(stepper.engine.module.named_parameters())
-    flats_of = stepper.shards.gradients
+    run = stepper.engine.run
     worst: list[float] = []
 
-    def compare() -> list[torch.Tensor]:
-        flats = flats_of()
-        ours = canonical(rank, stepper, flats)
+    def compare(*arguments: Any) -> tuple[float, float]:
+        sums = run(*arguments)
+        ours = canonical(rank, stepper, stepper.shards.gradients())
         for name, parameter in parameters.items():
             theirs = safe_get_full_grad(parameter).float().reshape(-1)
             experts = stepper.engine.module.fragmented.expert_ids(name)
             mine = ours[name] if experts is None else torch.cat([ours[f"{name}#{e}"] for e in experts])
             assert mine.shape == theirs.shape
             worst.append(float((mine - theirs).norm() / theirs.norm().clamp_min(1e-12)))
-        return flats
+        return sums
 
-    stepper.shards.gradients = compare  # type: ignore[method-assign]
+    stepper.engine.run = compare  # type: ignore[method-assign]
     for step in range(2):
         stepper.step(rank.next_step(), scenario.batches(step, rank.place), learning_rate=1e-3)
     stepper.engine.destroy()

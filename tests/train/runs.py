@@ -312,15 +312,15 @@ def train_poisoned(rank: Rank, recipe: dict[str, Any], poisoned: tuple[int, ...]
     try:
         with run_on(rank, recipe) as run:
             shards = run.trained.stepper.shards
-            gradients = shards.gradients
+            gradient = shards.gradient
 
-            def poison() -> list[torch.Tensor]:
-                flats: list[torch.Tensor] = gradients()
-                if rank.place.cluster == 1 and run.position.step in poisoned:
-                    flats[0][0] = float("nan")
-                return flats
+            def poison(flat: int) -> torch.Tensor:
+                found: torch.Tensor = gradient(flat)
+                if flat == 0 and rank.place.cluster == 1 and run.position.step in poisoned:
+                    found[0] = float("nan")
+                return found
 
-            with mock.patch.object(shards, "gradients", poison):
+            with mock.patch.object(shards, "gradient", poison):
                 run.train()
     except Exception as error:
         return f"{type(error).__name__}: {error}"
