@@ -45,6 +45,8 @@ _FLAGS = (
     "--disable-sync",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1",
 )
+SLOW_TO_BEGIN = "[anywidget] Failed to initialize model."
+"""Said after two seconds by the clock, of a widget that begins all the same; see `test_drawing_browser.py`."""
 _START_S = 60.0
 _PANEL = ".jp-OutputArea .moe-fragment-panel-"
 _SHOWN = """[...panel.parentElement.querySelectorAll(".moe-fragment-words, .main-svg")]
@@ -307,7 +309,7 @@ class Notebook:
         if self.shared:
             self.ask(_EMPTY)
             self.fill(nbformat.v4.new_notebook())
-        errors, outside = list(self.errors), list(self.outside)
+        errors, outside = [error for error in self.errors if error != SLOW_TO_BEGIN], list(self.outside)
         self.free = self.shared and not errors and not outside
         if not self.shared:
             self.end()

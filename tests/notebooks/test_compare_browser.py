@@ -76,7 +76,8 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
     expect(notebook.panel("totals")).not_to_contain_text("exact")
 
     notebook.control("follow").click()
-    totals = notebook.drawn("totals")
-    runs["rare"].write(50)
-    assert "250" in notebook.changed("totals", totals)
+    notebook.drawn("totals")
+    expect(notebook.panel("totals")).not_to_contain_text("237")
+    runs["rare"].write(37)
+    expect(notebook.panel("totals")).to_contain_text("237", timeout=patient(15_000))
     notebook.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.notebooks.lab import Lab
+from tests.notebooks.lab import SLOW_TO_BEGIN, Lab
 
 pytestmark = pytest.mark.browser
 
@@ -24,8 +24,7 @@ def test_it_hears_the_kernel(lab: Lab) -> None:
     notebook.run()
     seen = notebook.drawn("one")
     assert "before" in seen
-    assert any("Failed to initialize model" in error for error in notebook.errors)
-    notebook.errors.clear()
+    assert SLOW_TO_BEGIN in notebook.errors
     notebook.ask("drawing.draw({'one': spec('after')})")
     assert "after" in notebook.changed("one", seen)
     notebook.close()
