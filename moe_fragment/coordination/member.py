@@ -95,7 +95,6 @@ class Member:
         self._cluster = cluster
         self._hello = {"cluster": cluster, "rail": rail, "rails": rails, "life": life}
         self._door = door
-        self._beat_s = heartbeat_timeout_s / BEATS
         self._heartbeat_s = heartbeat_timeout_s
         self._gone, self._absent = gone, absent
         self._meetings = 0
