@@ -64,22 +64,25 @@ class Decisions(Meetings):
         """Tell everybody how the step went here, and learn how it went elsewhere; collective over the fleet.
 
         Every rail carries the vector, so that each gateway proves that its rail still works. When that breaks off, some
-        may have heard all and others not. Then all meet, and what anybody has heard holds.
+        may have heard all and others not. Then all meet, and what anybody has heard holds. Who has heard it went on,
+        and failed in what came next. The others fail there too, without a message, so that all do the same in the same
+        order; only then does the meeting count for them.
 
         Args:
             outcome: of this rank; the worst of the cluster is sent.
             values: this cluster's numbers (the same on all its ranks), exchanged bit for bit.
         """
+        if self._given_up:
+            self._given_up -= 1
+            return Verdict(FAILED, [[0.0] * len(values)] * self.clusters, self.everybody)
         mine = self.cluster_min(outcome if self.failure is None else FAILED)
         meeting = self._meeting
         rows, early = self._vote(mine, values)
         while early:  # the others were still at the verdict before
             meeting = self._meeting
             self.failure = None
-            if self._rail is not None:
-                self._rail.begin_step(self._step)
+            self._begin_exchanges()
             rows, early = self._vote(mine, values)
-        self._decided = None
         if rows is None:
             rows = [[float(FAILED), *[0.0] * len(values)]] * self.clusters
         else:
@@ -113,13 +116,22 @@ class Decisions(Meetings):
             return rows, False
         own = [self._meeting, self._verdicts]
         try:
-            reports = self._meet({"step": self._step, "undecided": own})
+            # Only the first can be asked again: the others come to a later one by way of what has failed.
+            reports = self._meet({"step": self._step, "undecided": self._verdicts == self._begun_at + 1})
         except FleetError:
             return None, False  # the next step meets with the same
-        for report in reports.values():
-            if report["decided"] is not None and report["decided"]["verdict"] == own:
-                return report["decided"]["rows"], False
-        return None, any(report.get("undecided", own) < own for report in reports.values())
+        numbers = {
+            cluster: said["verdict"][1] for cluster, said in reports.items() if said["verdict"][0] == own[0]
+        }
+        last = max(numbers.values())
+        again = min(numbers.values()) < last and all(
+            reports[cluster].get("undecided") for cluster, number in numbers.items() if number == last
+        )
+        self._given_up = max(0, last - again - own[1])
+        for said in reports.values():
+            if said["decided"] is not None and said["decided"]["verdict"] == own:
+                return said["decided"]["rows"], False
+        return None, again and own[1] == last
 
     def _exchange_verdict(self, outcome: int, values: list[float]) -> list[list[float]] | None:
         said = outcome

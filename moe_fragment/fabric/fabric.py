@@ -196,9 +196,13 @@ class Fabric(Decisions):
         Returns:
             whether it went well, and its result. A failure on the rail fails the step, one on the side rail nothing.
         """
-        if side_step is not None:
-            return self._submit(self._side_collective, act, arguments, side_step, thread=self._side_thread)
-        return self._submit(self._collective, act, arguments)
+        if side_step is None:
+            return self._submit(self._collective, act, arguments)
+        if self._met is not None:  # the others have tried it before that meeting, on links that are closed
+            return self._submit(lambda: (False, None))
+        transfer = self._submit(self._side_collective, act, arguments, side_step, thread=self._side_thread)
+        self._side_is_idle = transfer.is_through
+        return transfer
 
     def over_the_rail(self, act: Callable[[Rail], T]) -> T | None:
         """What `act` makes of this gateway's rail, in the thread that asks; None after a failure of the step."""
@@ -238,7 +242,7 @@ class Fabric(Decisions):
         assert self._side is not None, "the fabric was connected without a side rail"
         self._side.begin_step(self._step)
         mailbox = Mailbox(self._side.links, meter=self.meter, channel=channel, emulator=self._side.emulator)
-        self._mailbox = None if outlasts else mailbox
+        self._mailbox, self._side_is_idle = None if outlasts else mailbox, lambda: False
         return mailbox
 
     def fleet_sum(self, values: torch.Tensor) -> torch.Tensor:

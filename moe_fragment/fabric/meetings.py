@@ -66,6 +66,7 @@ class Meetings(Inside):
         self.failure: ExchangeError | None = None
         self._rail: Rail | None = None
         self._side: Rail | None = None
+        self._side_is_idle: Callable[[], bool] = lambda: True
         self.exchange_copies: Callable[[Mailbox, Sequence[int]], None] | None = None
         """Told of new links to the clusters that this one exchanges copies with, and of their indices (`partners`)."""
         self._member: Membership | None = None
@@ -98,7 +99,13 @@ class Meetings(Inside):
         self._missed: list[str] = []
         """Clusters that could not be reached since the last meeting."""
         self._decided: dict[str, Any] | None = None
-        """The last verdict, for a cluster that has not heard it."""
+        """The last verdict that was heard here, for a cluster that has not heard it."""
+        self._begun_at = 0
+        """`_verdicts` when the step, or whatever else it is, began."""
+        self._met: tuple[tuple[int, ...], dict[str, str]] | None = None
+        """`present` and `gone` of a meeting that does not count here yet. The others have come to it from further on."""
+        self._given_up = 0
+        """How many verdicts they have given up on their way, which this cluster has still to come to."""
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="fabric")
         self._under_way: Future[None] | None = None
         """The last transfer whose second half has been given to another thread; known to `_thread`."""
@@ -140,11 +147,25 @@ class Meetings(Inside):
         Raises:
             FleetError: too few clusters are left, or the fleet is at another step.
         """
-        self.failure, self._lost, self._step = None, False, step
+        self._step = step
+        if self._given_up:
+            return
+        self.failure, self._lost = None, False
         if self._scattered:
             self._meet({"step": step})
+        self._begin_exchanges()
+
+    def _begin_exchanges(self) -> None:
+        self._catch_up()
+        self._begun_at = self._verdicts
         if self._rail is not None:
-            self._rail.begin_step(step)
+            self._rail.begin_step(self._step)
+
+    def _catch_up(self) -> None:
+        """From here on the last meeting counts."""
+        self._given_up = 0
+        if self._met is not None:
+            (self.present, self.gone), self._met = self._met, None
 
     def meet(self, step: int, *, apart: bool = False) -> tuple[int, tuple[int, ...]]:
         """Let in the clusters that wait for it, before fleet step `step`; collective over those present.
@@ -160,6 +181,9 @@ class Meetings(Inside):
         Raises:
             FleetError: see `begin_step`.
         """
+        if self._given_up:
+            return step, ()
+        self._catch_up()
         if apart and not self.has_met and self.cluster_min(int(self._is_undisturbed())) == 0:
             self._scattered = True
         if not (self._scattered or self._awaited) or self.clusters == 1:
@@ -198,8 +222,7 @@ class Meetings(Inside):
         if self._scattered or not self.has_met:
             self._meet({"step": step, "apart": True})
         self._apart = self._meeting
-        if self._rail is not None:
-            self._rail.begin_step(0)
+        self._begin_exchanges()
 
     def join(self) -> tuple[int, tuple[int, ...]]:
         """Wait until a fleet that trains lets this cluster in; collective over the cluster.
@@ -220,12 +243,13 @@ class Meetings(Inside):
         """Come together with the other clusters, which do so as soon as they notice that something is wrong.
 
         Args:
-            report: `step` that this cluster is at, and `undecided`, the verdict that it has not heard, or `apart` if
-                others may be at other steps; or `joins`.
+            report: `step` that this cluster is at, and `undecided` if it has not heard a verdict (true if it can ask
+                again), or `apart` if others may be at other steps; or `joins`.
             welcomes: newcomers may be let in.
 
         Returns:
-            the reports of all, by cluster; `decided` is the last verdict that one has heard.
+            the reports of all, by cluster; `verdict` is the last that one has come to, `decided` the last that it has
+            heard.
 
         Raises:
             FleetError: too few are there, or they are at different steps.
@@ -235,27 +259,35 @@ class Meetings(Inside):
 
     def _come_together(self, report: dict[str, Any], welcomes: bool) -> dict[int, dict[str, Any]]:
         if self._rail is not None:
-            self._rail.drop()  # whoever waits for this cluster comes too
+            self._rail.close()  # whoever waits for this cluster comes too
+        if self._side is not None and "undecided" in report and self._side_is_idle():
+            self._side.close()  # who has heard the verdict may have begun a transfer there
         if self._mailbox is not None:
             self._mailbox.hang_up()
         found: list[Meeting] = []
         ranks = self.cluster_gather((self._missed, self._gives_up))
         self._missed = sorted({name for missed, _ in ranks for name in missed})
         self._gives_up = any(gives_up for _, gives_up in ranks)
-        self.everyone(self._visit, {**report, "decided": self._decided}, welcomes, found)
+        told = {**report, "verdict": [self._meeting, self._verdicts], "decided": self._decided}
+        self.everyone(self._visit, told, welcomes, found)
         meeting = self.share(found[0] if found else None)
         if meeting is None:  # a fabric without others
             self._scattered = False
             return {}
         reports = {self.names.index(name): said for name, said in meeting.heard.items()}
         reports = dict(sorted(reports.items()))
-        steps = {cluster: said["step"] for cluster, said in reports.items() if {*said} == {"step", "decided"}}
+        steps = {
+            cluster: said["step"]
+            for cluster, said in reports.items()
+            if said.keys().isdisjoint(("undecided", "apart", "joins"))
+        }
         if len(set(steps.values())) > 1:
             places = " and ".join(f"{self.names[cluster]} at step {step}" for cluster, step in steps.items())
             raise FleetError(f"the clusters are not at the same step: {places}")
         self._meeting, self._verdicts, self._scattered = meeting.number, 0, False
-        self.present = tuple(reports)
-        self.gone, self._missed, self._gives_up = dict(meeting.gone), [], False
+        self._met, self._missed, self._gives_up = (tuple(reports), dict(meeting.gone)), [], False
+        if "undecided" not in report:
+            self._catch_up()
         if self._member is not None:
             try:
                 links = self._member.connect(meeting)
@@ -265,7 +297,7 @@ class Meetings(Inside):
                 if COPIES in links:
                     assert self.exchange_copies is not None
                     mailbox = Mailbox(links[COPIES], meter=self.meter, channel="heal")
-                    self.exchange_copies(mailbox, partners(self.cluster, self.present))
+                    self.exchange_copies(mailbox, partners(self.cluster, tuple(reports)))
             except MissedError as error:  # the step fails like any other
                 self._missed, self._gives_up = [self.names[cluster] for cluster in error.peers], True
                 self._fail(ExchangeError(f"the clusters met, but {error}"))

@@ -89,9 +89,13 @@ class Rail:
 
     def offer(self, links: Mapping[int, Link]) -> None:
         """Links of a new meeting, for `begin_step`; a transfer under way keeps those that it has."""
-        for link in (self._newer or {}).values():
-            link.close()
+        self._withdraw()
         self._newer = {**links}
+
+    def _withdraw(self) -> None:
+        links, self._newer = self._newer or {}, None
+        for link in links.values():
+            link.close()
 
     def begin_step(self, step: int) -> None:
         """Number the exchanges that follow as those of fleet step `step`."""
@@ -124,7 +128,7 @@ class Rail:
 
     def close(self) -> None:
         """Close those that nobody has used yet too."""
-        self.offer({})
+        self._withdraw()
         self.drop()
 
     def exchange(

@@ -119,6 +119,10 @@ class Transfer(Generic[T]):
         self._future = future
         self._clock = clock
 
+    def is_through(self) -> bool:
+        """Whether `wait` would return at once."""
+        return self._future.done()
+
     def wait(self) -> T:
         """Block until the transfer is through; only programming errors raise."""
         return self._clock.wait(self._future)

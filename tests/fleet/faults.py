@@ -23,6 +23,13 @@ class Drop:
 
 
 @dataclass(frozen=True)
+class Unheard:
+    """The gateways of one cluster hear the others' verdict, and their connections close before anybody hears theirs."""
+
+    cluster: int = 0
+
+
+@dataclass(frozen=True)
 class Poison:
     """One rank's logits become NaN."""
 
@@ -35,7 +42,7 @@ class Silence:
     """No token of the fleet bears a loss."""
 
 
-Event = Drop | Poison | Silence
+Event = Drop | Unheard | Poison | Silence
 Script = tuple[tuple[int, Event | None], ...]
 """Data step and what happens in it, in order."""
 
@@ -104,12 +111,15 @@ def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
         return
     original = rail.post
     here = isinstance(event, Drop) and (event.cluster, event.rank) == (rank.place.cluster, rank.place.rank)
+    unheard = isinstance(event, Unheard) and event.cluster == rank.place.cluster
     trail.kinds.clear()
 
     def watched(kind: str, *arguments: Any, **options: Any) -> Any:
         if here and isinstance(event, Drop) and len(trail.kinds) == event.index:
             rail.drop()
         trail.kinds.append(kind)
+        if unheard and kind == "verdict":
+            options["to"] = ()
         return original(kind, *arguments, **options)
 
     rail.post = watched  # type: ignore[method-assign]
@@ -117,6 +127,8 @@ def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
         yield
     finally:
         rail.post = original  # type: ignore[method-assign]
+        if unheard:
+            rail.drop()
 
 
 @contextmanager

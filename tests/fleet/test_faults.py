@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from moe_fragment.fabric import FAILED, OK, OVERFLOW
-from tests.fleet.faults import Drop, Event, Poison, Script, Silence, Trail, run_script
+from tests.fleet.faults import Drop, Event, Poison, Script, Silence, Trail, Unheard, run_script
 from tests.fleet.harness import Fleets
 from tests.fleet.training import Scenario
 
@@ -112,6 +112,17 @@ def test_a_forward_and_a_backward_under_way_together(fleets: Fleets, defer: int,
     check_as_if_not(
         fleets, scenario, [Drop(index, cluster=index % 2) for index in (6 * parts, 6 * parts + 1)]
     )
+
+
+@pytest.mark.parametrize(("sizes", "layout"), [((2, 1), {}), ((2, 2), {}), ((1, 1, 1), {"layout": "thirds"})])
+def test_a_verdict_that_one_has_heard_holds_for_all(
+    fleets: Fleets, sizes: tuple[int, ...], layout: dict
+) -> None:
+    """That one is a step ahead when it notices. All give up that next step, and take it again."""
+    scenario = Scenario(sizes=sizes, **layout)
+    broken = trails_of(fleets, scenario, ((0, Unheard(cluster=1)), (1, None), (2, None)))
+    assert broken.outcomes == [OK, FAILED, OK, OK]
+    assert broken.committed() == trails_of(fleets, scenario, ((0, None), (1, None), (2, None))).committed()
 
 
 def test_three_clusters(fleets: Fleets) -> None:
