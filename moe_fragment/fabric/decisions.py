@@ -73,7 +73,7 @@ class Decisions(Meetings):
             values: this cluster's numbers (the same on all its ranks), exchanged bit for bit.
         """
         if self._given_up:
-            self._given_up -= 1
+            self._given_up, self.adopts = self._given_up - 1, False
             return Verdict(FAILED, [[0.0] * len(values)] * self.clusters, self.everybody)
         mine = self.cluster_min(outcome if self.failure is None else FAILED)
         meeting = self._meeting
@@ -120,13 +120,10 @@ class Decisions(Meetings):
             reports = self._meet({"step": self._step, "undecided": self._verdicts == self._begun_at + 1})
         except FleetError:
             return None, False  # the next step meets with the same
-        numbers = {
-            cluster: said["verdict"][1] for cluster, said in reports.items() if said["verdict"][0] == own[0]
-        }
-        last = max(numbers.values())
-        again = min(numbers.values()) < last and all(
-            reports[cluster].get("undecided") for cluster, number in numbers.items() if number == last
-        )
+        since = [said for said in reports.values() if said["verdict"][0] == own[0]]
+        last = max(said["verdict"][1] for said in since)
+        is_late = any("undecided" in said for said in since if said["verdict"][1] < last)
+        again = is_late and all(said.get("undecided") for said in since if said["verdict"][1] == last)
         self._given_up = max(0, last - again - own[1])
         for said in reports.values():
             if said["decided"] is not None and said["decided"]["verdict"] == own:

@@ -103,7 +103,7 @@ class Meetings(Inside):
         self._begun_at = 0
         """`_verdicts` when the step, or whatever else it is, began."""
         self._met: tuple[tuple[int, ...], dict[str, str]] | None = None
-        """`present` and `gone` of a meeting that does not count here yet. The others have come to it from further on."""
+        """`present` and `gone` of a meeting that does not count here yet: others came to it from further on."""
         self._given_up = 0
         """How many verdicts they have given up on their way, which this cluster has still to come to."""
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="fabric")
