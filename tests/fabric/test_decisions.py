@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from threading import Barrier
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from moe_fragment.fabric import FAILED, OK, Fabric
 from moe_fragment.fabric.collectives import all_reduce
 from moe_fragment.sync import Rounds
 from tests.fabric.pair import fabrics, together
+from tests.patience import patient
 from tests.sync.copies import AVERAGE, SIZES, Copy, synced
 
 NEVER_S = 3600.0
@@ -23,8 +25,8 @@ class DeadError(Exception):
     """Bob's end."""
 
 
-def break_off(fabric: Fabric, number: int, hearing: tuple[int, ...], *, dies: bool) -> None:
-    """Bob says his verdict of that number to some only, once all have said theirs; then he or his links are gone."""
+def break_off(fabric: Fabric, number: int, hearing: tuple[int, ...], *, dies: bool, through: Barrier) -> None:
+    """Bob says his verdict of that number to some only. When he and they have heard all, he or his links are gone."""
     rail: Any = fabric._rail
     exchange, seen = rail.exchange, 0
 
@@ -33,21 +35,26 @@ def break_off(fabric: Fabric, number: int, hearing: tuple[int, ...], *, dies: bo
         seen += kind == "verdict"
         if kind != "verdict" or seen != number:
             return exchange(kind, *arguments, **options)
-        heard = exchange(kind, *arguments, to=hearing)
-        if dies:
-            raise DeadError
-        rail.drop()
+        heard = exchange(kind, *arguments, to=hearing if fabric.cluster == BOB else None)
+        through.wait(patient(30.0))
+        if fabric.cluster == BOB:
+            if dies:
+                raise DeadError
+            rail.drop()
         return heard
 
-    if fabric.cluster == BOB:
+    if fabric.cluster in (BOB, *hearing):
         rail.exchange = partly
 
 
-def survivors(size: int, run: Callable[[Fabric], Any], *fault: Any, dies: bool) -> list[Any]:
+def survivors(
+    size: int, run: Callable[[Fabric], Any], number: int, hearing: tuple[int, ...], *, dies: bool
+) -> list[Any]:
     """What `run` returns on those that are left."""
+    through = Barrier(1 + len(hearing))
 
     def live(fabric: Fabric) -> Any:
-        break_off(fabric, *fault, dies=dies)
+        break_off(fabric, number, hearing, dies=dies, through=through)
         try:
             return run(fabric)
         except DeadError:
