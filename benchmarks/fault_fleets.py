@@ -158,6 +158,7 @@ class Run(ABC):
     def processes(self, *words: str) -> list[psutil.Process]:
         """All that the commands have started, at any remove, whose own command line has these words."""
         found = []
+        psutil.process_iter.cache_clear()  # numbers are given again
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
                 if process.environ().get(HOME) == str(self.home) and set(words) <= set(process.cmdline()):

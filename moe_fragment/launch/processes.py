@@ -228,10 +228,11 @@ def _sessions(launchers: Sequence[Launcher]) -> list[psutil.Process]:
     """All processes of their sessions; the launchers last, as they kill hard whom they see dying."""
     groups = {launcher.process.pid for launcher in launchers}
     processes = []
-    for process in psutil.process_iter():
-        with contextlib.suppress(ProcessLookupError, psutil.Error):
-            if os.getsid(process.pid) in groups:
-                processes.append(process)
+    # Not `process_iter`: it remembers who had a number at the last look, and would hand out the dead for the living.
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError, psutil.Error):
+            if os.getsid(pid) in groups:
+                processes.append(psutil.Process(pid))
     return sorted(processes, key=lambda process: process.pid in groups)
 
 

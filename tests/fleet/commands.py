@@ -85,6 +85,7 @@ def nobody_outlives(home: Path) -> Iterator[None]:
 def belonging_to(home: Path) -> list[psutil.Process]:
     """Processes that work in `home`; `info` has their name and command line, also once they have ended."""
     found = []
+    psutil.process_iter.cache_clear()  # numbers are given again
     for process in psutil.process_iter(["name", "cmdline"], ad_value=""):
         with contextlib.suppress(psutil.Error, OSError):
             if process.status() != psutil.STATUS_ZOMBIE and Path(process.cwd()) == home:

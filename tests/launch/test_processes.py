@@ -46,13 +46,19 @@ def keep_handlers() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def test_ranks_that_ignore_the_end_are_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("reused", [False, True], ids=["new numbers", "a number that another process had"])
+def test_ranks_that_ignore_the_end_are_killed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reused: bool
+) -> None:
     monkeypatch.setattr("moe_fragment.launch.processes._GRACE_S", 0.5)
     launcher = start(tmp_path / "log", LAUNCHER, ranks=2)
     while launcher.said().count("ready") < 2:
         time.sleep(0.05)
     ranks = psutil.Process(launcher.process.pid).children()
     assert len(ranks) == 2
+    if reused:  # psutil remembers one that began earlier, as after a long run's earlier look
+        remembered = next(each for each in psutil.process_iter() if each.pid == ranks[0].pid)
+        remembered._ident = (remembered.pid, 1.0)
     with keep_handlers():
         stop([launcher])
     deadline = time.monotonic() + 10.0
