@@ -122,8 +122,11 @@ def test_who_is_alive_and_does_not_come_is_left_out() -> None:
     why = "the others go on without cluster cyd: it did not come to meet the others in time"
     with pytest.raises(FleetError, match=why):
         meet(cyd, 2)
-    assert told == [why]
     end(coordinator, ada, bob, cyd)
+    cyd._take({"refused": "the fleet went on without cluster cyd"})  # if its question crossed the news
+    assert told == [why]
+    with pytest.raises(FleetError, match=why):
+        meet(cyd, 3)
 
 
 def test_who_cannot_reach_the_others_is_left_out() -> None:
