@@ -7,7 +7,8 @@ of a step, on each link:
   token and expert; really delayed links only, as it knows no emulated ones.
 * `one by one`: this package, a micro-batch at a time: where its tokens travel, nobody computes.
 * `turns`: the same with `experts.interleave`; `deferred` and `ahead` have that and `experts.defer` or `experts.ahead`.
-* `all`: these three options, and the trunk's sum in one exchange (`sync.strategy: butterfly`).
+* `late trunk`: these three options, and the trunk's sum in one exchange (`sync.strategy: butterfly`).
+* `all`: that, and `sync.early`.
 * `stay`: `exchange: local`, tokens use the experts of their own cluster.
 
 Links are emulated, or with `--real` delayed for each packet, between two network namespaces (needs root). Both ranks
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import itertools
 import statistics
+from collections import defaultdict
 from dataclasses import replace
 from typing import Any
 
@@ -39,12 +41,15 @@ WAYS: dict[str, dict[str, Any]] = {
     "turns": {"interleave": 4},
     "deferred": {"interleave": 4, "defer": 4},
     "ahead": {"interleave": 4, "ahead": True},
-    "all": {"interleave": 4, "ahead": True, "defer": 4, "strategy": "butterfly"},
+    "late trunk": {"interleave": 4, "ahead": True, "defer": 4, "strategy": "butterfly"},
+    "all": {"interleave": 4, "ahead": True, "defer": 4, "strategy": "butterfly", "early": True},
     "stay": {"stays": True},
 }
 """Arguments of `build_fragmented`."""
 DEEPSPEED = "DeepSpeed"
 USUAL = [DEEPSPEED, "one by one", "deferred", "all", "stay"]
+NEARLY_FULL = (0.8, 0.9, 0.95, 1.0, 1.05)
+"""Bounds of transfer / computing, by which single steps are sorted: the machine's speed drifts from one to the next."""
 CASE = Case(
     sizes=(1, 1), stage=1, hidden=256, experts=32, top_k=8, layers=2, sequence=256, sequences=8, balanced=True
 )
@@ -56,13 +61,15 @@ def measure(
     """A row for each way over one link."""
     case = replace(CASE, sequences=sequences)
     if not real:
-        wiring = Wiring(sizes=(1, 1), bandwidth=f"{mbit_per_s:g} Mbit/s", rtt=f"{rtt_ms:g} ms")
+        wiring = Wiring(sizes=(1, 1), bandwidth=f"{mbit_per_s:g} Mbit/s", rtt=f"{rtt_ms:g} ms", side=True)
         return take_turns(
             [(way, wiring) for way in ways if way != DEEPSPEED], case, mbit_per_s, rtt_ms, turns
         )
     hops = dict.fromkeys(itertools.permutations(range(2), 2), Hop(mbit_per_s * 1e6 / 8, rtt_ms / 2e3))
     with network(2, hops, buckets=True) as joined:
-        wired = [(way, Wiring(sizes=(1, 1), fabric=way != DEEPSPEED, network=joined)) for way in ways]
+        wired = [
+            (way, Wiring(sizes=(1, 1), fabric=way != DEEPSPEED, side=True, network=joined)) for way in ways
+        ]
         return take_turns(wired, case, mbit_per_s, rtt_ms, turns)
 
 
@@ -83,7 +90,8 @@ def take_turns(
     rows = []
     for way, answers in found.items():
         step_s = statistics.median(wall[way])
-        sent = [sum(rank["sent_bytes"].values()) for rank in answers[-1] if "sent_bytes" in rank]
+        steps = [_step(turn, mbit_per_s) for turn in answers]
+        medians = {name: statistics.median(step[name] for step in steps) for name in steps[0]}
         rows.append(
             {
                 "mbit_per_s": mbit_per_s,
@@ -96,20 +104,23 @@ def take_turns(
                 if "one by one" in wall
                 else None,
                 "over_stay": fleet.median_ratio(wall["stay"], wall[way]) if "stay" in wall else None,
-                "transfer_s": max(sent) / (mbit_per_s * 1e6 / 8) if sent else None,
-                "computing_s": statistics.median(
-                    max(rank["wall_s"] - rank.get("wan_wait_s", 0.0) for rank in turn) for turn in answers
-                ),
-                "exposed": statistics.median(
-                    min(rank.get("wan_wait_s", 0.0) for rank in turn) / took
-                    for turn, took in zip(answers, wall[way], strict=True)
-                )
-                if sent
-                else None,
+                "transfer_s": medians.get("transfer_s"),
+                "computing_s": medians["computing_s"],
+                "exposed": medians.get("exposed"),
             }
         )
         say(f"slow_links: {rows[-1]}")
+        rows[-1]["steps"] = steps
     return rows
+
+
+def _step(ranks: list[dict[str, Any]], mbit_per_s: float) -> dict[str, float]:
+    """Of one step; DeepSpeed tells neither bytes nor waits."""
+    found = {"computing_s": max(rank["wall_s"] - rank.get("wan_wait_s", 0.0) for rank in ranks)}
+    if "sent_bytes" in ranks[0]:
+        found["transfer_s"] = max(sum(rank["sent_bytes"].values()) for rank in ranks) / (mbit_per_s * 1e6 / 8)
+        found["exposed"] = min(rank["wan_wait_s"] for rank in ranks) / max(rank["wall_s"] for rank in ranks)
+    return found
 
 
 def _turn(rank: fleet.Rank, case: Case, way: str, turn: int) -> dict[str, Any]:
@@ -173,7 +184,41 @@ def render(rows: list[dict[str, Any]]) -> str:
     ]
     missing = [name for name in ("over_one_by_one", "over_stay") if any(row[name] is None for row in rows)]
     columns = {title: cell for title, cell in COLUMNS.items() if not any(name in cell for name in missing)}
-    return fleet.table(columns, shown)
+    tables = [fleet.table(columns, shown)]
+    if full := nearly_full(rows):
+        tables.append(fleet.table(FULL_COLUMNS, full))
+    return "\n\n".join(tables)
+
+
+FULL_COLUMNS = {
+    "round trip": "{rtt_ms:g} ms",
+    "sequences": "{sequences}",
+    "way": "{way}",
+    "transfer / computing": "{low:g} to {high:g}",
+    "steps": "{steps}",
+    "waited, median": "{median:.1%}",
+    "most": "{most:.1%}",
+    "steps that waited a tenth": "{misses}",
+}
+
+
+def nearly_full(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """What the single steps of all rates waited, by `NEARLY_FULL`."""
+    found = defaultdict(list)
+    for row, (low, high) in itertools.product(rows, itertools.pairwise(NEARLY_FULL)):
+        for step in row["steps"]:
+            if low <= step.get("transfer_s", 0.0) / step["computing_s"] < high:
+                found[row["rtt_ms"], row["sequences"], row["way"], low, high].append(step["exposed"])
+    return [
+        dict(zip(("rtt_ms", "sequences", "way", "low", "high"), key, strict=True))
+        | {
+            "steps": len(waited),
+            "median": statistics.median(waited),
+            "most": max(waited),
+            "misses": sum(part >= 0.1 for part in waited),
+        }
+        for key, waited in sorted(found.items())
+    ]
 
 
 def main() -> None:

@@ -121,6 +121,7 @@ def build_fragmented(
     defer: int = 0,
     rows: str = "exact",
     strategy: Any = "allreduce",
+    early: bool = False,
     stays: bool = False,
     replicated: bool = False,
     chain: Any = None,
@@ -135,7 +136,7 @@ def build_fragmented(
         micro_batches: of a step.
         partition: how many layers each stage has, or how they are cut.
         interleave, ahead, defer, rows: of the recipe's `experts`.
-        strategy: of its `sync`, one of those that sum gradients.
+        strategy, early: of its `sync`, one of those that sum gradients.
         stays: whether tokens use the experts of their own cluster only.
         replicated: whether every cluster has all experts, so that tokens need not travel.
         chain: the `Cut` of a pipeline across the clusters.
@@ -178,7 +179,7 @@ def build_fragmented(
         rank.fabric,
         expected_tokens=case.tokens,
         clip_norm=CLIP_NORM,
-        sync=SyncConfig(strategy=strategy),
+        sync=SyncConfig(strategy=strategy, early=early),
         defer=defer,
     )
     fleet.forget_peak()

@@ -16,6 +16,7 @@ Vectors may travel in fewer bits. An expert then sees what arrived, and gradient
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -42,6 +43,7 @@ class Exchange:
         where: layer and micro-batch, which an error names.
         repeats: the forward that this one recomputes: rows take its route, and the same pairs are computed even when
             they do not arrive. None opens a route.
+        after_last_rows: called when its backward has begun to send the last of them.
     """
 
     def __init__(
@@ -55,7 +57,9 @@ class Exchange:
         formats: RowFormats,
         where: str = "",
         repeats: Exchange | None = None,
+        after_last_rows: Callable[[], None] = lambda: None,
     ) -> None:
+        self.after_last_rows = after_last_rows
         self.fabric = fabric
         self.where = where
         ids, weights = (top_k, ID_DTYPE), (top_k, weights_dtype)
@@ -168,6 +172,7 @@ class _DispatchWait(torch.autograd.Function):
         assert exchange.route is not None
         packed = exchange.dispatched_gradients.start(grad_rows_MD, grad_weights_MK)
         exchange.pending = exchange.fabric.reverse(exchange.route, packed, "dispatch")
+        exchange.after_last_rows()
         return grad_rows_MD.new_empty(0), None
 
 

@@ -130,6 +130,8 @@ class ExpertPath:
         self.own_last = False
         """Whether own tokens meet the experts after those that came. Where other parts fill the waits, the link
         then has work sooner in a forward, and until later in a backward."""
+        self.after_last_rows: Callable[[], None] = lambda: None
+        """See `Exchange`."""
         self._exchanges: list[weakref.ref[Exchange]] = []
         """Those whose backward is to come, in order; they live as long as their autograd graphs."""
 
@@ -259,6 +261,7 @@ class ExpertPath:
             weights_dtype=weights_TK.dtype,
             formats=formats,
             where=f"layer {self.index}, micro-batch {self.statistics.micro_batch}",
+            after_last_rows=self.after_last_rows,
         )
         if in_recompute():
             exchange = new(repeats=recalled() or self._repeated())

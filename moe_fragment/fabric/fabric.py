@@ -5,7 +5,8 @@ All transfers run in the background in the order they were submitted, over host 
 computes, and `Transfer.wait()` says how long that was hidden and how long it was not. One thread sends and another one
 receives, so that several may be on their way; whatever else goes over the rail waits for them. Intra-cluster work that
 belongs to a transfer (lanes) uses groups of its own, never DeepSpeed's. A trunk sync that is to outlast steps has
-connections and a thread of its own (the side rail), so that tokens never queue behind it.
+connections and a thread of its own (the side rail), so that tokens never queue behind it; what is sent `beside` a step
+goes there too.
 
 A failed exchange raises nowhere: `failure` says why, later exchanges of the step return no rows or zeros, and
 `verdict()` tells every rank of every cluster that the step is to be discarded.
@@ -95,6 +96,8 @@ class Fabric(Decisions):
         self._arrived_s = 0.0
         """When the last transfer was through."""
         self._side_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="side")
+        self._step_needs_side = False
+        """Whether the transfer that runs on the side rail is a part of the step."""
 
     def attach(
         self, rail: Rail, member: Membership, keep: tuple[Any, ...] = (), side: Rail | None = None
@@ -203,6 +206,37 @@ class Fabric(Decisions):
         transfer = self._submit(self._side_collective, act, arguments, side_step, thread=self._side_thread)
         self._side_is_idle = transfer.is_through
         return transfer
+
+    def beside(self, act: Callable[..., T], *arguments: Any) -> Transfer[tuple[bool, T | None]]:
+        """A `collective` that is a part of the step, and stands or falls with it; but on the side rail, where it waits
+        for no answer to what has been sent before, and nothing waits for it.
+        """
+        if self._met is not None:  # see `collective`
+            return self._submit(lambda: (False, None))
+        sent = self._thread.submit(lambda: None)
+        transfer = self._submit(self._beside, act, arguments, thread=self._side_thread, after=sent.result)
+        self._side_is_idle = transfer.is_through
+        return transfer
+
+    def _beside(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
+        assert self._side is not None, "the fabric was connected without a side rail"
+        self._side.begin_step(self._step)
+        self._step_needs_side = True
+        try:
+            if self.failure is None:
+                return True, act(self._side, self.cluster, self.clusters, *arguments)
+        except ExchangeError as error:
+            self._fail(error)
+        finally:
+            self._step_needs_side = False
+        self._side.drop(str(self.failure), lost=True)
+        return False, None
+
+    def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
+        super()._fail(error, lost=lost)
+        if self._step_needs_side and self._side is not None:  # which would wait as long as for a start
+            for peer in self.everybody:
+                self._side.hang_up(peer, str(error))
 
     def over_the_rail(self, act: Callable[[Rail], T]) -> T | None:
         """What `act` makes of this gateway's rail, in the thread that asks; None after a failure of the step."""

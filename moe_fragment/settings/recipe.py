@@ -132,6 +132,11 @@ class Recipe(Section):
                     f"{where}: experts.{reorders}: cluster {name} runs ZeRO-3 or a pipeline, which have their own "
                     f"order of forwards and backwards; use stage 1 or 2, or experts.interleave in a pipeline"
                 )
+            if self.sync.early and (config["zero_optimization"]["stage"] == 3 or pipeline_stages(config) > 1):
+                raise ConfigError(
+                    f"{where}: sync.early: cluster {name} runs ZeRO-3 or a pipeline, where no rank has the gradient of "
+                    f"the whole trunk; use stage 1 or 2"
+                )
             if offloads(config) and self.local_shares(topology, name) is not None:
                 raise ConfigError(
                     f"{where}: experts.local_parallel: expected false with zero_optimization.offload_optimizer "

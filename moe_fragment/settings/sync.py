@@ -74,6 +74,9 @@ class SyncConfig(Section):
     """The outer optimizer of the DiLoCos and of asynchronous strategies."""
     rounds: Literal["all", "one"] = "all"
     """For butterfly: all log2 C rounds in one sync (exact), or one round per sync (mixing). Default all."""
+    early: bool = False
+    """Where gradients are summed: those of the upper layers leave while the last backward goes on. Takes every rank 4
+    bytes for each parameter of the trunk; ZeRO 1 or 2, no pipeline. Default off."""
     weights: Literal["tokens", "equal"] = "tokens"
     """What a merge weighs clusters by: the tokens each trained on since the last one, or equally. Default tokens."""
     codec: Any = None
@@ -150,6 +153,8 @@ class SyncConfig(Section):
             for field in ("weights", "guard", "check_every"):
                 if mode and field in self.model_fields_set:
                     raise FieldError(field, f"has no effect with {why}")
+        if self.early and not self.is_gradient:
+            raise FieldError("early", "has no effect unless gradients are summed: every: 1, rounds: all")
         hidden = self.overlap * (self.fragments or 1)
         if self.overlap and not self.is_asynchronous and hidden >= self.every:
             raise FieldError(
@@ -202,8 +207,8 @@ class SyncConfig(Section):
 
     @property
     def needs_side_rail(self) -> bool:
-        """Whether transfers outlast steps, which takes rails of their own."""
-        return self.is_asynchronous or self.overlap > 0
+        """Whether transfers outlast steps or go beside them, which takes rails of their own."""
+        return self.is_asynchronous or self.overlap > 0 or self.early
 
 
 def _over(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,16 +11,21 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 
 from moe_fragment.codecs import Codec, ErrorFeedback, PoisonedError
+from moe_fragment.fabric import Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
 from moe_fragment.sync.feedback import loss_of, settle
 from moe_fragment.sync.merge import DivideBy, decoded_mean
 from moe_fragment.sync.norms import square_norm
 from moe_fragment.sync.state import FEEDBACK, Reader, StoredPiece, pieces_of, read_interval
 from moe_fragment.sync.vector import RailVector
+
+_Start = Callable[..., Transfer[Any]]
+"""Starts a collective."""
 
 
 class GradientSync:
@@ -45,7 +50,9 @@ class GradientSync:
         divide_by: DivideBy = "clusters",
         among: tuple[int, ...] | None = None,
     ) -> None:
-        self._vector = vector
+        self.vector = vector
+        self._arrive: Callable[[], torch.Tensor] | None = None
+        """Waits for what has been sent, and gives the interval of the sum."""
         self._fabric = vector.fabric
         self.among = among if among is not None else self._fabric.everybody
         self._butterfly = butterfly
@@ -75,33 +82,48 @@ class GradientSync:
             the squared L2 norm of the summed interval on gateways (in fp64, the same on every cluster), else 0; not a
             number when a cluster's contribution was not finite. After a failed exchange it means nothing.
         """
-        interval = self._vector.collect(flats)
-        squared = 0.0
-        if self._fabric.is_gateway:
-            if self._codec is None or self._wire is not None:
-                interval = self._summed(interval, meanwhile)
-            else:
-                interval = self._encoded(interval, seed, meanwhile)
-            squared = square_norm(interval)
+        self.send(self.vector.collect(flats), seed=seed)
+        meanwhile()
+        return self.receive(flats)
+
+    def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
+        """The first half of `reduce`, from this gateway's interval of the cluster's sum, which is lent until `receive`.
+
+        `early`: beside whatever else the step sends; see `Fabric.beside`.
+        """
+        start: _Start = self._fabric.beside if early else self._fabric.collective
+        if not self._fabric.is_gateway:
+            self._arrive = lambda: interval
+        elif self._codec is None or self._wire is not None:
+            self._arrive = self._summed(interval, start)
         else:
-            meanwhile()
-        self._vector.distribute(interval, flats)
+            self._arrive = self._encoded(interval, seed, start)
+
+    def receive(self, flats: Sequence[torch.Tensor]) -> float:
+        """The second half."""
+        assert self._arrive is not None, "nothing has been sent"
+        interval, self._arrive = self._arrive(), None
+        squared = square_norm(interval) if self._fabric.is_gateway else 0.0
+        self.vector.distribute(interval, flats)
         return squared
 
-    def _summed(self, interval: torch.Tensor, meanwhile: Callable[[], None]) -> torch.Tensor:
+    def _summed(self, interval: torch.Tensor, start: _Start) -> Callable[[], torch.Tensor]:
         among = self._fabric.here(self.among)
         if self._butterfly:
-            transfer = self._fabric.collective(butterfly, interval, "trunk", among)
+            transfer = start(butterfly, interval, "trunk", among)
         else:
             if self._wire is not None:
                 lost = interval - interval.to(self._wire)
                 self.codec_loss = square_norm(lost), square_norm(interval), 0.0, 0.0
-            transfer = self._fabric.collective(all_reduce, interval, "trunk", among, self._wire)
-        meanwhile()
-        transfer.wait()
-        return interval
+            transfer = start(all_reduce, interval, "trunk", among, self._wire)
 
-    def _encoded(self, interval: torch.Tensor, seed: int, meanwhile: Callable[[], None]) -> torch.Tensor:
+        def arrive() -> torch.Tensor:
+            transfer.wait()
+            return interval
+
+        return arrive
+
+    def _encoded(self, interval: torch.Tensor, seed: int, start: _Start) -> Callable[[], torch.Tensor]:
         codec, fabric = self._codec, self._fabric
         assert codec is not None
         seed = seed * fabric.clusters + fabric.cluster
@@ -113,22 +135,21 @@ class GradientSync:
                 payload = codec.encode(interval, seed=seed)
         sent = torch.empty(0, dtype=torch.uint8) if payload is None else payload
         among = fabric.here(self.among)
-        transfer = fabric.collective(all_gather, sent, "trunk", among)
+        transfer = start(all_gather, sent, "trunk", among)
         if payload is not None:
             self.codec_loss = self._lost(codec, payload, interval)  # while it travels
-        meanwhile()
-        ok, payloads = transfer.wait()
-        if not ok:
-            return interval
-        assert payloads is not None
-        if not interval.numel() or fabric.cluster not in among:
-            return interval
-        contributions = {cluster: payloads[cluster] for cluster in among}
-        if any(not payload.numel() for payload in contributions.values()):
-            return torch.full_like(interval, torch.nan)
-        weights = dict.fromkeys(among, 1.0)
-        mean = decoded_mean(codec, contributions, weights, interval.numel(), self._divide_by)
-        return mean * len(among)
+
+        def arrive() -> torch.Tensor:
+            ok, payloads = transfer.wait()
+            if not ok or not interval.numel() or fabric.cluster not in among:
+                return interval
+            contributions = {cluster: payloads[cluster] for cluster in among}
+            if any(not payload.numel() for payload in contributions.values()):
+                return torch.full_like(interval, torch.nan)
+            weights = dict.fromkeys(among, 1.0)
+            return decoded_mean(codec, contributions, weights, interval.numel(), self._divide_by) * len(among)
+
+        return arrive
 
     def _lost(
         self, codec: Codec, payload: torch.Tensor, interval: torch.Tensor
@@ -145,9 +166,9 @@ class GradientSync:
     def state(self) -> Iterator[StoredPiece]:
         """What a checkpoint must hold of this gateway."""
         if self._feedback is not None:
-            yield from pieces_of(self._vector, FEEDBACK, self._feedback.state)
+            yield from pieces_of(self.vector, FEEDBACK, self._feedback.state)
 
     def restore(self, read: Reader) -> None:
         """Inverse of `state`, from whatever layout wrote it."""
         if self._feedback is not None:
-            self._feedback.load(read_interval(self._vector, FEEDBACK, read))
+            self._feedback.load(read_interval(self.vector, FEEDBACK, read))

@@ -56,6 +56,8 @@ class ClusterEngine:
     """Times of the last `run`, in a pipeline."""
     shared: Shared | None = None
     """What other clusters have of this one's trunk; None if all have all of it."""
+    is_in_last_backward = False
+    """Whether the backward that runs is of a step's last micro-batch."""
 
     def __init__(
         self,
@@ -139,7 +141,9 @@ class ClusterEngine:
         if hasattr(self.deepspeed.optimizer, "clear_backward_seen_flag"):
             # ZeRO tells one backward from the next by a forward between them.
             self.deepspeed.optimizer.clear_backward_seen_flag()
+        self.is_in_last_backward = last
         self.deepspeed.backward(loss)
+        self.is_in_last_backward = False
         if not last:
             self.deepspeed.step()
 

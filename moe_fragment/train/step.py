@@ -4,7 +4,8 @@ The order, the same on every rank of every cluster:
 
 1. begin with the other clusters, and meet them first if the last step failed;
 2. forward and backward of all micro-batches, tokens exchanged in every MoE layer; DeepSpeed reduces inside the cluster;
-3. under a gradient strategy, sum the trunk's gradient over the clusters; meanwhile, experts' gradients are completed;
+3. under a gradient strategy, sum the trunk's gradient over the clusters, as far as that has not begun in 2
+   (`sync.early`); meanwhile, experts' gradients are completed;
 4. verdict: outcome, token counts, losses and squared norms of every cluster;
 5. all step, or all discard: a failed step is run again with the same data, a
    step with non-finite numbers (or without a single loss-bearing token) is given up.
@@ -39,6 +40,7 @@ from moe_fragment.train.arriving_apart import ArrivalsApart
 from moe_fragment.train.balance import RouterBalance
 from moe_fragment.train.budget import Budget
 from moe_fragment.train.cluster_engine import ClusterEngine, StageTimes
+from moe_fragment.train.early_gradients import EarlyGradients
 from moe_fragment.train.late_gradients import LateGradients
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.syncing import FleetSync, expert_holders
@@ -131,6 +133,8 @@ class Stepper:
         self._clip_norm = clip_norm
         self._exchange_every = exchange_every
         self.sync = FleetSync(sync, self.shards, fabric, fragmented)
+        parts = [part.vector for part in self.sync.early]
+        self._early = EarlyGradients(engine, parts, self.sync.send_early) if parts else None
         self.meets = exchange_tokens or self.sync.trunk_is_global
         """Whether clusters decide about every step together."""
         comes_live = self.sync.trunk_is_global and engine.shared is None
@@ -189,7 +193,10 @@ class Stepper:
             if len(batches) != self.engine.accumulation:
                 raise ValueError(f"expected {self.engine.accumulation} micro-batches, got {len(batches)}")
             self.balance.begin_step()
-            with nullcontext() if self._late is None else self._late.filling_waits():
+            with (
+                nullcontext() if self._late is None else self._late.filling_waits(),
+                nullcontext() if self._early is None else self._early.sending(number),
+            ):
                 sums = self.engine.run(batches, self._expected_tokens)
             flats, trunk, experts = self._sync_and_measure(number)
             load_LE = self.balance.fleet_load()

@@ -35,6 +35,7 @@ from moe_fragment.sync import (
 from moe_fragment.sync.canonical import clip
 from moe_fragment.sync.fragments import split, units
 from moe_fragment.sync.state import Reader, StoredPiece
+from moe_fragment.train.early_gradients import early_parts
 from moe_fragment.train.zero import Shard, ZeroShards
 
 _MOST_FRAGMENTS = 8
@@ -84,13 +85,22 @@ class FleetSync:
         """The trunk first."""
         layers = len(fragmented.placement.layers)
         self.gradients: list[GradientSync] = []
+        """One for each domain, and then those of `early`, which the trunk's is without."""
+        self.early: list[GradientSync] = []
+        """Parts of the trunk that leave during the last backward, in that order."""
         self.rounds: list[ParameterSync] = []
         self.mixings: list[MixingSync] = []
         self.asynchronous: AsynchronousSync | None = None
         if config.is_asynchronous:
             self.asynchronous = self._asynchronous(domains, layers)
         elif config.is_gradient:
-            self.gradients = [self._gradient(domain) for domain in domains]
+            parts = early_parts(shards.engine, trunk.sizes) if config.early else []
+            rest = {
+                name: size for name, size in trunk.sizes.items() if not any(name in part for part in parts)
+            }
+            self.early = [self._gradient(Domain(trunk.among, part, experts=False)) for part in parts]
+            late = [Domain(trunk.among, rest, experts=False), *replicas]
+            self.gradients = [*map(self._gradient, late), *self.early]
         elif config.only_mixes:
             if replicas:
                 raise ConfigError("sync.rounds: one round per sync does not work with replicated experts")
@@ -273,9 +283,15 @@ class FleetSync:
         """
         first = step * len(self.gradients)
         square = self.gradients[0].reduce(flats, seed=first, meanwhile=meanwhile)
-        for seed, sync in enumerate(self.gradients[1:], first + 1):
+        for seed, sync in enumerate(self.gradients[1 : len(self.domains)], first + 1):
             sync.reduce(flats, seed=seed)
-        return square
+        return sum((sync.receive(flats) for sync in self.early), square)
+
+    def send_early(self, part: int, interval: torch.Tensor, step: int) -> None:
+        """Start the sum of one of `early`, which `reduce` waits for. No collective."""
+        self.early[part].send(
+            interval, seed=step * len(self.gradients) + len(self.domains) + part, early=True
+        )
 
     def settle(self, committed: bool) -> None:
         """End a step of a gradient strategy. No collective."""

@@ -73,6 +73,7 @@ experts:
 sync: # how the clusters' copies of everything but the experts stay together
   strategy: allreduce # exactly, in every step; or local_sgd, diloco, streaming_diloco, ...: docs/trunk-sync.md
   # preset: sparseloco # published settings under a name, instead of a strategy; or streaming_fp4
+  # early: true # the upper layers' gradients leave while the last backward goes on; default false
   # The rest is for strategies that sync rarely or send less; a field that would be ignored is refused.
   # every: 50 # steps between two syncs; default by strategy
   # codec: int8 # what is sent; or bf16, fp4, [{topk: {k: 64}}, sigma], ...; default fp32

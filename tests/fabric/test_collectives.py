@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly, mixing_round
 from tests.fabric.pair import LARGE, fabrics, together
+from tests.patience import patient
 
 
 def sent(fabric: Fabric) -> int:
@@ -105,6 +106,25 @@ def test_gathers_payloads_of_any_size() -> None:
     for ok, heard in together(fabrics(3), run):
         assert ok
         assert all(torch.equal(one, other) for one, other in zip(heard, payloads, strict=True))
+
+
+def test_what_goes_beside_a_step_ends_with_it() -> None:
+    """The other cluster is stuck, and sends nothing on either rail."""
+    through = threading.Event()
+
+    def run(fabric: Fabric) -> Any:
+        fabric.begin_step(0)
+        if fabric.cluster:
+            return through.wait(patient(10.0))
+        assert fabric._side is not None
+        fabric._side._patience_s = 1e3
+        beside = fabric.beside(all_reduce, torch.ones(10), "trunk", fabric.everybody)
+        fabric.collective(all_reduce, torch.ones(3), "trunk", fabric.everybody).wait()
+        ok, _ = beside.wait()
+        through.set()
+        return ok, "sent nothing" in str(fabric.failure)
+
+    assert together(fabrics(2, timeout_s=0.3), run) == [(False, True), True]
 
 
 def test_side_rail_outlasts_steps_and_fails_by_itself() -> None:

@@ -15,11 +15,12 @@ from tests.fleet.training import Scenario, canonical, cluster_bias, digest, star
 
 @dataclass(frozen=True)
 class Drop:
-    """The connections of one gateway close just before exchange `index` (from 0) of the step."""
+    """The connections of one gateway close just before exchange `index` (from 0) of the step, on one of its rails."""
 
     index: int
     cluster: int = 0
     rank: int = 0
+    side: bool = False
 
 
 @dataclass(frozen=True)
@@ -105,7 +106,7 @@ def _state_digest(rank: Rank, stepper: Any) -> str:
 
 @contextmanager
 def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
-    rail = rank.fabric._rail
+    rail = rank.fabric._side if isinstance(event, Drop) and event.side else rank.fabric._rail
     if rail is None:
         yield
         return

@@ -73,7 +73,7 @@ def strike(home: Path, cluster: str, how: signal.Signals) -> None:
     ],
     ids=[
         "killed, and its disk lost",
-        "killed, where tokens travel in every third step",
+        "killed, where tokens travel in every third step and the trunk leaves early",
         "frozen, and back in the middle of a cycle of fragments",
         "killed, where tokens stay",
         "killed, where each follows its own load with its selection biases",
@@ -105,7 +105,7 @@ def test_the_others_go_on_and_it_comes_back(
         keep_batch=keeps,
         optimizer="muon" if keeps else "adamw",
         fabric={**limits(heartbeat=2), "copy_share": float(bool(keeper))},
-        sections={**({"sync": sync} if sync else {}), "experts": experts},
+        sections={"sync": sync or {"early": keeps}, "experts": experts},
         **({"model": "qwen3"} if stay and not biased else {}),
     )
     # A launch sees whether its processes stand still, and warm ones are not quite its own.
