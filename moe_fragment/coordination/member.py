@@ -348,9 +348,7 @@ class Member:
             self._absent(message["absent"], message["why"], message["meeting"])
             if message.get("silent") and not self._way.shows_ends:
                 self._gone(message["absent"], message["why"])
-        elif (
-            "refused" in message and not self._refused
-        ):  # the first has the cause; questions under way get another
+        elif "refused" in message and not self._refused:  # only the first refusal names the cause
             self._refuse(message["refused"])
             self._gone(self._cluster, message["refused"])
 
