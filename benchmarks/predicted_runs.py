@@ -319,9 +319,8 @@ def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
     every = math.lcm(work.exchange_every, 1 if setting.sync == NEVER else setting.every)
     warm_up = -(-(SETTLING if work.link_share else WARM_UP) * work.exchange_every // every) * every
     count = counted(every)
-    wiring = Wiring(
-        sizes=work.sizes, links=setting.links(), network=network, side=bool(setting.sync.get("overlap"))
-    )
+    side = bool(setting.sync.get("overlap") or setting.sync.get("early"))
+    wiring = Wiring(sizes=work.sizes, links=setting.links(), network=network, side=side)
     with fleet.start(wiring) as (group,):
         group.run(build, work, setting.sync, setting.exchange)
         group.run(steps, work, 0, warm_up, 0)

@@ -178,6 +178,7 @@ class Setting:
             fragments=self.sync.get("fragments", 1),
             overlap=self.sync.get("overlap", 0),
             codec=WIRE[self.sync.get("codec")],
+            early=self.sync.get("early", False),
             exchange=self.exchange,  # type: ignore[arg-type]
             exchange_every=work.exchange_every,
             interleave=work.interleave,
@@ -302,6 +303,18 @@ SETTINGS = (
         ("deferred", "1 Gbit/s", "10 ms", {}),
         ("deferred, slow", "300 Mbit/s", "10 ms", {}),
         ("deferred, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
+    ),
+    *usual(
+        Workload(model="wide", batches=(8, 8)),
+        "local",
+        ("late sum, tokens stay", "500 Mbit/s", "10 ms", {}),
+        ("early sum, tokens stay", "500 Mbit/s", "10 ms", {"early": True}),
+        ("early sum, tokens stay, slow", "100 Mbit/s", "50 ms", {"early": True}),
+    ),
+    *usual(
+        Workload(model="wide", batches=(8, 8)),
+        "tokens",
+        ("early sum", "500 Mbit/s", "10 ms", {"early": True}),
     ),
     *usual(
         Workload(model="small", batches=(16, 16), link_share=0.4),

@@ -42,6 +42,8 @@ class Candidate:
     """Tau: steps a fragment's transfer may take; of ``decoupled``, until the answer to a push is waited for."""
     codec: str = "fp32"
     """How trunk contributions are encoded, as ``wire`` writes it."""
+    early: bool = False
+    """Whether a sum of gradients begins during the last backward."""
     exchange: ExchangeMode = "tokens"
     """What crosses for tokens of experts elsewhere."""
     exchange_every: int = 1
@@ -71,7 +73,7 @@ class Candidate:
     cover: int = 0
     """Of a ``pipeline``, micro-batches that go forward early for each link."""
     engines: tuple[Engine, ...] = ()
-    """Of a ``pipeline``, each cluster's own `zero`, `offload` and `stages`; none if all have the same."""
+    """Each cluster's own `zero`, `offload` and, in a ``pipeline``, `stages`; none if all have the same."""
 
     def of(self, cluster: int) -> Candidate:
         """The same with a cluster's own engine."""

@@ -48,6 +48,8 @@ class Job(Section):
     """Whether plans have forwards run ahead wherever they can, as a recipe has it."""
     defer: int = Field(default=0, ge=0)
     """Likewise, of how many layers experts put off their weights' gradients."""
+    early: bool = False
+    """Likewise, whether a sum of gradients begins during the last backward."""
     groups: tuple[Count, Count] = (1, 1)
     """Groups of experts, and from how many of them a token chooses: `n_group` and `topk_group` of a recipe's model."""
     checkpoint_every: Count = 100

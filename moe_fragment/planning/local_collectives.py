@@ -25,7 +25,7 @@ from moe_fragment.planning.layout import (
     unlike,
     uses,
 )
-from moe_fragment.planning.parameters import count
+from moe_fragment.planning.parameters import above_first_experts, count
 from moe_fragment.planning.state import GRADIENT_BYTES
 from moe_fragment.schema import FieldError
 
@@ -75,6 +75,7 @@ def local_collectives(
       and gathers weights; ZeRO-2 reduces after every micro-batch.
     * ZeRO-3 gathers every layer for forward and for backward and scatters its gradient, in every micro-batch. What
       stays gathered (``stage3_max_reuse_distance``) is not taken off.
+    * Gradients that leave early are reduced once more.
     * Experts' weights that were fetched from other clusters go to every rank as under ZeRO-3.
 
     Args:
@@ -122,6 +123,8 @@ def local_collectives(
         times = _zero(candidate, site, width, parts, item)
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times
+    if candidate.early:
+        reduce_s += _all_reduce(site, width, GRADIENT_BYTES * above_first_experts(shape))
     far = site.ranks > site.ranks_per_node
     hop = tokens * shape.hidden_size * item / (site.local_bytes_per_s if far else site.node_bytes_per_s)
     return LocalTimes(

@@ -25,7 +25,7 @@ from moe_fragment.planning.layout import (
     uses,
 )
 from moe_fragment.planning.outer_state import OuterState, outer_state
-from moe_fragment.planning.parameters import Parameters, count
+from moe_fragment.planning.parameters import Parameters, above_first_experts, count
 from moe_fragment.planning.state import ModelState, own, partitioned, uses_bf16_optimizer
 from moe_fragment.planning.wire import wire_bytes
 from moe_fragment.schema import FieldError
@@ -230,12 +230,12 @@ class _Rank:
         experts = own(alone, dtype, turned=float(self.job.optimizer == "muon"))
         logits = (self.item + 8.0) * self.tokens * self.job.model.vocab_size if stage.is_last else 0.0
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 sums gradients in one buffer, and steps with another
-        late = 0.0
+        apart = 4.0 * above_first_experts(self.job.model) if self.candidate.early else 0.0
         if self.candidate.defer and not self.candidate.local_parallel:
-            late = 4.0 * stage.sparse * self.experts * self.counts.one_expert
+            apart += 4.0 * stage.sparse * self.experts * self.counts.one_expert
         return Memory(
             weights=state.weights,
-            gradients=(0.0 if offload and zero > 1 else state.gradients) + late,
+            gradients=(0.0 if offload and zero > 1 else state.gradients) + apart,
             masters=0.0 if offload else state.masters,
             optimizer=0.0 if offload else state.moments,
             expert_weights=experts.weights,

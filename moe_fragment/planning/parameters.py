@@ -69,6 +69,12 @@ class Parameters:
         return self.active_without_embedding
 
 
+def above_first_experts(shape: ModelShape) -> int:
+    """Parameters of the trunk after the first layer with experts: those whose gradients can leave early."""
+    counts, sparse = count(shape), shape.num_layers - shape.dense_layers
+    return (sparse - 1) * counts.one_sparse_layer + counts.last_norm + counts.head
+
+
 @functools.lru_cache(maxsize=64)
 def count(shape: ModelShape) -> Parameters:
     """Count the parameters of ``shape``.

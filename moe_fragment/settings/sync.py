@@ -18,6 +18,8 @@ from moe_fragment.settings.strategies import ALL_REDUCE, PRESETS, STRATEGIES, St
 if TYPE_CHECKING:
     from moe_fragment.codecs import Codec
 
+EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS = 2**24, 8
+"""Of the parts in which gradients leave `early`: each takes a round trip of its own, and a wait for the accelerator."""
 _COMMON = {"strategy", "preset"}
 _MEMORIES = 10
 """How many times as long as its outer momentum remembers a run is, at least, where that is fitted."""

@@ -18,11 +18,9 @@ import torch.distributed as dist
 
 from moe_fragment.codecs import HostCopy
 from moe_fragment.experts.interface import ATTRIBUTE
+from moe_fragment.settings.sync import EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS
 from moe_fragment.sync import RailVector
 from moe_fragment.train.cluster_engine import ClusterEngine
-
-LEAST_ELEMENTS, MOST_PARTS = 2**24, 8
-"""A part takes a round trip of its own, and a wait for the accelerator."""
 
 
 def early_parts(engine: ClusterEngine, trunk: Mapping[str, int]) -> list[dict[str, int]]:
@@ -31,7 +29,7 @@ def early_parts(engine: ClusterEngine, trunk: Mapping[str, int]) -> list[dict[st
     number = f".{first.index}."
     layer = first.name[: first.name.rindex(number)] + number
     parts: list[dict[str, int]] = []
-    enough = max(LEAST_ELEMENTS, sum(trunk.values()) / MOST_PARTS)
+    enough = max(EARLY_LEAST_ELEMENTS, sum(trunk.values()) / EARLY_MOST_PARTS)
     for name, _ in reversed([*engine.module.named_parameters()]):
         if name.startswith(layer):
             break

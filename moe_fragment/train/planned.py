@@ -42,6 +42,7 @@ def job_of(recipe: Recipe) -> Job:
             link_share=recipe.experts.link_share,
             ahead=recipe.experts.ahead,
             defer=recipe.experts.defer,
+            early=recipe.sync.early,
         )
     except ValidationError as error:
         raise ConfigError(explain(error, recipe.name)) from None

@@ -116,7 +116,7 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
     # Tables may differ by layer; the planner knows one kind.
     held = [{*placement.experts_of(layers[0], cluster)} for cluster in range(len(topology.names))]
     everywhere = set.intersection(*held)
-    deepspeed = recipe.deepspeed_config(topology.names[0])
+    engines = _engines(recipe)
     return Candidate(
         strategy=sync.strategy,
         batches=recipe.batches(topology),
@@ -126,36 +126,41 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         fragments=sync.fragments or min(8, model.num_layers),
         overlap=sync.overlap,
         codec=f"{read_codec(sync.codec).bits:g}-bit",
+        early=sync.early,
         exchange=recipe.experts.exchange,
         exchange_every=recipe.experts.exchange_every,
         interleave=recipe.experts.interleave,
         ahead=recipe.experts.ahead,
         defer=recipe.experts.defer,
         row_codec=job.dtype,
-        zero=deepspeed.get("zero_optimization", {}).get("stage", 0),
-        stages=recipe.stages,
+        **engines[0]._asdict(),
+        engines=engines if len(set(engines)) > 1 else (),
         micro_batches=recipe.train.accumulation,
         local_parallel=bool(recipe.experts.local_parallel),
+    )
+
+
+def _engines(recipe: Recipe) -> tuple[Engine, ...]:
+    configs = {name: recipe.deepspeed_config(name) for name in recipe.fleet().names}
+    return tuple(
+        Engine(config["zero_optimization"]["stage"], offloads(config), recipe.stages_of(name))
+        for name, config in configs.items()
     )
 
 
 def _chain_of(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
     """What a run would measure, layers and cover, is as the planner would choose it."""
     topology, given = recipe.fleet(), recipe.given_layers
-    configs = [recipe.deepspeed_config(name) for name in topology.names]
     layout = Candidate(
         strategy="pipeline",
         batches=recipe.batches(topology),
-        pinned=(0,) * len(configs),
+        pinned=(0,) * len(topology.names),
         replicated=job.model.num_experts,
         exchange="local",
         micro_batches=recipe.train.accumulation,
         local_parallel=bool(recipe.experts.local_parallel),
         layers=tuple(given[name] for name in topology.names) if given else (),
-        engines=tuple(
-            Engine(config["zero_optimization"]["stage"], offloads(config), recipe.stages_of(name))
-            for name, config in zip(topology.names, configs, strict=True)
-        ),
+        engines=_engines(recipe),
     )
     cuts = Cuts(job, _comparable(recipe, job), layout, Layouts(job))
     if cover is None:

@@ -78,6 +78,39 @@ def test_the_checkpoints_of_a_chain_hold_the_model_once(tmp_path: Path) -> None:
     assert ada["checkpoint"] < bob["checkpoint"]
 
 
+def test_each_cluster_needs_what_its_own_engine_does(tmp_path: Path) -> None:
+    path = written(tmp_path, "h100")
+    offloading = "{zero_optimization: {stage: 3, offload_optimizer: {device: cpu}}}"
+
+    def needed(*changes: str) -> dict[str, dict[str, float]]:
+        return needs(Recipe.load(path, ["experts.local_parallel=false", *changes]), ["ada", "bob"])
+
+    plain, both = needed(), needed(f"deepspeed.config={offloading}")
+    assert both["ada"]["accelerator"] < plain["ada"]["accelerator"]
+    assert both["ada"]["host"] > plain["ada"]["host"]
+    assert both["bob"] != plain["bob"]
+    assert needed(f"deepspeed.clusters.ada={offloading}") == {"ada": both["ada"], "bob": plain["bob"]}
+    second = [f"deepspeed.clusters.bob={offloading}"]
+    assert needed(*second) == {"ada": plain["ada"], "bob": both["bob"]}
+    found = rehearse(written(tmp_path), ["experts.local_parallel=false", *second])
+    assert found["clusters"][1]["memory_bytes"] == both["bob"]["accelerator"]
+
+
+@pytest.mark.parametrize("tied", [False, True])
+def test_an_early_sum_needs_room_for_the_parts_that_leave(tied: bool) -> None:
+    def recipe(early: bool) -> Recipe:
+        return Recipe.load(
+            "many-experts", [f"sync.early={early}", f"model.config.tie_word_embeddings={tied}"]
+        )
+
+    more = (
+        needs(recipe(True), ["alpha"])["alpha"]["states"] - needs(recipe(False), ["alpha"])["alpha"]["states"]
+    )
+    model = job_of(recipe(True)).model
+    attention, router, norms = 2 * 64 * (64 + 32), 64 * 64, 3 * 64 + 2 * 16
+    assert more == 4 * (attention + router + norms + (not tied) * model.vocab_size * 64)
+
+
 def test_what_cannot_be_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="2 ranks need a GPU each, this machine has 0"):
         rehearse(written(tmp_path, "h100"))

@@ -68,7 +68,7 @@ class Layouts:
             self._alike[site] = number
         key = (
             number,
-            (c.strategy, c.replicated, c.fragments, c.codec, c.exchange, c.row_codec),
+            (c.strategy, c.replicated, c.fragments, c.codec, c.early, c.exchange, c.row_codec),
             (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel, c.defer),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
             # Its layers; it serves the syncer.

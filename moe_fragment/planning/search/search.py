@@ -21,6 +21,7 @@ from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.search.shares import line, split
 from moe_fragment.planning.search.variants import REPLICATED, exchanges, strategies
 from moe_fragment.planning.simulator import predict
+from moe_fragment.planning.simulator.composes import can_sum_early
 from moe_fragment.settings.strategies import ALL_REDUCE
 
 WHOLE = 4
@@ -213,7 +214,7 @@ class Search:
                 screen = Screen.within_budget(self._job, with_rails, settled)
                 for candidate in self._strategies(settled):
                     if self._allowed(candidate):
-                        yield self._screened_by(with_rails, candidate, screen)
+                        yield self._screened_by(with_rails, self._early(with_rails, candidate), screen)
         if len(fleet.sites) > 1:
             yield from self._across(fleet)
 
@@ -248,14 +249,20 @@ class Search:
             if even.exchange == "tokens" and len(fleet.sites) > 1 and even.zero < 3:
                 even = replace(even, interleave=self._parts(fleet, even))
                 if even.stages == 1:
-                    even = self._deferring(fleet, replace(even, ahead=self._job.ahead))
+                    even = replace(even, ahead=self._job.ahead)
+                    even = self._with_room(fleet, replace(even, defer=self._job.defer), even)
             yield even
 
-    def _deferring(self, fleet: Fleet, candidate: Candidate) -> Candidate:
-        """With the job's `defer`, if there is room for it."""
-        wanted = replace(candidate, defer=self._job.defer)
-        fits = not wanted.defer or math.isfinite(self.layouts.slowest_s(fleet, wanted))
-        return wanted if fits else candidate
+    def _early(self, fleet: Fleet, candidate: Candidate) -> Candidate:
+        """With the job's `early`, where it can be had."""
+        if self._job.early and len(fleet.sites) > 1 and can_sum_early(self._job, candidate):
+            return self._with_room(fleet, replace(candidate, early=True), candidate)
+        return candidate
+
+    def _with_room(self, fleet: Fleet, wanted: Candidate, otherwise: Candidate) -> Candidate:
+        """The first, if the memory holds it."""
+        fits = wanted == otherwise or math.isfinite(self.layouts.slowest_s(fleet, wanted))
+        return wanted if fits else otherwise
 
     def _parts(self, fleet: Fleet, candidate: Candidate) -> int:
         """In how many parts a micro-batch can take turns: the sequences that it has on every rank, up to `TURNS`."""

@@ -232,7 +232,7 @@ def _sync(row: Planned) -> dict[str, Any]:
     assert c.strategy != "pipeline", "a chain has no sync"
     known = STRATEGIES[c.strategy].options
     given = {field: value for field, value in values.items() if field in known and value is not None}
-    return {"strategy": c.strategy, **given}
+    return {"strategy": c.strategy, **given, **({"early": True} if c.early else {})}
 
 
 def _deepspeed(config: Mapping[str, Any], row: Planned) -> dict[str, Any]:

@@ -16,6 +16,12 @@ ASYNCHRONOUS = tuple(name for name, known in STRATEGIES.items() if known.acts ==
 """Strategies that push every H steps and wait for no other cluster."""
 
 
+def can_sum_early(job: Job, candidate: Candidate) -> bool:
+    """Whether the sum of gradients could begin during the last backward."""
+    whole_gradients = candidate.zero in (1, 2) and candidate.stages == 1
+    return candidate.strategy in GRADIENT and whole_gradients and bool(job.model.num_experts)
+
+
 def check(job: Job, candidate: Candidate) -> None:
     """Refuse what does not compose.
 
@@ -44,9 +50,11 @@ def check(job: Job, candidate: Candidate) -> None:
             f"expected all {experts} with pipeline, where layers are split and not experts, "
             f"got {candidate.replicated}",
         )
-    for field in ("layers", "cover", "engines"):
+    for field in ("layers", "cover"):
         if strategy != "pipeline" and getattr(candidate, field):
             raise FieldError(field, f"has no effect with {strategy}, only with pipeline")
+    if strategy != "pipeline" and set(candidate.stages_C) - {candidate.stages}:
+        raise FieldError("engines", f"expected {candidate.stages} stages on every cluster with {strategy}")
     if candidate.cover < 0:
         raise FieldError("cover", f"expected at least 0, got {candidate.cover}")
     if strategy in ASYNCHRONOUS and not STRATEGIES[strategy].in_parts:
@@ -66,5 +74,10 @@ def check(job: Job, candidate: Candidate) -> None:
             exchange != "tokens" or candidate.zero == 3 or candidate.stages > 1
         ):
             raise FieldError(field, "expected tokens that travel, without ZeRO-3 or a pipeline")
+    if candidate.early and not can_sum_early(job, candidate):
+        raise FieldError(
+            "early",
+            "expected a model with experts and a sum of gradients, under ZeRO 1 or 2 without a pipeline",
+        )
     if candidate.exchange_every > 1 and exchange not in ("tokens", "weights"):
         raise FieldError("exchange_every", f"expected 1 with {exchange}, got {candidate.exchange_every}")

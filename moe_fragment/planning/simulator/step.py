@@ -13,6 +13,7 @@ from moe_fragment.planning.simulator.ahead import InOrder, paired
 from moe_fragment.planning.simulator.chain import Chain
 from moe_fragment.planning.simulator.composes import ASYNCHRONOUS, GRADIENT, PARAMETER
 from moe_fragment.planning.simulator.deferred import PutOff, without_weights
+from moe_fragment.planning.simulator.early import lead_s, rest_s
 from moe_fragment.planning.simulator.fast import Fast
 from moe_fragment.planning.simulator.links import Links, Messages, ticks
 from moe_fragment.planning.simulator.passes import passes
@@ -73,6 +74,11 @@ class Simulator:
             exchanges: PutOff(self.traffic, candidate, fleet, exchanges=exchanges)
             for exchanges in (self._engines if candidate.defer else ())
         }
+        self._lead_s = {
+            exchanges: lead_s(job, passes(self.traffic, candidate, self.links, exchanges=exchanges)[0]["B"])
+            for exchanges in (self._engines if candidate.early else ())
+        }
+        self._rest_s = rest_s(job, candidate, self.links) if candidate.early else 0.0
         self._departures = departures(candidate)
         self._known: dict[tuple[object, ...], tuple[np.ndarray, np.ndarray, np.ndarray, float]] = {}
         self._remembers = not plain and trace is None
@@ -149,9 +155,12 @@ class Simulator:
         if self.candidate.defer and self.links.trace is not None:
             self.links.trace.work(_PUT_OFF, 0, self.now, before)
         if self.candidate.strategy in (*GRADIENT, "pipeline"):
-            for messages, work in zip(self._parts, self._work_s, strict=True):
+            for domain, (messages, work) in enumerate(zip(self._parts, self._work_s, strict=True)):
                 self.now = self.now + work
-                self._reduce(messages)
+                if self.candidate.early and not domain:
+                    self._reduce_early(messages, self._lead_s[self.exchanges(index)] + self.traffic.local_s)
+                else:
+                    self._reduce(messages)
                 self.now = np.maximum(self.now, before + self._work_s[0])
         self.now = np.maximum(self.now, before)
         self._spent("sync", before)
@@ -227,6 +236,12 @@ class Simulator:
         if not side:
             self.now = starts
         return starts
+
+    def _reduce_early(self, exchanges: list[Messages], ago_s: np.ndarray) -> None:
+        """The trunk's sum, whose first part could leave so long ago."""
+        soonest = self.now + self._rest_s
+        self.now = self.now - ago_s
+        self.now = np.maximum(self._reduce(exchanges), soonest)
 
     def _take(self, done: int) -> None:
         """Wait for what is to be there after ``done`` steps."""

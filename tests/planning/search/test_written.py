@@ -45,6 +45,16 @@ def test_so_does_all_else_about_their_trips(tmp_path: Path, exchange: Any, setti
     assert getattr(written.experts, field) == getattr(like.experts, field)
 
 
+@pytest.mark.parametrize(("strategy", "kept"), [("allreduce", True), ("butterfly", True), ("diloco", False)])
+def test_a_sum_of_gradients_stays_early(tmp_path: Path, strategy: str, kept: bool) -> None:
+    recipe = Recipe.load("many-experts", ["sync.early=true"])
+    sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
+    row = plan(job_of(recipe), sites, strategies=[strategy], together=True).best
+    assert (
+        Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe)).sync.early == kept
+    )
+
+
 @pytest.mark.parametrize(("defer", "kept"), [(2, 2), (48, 0)])
 def test_experts_defer_only_where_there_is_room(defer: int, kept: int) -> None:
     job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=256, defer=defer)

@@ -64,6 +64,7 @@ CASES: list[tuple[dict[str, object], dict[str, object]]] = [
     ({"strategy": "allreduce", "micro_batches": 4, "interleave": 2}, {"rate": 1e8}),
     ({"strategy": "allreduce", "micro_batches": 4, "interleave": 2, "ahead": True}, {"rate": 1e8}),
     ({"strategy": "allreduce", "micro_batches": 2, "ahead": True, "defer": 2}, {"rate": 1e8}),
+    ({"strategy": "allreduce", "early": True, "exchange_every": 2, "defer": 1}, {"rate": 1e8}),
     ({"strategy": "diloco", "every": 4, "exchange_every": 2, "defer": 1}, {"rate": 1e9}),
     ({"strategy": "butterfly", "stages": 4, "micro_batches": 8, "interleave": 4}, {"rate": 1e9}),
     ({"strategy": "butterfly", "stages": 4, "micro_batches": 8}, {"rate": 1e7}),
