@@ -82,6 +82,9 @@ def others_go_on(fleet: Fleet, candidate: Candidate, step_s: float, job: Job | N
     step_under_way_s = step_s / 2 if meets(candidate) else 0.0
     for index, (batch, site) in enumerate(zip(candidate.batches, fleet.sites, strict=True)):
         rate, arrives_s, wait_s = site.interruptions_per_hour / 3600, 0.0, 0.0
+        if not rate:
+            there += batch / whole
+            continue
         at_once = job is None or comes_at_once(job, fleet, candidate, index)
         if job is not None:
             arrives_s = arrival_s(job, fleet, candidate, index)

@@ -55,6 +55,7 @@ def bits_per_parameter(codec: str) -> float:
     raise ValueError(f"expected {EXPECTED}, got {codec!r}")
 
 
+@functools.lru_cache(maxsize=64)
 def described(codec: str | None) -> str:
     """A value format as a recipe has it, without options, in the words that are read here."""
     block = getattr(read_codec(codec).values, "block", None)

@@ -34,6 +34,7 @@ class Screen:
         self.job = job
         self._fleet, self._links = fleet, Links(fleet)
         self._clusters = len(fleet.sites)
+        self._syncs: dict[tuple[str, str, int], tuple[float, float]] = {}
         self._usd_per_byte = np.zeros((self._clusters,) * 2)
         for pair, path in fleet.paths.items():
             self._usd_per_byte[pair] = path.usd_per_gb / 1e9
@@ -114,16 +115,26 @@ class Screen:
             base += self._verdict_s
         if self._clusters == 1:
             return base
-        whole = sum(
-            self._transfer(payload)
-            for size in self._traffic.domains
-            for payload in payloads(candidate, size / candidate.fragments, self._clusters)
-        )
-        work = sum(float(work_s(candidate, size, self._fleet).max()) for size in self._traffic.domains)
+        whole, work = self._sync_s(candidate)
         if every_step:
             return base + whole + work
         per_round = candidate.fragments * (max(0.0, whole - candidate.overlap * base) + 2 * self._verdict_s)
         return base + (per_round + work) / candidate.every
+
+    def _sync_s(self, candidate: Candidate) -> tuple[float, float]:
+        """Seconds of one fragment's transfer, and of the gateways' work on all; H and overlap do not matter."""
+        key, domains = (candidate.strategy, candidate.codec, candidate.fragments), self._traffic.domains
+        if key not in self._syncs:
+            whole = sum(
+                self._transfer(payload)
+                for size in domains
+                for payload in payloads(candidate, size / candidate.fragments, self._clusters)
+            )
+            self._syncs[key] = (
+                whole,
+                sum(float(work_s(candidate, size, self._fleet).max()) for size in domains),
+            )
+        return self._syncs[key]
 
     def _exchanges(self, candidate: Candidate) -> float:
         """Seconds that a step's exchanges add. Stages share the links: their bytes add up, their delays do not.
