@@ -14,7 +14,7 @@ set:
   train.warmup_steps: 150
   train.eval_every: 1000
 
-seeds: [1, 2, 3, 4, 5]
+seeds: [1, 2, 3, 4, 5, 6, 7, 8]
 
 runs:
   - {name: exact}
