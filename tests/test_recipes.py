@@ -168,7 +168,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "no ZeRO": (
         zero(zero_optimization={}),
-        "deepspeed: zero_optimization.stage: expected 1, 2 or 3, got 0",
+        "deepspeed: zero_optimization.stage: expected 1, 2 or 3, got 0; 1 trains the same",
     ),
     "ZeRO 2": (
         zero(zero_optimization={"stage": 0}),

@@ -106,7 +106,8 @@ def check_deepspeed_config(config: Mapping[str, Any], where: str) -> None:
     zero = _section(config, "zero_optimization", where)
     stage = zero.get("stage", 0)
     if stage not in (1, 2, 3) or isinstance(stage, bool):
-        raise ConfigError(f"{where}: zero_optimization.stage: expected 1, 2 or 3, got {stage!r}")
+        hint = "; 1 trains the same as no ZeRO does, in less memory" if stage == 0 else ""
+        raise ConfigError(f"{where}: zero_optimization.stage: expected 1, 2 or 3, got {stage!r}{hint}")
     _check_pipeline(config, stage, where)
     _check_offloading(zero, f"{where}: zero_optimization")
     if _section(config, "bf16", where).get("bf16_master_weights_and_grads"):

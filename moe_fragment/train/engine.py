@@ -169,8 +169,12 @@ def build_engine(
             trained = part.pipelined(stage_pass)
         else:
             model.forward = stage_pass.__call__
+    inner = optimize(parameters)
+    if isinstance(inner, MuonAdamW) and matrices and config["zero_optimization"]["stage"] == 0:
+        of = {id(each): matrices[name] for name, each in model.named_parameters() if name in matrices}
+        inner.whole = [of[id(each)] for group in parameters for each in group["params"] if id(each) in of]
     with _exact_buffers(model):
-        engine, *_ = deepspeed.initialize(model=trained, optimizer=optimize(parameters), config=full)
+        engine, *_ = deepspeed.initialize(model=trained, optimizer=inner, config=full)
     give_back()
     local_experts = None
     if parallel is not None:

@@ -19,6 +19,7 @@ import torch
 
 from moe_fragment.settings.sections import MUON_MOMENTUM
 from moe_fragment.train.adamw import AdamW
+from moe_fragment.train.matrices import Matrices
 
 NEWTON_SCHULZ_STEPS = 5
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
@@ -87,9 +88,13 @@ def directions(matrices_NRC: torch.Tensor, *, alike: bool = False) -> torch.Tens
 class MuonAdamW(AdamW):
     """AdamW whose groups marked `TURNED` move by their gradients, which `add_momentum` and `directions` have made."""
 
+    whole: Sequence[Matrices] = ()
+    """Where no ZeRO cuts them: how the numbers of each such parameter lie, in order. Steps then need no help."""
+
     def __init__(self, params: Any, *, momentum: float = MUON_MOMENTUM, **of_adamw: Any) -> None:
         super().__init__(params, **of_adamw)
         self._momentum = momentum
+        self._prepared: set[int] = set()
 
     @torch.no_grad()
     def add_momentum(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
@@ -97,20 +102,43 @@ class MuonAdamW(AdamW):
         state = self.state[parameter]
         if not state:
             state["step"], state["exp_avg"] = torch.tensor(0.0), torch.zeros_like(gradient)
+        self._prepared.add(id(parameter))
         state["step"] += 1
         state["exp_avg"].lerp_(gradient, 1 - self._momentum)
         gradient.lerp_(state["exp_avg"], self._momentum)
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Both rules."""
+        """Both rules.
+
+        Raises:
+            RuntimeError: a gradient is no direction yet; a step by it would be plain gradient descent.
+        """
         groups = self.param_groups
-        for group in groups:
-            for parameter in group["params"] if group.get(TURNED) else ():
-                parameter.mul_(1 - group["lr"] * group["weight_decay"])
-                parameter.add_(parameter.grad, alpha=-group["lr"])
+        turned = [
+            (group, parameter) for group in groups if group.get(TURNED) for parameter in group["params"]
+        ]
+        for index, (group, parameter) in enumerate(turned):
+            if parameter.grad is None:
+                continue
+            if self.whole:
+                self._turn_whole(parameter, self.whole[index])
+            if id(parameter) not in self._prepared:
+                raise RuntimeError(
+                    "Muon needs whole matrices: where ranks hold parts, call ZeroShards.set_gradients before each step"
+                )
+            self._prepared.remove(id(parameter))
+            parameter.mul_(1 - group["lr"] * group["weight_decay"])
+            parameter.add_(parameter.grad, alpha=-group["lr"])
         self.param_groups = [group for group in groups if not group.get(TURNED)]
         try:
             return super().step(closure)
         finally:
             self.param_groups = groups
+
+    def _turn_whole(self, parameter: Any, matrices: Matrices) -> None:
+        """Every rank does it to its own copy, hence `alike`; a stack of experts one by one."""
+        self.add_momentum(parameter, parameter.grad)
+        for numbers in parameter.grad.view(-1, matrices.numel):
+            view_NRC = matrices.view(numbers)
+            view_NRC.copy_(directions(view_NRC, alike=True))

@@ -7,16 +7,18 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import torch
 
+from moe_fragment.fabric import OK
 from moe_fragment.observe import RunLog
 from moe_fragment.train import turning
 from tests.fleet import test_apart
-from tests.fleet.alone import reference
+from tests.fleet.alone import PlainMuon, reference
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.moves import Layout, check_moves
 from tests.fleet.test_apart import DILOCO
 from tests.fleet.test_parity import check_agreement, check_same_as_one_process
-from tests.fleet.training import History, Scenario, train
+from tests.fleet.training import ADAM, EXPECTED_TOKENS, History, Scenario, engine_of, train
 from tests.train.runs import recipe_for, state_of
 from tests.train.runs import train as train_run
 
@@ -56,6 +58,43 @@ def test_same_as_one_process(fleets: Fleets, name: str) -> None:
 @pytest.mark.parametrize("name", APART)
 def test_clusters_that_train_apart(fleets: Fleets, name: str) -> None:
     test_apart.check_same_as_one_process(fleets, replace(APART[name], optimizer="muon"), f"muon {name}")
+
+
+def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
+    """Case: how far steps at stage 0 leave each matrix's master from where plain Muon does, of the way it goes."""
+    engine = engine_of(rank, scenario, zero_optimization={"stage": 0}, data_types={})
+    named = dict(engine.module.named_parameters())
+    inner = engine.deepspeed.optimizer
+    pairs = zip(getattr(inner, "fp16_groups", ()), getattr(inner, "fp32_groups", ()), strict=True)
+    copies = {id(low): high for lows, highs in pairs for low, high in zip(lows, highs, strict=True)}
+    masters = {name: copies.get(id(parameter), parameter) for name, parameter in named.items()}
+    first = {name: master.detach().clone() for name, master in masters.items()}
+    plain = {name: torch.nn.Parameter(weights.clone()) for name, weights in first.items()}
+    optimizer = PlainMuon(plain, lr=scenario.learning_rate, **ADAM)
+    for step in range(scenario.steps):
+        with rank.fabric.meeting(rank.next_step()) as meeting:
+            tokens, _ = engine.run(scenario.batches(step, rank.place), EXPECTED_TOKENS)
+            meeting.decide(OK, [tokens])
+        for name, parameter in named.items():
+            plain[name].grad = parameter.grad.float().clone()
+        engine.step()
+        optimizer.step()
+    errors = {}
+    for name in (name for name in named if "_proj" in name):
+        found, expected = masters[name].detach(), plain[name].detach()
+        errors[name] = float((found - expected).norm() / (expected - first[name]).norm())
+    engine.destroy()
+    return errors
+
+
+@pytest.mark.parametrize("zero", ["zero1-fp32", "zero1-bf16"], ids=["fp32", "bf16"])
+def test_at_stage_0_too(fleets: Fleets, zero: str) -> None:
+    """DeepSpeed#8438: its own Muon is silently not used there."""
+    scenario = Scenario(sizes=(2, 1), zero=zero, optimizer="muon", steps=3)
+    for ranks in fleets(2, 1).run(errors_without_zero, scenario):
+        for errors in ranks:
+            assert any(".experts." in name for name in errors)
+            assert max(errors.values()) < 1e-3, errors
 
 
 def train_in_rounds(rank: Rank, scenario: Scenario, elements: int) -> History:

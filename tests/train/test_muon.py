@@ -90,11 +90,25 @@ def test_the_rest_moves_as_under_adamw() -> None:
     for step in range(3):
         for parameter in (alone, beside, turned):
             parameter.grad = drawn((6, 5), step)
+        muon.add_momentum(turned, turned.grad)
         adamw.step()
         muon.step()
     assert torch.equal(alone, beside)
     assert not torch.equal(alone, turned)
     assert len(muon.param_groups) == 2
+
+
+def test_no_step_by_a_gradient_that_is_no_direction() -> None:
+    """As DeepSpeed's own step would take it, in a loop of one's own under ZeRO."""
+    weights = torch.nn.Parameter(drawn((6, 5)))
+    muon = MuonAdamW([parameter_group([weights], 0.1, turned=True)], lr=0.1)
+    weights.grad = drawn((6, 5), 1)
+    muon.add_momentum(weights, weights.grad)
+    muon.step()
+    before = weights.detach().clone()
+    with pytest.raises(RuntimeError, match="Muon needs whole matrices"):
+        muon.step()
+    assert torch.equal(weights, before)
 
 
 @pytest.mark.parametrize(
