@@ -54,7 +54,7 @@ def test_a_fleet_is_started_followed_and_stopped_from_the_page(lab: Lab, tmp_pat
 
     sweep = notebook.panel("loss", view=1)
     sweep.scroll_into_view_if_needed()
-    expect(sweep).to_contain_text("new: local SGD", timeout=patient(15_000))
+    expect(sweep).to_contain_text("new: local SGD", timeout=patient(60_000))  # with its first evaluation
     notebook.changed("loss", notebook.drawn("loss", view=1), timeout_s=60, view=1)  # the curve grows
     notebook.control("x").get_by_text("time").click()
     # The kernel is free.
