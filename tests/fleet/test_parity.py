@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from dataclasses import dataclass, replace
 
 import pytest
@@ -36,6 +37,8 @@ GRADIENT_TOLERANCE = 1e-6
 ROUNDING_CAP = 3e-6
 ROUNDING_FACTOR = 2.0
 NO_GRADIENT = 1e-6
+SCORING = re.compile(r"\.self_attn\.[qk]_")
+"""Queries and keys: where a token attends to itself alone, their gradients are rounding, which may be 0 by chance."""
 
 Row = tuple[tuple[int, ...], str, str, int, bool, str, str, str, str]
 COLUMNS = ("sizes", "zero", "layout", "accumulation", "checkpointing", "padding", "share", "steered", "model")
@@ -144,7 +147,7 @@ def worst_gradient(found: Pieces, alone: Pieces, exact: Pieces, *, experts: bool
         rounding = ROUNDING_FACTOR * float((exact[name] - expected).norm())
         allowed = max(GRADIENT_TOLERANCE * norm, min(rounding, ROUNDING_CAP * norm))
         if not norm or float(exact[name].norm()) <= NO_GRADIENT * norm:
-            noise = NO_GRADIENT * whole if norm else 0.0
+            noise = NO_GRADIENT * whole if norm or SCORING.search(name) else 0.0
             assert distance <= noise, f"{name} has a gradient, alone it has none"
             continue
         errors.append(Error(distance / allowed, distance / norm, name))
