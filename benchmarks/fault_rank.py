@@ -99,10 +99,10 @@ def reads(home: Path, cluster: str) -> dict[int, set[int]]:
 def train() -> None:
     """One rank."""
     with heavy_imports():
+        from moe_fragment.data.mixture import ClusterData
         from moe_fragment.fabric.rails import Rail
         from moe_fragment.train import checkpoint
         from moe_fragment.train.arriving_apart import ArrivalsApart
-        from moe_fragment.train.data import ClusterData
         from moe_fragment.train.live import Live
         from moe_fragment.train.main import arguments, main
         from moe_fragment.train.run import ClusterRun

@@ -10,7 +10,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from moe_fragment import _hooks
+from moe_fragment import _aliases, _hooks
 
 if TYPE_CHECKING:
     from moe_fragment.fabric import Fabric
@@ -50,6 +50,7 @@ _HOMES = {
 
 __version__ = "0.1.0"
 
+_aliases.install()
 _hooks.install()
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from moe_fragment.data.mixture import ClusterData
 from moe_fragment.directory import checkpoint_path, replaced_path, saved_steps
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.placement import Placement
@@ -21,7 +22,6 @@ from moe_fragment.train.checkpoint import (
     DamagedError,
     absent_at,
 )
-from moe_fragment.train.data import ClusterData
 from moe_fragment.train.heal import Healing
 from moe_fragment.train.journal import Journal
 from moe_fragment.train.place import Place

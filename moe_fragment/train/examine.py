@@ -53,10 +53,10 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
     refused: list[str] = []
     try:
         with heavy_imports():
+            from moe_fragment.data.shared_cache import cache_folder
             from moe_fragment.train.model import check_model, configuration_of
             from moe_fragment.train.needs import needs
             from moe_fragment.train.resume import other_model
-            from moe_fragment.train.shared_cache import cache_folder
     except Exception as error:  # `trainer` says more
         return {"refused": [], "needs": {}, "others": [], "why": _first_line(error)}
     try:

@@ -14,13 +14,13 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedConfig, PreTrainedModel
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
+from moe_fragment.data.tokenizer import export_tokenizer
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.stock import stock_equivalent
 from moe_fragment.train.checkpoint import Checkpoint, CheckpointError, checkpoint_path, saved_steps
 from moe_fragment.train.joined import JoinedModel
 from moe_fragment.train.model_files import StateDict, by_layer, save_by_layer
 from moe_fragment.train.pretrained import GENERATION
-from moe_fragment.train.tokenizer import export_tokenizer
 
 
 @dataclass(frozen=True)

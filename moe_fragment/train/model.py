@@ -11,6 +11,7 @@ from torch import nn
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokenizerBase
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
+from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.models.fragment import ExpertLayer, placeable_layers
 from moe_fragment.models.recompute import recompute_layers
 from moe_fragment.models.router import routers
@@ -23,7 +24,6 @@ from moe_fragment.train.drawn import Drawing, DrawnWeights
 from moe_fragment.train.filling import Weights
 from moe_fragment.train.pretrained import load_configuration, load_weights, open_weights
 from moe_fragment.train.stages import pieces
-from moe_fragment.train.tokenizer import load_tokenizer
 from moe_fragment.train.zero import expert_name
 
 _UNDECLARED = {"head_dim"}

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+from moe_fragment.data.mixture import ClusterData
 from moe_fragment.directory import adopted_by, checkpoint_path, final_path, saved_steps, write_adopted
 from moe_fragment.launch.phases import tell
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.data import ClusterData
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.peers import PeerWatch
 from moe_fragment.train.run import ClusterRun

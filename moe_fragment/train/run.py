@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
+from moe_fragment.data.mixture import ClusterData
 from moe_fragment.directory import (
     adopted_by,
     ask_again,
@@ -29,7 +30,6 @@ from moe_fragment.train.beginning import Beginning
 from moe_fragment.train.budget import Budget
 from moe_fragment.train.checkpoint import CheckpointError
 from moe_fragment.train.copies import Copies
-from moe_fragment.train.data import ClusterData
 from moe_fragment.train.facts import joining_facts
 from moe_fragment.train.journal import Journal
 from moe_fragment.train.loss import Batch

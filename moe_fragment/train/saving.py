@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from moe_fragment.data.mixture import ClusterData
 from moe_fragment.directory import RunLock, saved_steps
 from moe_fragment.fabric import Fabric
 from moe_fragment.train.checkpoint import Manifest, save
-from moe_fragment.train.data import ClusterData
 from moe_fragment.train.place import Place
 from moe_fragment.train.position import Position
 from moe_fragment.train.pretrained import GENERATION

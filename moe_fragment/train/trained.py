@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
+from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
@@ -12,7 +13,6 @@ from moe_fragment.settings.rows import ROW_LEVELS
 from moe_fragment.train.balance import balance_of
 from moe_fragment.train.chain.cut import Cut
 from moe_fragment.train.chain.cutting import agree
-from moe_fragment.train.data import ClusterData
 from moe_fragment.train.engine import build_engine
 from moe_fragment.train.evaluation import evaluate
 from moe_fragment.train.loss import Batch

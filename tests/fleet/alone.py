@@ -177,7 +177,7 @@ def run_alone(
     recipe: dict[str, Any], prepare: Callable[[Any], None] = lambda _: None
 ) -> tuple[dict[tuple[str, int], float], Any, Pieces]:
     """The same of a model that `prepare` has changed; the model at the end, and the clipped gradients of step 1."""
-    from moe_fragment.train.data import ClusterData
+    from moe_fragment.data.mixture import ClusterData
     from moe_fragment.train.loss import Batch, micro_batch_losses
     from moe_fragment.train.model import build_model
     from moe_fragment.train.schedule import learning_rate

@@ -16,11 +16,11 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from moe_fragment.codecs.rows import VectorLayout
+from moe_fragment.data.mixture import ClusterData
 from moe_fragment.directory import checkpoint_path
 from moe_fragment.observe import RunLog
 from moe_fragment.settings.rows import ROW_LEVELS, RowFormat
 from moe_fragment.train.checkpoint import Checkpoint
-from moe_fragment.train.data import ClusterData
 from moe_fragment.train.export import export, open_checkpoints, whole_state
 from moe_fragment.train.loss import Batch, micro_batch_losses
 from tests.fleet.alone import run_alone

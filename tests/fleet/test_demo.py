@@ -35,9 +35,9 @@ def test_demo_learns_its_text_and_its_export_writes_words(tmp_path: Path) -> Non
     """
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
+    from moe_fragment.data.corpus import BUILTIN
+    from moe_fragment.data.mixture import ClusterData
     from moe_fragment.settings.recipe import Recipe
-    from moe_fragment.train.corpus import BUILTIN
-    from moe_fragment.train.data import ClusterData
 
     outcome = run("demo", f"out={tmp_path}", "fabric.emulate=false", "--quiet")
     loaded = Recipe.load("demo")

@@ -20,11 +20,11 @@ from transformers import (
     Ernie4_5_MoeForCausalLM,
 )
 
+from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.directory import read_manifest, write_manifest
 from moe_fragment.train.checkpoint import CheckpointError, checkpoint_path
 from moe_fragment.train.export import export, open_checkpoints, whole_state
 from moe_fragment.train.pretrained import GENERATION
-from moe_fragment.train.tokenizer import byte_tokenizer
 from tests.fleet.harness import Fleets
 from tests.train.runs import recipe_for, train
 

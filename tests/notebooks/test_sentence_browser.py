@@ -18,7 +18,7 @@ import torch
 from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
 from moe_fragment import place_experts
 from moe_fragment.models.routing import route_text
-from moe_fragment.train.tokenizer import byte_tokenizer
+from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.viz import SentenceView
 torch.manual_seed(0)
 model = Qwen3MoeForCausalLM(Qwen3MoeConfig(

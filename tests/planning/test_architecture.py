@@ -16,9 +16,9 @@ UNKNOWN = ("Grok-1",)
 @pytest.mark.parametrize("name", [name for name in models() if name not in UNKNOWN])
 def test_configuration_has_the_shape_it_was_made_of(name: str) -> None:
     """Transformers knows all its fields, and the planner counts as many parameters in it."""
+    from moe_fragment.data.tokenizer import byte_tokenizer
     from moe_fragment.settings.recipe import ModelConfig
     from moe_fragment.train.model import model_configuration
-    from moe_fragment.train.tokenizer import byte_tokenizer
 
     shape = models()[name].shape
     family, fields = to_transformers(shape)

@@ -230,8 +230,8 @@ def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
 
     Rank 0 notices it at the tokenizer.
     """
+    from moe_fragment.data.tokenizer import PreTrainedTokenizerFast
     from moe_fragment.train import checkpoint
-    from moe_fragment.train.tokenizer import PreTrainedTokenizerFast
 
     write, written = checkpoint.TensorFile, list[Path]()
 

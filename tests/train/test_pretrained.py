@@ -10,6 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from moe_fragment.data.tokenizer import byte_tokenizer, load_tokenizer
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.pretrained import (
     generation_settings,
@@ -17,7 +18,6 @@ from moe_fragment.train.pretrained import (
     load_weights,
     open_weights,
 )
-from moe_fragment.train.tokenizer import byte_tokenizer, load_tokenizer
 from tests.damage import DAMAGES, damage, ran
 from tests.fleet.models import build
 

@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from moe_fragment.train.corpus import prose_documents
+from moe_fragment.data.corpus import prose_documents
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.witness import UsualText, Witness, flipped_bit, seal
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from moe_fragment.train.shared_cache import cache_folder, made_once
+from moe_fragment.data.shared_cache import cache_folder, made_once
 
 
 @pytest.mark.parametrize("named", [True, False])

@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from transformers import Qwen3MoeConfig
 
-from moe_fragment.train.tokenizer import (
+from moe_fragment.data.tokenizer import (
     byte_tokenizer,
     export_tokenizer,
     load_tokenizer,

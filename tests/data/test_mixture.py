@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
+from moe_fragment.data.mixture import ClusterData, DataConfig, mixture_schedule
 from moe_fragment.schema import explain
-from moe_fragment.train.data import ClusterData, DataConfig, mixture_schedule
 from tests.damage import DAMAGES, damage, ran
 
 CLUSTERS = ("berlin", "oslo", "pune")

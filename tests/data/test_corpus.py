@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from datasets import Dataset
 
-from moe_fragment.train.corpus import (
+from moe_fragment.data.corpus import (
     BUILTIN,
     CODE_BYTES,
     TEXT,
@@ -16,7 +16,7 @@ from moe_fragment.train.corpus import (
     corpus_fingerprint,
     prose_documents,
 )
-from moe_fragment.train.text_source import file_documents
+from moe_fragment.data.text_source import file_documents
 
 
 def test_builtin_domains_are_there_and_unlike() -> None:

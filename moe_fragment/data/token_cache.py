@@ -17,9 +17,9 @@ from datasets import Dataset
 from tqdm import tqdm
 from transformers import PreTrainedTokenizerBase
 
+from moe_fragment.data.corpus import TEXT, corpus_fingerprint, stable_hash
+from moe_fragment.data.shared_cache import made_once
 from moe_fragment.settings.data import BYTES
-from moe_fragment.train.corpus import TEXT, corpus_fingerprint, stable_hash
-from moe_fragment.train.shared_cache import made_once
 
 _PIECE_CHARACTERS = 4_000_000  # tokenizers take some 200 bytes a character
 _NEW_WORD = re.compile(r"(?<=\S\n)(?=\S)")

@@ -10,10 +10,10 @@ from datasets import Dataset
 from tokenizers import Tokenizer, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
-from moe_fragment.train import token_cache
-from moe_fragment.train.corpus import TEXT, corpus_fingerprint, prose_documents
-from moe_fragment.train.token_cache import stored_fingerprint, stored_tokens, token_arrays
-from moe_fragment.train.tokenizer import byte_tokenizer
+from moe_fragment.data import token_cache
+from moe_fragment.data.corpus import TEXT, corpus_fingerprint, prose_documents
+from moe_fragment.data.token_cache import stored_fingerprint, stored_tokens, token_arrays
+from moe_fragment.data.tokenizer import byte_tokenizer
 
 TEXTS = ["one  two\n\n three\nfour\n", "", "naïve <|eos|> 😀\r\n\tend", "x" * 99]
 

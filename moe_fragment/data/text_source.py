@@ -27,11 +27,11 @@ from datasets import config as datasets_config
 from datasets.data_files import DataFilesDict, get_data_patterns
 from tqdm import tqdm
 
+from moe_fragment.data.corpus import TEXT, stable_hash
+from moe_fragment.data.formats import arrow_kinds, no_text, read_texts
+from moe_fragment.data.plain_text import NotText, text_files
+from moe_fragment.data.shared_cache import made_once
 from moe_fragment.schema import ConfigError
-from moe_fragment.train.corpus import TEXT, stable_hash
-from moe_fragment.train.plain_text import NotText, text_files
-from moe_fragment.train.shared_cache import made_once
-from moe_fragment.train.text_column import arrow_kinds, no_text, read_texts
 
 _READING = 1  # part of the names of copies: raise it when the same file is read as other text
 _BATCH_BYTES = 8_000_000

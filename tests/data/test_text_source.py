@@ -12,11 +12,11 @@ import pyarrow as pa
 import pytest
 from datasets import Dataset, DatasetDict
 
-from moe_fragment.train import text_source
-from moe_fragment.train.corpus import TEXT
-from moe_fragment.train.plain_text import TextFile
-from moe_fragment.train.text_column import read_texts
-from moe_fragment.train.text_source import file_documents, hub_documents
+from moe_fragment.data import text_source
+from moe_fragment.data.corpus import TEXT
+from moe_fragment.data.formats import read_texts
+from moe_fragment.data.plain_text import TextFile
+from moe_fragment.data.text_source import file_documents, hub_documents
 
 MINE = "data.domains.mine"
 

@@ -27,13 +27,13 @@ import torch
 from datasets import Dataset
 from transformers import PreTrainedTokenizerBase
 
+from moe_fragment.data.corpus import BUILTIN, stable_hash
+from moe_fragment.data.shared_cache import cache_folder
+from moe_fragment.data.text_source import file_documents, hub_documents
+from moe_fragment.data.token_cache import stored_fingerprint, stored_tokens
+from moe_fragment.data.tokenizer import load_tokenizer, tokenizer_fingerprint
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig, DomainConfig
-from moe_fragment.train.corpus import BUILTIN, stable_hash
-from moe_fragment.train.shared_cache import cache_folder
-from moe_fragment.train.text_source import file_documents, hub_documents
-from moe_fragment.train.token_cache import stored_fingerprint, stored_tokens
-from moe_fragment.train.tokenizer import load_tokenizer, tokenizer_fingerprint
 
 _FINEST_PERIOD = 10_000  # a schedule is held in memory: finer weights are rounded
 

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from moe_fragment.train.plain_text import NotText, text_files
+from moe_fragment.data.plain_text import NotText, text_files
 
 ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-32")  # the last two write their mark
 

@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from moe_fragment.train.plain_text import NotText, text_files
-from moe_fragment.train.text_column import read_texts
+from moe_fragment.data.formats import read_texts
+from moe_fragment.data.plain_text import NotText, text_files
 
 Rows = list[dict[str, str | int]]
 

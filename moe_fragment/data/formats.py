@@ -22,7 +22,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from moe_fragment.train.plain_text import HEAD_BYTES, NotText, TextFile, refuse_known
+from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, refuse_known
 
 _BATCH_CHARACTERS = 8_000_000
 _BATCH_ROWS = 10_000
