@@ -1,4 +1,4 @@
-"""The sections of a recipe that have no module of their own: model, placement, experts, DeepSpeed, training.
+"""The sections of a recipe that have no module of their own: placement, experts, DeepSpeed, training.
 
 Each refuses what is wrong within it; what goes together with other sections is checked by `Recipe`.
 """
@@ -13,6 +13,7 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 from moe_fragment.placement.policies import PolicyName
 from moe_fragment.schema import NAME, Count, FieldError, Section, Share, Size
 from moe_fragment.settings.data import Weight
+from moe_fragment.settings.model import ModelConfig as ModelConfig
 from moe_fragment.settings.rows import RowLevel
 
 OptimizerName = Literal["adamw", "muon"]
@@ -22,34 +23,6 @@ NO_OUTPUTS = (
     "outputs is not offered: it sends as many bytes as tokens do, and every cluster computes the trunk for the whole "
     "batch, so that no fleet was faster with it; take tokens or weights"
 )
-
-
-class ModelConfig(Section):
-    """The `model` section: what is trained."""
-
-    architecture: str = "moe_fragment"
-    """A transformers model type: `moe_fragment`, or one of the MoE families that docs/models.md lists. Default: the
-    package's own model."""
-    config: dict[str, Any] = Field(default_factory=dict)
-    """Fields of that model type's configuration; vocabulary and special tokens come from the tokenizer."""
-    pretrained: str | None = None
-    """Directory or hub name of weights to start from; then `architecture` and `config` come from there. Default: none,
-    weights are drawn from `seed`."""
-    seed: int = Field(default=0, ge=0, lt=2**31)
-    """Seed of the initial weights, the same on every cluster. Default 0."""
-    activation_checkpointing: bool = False
-    """Recompute layers in backward; tokens of other clusters are kept in host memory for it. Default off."""
-    attention: Literal["sdpa", "eager", "flash_attention_2"] = "sdpa"
-    """Attention implementation of transformers. Default sdpa, which every device has."""
-    router_bias_update_rate: float | None = Field(default=None, ge=0, allow_inf_nan=False)
-    """What the selection biases of a stock family that balances by them (DeepSeek-V3 and later) move by in a step,
-    towards the fleet's balance; 0 leaves them as they are. Default 0.001. FragmentMoe has it in `config`."""
-
-    @model_validator(mode="after")
-    def _one_source(self) -> ModelConfig:
-        if self.pretrained and self.config:
-            raise FieldError("config", "has no effect with `pretrained`, which brings its own configuration")
-        return self
 
 
 class PlacementConfig(Section):

@@ -1,0 +1,66 @@
+"""The `model` section of a recipe: the architecture, its initial weights, and which parameters are trained."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from pydantic import Field, model_validator
+
+from moe_fragment.schema import Count, FieldError, Positive, Section
+
+
+class LoraConfig(Section):
+    """The `model.lora` section: low-rank adapters, with the field names of `peft.LoraConfig`."""
+
+    r: Count = 16
+    """Rank of each adapter. Default 16."""
+    lora_alpha: Positive = 32.0
+    """Adapter outputs are scaled by `lora_alpha / r`. Default 32."""
+    lora_dropout: float = Field(default=0.0, ge=0, lt=1)
+    """Dropout on adapter inputs; peft supports it only without `target_parameters`. Default 0."""
+    target_modules: list[str] | None = None
+    """Name suffixes of the linear layers to adapt, such as `q_proj`. Default: all linear layers of attention, dense
+    MLPs and shared experts."""
+    target_parameters: list[str] | None = None
+    """Name suffixes of the fused routed-expert weights to adapt, such as `experts.down_proj`; `[]` for none. Default:
+    all of them, or none if `target_modules` is given."""
+
+
+class ModelConfig(Section):
+    """The `model` section: what is trained."""
+
+    architecture: str = "moe_fragment"
+    """A transformers model type: `moe_fragment`, or one of the MoE families that docs/models.md lists. Default: the
+    package's own model."""
+    config: dict[str, Any] = Field(default_factory=dict)
+    """Fields of that model type's configuration; vocabulary and special tokens come from the tokenizer. With
+    `pretrained`: overrides that keep all tensor shapes, such as `router_aux_loss_coef`."""
+    pretrained: str | None = None
+    """Directory or hub name of weights to start from; it also defines the architecture. Default: none,
+    weights are drawn from `seed`."""
+    seed: int = Field(default=0, ge=0, lt=2**31)
+    """Seed of the initial weights, the same on every cluster. Default 0."""
+    activation_checkpointing: bool = False
+    """Recompute layers in backward; tokens of other clusters are kept in host memory for it. Default off."""
+    attention: Literal["sdpa", "eager", "flash_attention_2"] = "sdpa"
+    """Attention implementation of transformers. Default sdpa, which every device has."""
+    router_bias_update_rate: float | None = Field(default=None, ge=0, allow_inf_nan=False)
+    """What the selection biases of a stock family that balances by them (DeepSeek-V3 and later) move by in a step,
+    towards the fleet's balance; 0 leaves them as they are. Default 0.001. FragmentMoe has it in `config`."""
+    lora: LoraConfig | None = None
+    """Train LoRA adapters and freeze the pretrained weights; `{}` selects the defaults. Default: full fine-tuning."""
+    freeze: list[str] = Field(default_factory=list)
+    """Name patterns of pretrained parameters that are not trained, such as `embed_tokens` or `layers.[0-3].*`. A
+    pattern matches whole components of the dotted name. Default none."""
+
+    @model_validator(mode="after")
+    def _frozen_weights_are_pretrained(self) -> ModelConfig:
+        if self.is_partly_frozen and not self.pretrained:
+            field = "freeze" if self.lora is None else "lora"
+            raise FieldError(field, "requires model.pretrained; frozen weights would stay random")
+        return self
+
+    @property
+    def is_partly_frozen(self) -> bool:
+        """Whether some weights come from the pretrained model at every start, and never from a checkpoint."""
+        return self.lora is not None or bool(self.freeze)
