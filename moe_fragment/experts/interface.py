@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from moe_fragment.experts.frozen import frozen_experts_forward, has_frozen_weights
 from moe_fragment.experts.meanwhile import use_the_wait
 from moe_fragment.experts.path import ExpertPath
 from moe_fragment.experts.rows import true_at
@@ -119,12 +120,16 @@ def experts(
     name = FP64_IMPLEMENTATION if hidden_TD.dtype == torch.float64 else LOCAL_IMPLEMENTATION
     held_TK = slots_TK < module.num_experts
     token_P, choice_P = true_at(held_TK, int(held_TK.sum()) if pairs is None else pairs).unbind(1)
-    outputs_PD = ALL_EXPERTS_FUNCTIONS[name](
-        module,
-        hidden_TD[token_P],
-        slots_TK[token_P, choice_P].unsqueeze(1),
-        weights_TK[token_P, choice_P].unsqueeze(1),
-    )
+    slots_P = slots_TK[token_P, choice_P]
+    if has_frozen_weights(module):
+        slots_P, order_P = slots_P.sort(stable=True)
+        token_P, choice_P = token_P[order_P], choice_P[order_P]
+        outputs_PD = frozen_experts_forward(module, hidden_TD[token_P], slots_P)
+        outputs_PD = (outputs_PD * weights_TK[token_P, choice_P].unsqueeze(1)).to(hidden_TD.dtype)
+    else:
+        outputs_PD = ALL_EXPERTS_FUNCTIONS[name](
+            module, hidden_TD[token_P], slots_P.unsqueeze(1), weights_TK[token_P, choice_P].unsqueeze(1)
+        )
     outputs_TKD = hidden_TD.new_zeros(*slots_TK.shape, hidden_TD.shape[1])
     pair_P = token_P * slots_TK.shape[1] + choice_P
     return outputs_TKD.flatten(0, 1).index_copy(0, pair_P, outputs_PD).view_as(outputs_TKD).sum(dim=1)

@@ -7,7 +7,7 @@ Weights and names stay as they are, only the first dimension shrinks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +25,7 @@ from moe_fragment.experts import (
     register,
 )
 from moe_fragment.experts.fetching import Fetching, Groups
+from moe_fragment.experts.frozen import PROJECTIONS, factor_names
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.meanwhile import SHARED_LAST, offer_shared_experts
 from moe_fragment.experts.thrift import Thrift
@@ -39,7 +40,11 @@ from moe_fragment.settings.rows import ROW_LEVELS, RowFormats
 
 TOP_K = ("num_experts_per_tok", "num_experts_per_token", "moe_topk", "moe_k")
 """What families call the number of experts that each token chooses."""
-_STACKED = ("gate_up_proj", "up_proj", "down_proj", "gate_up_proj_bias", "up_proj_bias", "down_proj_bias")
+_STACKED = (
+    *PROJECTIONS,
+    *(f"{name}_bias" for name in PROJECTIONS),
+    *(factor for name in PROJECTIONS for factor in factor_names(name)),
+)
 
 
 @dataclass(frozen=True)
@@ -295,6 +300,14 @@ def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLay
                 f"they have {', '.join(others)}"
             )
     return layers
+
+
+def is_router(name: str, layers: Iterable[ExpertLayer]) -> bool:
+    """Whether a module or parameter belongs to the router of one of `layers`."""
+    blocks = (layer.name.rpartition(".")[0] for layer in layers)
+    return not {"gate", "router"}.isdisjoint(name.split(".")) and any(
+        name.startswith(f"{block}.") for block in blocks
+    )
 
 
 def top_k_of(configuration: Any) -> int | None:

@@ -25,6 +25,18 @@ class LoraConfig(Section):
     """Name suffixes of the fused routed-expert weights to adapt, such as `experts.down_proj`; `[]` for none. Default:
     all of them, or none if `target_modules` is given."""
 
+    @model_validator(mode="after")
+    def _dropout_is_supported(self) -> LoraConfig:
+        adapts_experts = self.target_parameters or (
+            self.target_parameters is None and self.target_modules is None
+        )
+        if self.lora_dropout and adapts_experts:
+            raise FieldError(
+                "lora_dropout",
+                "peft has no dropout for routed experts; set it to 0, or set target_parameters: []",
+            )
+        return self
+
 
 class ModelConfig(Section):
     """The `model` section: what is trained."""
@@ -46,7 +58,8 @@ class ModelConfig(Section):
     """Attention implementation of transformers. Default sdpa, which every device has."""
     router_bias_update_rate: float | None = Field(default=None, ge=0, allow_inf_nan=False)
     """What the selection biases of a stock family that balances by them (DeepSeek-V3 and later) move by in a step,
-    towards the fleet's balance; 0 leaves them as they are. Default 0.001. FragmentMoe has it in `config`."""
+    towards the fleet's balance; 0 leaves them as they are. Default 0.001, or 0 with frozen routers.
+    FragmentMoe has it in `config`."""
     lora: LoraConfig | None = None
     """Train LoRA adapters and freeze the pretrained weights; `{}` selects the defaults. Default: full fine-tuning."""
     freeze: list[str] = Field(default_factory=list)
@@ -54,10 +67,16 @@ class ModelConfig(Section):
     pattern matches whole components of the dotted name. Default none."""
 
     @model_validator(mode="after")
-    def _frozen_weights_are_pretrained(self) -> ModelConfig:
+    def _check_frozen(self) -> ModelConfig:
         if self.is_partly_frozen and not self.pretrained:
             field = "freeze" if self.lora is None else "lora"
             raise FieldError(field, "requires model.pretrained; frozen weights would stay random")
+        if self.lora is not None and self.freeze:
+            raise FieldError("freeze", "has no effect with model.lora, which freezes all pretrained weights")
+        if self.lora is not None and self.router_bias_update_rate:
+            raise FieldError(
+                "router_bias_update_rate", "must be 0 with model.lora; an adapter cannot store router biases"
+            )
         return self
 
     @property

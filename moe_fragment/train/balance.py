@@ -51,7 +51,7 @@ class RouterBalance:
         self._rate = RATE if rate is None else rate
         self._is_own = model.config.model_type == "moe_fragment"
         if self._is_own:
-            self._learns = bool(model.config.router_bias)
+            self._learns = self._rate > 0 and bool(model.config.router_bias)
         else:  # also of a stage without any, whose load belongs to the sum
             self._learns = self._rate > 0 and any(fabric.cluster_gather(any(self._fragmented.biases)))
         self._before_LE = torch.zeros(0)

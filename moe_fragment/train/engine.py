@@ -19,6 +19,7 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.models import selection_bias
 from moe_fragment.models.fragment import Fragmented, fragment
 from moe_fragment.placement import Placement
+from moe_fragment.schema import ConfigError
 from moe_fragment.settings.deepspeed import MEASURED, is_bf16, partition_method, pipeline_stages
 from moe_fragment.settings.rows import ROW_LEVELS, RowFormats
 from moe_fragment.settings.sections import MUON_MOMENTUM, OptimizerName
@@ -157,6 +158,12 @@ def build_engine(
     kind = partial(MuonAdamW, momentum=muon_momentum) if optimizer == "muon" else AdamW
     optimize = partial(kind, lr=learning_rate, betas=betas, eps=eps)
     parameters = parameter_groups(model, model.fragmented, weight_decay, matrices or ())
+    if not parameters:
+        raise ConfigError(
+            f"model: rank {fabric.local_rank} of cluster {fabric.names[fabric.cluster]} has no trainable parameter for "
+            f"DeepSpeed; change model.freeze or model.lora so that each pipeline stage trains a weight outside the "
+            f"routed experts"
+        )
     if turns > 1 and part is None:
         let_parts_take_turns(model)
     trained, stage_pass, ends = model, None, None

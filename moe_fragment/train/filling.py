@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
 from torch import nn
 
 from moe_fragment.models.fragment import Fragmented
+from moe_fragment.models.lora import Adapters, base_name
 
 
 class Weights(Protocol):
@@ -21,6 +23,21 @@ class Weights(Protocol):
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
         """A parameter or buffer, or of a stack these experts; None where the model has the values itself."""
+
+
+@dataclass(frozen=True)
+class AdaptedWeights:
+    """The pretrained weights of a model with LoRA adapters, and the initial factors of the adapters."""
+
+    base: Weights | None
+    adapters: Adapters
+    seed: int
+
+    def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
+        """See `Weights.read`."""
+        if name in self.adapters.shapes:
+            return self.adapters.initial_factor(name, self.seed, rows)
+        return None if self.base is None else self.base.read(base_name(name), rows)
 
 
 @torch.no_grad()
@@ -38,7 +55,7 @@ def fill(
         model: changed in place; its parameters are other objects afterwards.
         weights: of the whole model; None where it has them.
         device: where they go.
-        dtype: of parameters that are no integers.
+        dtype: of floating-point parameters. Frozen routed experts stay in bf16 where that is exact.
         settle: called with each registered parameter, in an order that all ranks with the same parameters share.
     """
     fragmented: Fragmented | None = getattr(model, "fragmented", None)
@@ -51,7 +68,11 @@ def fill(
 
     def parameter(name: str, held: nn.Parameter) -> nn.Parameter:
         kind = dtype if held.is_floating_point() else held.dtype
-        made = nn.Parameter(values(name, held).to(device, kind), requires_grad=held.requires_grad)
+        data = values(name, held).to(device, kind)
+        is_expert = fragmented is not None and bool(fragmented.expert_ids(name))
+        if is_expert and not held.requires_grad and settle is None:  # ZeRO-3 gathers a module in one dtype
+            data = _narrow_losslessly(data)
+        made = nn.Parameter(data, requires_grad=held.requires_grad)
         made.__dict__.update(held.__dict__)
         return made
 
@@ -73,6 +94,12 @@ def fill(
         for name, layer, held in fragmented.stacked():
             layer.module.__dict__[name.rpartition(".")[2]] = parameter(name, held)
             give_back()
+
+
+def _narrow_losslessly(weight: torch.Tensor) -> torch.Tensor:
+    """Store a frozen weight in bf16 if that changes no value, as for a bf16 checkpoint that is trained in fp32."""
+    narrow = weight.bfloat16()
+    return narrow if narrow is weight or all(map(torch.equal, narrow, weight)) else weight
 
 
 def give_back() -> None:

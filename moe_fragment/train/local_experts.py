@@ -43,8 +43,8 @@ class LocalExperts:
         self._parts: dict[str, tuple[int, slice]] = {}
         sizes: dict[bool, int] = {}
         for name, _, parameter in fragmented.stacked():
-            parameter.data = parameter.data.to(device, dtype)
             if parameter.requires_grad:
+                parameter.data = parameter.data.to(device, dtype)
                 at = sizes.setdefault(name in turned, 0)
                 sizes[name in turned] = end = at + parameter.numel()
                 self._parts[name] = [*sizes].index(name in turned), slice(at, end)

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from moe_fragment.models.fragment import Fragmented, layer_index
+from moe_fragment.models.fragment import Fragmented, is_router, layer_index
 
 _GATED = ("gate_up_proj", "input_linear")
 """Names of projections that are two in one."""
@@ -45,7 +45,7 @@ def matrices_of(model: nn.Module, fragmented: Fragmented) -> dict[str, Matrices]
     found = {}
     for name, module, weight in _linear(model):
         rows, columns = getattr(weight, "ds_shape", weight.shape)
-        if _is_inside(name) and min(rows, columns) > 1 and not _is_router(name, fragmented):
+        if _is_inside(name) and min(rows, columns) > 1 and not is_router(name, fragmented.layers):
             found[name] = _split(rows, columns, gated=module.rpartition(".")[2] in _GATED)
     for name, layer, stack in fragmented.stacked():
         _, *shape = getattr(stack, "ds_shape", stack.shape)
@@ -66,14 +66,6 @@ def _is_inside(name: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _is_router(name: str, fragmented: Fragmented) -> bool:
-    """Whether a linear layer beside the experts chooses among them."""
-    blocks = (layer.name.rpartition(".")[0] for layer in fragmented.layers)
-    return not {"gate", "router"}.isdisjoint(name.split(".")) and any(
-        name.startswith(f"{block}.") for block in blocks
-    )
 
 
 def _split(rows: int, columns: int, *, gated: bool, experts: Any = None) -> Matrices:

@@ -55,8 +55,9 @@ def pieces(model: Any, asked_by: str = "deepspeed: pipeline.stages") -> list[Pie
 
 
 def is_tied(model: Any) -> bool:
-    """Whether head and embedding are one parameter."""
-    return model.get_output_embeddings().weight is model.get_input_embeddings().weight
+    """Whether head and embedding are one trainable parameter; a frozen one needs no gradient exchange."""
+    weight = model.get_input_embeddings().weight
+    return model.get_output_embeddings().weight is weight and bool(weight.requires_grad)
 
 
 @dataclass(frozen=True)
@@ -143,5 +144,5 @@ def run(model: Any, stage: StageRange, inputs: Any, **options: Any) -> tuple[Any
 
 
 def parameters_of(module: nn.Module) -> Iterator[nn.Parameter]:
-    """What is trained of a piece."""
-    return (parameter for parameter in module.parameters() if parameter.requires_grad)
+    """The weights of a piece. Frozen weights count too, since they cost memory and compute."""
+    return (parameter for parameter in module.parameters() if parameter.is_floating_point())

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.models.trainable import has_trainable_routers, select_trainable
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.rows import ROW_LEVELS
@@ -15,6 +16,7 @@ from moe_fragment.train.chain.cut import Cut
 from moe_fragment.train.chain.cutting import agree
 from moe_fragment.train.engine import build_engine
 from moe_fragment.train.evaluation import evaluate
+from moe_fragment.train.filling import AdaptedWeights
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.model import draft_model, experts_of, parameter_shapes, place_model, split_groups
 from moe_fragment.train.place import Place
@@ -37,6 +39,10 @@ class Trained:
         self._recipe, self._place, self._data, self._fabric = recipe, place, data, fabric
         topology, train = recipe.fleet(), recipe.train
         model, weights = draft_model(recipe.model, data.tokenizer)
+        if (adapters := select_trainable(model, recipe.model)) is not None:
+            weights = AdaptedWeights(weights, adapters, recipe.model.seed)
+        frozen_routers = recipe.model.is_partly_frozen and not has_trainable_routers(model)
+        bias_rate = recipe.model.router_bias_update_rate
         self.cut: Cut | None = None
         """Of a chain."""
         self.notes: list[tuple[str, str]] = []
@@ -54,7 +60,7 @@ class Trained:
         """The model's configuration, as transformers has it."""
         self.generation = generation_settings(recipe.model.pretrained)
         """The file that says how the model likes to generate, if it came with one."""
-        if balance_of(model) is None:
+        if balance_of(model) is None and not frozen_routers:
             self.notes.append(
                 ("unbalanced", f"nothing keeps the experts of {type(model).__name__} equally busy")
             )
@@ -95,7 +101,7 @@ class Trained:
             defer=recipe.experts.defer,
             exchange_tokens=recipe.experts.exchange != "local",
             exchange_every=recipe.experts.exchange_every,
-            router_bias_update_rate=recipe.model.router_bias_update_rate,
+            router_bias_update_rate=0.0 if frozen_routers and bias_rate is None else bias_rate,
         )
         if engine.outline is not None:
             self.notes.append(("stages", engine.outline))
@@ -103,9 +109,11 @@ class Trained:
         if recipe.experts.home_bias:
             self._fragmented.prefer_home(recipe.experts.home_bias)
         self.shapes: dict[str, list[int]] = {}
-        """Shapes of every canonical parameter that the cluster holds."""
+        """Shapes of every canonical parameter that the cluster trains."""
         for shapes in fabric.cluster_gather(parameter_shapes(model)):
-            self.shapes |= shapes
+            self.shapes |= {
+                name: shape for name, shape in shapes.items() if name in self.stepper.shards.canonical_sizes
+            }
         self._route_as_trained()
         seed_everything(train.seed, place.index, place.rank)
 

@@ -1,0 +1,92 @@
+"""Forward pass of frozen routed experts, with or without LoRA adapters.
+
+peft's `target_parameters` computes `W + B @ A` for every expert in each forward, and a full weight gradient in each
+backward. Here an adapter is applied to the tokens instead, `x @ W.T + (x @ A.T) @ B.T`, so no tensor of the size of `W`
+is allocated. Frozen weights may be stored in a narrower dtype than the tokens.
+
+Legend: P token-expert pairs, E experts, D model width, I input features, O output features, R adapter rank.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+
+PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
+"""Attribute names of the fused weights of a transformers experts module."""
+_RANK_ALIGNMENT = 8
+"""Grouped matmul needs strides that are multiples of 16 bytes."""
+
+
+def factor_names(projection: str) -> tuple[str, str]:
+    """Names of the LoRA factors A [E, R, I] and B [E, O, R] of a fused projection."""
+    return f"{projection}_lora_A", f"{projection}_lora_B"
+
+
+def has_frozen_weights(module: Any) -> bool:
+    """Whether an experts module needs `frozen_experts_forward`."""
+    up = module.gate_up_proj if module.has_gate else module.up_proj
+    return hasattr(module, "lora_scaling") or not (up.requires_grad and module.down_proj.requires_grad)
+
+
+def frozen_experts_forward(module: Any, hidden_PD: torch.Tensor, slots_P: torch.Tensor) -> torch.Tensor:
+    """Compute the unweighted output [P, D] of expert `slots_P[p]` for each row p. `slots_P` must be sorted."""
+    slots_E = torch.arange(module.num_experts, device=slots_P.device)
+    ends_E = torch.searchsorted(slots_P, slots_E, right=True, out_int32=True)
+
+    def project(x_PI: torch.Tensor, name: str) -> torch.Tensor:
+        weight = getattr(module, name)
+        if weight.requires_grad:
+            y_PO = _grouped_mm(x_PI, weight if module.is_transposed else weight.mT, ends_E)
+        else:
+            y_PO = _FrozenLinear.apply(x_PI, weight, ends_E, module.is_transposed)
+        if (scaling := getattr(module, "lora_scaling", {}).get(name)) is not None:
+            a_ERI, b_EOR = (getattr(module, factor) for factor in factor_names(name))
+            if padding := -a_ERI.shape[1] % _RANK_ALIGNMENT:
+                a_ERI, b_EOR = F.pad(a_ERI, (0, 0, 0, padding)), F.pad(b_EOR, (0, padding))
+            y_PO = y_PO + _grouped_mm(_grouped_mm(x_PI, a_ERI.mT, ends_E) * scaling, b_EOR.mT, ends_E)
+        return y_PO + getattr(module, f"{name}_bias")[slots_P] if module.has_bias else y_PO
+
+    if module.has_gate:
+        return project(module._apply_gate(project(hidden_PD, "gate_up_proj")), "down_proj")
+    return project(module.act_fn(project(hidden_PD, "up_proj")), "down_proj")
+
+
+def _grouped_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tensor) -> torch.Tensor:
+    from transformers.integrations import moe
+
+    if x_PI.dtype == torch.float64:  # torch's kernel has no fp64
+        return torch.ops.transformers.grouped_mm_fallback(x_PI, weight_EIO, ends_E)
+    return moe._grouped_mm(x_PI, weight_EIO, ends_E)
+
+
+def _upcasting_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tensor) -> torch.Tensor:
+    """Grouped matmul in the dtype of the tokens, outside of autograd."""
+    if weight_EIO.dtype == x_PI.dtype or not x_PI.is_cpu:
+        return _grouped_mm(x_PI, weight_EIO.to(x_PI.dtype), ends_E)
+    # One expert at a time, so that the upcast weight is still in the cache when it is multiplied.
+    y_PO = x_PI.new_empty(len(x_PI), weight_EIO.shape[2])
+    scratch_IO = torch.empty_like(weight_EIO[0], dtype=x_PI.dtype)
+    for weight_IO, (start, end) in zip(weight_EIO, pairwise([0, *ends_E.tolist()]), strict=True):
+        if start < end:
+            torch.mm(x_PI[start:end], scratch_IO.copy_(weight_IO), out=y_PO[start:end])
+    return y_PO
+
+
+class _FrozenLinear(torch.autograd.Function):
+    """Saves only the parameter for backward: an upcast copy or a view would keep a full stack alive under ZeRO-3."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, x_PI: torch.Tensor, weight: torch.Tensor, ends_E: torch.Tensor, is_transposed: bool
+    ) -> torch.Tensor:
+        ctx.weight, ctx.ends_E, ctx.is_transposed = weight, ends_E, is_transposed
+        return _upcasting_mm(x_PI, weight if is_transposed else weight.mT, ends_E)
+
+    @staticmethod
+    def backward(ctx: Any, grad_PO: torch.Tensor) -> Any:
+        weight_EOI = ctx.weight.mT if ctx.is_transposed else ctx.weight
+        return _upcasting_mm(grad_PO.contiguous(), weight_EOI, ctx.ends_E), None, None, None

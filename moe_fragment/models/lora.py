@@ -1,0 +1,181 @@
+"""LoRA adapters through peft, in a layout that lets each routed expert keep its own adapter.
+
+peft resolves the targets and wraps the linear layers. For a fused expert weight it packs the factors of all experts
+into two matrices, which cannot be split between clusters. These become two more stacks of the experts module, so that
+placement, ZeRO and checkpoints treat them like any other expert parameter. `Adapter.to_peft` restores peft's layout.
+
+Legend: E experts, I input features, O output features, R rank.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from moe_fragment.experts.frozen import PROJECTIONS, factor_names
+from moe_fragment.models.fragment import expert_layers, is_router
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.model import LoraConfig
+
+_ADAPTER = "default"
+_LAYER_PREFIX = re.compile(r"^.*?\.\d+\.")
+
+
+@dataclass(frozen=True)
+class Adapter:
+    """The LoRA adapter of one weight. Its methods take the factors of all experts."""
+
+    a: str
+    """Parameter name of the factor A: [R, I], or [E, R, I] for routed experts."""
+    b: str
+    """Parameter name of the factor B: [O, R], or [E, O, R] for routed experts."""
+    scaling: float
+    peft_module: str
+    """Name of the module that holds this adapter in a peft model."""
+    is_transposed: bool = False
+    """Whether the base weight is stored as [E, I, O]."""
+
+    def merge(self, weight: torch.Tensor, a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
+        """Return the base weight plus the adapter's update, in the dtype of the factors."""
+        update = a.mT @ b.mT if self.is_transposed else b @ a
+        return update.mul_(self.scaling).add_(weight)
+
+    def to_peft(self, a: torch.Tensor, b: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Return this adapter's entries of `adapter_model.safetensors`."""
+        if a.ndim == 3:
+            a, b = a.flatten(0, 1), b.permute(1, 2, 0).flatten(1)
+        prefix = f"base_model.model.{self.peft_module}"
+        return {f"{prefix}.lora_A.weight": a.contiguous(), f"{prefix}.lora_B.weight": b.contiguous()}
+
+
+@dataclass(frozen=True)
+class Adapters:
+    """All adapters of a model."""
+
+    peft_config: Any
+    """The `peft.LoraConfig` that creates the same adapters on the base model."""
+    by_weight: dict[str, Adapter]
+    """Name of a weight in the base model to its adapter."""
+    shapes: dict[str, torch.Size]
+    """Parameter name of a factor to its shape, with all experts."""
+
+    def initial_factor(self, name: str, seed: int, experts: Sequence[int] | None = None) -> torch.Tensor:
+        """Initialize a factor as peft does: A is Kaiming-uniform and B is zero.
+
+        The values depend only on `name` and `seed`, so all clusters start from the same factors under any placement.
+        `experts` selects rows of a stacked factor.
+        """
+        values = torch.zeros(self.shapes[name])
+        if "lora_A" in name:
+            digest = hashlib.blake2b(f"{seed}:{name}".encode(), digest_size=7).digest()
+            bound = values.shape[-1] ** -0.5
+            values.uniform_(-bound, bound, generator=torch.Generator().manual_seed(int.from_bytes(digest)))
+        return values if experts is None else values[list(experts)]
+
+
+def base_name(name: str) -> str:
+    """The name that a module or frozen parameter had before peft wrapped it."""
+    return name.replace(".base_layer", "")
+
+
+def add_adapters(model: Any, config: LoraConfig) -> Adapters:
+    """Freeze a model and add LoRA factors on the meta device, in place and before `fragment`.
+
+    Adapters of routed experts take effect only in a fragmented model.
+
+    Raises:
+        ConfigError: a target matches nothing, or something that cannot be adapted.
+    """
+    import peft
+    from peft.tuners import lora
+
+    layers = expert_layers(model)
+    linears = [
+        name
+        for name, module in model.named_modules()
+        if type(module) is nn.Linear
+        and _LAYER_PREFIX.match(name)
+        and not is_router(name, layers)
+        and not _is_fused(model, name)
+    ]
+    stacks = [
+        f"{layer.name}.{name}" for layer in layers for name, _ in layer.stacked() if name in PROJECTIONS
+    ]
+    modules, parameters = config.target_modules, config.target_parameters
+    _check_matches("target_parameters", parameters or (), stacks)
+    if modules is None:
+        modules, parameters = _suffixes(linears), _suffixes(stacks) if parameters is None else parameters
+    targets = {"target_modules": modules, "target_parameters": parameters or []}
+    peft_config = peft.LoraConfig(**{**config.model_dump(), **targets}, task_type="CAUSAL_LM")
+    try:
+        with torch.device("meta"):
+            peft.inject_adapter_in_model(peft_config, model, _ADAPTER, low_cpu_mem_usage=True)
+    except ValueError as error:
+        reason = " ".join(str(error).split())
+        raise ConfigError(
+            f"model.lora: peft refused the targets ({reason}); {_choices(linears, stacks)}"
+        ) from None
+    # peft has translated the names of unfused experts, such as `w1`, by now. It ignores other names without a match.
+    _check_matches("target_modules", peft_config.target_modules or (), linears)
+
+    by_weight = {}
+    for path, wrapper in list(model.named_modules()):
+        if not isinstance(wrapper, lora.LoraLayer):
+            continue
+        weight = f"{base_name(path)}.{getattr(wrapper, 'parameter_name', 'weight')}"
+        scaling = wrapper.scaling[_ADAPTER]
+        if weight in stacks:
+            _stack_factors(wrapper)
+            is_transposed = wrapper.get_base_layer().is_transposed
+            by_weight[weight] = Adapter(*factor_names(weight), scaling, path, is_transposed)
+        elif path in linears and isinstance(wrapper, lora.Linear):
+            a, b = (f"{path}.lora_{factor}.{_ADAPTER}.weight" for factor in "AB")
+            by_weight[weight] = Adapter(a, b, scaling, path)
+        else:
+            raise ConfigError(f"model.lora: {weight} cannot be adapted; {_choices(linears, stacks)}")
+    for layer in layers:
+        model.set_submodule(layer.name, layer.module)
+    shapes = {name: factor.shape for name, factor in model.named_parameters() if factor.requires_grad}
+    return Adapters(peft_config, by_weight, shapes)
+
+
+def _is_fused(model: Any, name: str) -> bool:
+    """Whether a Mamba kernel reads the weight of this linear layer directly, which would bypass an adapter."""
+    parent, _, attribute = name.rpartition(".")
+    return attribute == "out_proj" and "Mamba" in type(model.get_submodule(parent)).__name__
+
+
+def _stack_factors(wrapper: Any) -> None:
+    """Register the factors of a peft `ParamWrapper` on its experts module, with experts in the first dimension."""
+    module, projection, rank = wrapper.get_base_layer(), wrapper.parameter_name, wrapper.r[_ADAPTER]
+    shapes = (rank, wrapper.in_features), (wrapper.out_features, rank)
+    for name, shape in zip(factor_names(projection), shapes, strict=True):
+        setattr(module, name, nn.Parameter(torch.empty(module.num_experts, *shape, device="meta")))
+    module.lora_scaling = {**getattr(module, "lora_scaling", {}), projection: wrapper.scaling[_ADAPTER]}
+
+
+def _suffixes(names: Iterable[str]) -> list[str]:
+    """Distinct names relative to their decoder layer."""
+    return sorted({_LAYER_PREFIX.sub("", name) for name in names})
+
+
+def _choices(linears: Sequence[str], stacks: Sequence[str]) -> str:
+    return (
+        f"target_modules can name {', '.join(_suffixes(linears))}, and target_parameters can name "
+        f"{', '.join(_suffixes(stacks))}"
+    )
+
+
+def _check_matches(field: str, targets: Iterable[str], names: Sequence[str]) -> None:
+    for target in sorted(targets):
+        if not any(f".{name}".endswith(f".{target}") for name in names):
+            raise ConfigError(
+                f"model.lora.{field}: {target!r} matches nothing that can be adapted; choose from "
+                f"{', '.join(_suffixes(names))}"
+            )

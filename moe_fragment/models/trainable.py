@@ -1,0 +1,58 @@
+"""Selects the trainable parameters of a model from the `model` section of a recipe.
+
+Everything else follows from `requires_grad`: a frozen parameter is in no optimizer group, so it has no master copy,
+gradient or optimizer state, and it is never synced, checkpointed or sent to a rejoining cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from moe_fragment.models.fragment import expert_layers, is_router
+from moe_fragment.models.lora import Adapters, add_adapters
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.model import ModelConfig
+
+
+def select_trainable(model: Any, config: ModelConfig) -> Adapters | None:
+    """Apply `config.lora` or `config.freeze` to a whole model in place. The model may be on the meta device.
+
+    Returns:
+        The adapters that were added, or None without LoRA.
+
+    Raises:
+        ConfigError: a target or pattern matches nothing, or no parameter is left to train.
+    """
+    adapters = None if config.lora is None else add_adapters(model, config.lora)
+    if config.freeze:
+        _freeze(model, config.freeze)
+    if not model.get_input_embeddings().weight.requires_grad:
+        # Backward exchanges are collective: every rank must run them in every layer, whatever it trains itself.
+        model.enable_input_require_grads()
+    return adapters
+
+
+def has_trainable_routers(model: Any) -> bool:
+    """Whether training changes any router weight of a whole model."""
+    layers = expert_layers(model)
+    return any(weight.requires_grad and is_router(name, layers) for name, weight in model.named_parameters())
+
+
+def _freeze(model: Any, patterns: Sequence[str]) -> None:
+    parameters = dict(
+        model.named_parameters(remove_duplicate=False)
+    )  # a tied weight matches under either name
+    for pattern in patterns:
+        matched = [name for name in parameters if fnmatchcase(f".{name}.", f"*.{pattern}.*")]
+        if not matched:
+            parts = sorted({part for name in parameters for part in name.split(".") if not part.isdigit()})
+            raise ConfigError(
+                f"model.freeze: {pattern!r} matches no parameter; names in this model consist of layer numbers and "
+                f"{', '.join(parts)}"
+            )
+        for name in matched:
+            parameters[name].requires_grad_(False)
+    if not any(parameter.requires_grad for parameter in parameters.values()):
+        raise ConfigError("model.freeze: the patterns match every parameter, so nothing would be trained")

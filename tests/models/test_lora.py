@@ -1,0 +1,160 @@
+"""LoRA adapters on pinned experts compute what plain peft computes in one process."""
+
+import copy
+
+import peft
+import pytest
+import torch
+from pydantic import ValidationError
+from safetensors.torch import save_file
+from transformers import AutoModelForCausalLM
+
+from benchmarks.families import CLUSTERS, TOPOLOGY, small
+from moe_fragment import Topology, fragment, place_experts
+from moe_fragment.fabric.threads import in_threads
+from moe_fragment.models.trainable import has_trainable_routers, select_trainable
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.model import ModelConfig
+from moe_fragment.train.filling import fill
+from moe_fragment.train.model import experts_of, outline
+
+
+def select(model, **fields):
+    return select_trainable(model, ModelConfig(pretrained="base", **fields))
+
+
+def trainable(model):
+    return {name for name, parameter in model.named_parameters() if parameter.requires_grad}
+
+
+def in_peft_layout(adapters, factors):
+    return {
+        key: tensor
+        for adapter in adapters.by_weight.values()
+        for key, tensor in adapter.to_peft(factors[adapter.a], factors[adapter.b]).items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("family", "lora"),
+    [
+        ("granitemoe", {"r": 8}),
+        ("qwen2_moe", {"r": 3}),  # shared experts, and a rank that grouped matmul cannot align
+        ("gpt_oss", {"r": 2}),  # transposed weights with biases
+        ("deepseek_v3", {"r": 2, "target_parameters": ["experts.down_proj"]}),
+        ("qwen3_moe", {"r": 2, "target_modules": ["q_proj", "gate_proj", "up_proj", "down_proj"]}),
+        ("mixtral", {"r": 2, "target_modules": ["v_proj"]}),
+        ("nemotron_h", {"r": 2}),  # experts without a gate, between state-space layers
+    ],
+)
+def test_logits_gradients_and_merge_match_peft(family, lora, tmp_path):
+    torch.manual_seed(0)
+    base = AutoModelForCausalLM.from_config(small(family), attn_implementation="eager").eval()
+    for parameter in base.parameters():
+        parameter.data = (parameter.data + 0.05 * torch.randn_like(parameter)).bfloat16().float()
+    model, weights = copy.deepcopy(base), copy.deepcopy(base.state_dict())
+    adapters = select(model, lora=lora)
+    factors = {name: 0.03 * torch.randn(shape) for name, shape in adapters.shapes.items()}
+    model.load_state_dict(factors, strict=False, assign=True)
+    adapters.peft_config.save_pretrained(tmp_path)
+    save_file(in_peft_layout(adapters, factors), tmp_path / "adapter_model.safetensors")
+    reference = peft.PeftModel.from_pretrained(base, tmp_path, is_trainable=True).eval()
+    tokens = torch.randint(0, 64, (len(CLUSTERS), 1, 13))
+    placement = place_experts(CLUSTERS, **experts_of(model))
+    parts = [copy.deepcopy(model) for _ in CLUSTERS]
+
+    def forward_backward(model, input_ids):
+        logits = model(input_ids=input_ids, use_cache=False).logits
+        logits.square().mean().backward()
+        return logits.detach()
+
+    def run_cluster(fabric):
+        part = fragment(parts[fabric.cluster], placement, fabric)
+        fill(part, None, device=torch.device("cpu"), dtype=torch.float32)
+        assert part.fragmented.layers[0].module.down_proj.dtype == torch.bfloat16
+        return forward_backward(part, tokens[fabric.cluster])
+
+    logits = list(in_threads(Topology.from_dict(TOPOLOGY), run_cluster).values())
+    torch.testing.assert_close(logits, [forward_backward(reference, own) for own in tokens])
+
+    gradients = {name: torch.zeros_like(factor) for name, factor in factors.items()}
+    for part in parts:
+        assert trainable(part) == factors.keys()
+        for name, total in gradients.items():
+            experts = part.fragmented.expert_ids(name)
+            total[... if experts is None else list(experts)] += part.get_parameter(name).grad
+    expected = {
+        name.replace(".default", ""): reference.get_parameter(name).grad for name in trainable(reference)
+    }
+    torch.testing.assert_close(in_peft_layout(adapters, gradients), expected, rtol=1e-4, atol=1e-6)
+
+    for name, adapter in adapters.by_weight.items():
+        weights[name] = adapter.merge(weights[name], factors[adapter.a], factors[adapter.b])
+    torch.testing.assert_close(weights, reference.merge_and_unload().state_dict())
+
+
+def test_default_targets_are_attention_shared_and_routed_experts():
+    model = outline(small("qwen2_moe", num_hidden_layers=1), "eager")
+    adapted = {name.removeprefix("model.layers.0.") for name in select(model, lora={}).by_weight}
+    assert adapted == {
+        *(f"self_attn.{name}_proj.weight" for name in "qkvo"),
+        *(f"mlp.shared_expert.{name}_proj.weight" for name in ("gate", "up", "down")),
+        "mlp.shared_expert_gate.weight",
+        "mlp.experts.gate_up_proj",
+        "mlp.experts.down_proj",
+    }
+    assert not has_trainable_routers(model)
+
+
+def test_initial_factors_do_not_depend_on_placement():
+    adapters = select(outline(small("mixtral"), "eager"), lora={})
+    adapter = adapters.by_weight["model.layers.1.mlp.experts.gate_up_proj"]
+    a = adapters.initial_factor(adapter.a, seed=1)
+    assert torch.equal(adapters.initial_factor(adapter.a, seed=1, experts=[5, 2]), a[[5, 2]])
+    assert not torch.equal(adapters.initial_factor(adapter.a, seed=2), a)
+    assert float(a.abs().max()) == pytest.approx(32**-0.5, rel=0.01)
+    assert not adapters.initial_factor(adapter.b, seed=1).any()
+
+
+def test_freeze_patterns_match_whole_name_components():
+    model = outline(small("mixtral", num_hidden_layers=12, tie_word_embeddings=True), "eager")
+    everything = trainable(model)
+    select(model, freeze=["layers.1", "lm_head", "layers.[23].*.gate"])
+    assert everything - trainable(model) == {
+        *(name for name in everything if name.startswith("model.layers.1.")),
+        "model.embed_tokens.weight",
+        "model.layers.2.mlp.gate.weight",
+        "model.layers.3.mlp.gate.weight",
+    }
+    assert has_trainable_routers(model)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"freeze": ["atention"]}, "model.freeze: 'atention' matches no parameter.*self_attn"),
+        ({"freeze": ["*"]}, "nothing would be trained"),
+        ({"lora": {"target_modules": ["q_proj", "vproj"]}}, "'vproj' matches nothing.*self_attn.v_proj"),
+        ({"lora": {"target_modules": ["query"]}}, "query.*self_attn.q_proj"),
+        ({"lora": {"target_modules": ["lm_head"]}}, "'lm_head' matches nothing"),
+        ({"lora": {"target_modules": ["q_proj", "gate"]}}, "gate.weight cannot be adapted"),
+        ({"lora": {"target_parameters": ["w2"]}}, "'w2' matches nothing.*mlp.experts.down_proj"),
+    ],
+)
+def test_bad_targets_are_refused(fields, message):
+    with pytest.raises(ConfigError, match=message):
+        select(outline(small("mixtral"), "eager"), **fields)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"lora": {}, "pretrained": None}, "requires model.pretrained"),
+        ({"lora": {}, "freeze": ["norm"]}, "no effect with model.lora"),
+        ({"lora": {"lora_dropout": 0.1}}, "no dropout for routed experts"),
+        ({"lora": {}, "router_bias_update_rate": 0.1}, "cannot store router biases"),
+    ],
+)
+def test_contradictory_settings_are_refused(fields, message):
+    with pytest.raises(ValidationError, match=message):
+        ModelConfig(**{"pretrained": "base", **fields})
