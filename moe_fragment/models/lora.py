@@ -109,8 +109,10 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
     ]
     modules, parameters = config.target_modules, config.target_parameters
     _check_matches("target_parameters", parameters or (), stacks)
+    if parameters is None and not modules:
+        parameters = _suffixes(stacks)
     if modules is None:
-        modules, parameters = _suffixes(linears), _suffixes(stacks) if parameters is None else parameters
+        modules = _suffixes(linears)
     targets = {"target_modules": modules, "target_parameters": parameters or []}
     peft_config = peft.LoraConfig(**{**config.model_dump(), **targets}, task_type="CAUSAL_LM")
     try:

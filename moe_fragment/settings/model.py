@@ -23,12 +23,12 @@ class LoraConfig(Section):
     MLPs and shared experts."""
     target_parameters: list[str] | None = None
     """Name suffixes of the fused routed-expert weights to adapt, such as `experts.down_proj`; `[]` for none. Default:
-    all of them, or none if `target_modules` is given."""
+    all of them, unless `target_modules` names layers."""
 
     @model_validator(mode="after")
     def _dropout_is_supported(self) -> LoraConfig:
         adapts_experts = self.target_parameters or (
-            self.target_parameters is None and self.target_modules is None
+            self.target_parameters is None and not self.target_modules
         )
         if self.lora_dropout and adapts_experts:
             raise FieldError(

@@ -1,0 +1,56 @@
+"""A tiny pretrained checkpoint, recipes that fine-tune it, and the same model in plain transformers and peft."""
+
+import copy
+
+import torch
+
+from tests.train.runs import load, recipe_for
+
+LORA = {"lora": {"r": 4, "lora_alpha": 8}}
+
+
+def save_base(path, **config):
+    """Write a bf16 Qwen2-MoE checkpoint with shared experts and tied embeddings."""
+    from transformers import AutoModelForCausalLM
+
+    from benchmarks.families import small
+    from moe_fragment.data.tokenizer import byte_tokenizer
+
+    tokenizer = byte_tokenizer()
+    fields = {"vocab_size": len(tokenizer), "num_experts": 6, "router_aux_loss_coef": 0.0, **config}
+    torch.manual_seed(0)
+    configuration = small("qwen2_moe", tie_word_embeddings=True, initializer_range=0.1, **fields)
+    AutoModelForCausalLM.from_config(configuration, dtype=torch.bfloat16).save_pretrained(path)
+    tokenizer.save_pretrained(path)
+    return path
+
+
+def finetune_recipe(home, base, model=LORA, **options):
+    """See `recipe_for`. The large epsilon keeps Adam from amplifying the rounding of gradients near zero."""
+    recipe = recipe_for(home, **{"steps": 4, "eps": 1e-5, "weight_decay": 0.0, **options})
+    recipe["model"] = {"pretrained": str(base), **model}
+    recipe["data"]["tokenizer"] = str(base)
+    return recipe
+
+
+def reference_model(recipe):
+    """The recipe's model in plain transformers and peft, with the initial LoRA factors of the run."""
+    import peft
+    from transformers import AutoModelForCausalLM
+
+    from moe_fragment.models.trainable import select_trainable
+
+    config = load(recipe).model
+    model = AutoModelForCausalLM.from_pretrained(config.pretrained, dtype=torch.float32)
+    if config.lora is None:
+        select_trainable(model, config)
+        return model
+    adapters = select_trainable(copy.deepcopy(model), config)
+    state = {}
+    for adapter in adapters.by_weight.values():
+        state |= adapter.to_peft(
+            *(adapters.initial_factor(name, config.seed) for name in (adapter.a, adapter.b))
+        )
+    model = peft.get_peft_model(model, adapters.peft_config)
+    assert not peft.set_peft_model_state_dict(model, state).unexpected_keys
+    return model
