@@ -2,7 +2,7 @@
 
 Every ``parse_*`` takes what a person wrote and answers in one fixed unit: bytes, bytes per second, seconds,
 kilometres, or a fraction of one. A number without its unit is refused, because nobody can tell whether
-``bandwidth: 5`` meant bits or bytes. Units are exactly those below, by exactly these names.
+``bandwidth: 5`` meant bits or bytes. Units match in any letter case, except that ``b`` is never read as ``B``.
 
 Bits are written ``bit`` (or ``bps`` for bits per second), bytes ``B``. ``Gb`` is refused: half of the world
 means bits by it. ``MB`` is 10^6 bytes and ``MiB`` is 2^20. Not here: money, FLOPs, dates.
@@ -59,6 +59,7 @@ _UNITS: dict[str, tuple[Decimal, _Dimension]] = {
     "%": (Decimal("0.01"), _FRACTION_OF_ONE),
 }
 """Units by the names that people may write: size in bytes, seconds, kilometres or fractions of one."""
+_UNITS_BY_LOWER_CASE = {name.lower(): name for name in _UNITS}
 
 _SIZE, _RATE = "a size", "a rate"
 _DURATION, _DISTANCE, _FRACTION = "a duration", "a distance", "a percentage"
@@ -78,7 +79,7 @@ _EXAMPLES = {
 }
 
 _QUANTITY = re.compile(
-    r"\s*(?P<number>[+-]?(?:(?:\d[\d_]*\.?\d*|\.\d+)(?:[eE][+-]?\d+)?|nan|inf(?:inity)?))"
+    r"\s*(?P<number>[+-]?(?:(?:\d[\d_]*(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|nan|inf(?:inity)?))"
     r"(?:\s*(?P<unit>%|[A-Za-z]+(?:\s*/\s*[A-Za-z]+)?))?\s*"
 )
 _AMBIGUOUS = re.compile(r"(?P<prefix>[kmgtp]?)b(?P<per>/s)?", re.IGNORECASE)
@@ -86,7 +87,7 @@ _AMBIGUOUS = re.compile(r"(?P<prefix>[kmgtp]?)b(?P<per>/s)?", re.IGNORECASE)
 
 def parse_rate(text: object) -> float:
     """Bytes per second, one way, from ``5 Gbit/s``, ``40 Mbps``, ``1 GiB/s``; ``unlimited`` is ``inf``."""
-    if isinstance(text, str) and text.strip() == "unlimited":
+    if isinstance(text, str) and text.strip().lower() == "unlimited":
         return math.inf
     return float(_parse(text, _RATE))
 
@@ -198,6 +199,7 @@ def _parse(text: object, kind: str) -> Decimal:
         raise UnitError(
             f"{expected}: '{unit}' may mean bits or bytes, write '{prefix}bit{per}' or '{prefix}B{per}'"
         )
+    unit = "/".join(map(_normalize_case, unit.split("/")))
     for name in unit.split("/"):
         if name not in _UNITS:
             raise UnitError(f"{expected}: unknown unit '{name}'{_suggestion(name)}")
@@ -214,6 +216,13 @@ def _parse(text: object, kind: str) -> Decimal:
     return abs(value)  # "-0 s" is no negative number, but should not print as one either
 
 
+def _normalize_case(name: str) -> str:
+    """Return the unit that `name` spells in another letter case, unless that could confuse bits with bytes."""
+    unit = _UNITS_BY_LOWER_CASE.get(name.lower(), name)
+    is_symbol = unit.endswith(("B", "bps"))
+    return name if is_symbol and ("B" in name) != ("B" in unit) else unit
+
+
 def _expected(kind: str) -> str:
     return f"{kind} with its unit such as '{_EXAMPLES[kind]}'"
 
@@ -227,11 +236,11 @@ def _suggestion(name: str) -> str:
         r"[kMGTP]?i?Bps", name
     ):  # the closest name is 'Gbps', eight times less than what was meant
         return f", write '{name.removesuffix('ps')}/s'"
-    by_lower: dict[str, list[str]] = {}
-    for known in sorted(_UNITS):
-        by_lower.setdefault(known.lower(), []).append(known)
-    close = difflib.get_close_matches(name.lower(), by_lower, n=1, cutoff=0.7)
-    return f", did you mean {' or '.join(repr(unit) for unit in by_lower[close[0]])}?" if close else ""
+    if ambiguous := re.fullmatch(r"([KMGTP]?)BPS", name.upper()):
+        prefix = ambiguous[1].replace("K", "k")
+        return f", write '{prefix}B/s' for bytes or '{prefix}bit/s' for bits"
+    close = difflib.get_close_matches(name.lower(), _UNITS_BY_LOWER_CASE, n=1, cutoff=0.7)
+    return f", did you mean {_UNITS_BY_LOWER_CASE[close[0]]!r}?" if close else ""
 
 
 def _scaled(value: float, base: int, units: Sequence[str]) -> str:

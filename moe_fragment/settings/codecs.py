@@ -12,7 +12,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from moe_fragment.schema import FieldError, Section, explain
+from moe_fragment.schema import FieldError, Section, explain, match_case
 from moe_fragment.settings.codec_stages import STAGES, SparsifierOptions, ValueFormatOptions
 
 LOSSLESS = "fp32"
@@ -109,7 +109,16 @@ def split_stage(entry: object) -> tuple[str, object]:
         raise ValueError(
             f"expected a codec stage such as int8, a mapping of one to its options, or a list, got {name!r}"
         )
-    return name, options
+    return normalize_codec_case(name), options
+
+
+def normalize_codec_case(spec: Any) -> Any:
+    """Return a codec specification with its stage names in lower case."""
+    if isinstance(spec, list):
+        return [normalize_codec_case(entry) for entry in spec]
+    if isinstance(spec, Mapping) and len(spec) == 1:
+        return {normalize_codec_case(name): options for name, options in spec.items()}
+    return match_case(spec, [*STAGES, *_ALIASES])
 
 
 def _read_stage(entry: object, known: Mapping[str, type[Section]]) -> tuple[str, Section]:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from moe_fragment.schema import Count, FieldError, Section
-from moe_fragment.settings.codecs import read_codec
+from moe_fragment.schema import Count, FieldError, Section, match_case
+from moe_fragment.settings.codecs import normalize_codec_case, read_codec
 from moe_fragment.settings.strategies import ALL_REDUCE, PRESETS, STRATEGIES, Strategy, StrategyName
 
 if TYPE_CHECKING:
@@ -104,15 +104,25 @@ class SyncConfig(Section):
     check_every: int = Field(default=10, ge=0)
     """Compare a checksum of the global copies at every n-th merge; 0 never. Default 10."""
 
+    @classmethod
+    def normalize_case(cls, data: Mapping[str, Any]) -> dict[str, Any]:
+        """Also normalize the names of the preset and of the codec's stages."""
+        normalized = super().normalize_case(data)
+        if "preset" in data:
+            normalized["preset"] = match_case(data["preset"], PRESETS)
+        if "codec" in data:
+            normalized["codec"] = normalize_codec_case(data["codec"])
+        return normalized
+
     @model_validator(mode="before")
     @classmethod
     def _fill(cls, data: Any) -> Any:
         if not isinstance(data, Mapping):
             return data
-        given = dict(data)
+        given = cls.normalize_case(data)
         name = given.get("preset")
         if name is not None:
-            if name not in PRESETS:
+            if not isinstance(name, str) or name not in PRESETS:
                 raise FieldError("preset", f"expected one of {', '.join(PRESETS)}, got {name!r}")
             given = _over(PRESETS[name], given)
             if given["strategy"] != PRESETS[name]["strategy"]:

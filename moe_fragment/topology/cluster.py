@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -16,6 +16,13 @@ from moe_fragment.topology.link import Network
 from moe_fragment.topology.measured import MeasuredCompute
 from moe_fragment.topology.start import Start
 from moe_fragment.units import exact_duration, parse_duration
+
+MAX_RANKS = 1_000_000
+_WITHOUT_BF16 = re.compile(
+    r"(?<![a-z0-9])(?:tesla)?(?:[vp]100|t4|p40?|k80|m[46]0|(?:rtx)?20[678]0)(?!\d)|gtx|titan|quadro",
+    re.IGNORECASE,
+)
+"""Names of NVIDIA GPUs older than Ampere."""
 
 
 def _check_name(name: str) -> str:
@@ -49,6 +56,8 @@ _LATENCY = Written("latency", _read_latency, lambda one_way_s: {"one_way": exact
 
 class Cluster(Form):
     """Ranks that reach each other fast. Either ``processes`` on this machine or ``hosts``, never both."""
+
+    keywords: ClassVar = {"accelerator": ("cpu",)}
 
     name: Name
     """Unique in the fleet."""
@@ -101,6 +110,11 @@ class Cluster(Form):
             raise FieldError(
                 "processes", "expected a number of local processes (or hosts or hostfile), got nothing"
             )
+        if self.size > MAX_RANKS:
+            raise FieldError(
+                "hosts" if self.hosts else "processes",
+                f"expected at most {MAX_RANKS:,} ranks, got {self.size:,}",
+            )
         check_hosts(self.hosts)
         self._check_start()
         if not self.accelerator.strip():
@@ -152,6 +166,11 @@ class Cluster(Form):
     def size(self) -> int:
         """Ranks in the cluster."""
         return self.processes or sum(host.slots for host in self.hosts)
+
+    @property
+    def has_native_bf16(self) -> bool:
+        """Whether the accelerator has bf16 arithmetic, judged by its name. CPUs vary, and count as lacking it."""
+        return self.accelerator != "cpu" and not _WITHOUT_BF16.search(self.accelerator)
 
     @property
     def is_local(self) -> bool:

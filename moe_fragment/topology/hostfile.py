@@ -11,7 +11,7 @@ from pathlib import Path
 from moe_fragment.schema import ConfigError, read_text
 from moe_fragment.topology.host import Host
 
-_LINE = re.compile(r"(?P<host>[^\s,=-][^\s,=]*)\s+slots=(?P<slots>0*[1-9]\d{0,5})")
+_LINE = re.compile(r"(?P<host>[^\s,=-][^\s,=]*)\s+slots=(?P<slots>0*[1-9]\d{0,5})", re.IGNORECASE)
 
 
 class HostfileError(ValueError):
@@ -26,7 +26,7 @@ def read_hostfile(path: Path) -> tuple[Host, ...]:
         text = read_text(path)
     except ConfigError as error:
         raise HostfileError(str(error)) from None
-    hosts: list[Host] = []
+    hosts: dict[str, Host] = {}
     for number, line in enumerate(text.splitlines(), start=1):
         entry = line.split("#", maxsplit=1)[0].strip()
         if not entry:
@@ -34,9 +34,9 @@ def read_hostfile(path: Path) -> tuple[Host, ...]:
         match = _LINE.fullmatch(entry)
         if match is None:
             raise HostfileError(f"{path}, line {number}: expected 'host slots=8', got '{line.strip()}'")
-        if any(host.host == match["host"] for host in hosts):
+        if match["host"] in hosts:
             raise HostfileError(f"{path}, line {number}: host '{match['host']}' is listed twice")
-        hosts.append(Host(host=match["host"], slots=int(match["slots"])))
+        hosts[match["host"]] = Host(host=match["host"], slots=int(match["slots"]))
     if not hosts:
         raise HostfileError(f"{path}: expected lines such as 'host slots=8', got none")
-    return tuple(hosts)
+    return tuple(hosts.values())

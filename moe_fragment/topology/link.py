@@ -59,7 +59,7 @@ class Link(Form):
 
 def is_for_all(entry: object) -> bool:
     """Whether an entry of a topology says `between: all`, and stands for every link that has none of its own."""
-    return isinstance(entry, Mapping) and entry.get("between") == "all"
+    return isinstance(entry, Mapping) and str(entry.get("between")).lower() == "all"
 
 
 def read_for_all(entry: Mapping[str, Any]) -> tuple[Link, float | None]:

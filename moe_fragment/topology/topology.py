@@ -56,6 +56,8 @@ from moe_fragment.topology.form import inside
 from moe_fragment.topology.hostfile import HostfileError, read_hostfile
 from moe_fragment.topology.link import Link, check_pairs, is_for_all, read_entry, read_for_all
 
+MAX_CLUSTERS = 256
+"""The limit for a topology file; the number of links grows with its square."""
 _T = TypeVar("_T")
 _ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^\s:/]+):(?P<port>\d{1,5})")
 
@@ -244,6 +246,10 @@ def _read(data: Any, base: Path) -> Any:
         return data
     values, clusters = dict(data), []
     if isinstance(data.get("clusters"), list):
+        if len(data["clusters"]) > MAX_CLUSTERS:
+            raise FieldError(
+                "clusters", f"expected at most {MAX_CLUSTERS} clusters, got {len(data['clusters'])}"
+            )
         clusters = _each("clusters", data["clusters"], lambda entry: _read_cluster(entry, base))
         values["clusters"] = tuple(clusters)
     if isinstance(data.get("links"), list):
