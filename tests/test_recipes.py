@@ -164,15 +164,11 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     "fp16": (zero(fp16={"enabled": True}), "deepspeed: fp16.enabled: fp16 is not supported, use bf16 or fp32"),
     "offload": (
         zero(zero_optimization={"stage": 3, "offload_param": {"device": "cpu"}}),
-        "deepspeed: zero_optimization.offload_param: offloading is not supported",
+        "deepspeed: zero_optimization.offload_param.device: 'cpu' is not supported",
     ),
-    "no ZeRO": (
-        zero(zero_optimization={}),
-        "deepspeed: zero_optimization.stage: expected 1, 2 or 3, got 0; 1 trains the same",
-    ),
-    "ZeRO 2": (
-        zero(zero_optimization={"stage": 0}),
-        "deepspeed: zero_optimization.stage: expected 1, 2 or 3, got 0",
+    "ZeRO 4": (
+        zero(zero_optimization={"stage": 4}),
+        "deepspeed: zero_optimization.stage: expected 0, 1, 2 or 3, got 4",
     ),
     "ZeRO is a number": (
         zero(zero_optimization=1),
@@ -209,7 +205,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "master weights in bf16": (
         zero(bf16={"enabled": True, "bf16_master_weights_and_grads": True}),
-        "deepspeed: bf16.bf16_master_weights_and_grads: master weights are fp32 here",
+        "deepspeed: bf16.bf16_master_weights_and_grads: true is not supported; remove it, master weights",
     ),
     "foreign weights with the byte tokenizer": (
         {"model": {"pretrained": "./nowhere", "config": {}}},
@@ -297,10 +293,10 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "pipeline and ZeRO-3": (
         piped({"zero_optimization": {"stage": 3}}),
-        "deepspeed: zero_optimization.stage: expected 1, which is all that DeepSpeed's pipeline works with, got 3",
+        "deepspeed.clusters.bob: zero_optimization.stage: expected 0 or 1 with DeepSpeed's pipeline engine, got 3",
     ),
     "half a stage": (piped(stages=1.5), "deepspeed: pipeline.stages: expected a number of stages from 1, got 1.5"),
-    "misspelt stages": (piped(stage=2), "deepspeed: pipeline.stage: has no effect here, expected stages, partition"),
+    "misspelt stages": (piped(stage=2), "deepspeed: pipeline.stage: unknown key, did you mean 'stages'?"),
     "no such cut": (piped(partition="random"), "deepspeed: pipeline.partition: expected parameters, uniform, "),
     "layers of three stages": (
         piped(partition=[1, 2, 2]),
@@ -323,7 +319,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "recomputation twice": (
         piped(activation_checkpoint_interval=1),
-        "deepspeed: pipeline.activation_checkpoint_interval: set model.activation_checkpointing in the recipe",
+        "deepspeed: pipeline.activation_checkpoint_interval: 1 is not supported; set model.activation_checkpointing",
     ),
     "shares of a stage": (
         {**piped(), "experts": {"local_parallel": {"ada": [1, 1]}}},

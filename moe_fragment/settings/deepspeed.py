@@ -1,42 +1,31 @@
-"""What a DeepSpeed configuration may say here, and what it says.
+"""Load, validate and query DeepSpeed configurations; `deepspeed_auto` resolves their `auto` values.
 
-DeepSpeed sees a cluster's ranks only. Clipping, learning rate and the decision to step are the fleet's (`step.py`), so
-a configuration that sets them is refused, not ignored.
+DeepSpeed sees the ranks of one cluster only. Clipping, learning rate and batch size apply to the whole fleet, so a
+configuration that sets them is refused.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.schema import ConfigError, load_json
+from moe_fragment.schema import ConfigError, FieldError, load_json, match_case
+from moe_fragment.settings.deepspeed_keys import (
+    AUTO,
+    QUANTIZATION_KEYS,
+    RECIPE_KEYS,
+    STAGE3_KEYS,
+    is_auto,
+    validate_keys,
+)
 
-FLEET_FIELDS = {
-    "optimizer": "train.optimizer, train.learning_rate, train.weight_decay and train.betas",
-    "scheduler": "train.schedule",
-    "gradient_clipping": "train.clip_norm",
-    "train_batch_size": "train.batch",
-    "train_micro_batch_size_per_gpu": "train.batch and train.accumulation",
-    "gradient_accumulation_steps": "train.accumulation",
-}
-"""DeepSpeed fields that belong to the fleet, and where a recipe sets them."""
-
-AUTO = "auto"
 MEASURED = "measured"
 METHODS = ("parameters", "uniform", MEASURED)
 """Ways to cut a model into stages, by name; the first is the default."""
 BY_TYPE = "type:"
 """What the name of a method begins with that gives each stage as many layers whose class matches the rest, a regular
 expression."""
-_PIPELINE = ("stages", "partition", "activation_checkpoint_interval")
-"""Fields of DeepSpeed's `pipeline` section that are read; the last one only to say what to use instead."""
-
-
-_SIZES = ("reduce_bucket_size", "stage3_prefetch_bucket_size", "stage3_param_persistence_threshold")
-"""Fields of `zero_optimization` that change the speed only; `auto` is DeepSpeed's default."""
-_DEEPSPEEDS_OWN = ("keep_in_fp32_modules", "backend", "stages")
-"""Fields for which DeepSpeed itself knows `auto`."""
 
 
 def load_deepspeed_config(path: Path) -> dict[str, Any]:
@@ -51,140 +40,115 @@ def load_deepspeed_config(path: Path) -> dict[str, Any]:
     return config
 
 
-def decided(config: Mapping[str, Any]) -> dict[str, Any]:
-    """A configuration as DeepSpeed gets it: `auto` is gone where the recipe decides, or DeepSpeed's default does.
-
-    A field that is null counts as not given. Files for the transformers Trainer say `auto` where it fills in its own
-    options. Elsewhere `auto` stays, and `check_deepspeed_config` refuses it.
-    """
-    found = {name: value for name, value in config.items() if value is not None and not _is_open(name, value)}
-    if "bf16" not in found and "bfloat16" in found:  # its former name, which DeepSpeed still takes
-        found["bf16"] = found.pop("bfloat16")
-    # Only somebody who asks for fp16 would get it, and nobody can.
-    for section, fields in (("zero_optimization", _SIZES), ("fp16", ("enabled",))):
-        written = found.get(section)
-        if isinstance(written, Mapping):
-            found[section] = {
-                name: value for name, value in written.items() if name not in fields or value != AUTO
-            }
-    if offloads(found):  # with torch's AdamW: DeepSpeed's own for hosts would have to be compiled
-        found["zero_force_ds_cpu_optimizer"] = False
-    return found
-
-
-def _is_open(name: str, value: Any) -> bool:
-    """Whether a field is the fleet's and leaves everything to the recipe; AdamW is its default."""
-    if name not in FLEET_FIELDS or not isinstance(value, Mapping):
-        return name in FLEET_FIELDS and bool(value == AUTO)
-    parameters = value.get("params")
-    fits = name != "optimizer" or value.get("type") == "AdamW"
-    return fits and isinstance(parameters, Mapping) and set(map(str, parameters.values())) == {AUTO}
-
-
-def check_deepspeed_config(config: Mapping[str, Any], where: str) -> None:
-    """Refuse what the fleet could not honour.
-
-    Args:
-        config: as `decided` returns it.
-        where: a name for it.
+def normalize(written: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy with validated keys, deprecated names replaced, and an explicit ZeRO stage.
 
     Raises:
-        ConfigError: a field that belongs to the recipe, an unsupported stage, fp16 or way to offload, or an `auto`
-            that nobody replaces.
+        FieldError: a key is unknown, unsupported or given under two names, or its value has the wrong type.
     """
-    for field, instead in FLEET_FIELDS.items():
-        if config.get(field):
-            raise ConfigError(f"{where}: {field}: is decided fleet-wide; set {instead} in the recipe")
-    for section, field in (
-        ("bf16", "enabled"),
-        ("bf16", "bf16_master_weights_and_grads"),
-        ("fp16", "enabled"),
-    ):
-        value = _section(config, section, where).get(field, False)
-        if not isinstance(value, bool):
-            raise ConfigError(f"{where}: {section}.{field}: expected true or false, got {value!r}")
-    zero = _section(config, "zero_optimization", where)
-    stage = zero.get("stage", 0)
-    if stage not in (1, 2, 3) or isinstance(stage, bool):
-        hint = "; 1 trains the same as no ZeRO does, in less memory" if stage == 0 else ""
-        raise ConfigError(f"{where}: zero_optimization.stage: expected 1, 2 or 3, got {stage!r}{hint}")
-    _check_pipeline(config, stage, where)
-    _check_offloading(zero, f"{where}: zero_optimization")
-    if _section(config, "bf16", where).get("bf16_master_weights_and_grads"):
-        raise ConfigError(f"{where}: bf16.bf16_master_weights_and_grads: master weights are fp32 here")
-    if _section(config, "fp16", where).get("enabled"):
-        raise ConfigError(f"{where}: fp16.enabled: fp16 is not supported, use bf16 or fp32")
-    if (dotted := next(_undecided(config), None)) is not None:
-        raise ConfigError(f"{where}: {dotted}: expected a value, got 'auto', which nothing here replaces")
+    config = validate_keys(written)
+    if "bfloat16" in config:
+        config.setdefault("bf16", config.pop("bfloat16"))
+    zero = config.setdefault("zero_optimization", {})
+    zero.setdefault("stage", 0)
+    if zero.pop("cpu_offload", False):
+        zero.setdefault("offload_optimizer", {"device": "cpu"})
+    for key in STAGE3_KEYS:
+        if key in zero and f"stage3_{key}" in zero:
+            raise FieldError(f"zero_optimization.{key}", f"is also given as stage3_{key}; remove one")
+    for key, choices in (("stages", (AUTO,)), ("partition", (*METHODS, "best"))):
+        if key in config.get("pipeline", {}):
+            config["pipeline"][key] = match_case(config["pipeline"][key], choices)
+    return config
+
+
+def check_deepspeed_config(config: Mapping[str, Any], where: str, *, on_cpu: bool = False) -> None:
+    """Refuse a configuration that the fleet cannot train with.
+
+    Args:
+        config: the configuration as the user wrote it.
+        where: the file or recipe section that errors name.
+        on_cpu: whether the cluster is known to train without accelerators.
+
+    Raises:
+        ConfigError: names the key and what to change.
+    """
+    try:
+        config = normalize(config)
+        for key, fields in RECIPE_KEYS.items():
+            if config.get(key) and not _defers_to_recipe(key, config[key]):
+                raise FieldError(
+                    key, f"is decided fleet-wide; set {fields} in the recipe, and remove this key"
+                )
+        if config.get("fp16", {}).get("enabled") is True:
+            raise FieldError("fp16.enabled", "fp16 is not supported, use bf16 or fp32")
+        if config.get("steps_per_print", 1) < 1:
+            raise FieldError("steps_per_print", f"expected at least 1, got {config['steps_per_print']}")
+        _check_zero(config["zero_optimization"], on_cpu)
+        _check_pipeline(config)
+        _check_partition(config)
+    except FieldError as error:
+        raise ConfigError(f"{where}: {error}") from None
+
+
+def _defers_to_recipe(key: str, value: Any) -> bool:
+    """Return whether a value is `auto`, or an AdamW or scheduler section whose parameters are all `auto`."""
+    if not isinstance(value, Mapping):
+        return is_auto(value)
+    if key == "optimizer" and str(value.get("type")).lower() != "adamw":
+        return False
+    parameters = value.get("params")
+    return isinstance(parameters, Mapping) and bool(parameters) and all(map(is_auto, parameters.values()))
+
+
+def _check_zero(zero: Mapping[str, Any], on_cpu: bool) -> None:
+    for key in ("reduce_bucket_size", "allgather_bucket_size"):
+        if zero.get(key) == 0 and (zero["stage"] < 3 or key == "reduce_bucket_size"):
+            raise FieldError(f"zero_optimization.{key}", "expected at least 1, got 0")
+    if zero["stage"] < 3 and (size := zero.get("allgather_bucket_size", 0)) % 2:
+        raise FieldError("zero_optimization.allgather_bucket_size", f"expected an even number, got {size}")
+    for key in QUANTIZATION_KEYS:
+        if on_cpu and zero["stage"] == 3 and zero.get(key):
+            raise FieldError(f"zero_optimization.{key}", "requires GPUs; remove it to train on the CPU")
+
+
+def _check_pipeline(config: Mapping[str, Any]) -> None:
+    stages = config.get("pipeline", {}).get("stages", 1)
+    if stages != AUTO and (type(stages) is not int or stages < 1):
+        raise FieldError("pipeline.stages", f"expected a number of stages from 1, got {stages!r}")
+    if pipeline_stages(config) == 1:
+        return
+    if (stage := config["zero_optimization"]["stage"]) > 1:
+        raise FieldError(
+            "zero_optimization.stage", f"expected 0 or 1 with DeepSpeed's pipeline engine, got {stage}"
+        )
+    if offloads(config):
+        # Offloading forces DeepSpeed's gradient norm, which deadlocks if stages have different parameter groups.
+        raise FieldError(
+            "zero_optimization.offload_optimizer", "is not supported with pipeline.stages; remove one"
+        )
+
+
+def _check_partition(config: Mapping[str, Any]) -> None:
+    method, stages = partition_method(config), pipeline_stages(config)
+    if isinstance(method, list):
+        if len(method) != stages or not all(isinstance(count, int) and count > 0 for count in method):
+            raise FieldError(
+                "pipeline.partition",
+                f"expected the number of layers of each of the {stages} stages, each at least 1, got {method}",
+            )
+    elif method not in METHODS and not (isinstance(method, str) and method.startswith(BY_TYPE)):
+        raise FieldError(
+            "pipeline.partition",
+            f"expected {', '.join(METHODS)}, {BY_TYPE}REGEX or a list of numbers of layers, got {method!r}",
+        )
 
 
 def offloads(config: Mapping[str, Any]) -> bool:
-    """Whether a DeepSpeed configuration keeps the optimizer in host memory."""
+    """Return whether a configuration keeps the optimizer in host memory."""
     zero = config.get("zero_optimization")
     optimizer = zero.get("offload_optimizer") if isinstance(zero, Mapping) else None
     return isinstance(optimizer, Mapping) and optimizer.get("device") == "cpu"
-
-
-def _check_offloading(zero: Mapping[str, Any], where: str) -> None:
-    if _section(zero, "offload_param", where).get("device", "none") != "none":
-        raise ConfigError(
-            f"{where}.offload_param: offloading is not supported for parameters, only offload_optimizer"
-        )
-    optimizer = _section(zero, "offload_optimizer", where)
-    device = optimizer.get("device", "none")
-    if device == "none":
-        return
-    if device != "cpu":
-        raise ConfigError(f"{where}.offload_optimizer.device: expected cpu or none, got {device!r}")
-    if unknown := sorted(optimizer.keys() - {"device", "pin_memory"}):
-        raise ConfigError(
-            f"{where}.offload_optimizer.{unknown[0]}: is not supported, expected device, pin_memory"
-        )
-    if zero["stage"] != 3:
-        raise ConfigError(f"{where}.stage: expected 3 with offload_optimizer, got {zero['stage']}")
-
-
-def _undecided(config: Mapping[str, Any], within: str = "") -> Iterator[str]:
-    """Dotted names of the fields that are still `auto`."""
-    for name, value in config.items():
-        if isinstance(value, Mapping):
-            yield from _undecided(value, f"{within}{name}.")
-        elif value == AUTO and name not in _DEEPSPEEDS_OWN:
-            yield f"{within}{name}"
-
-
-def _check_pipeline(config: Mapping[str, Any], zero_stage: int, where: str) -> None:
-    section = _section(config, "pipeline", where)
-    if unknown := sorted(section.keys() - _PIPELINE):
-        raise ConfigError(
-            f"{where}: pipeline.{unknown[0]}: has no effect here, expected {', '.join(_PIPELINE[:2])}"
-        )
-    stages = section.get("stages", 1)
-    if stages != AUTO and (not isinstance(stages, int) or isinstance(stages, bool) or stages < 1):
-        raise ConfigError(f"{where}: pipeline.stages: expected a number of stages from 1, got {stages!r}")
-    if section.get("activation_checkpoint_interval"):
-        raise ConfigError(
-            f"{where}: pipeline.activation_checkpoint_interval: set model.activation_checkpointing in the recipe, "
-            f"which routes no token twice"
-        )
-    if pipeline_stages(config) > 1 and zero_stage != 1:
-        raise ConfigError(
-            f"{where}: zero_optimization.stage: expected 1, which is all that DeepSpeed's pipeline works with, got "
-            f"{zero_stage}"
-        )
-    method = section.get("partition", METHODS[0])
-    if isinstance(method, list):
-        counts = [count for count in method if isinstance(count, int) and count > 0]
-        if len(counts) != len(method) or len(method) != pipeline_stages(config):
-            raise ConfigError(
-                f"{where}: pipeline.partition: expected the number of layers of each of the {pipeline_stages(config)} "
-                f"stages, each at least 1, got {method}"
-            )
-    elif method not in (*METHODS, "best") and not (isinstance(method, str) and method.startswith(BY_TYPE)):
-        raise ConfigError(
-            f"{where}: pipeline.partition: expected {', '.join(METHODS)}, {BY_TYPE}REGEX or a list of numbers of "
-            f"layers, got {method!r}"
-        )
 
 
 def pipeline_stages(config: Mapping[str, Any]) -> int:
@@ -200,15 +164,6 @@ def partition_method(config: Mapping[str, Any]) -> str | list[int]:
     """
     method: str | list[int] = config.get("pipeline", {}).get("partition", METHODS[0])
     return METHODS[0] if method == "best" else method
-
-
-def _section(config: Mapping[str, Any], name: str, where: str) -> Mapping[str, Any]:
-    section = config.get(name)
-    if section is None:
-        return {}
-    if not isinstance(section, Mapping):
-        raise ConfigError(f"{where}: {name}: expected a mapping of fields, got {section!r}")
-    return section
 
 
 def is_bf16(config: Mapping[str, Any]) -> bool:

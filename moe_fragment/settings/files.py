@@ -2,23 +2,48 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from moe_fragment.placement import Placement, PlacementError
-from moe_fragment.schema import ConfigError, load_json
-from moe_fragment.settings.deepspeed import load_deepspeed_config
+from moe_fragment.schema import ConfigError, load_json, load_yaml, override_field
+from moe_fragment.settings.deepspeed import check_deepspeed_config, load_deepspeed_config
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 
 
-def inline_files(data: dict[str, Any], recipe: Path, base: Path | None = None) -> None:
+def read_recipe(file: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
+    """Read a recipe, inline the files that it names, and apply the overrides.
+
+    Raises:
+        ConfigError: a file is missing or invalid; the message names that file.
+    """
+    data = {str(key): value for key, value in load_yaml(file).items()}
+    loaded = inline_files(data, file)
+    for override in overrides:
+        override_field(data, override)
+        loaded += inline_files(data, file, base=Path())
+    # DeepSpeed files are checked last, because an override may correct or replace them.
+    for path, config in loaded:
+        if any(holder[key] is config for holder, key in _deepspeed_entries(data)):
+            changed = "" if config == load_deepspeed_config(path) else " (with overrides)"
+            check_deepspeed_config(config, f"{path}{changed}")
+    return data
+
+
+def inline_files(
+    data: dict[str, Any], recipe: Path, base: Path | None = None
+) -> list[tuple[Path, dict[str, Any]]]:
     """Replace the files a recipe names by what they say.
 
     Args:
         data: changed in place.
         recipe: its file, beside which they are looked up.
         base: another directory to look in.
+
+    Returns:
+        the path and the inlined content of each DeepSpeed file.
 
     Raises:
         ConfigError: a file is missing or not valid.
@@ -29,17 +54,25 @@ def inline_files(data: dict[str, Any], recipe: Path, base: Path | None = None) -
         data["topology"] = Topology.load(find(topology, "topology", folder)).to_dict()
     if isinstance(data.get("placement"), str):
         data["placement"] = _placement(folder / Path(data["placement"]).expanduser())
-    deepspeed = data.get("deepspeed")
-    if isinstance(deepspeed, str):
-        deepspeed = data["deepspeed"] = {"config": deepspeed}
-    if isinstance(deepspeed, dict):
-        if isinstance(deepspeed.get("config"), str):
-            deepspeed["config"] = _deepspeed(deepspeed["config"], folder)
-        clusters = deepspeed.get("clusters")
-        if isinstance(clusters, dict):
-            for name, value in clusters.items():
-                if isinstance(value, str):
-                    clusters[name] = _deepspeed(value, folder)
+    if isinstance(data.get("deepspeed"), str):
+        data["deepspeed"] = {"config": data["deepspeed"]}
+    loaded = []
+    for holder, key in _deepspeed_entries(data):
+        if isinstance(holder[key], str):
+            path = find(holder[key], "DeepSpeed configuration", folder)
+            holder[key] = load_deepspeed_config(path)
+            loaded.append((path, holder[key]))
+    return loaded
+
+
+def _deepspeed_entries(data: dict[str, Any]) -> list[tuple[dict[str, Any], str]]:
+    """Return the enclosing mapping and the key of each DeepSpeed configuration in a recipe."""
+    section = data.get("deepspeed")
+    if not isinstance(section, dict):
+        return []
+    clusters = section.get("clusters")
+    entries = [(section, "config")] if "config" in section else []
+    return entries + ([(clusters, name) for name in clusters] if isinstance(clusters, dict) else [])
 
 
 def _placement(path: Path) -> dict[str, Any]:
@@ -56,7 +89,3 @@ def _placement(path: Path) -> dict[str, Any]:
         for layer, held in placement.layers.items()
     }
     return {"policy": "manual", "table": table}
-
-
-def _deepspeed(named: str, folder: Path) -> dict[str, Any]:
-    return load_deepspeed_config(find(named, "DeepSpeed configuration", folder))

@@ -5,7 +5,7 @@ bf16 variant of ZeRO-1 does the same with an fp32 gradient buffer; ZeRO-3 slices
 `ZeroShards` says for each of them which elements of which parameter lie where in the rank's flat fp32 buffers, and
 gives access to gradients (after the boundary's backward, before `engine.step`), master weights and moments. No
 collective is involved, but for matrices that Muon turns (`turning.py`); the reference it is tested against is
-`deepspeed.utils.safe_get_full_grad`. Where ZeRO-3 offloads the optimizer, all these buffers are in host memory.
+`deepspeed.utils.safe_get_full_grad`. With optimizer offload, all these buffers are in host memory.
 
 A stacked expert parameter counts as one canonical parameter per expert, named `<parameter>#<global expert id>`. Experts
 that are spread over the cluster's ranks are in last flat buffers of their own, which DeepSpeed does not know of. A
@@ -81,7 +81,7 @@ class ZeroShards:
         self._fragmented = fragmented
         self._names = {id(parameter): name for name, parameter in engine.module.named_parameters()}
         self._kind = _kind_of(engine.deepspeed)
-        self._offloads = self._kind == "zero3" and bool(self.zero.offload_optimizer)
+        self._offloads = bool(engine.deepspeed.zero_cpu_offload())
         assert not (self._offloads and self._local), (
             "recipes refuse spread experts beside an offloaded optimizer"
         )
@@ -300,6 +300,10 @@ class ZeroShards:
         if self._kind == "flat":
             for index in range(self.num_zero_flats):
                 self.zero.all_grad_tensors[index] = None
+            if self._offloads:
+                # Otherwise the next step would add to the host's accumulators, and inherit the overflow flag.
+                self.zero.micro_step_id = -1
+                self.zero.reset_cpu_buffers()
         self._clear_offloaded()
         engine.micro_steps -= engine.micro_steps % self.engine.accumulation
 
