@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections import Counter
 from pathlib import Path
@@ -51,13 +52,13 @@ def doctor(
     ] = None,
     within: Annotated[
         str,
-        typer.Option(metavar="DURATION", help="Longest time for all checks; more for slow network drives."),
-    ] = "8 s",
+        typer.Option(metavar="DURATION", help="Time limit for all checks, such as 90 (seconds) or 5min."),
+    ] = "10 min",
     as_json: Json = False,
 ) -> None:
     """Say what is wrong on this host, and what to do.
 
-    In seconds, and starting nothing: versions, driver and GPUs, memory, disk, ports and addresses, coordinator and
+    Starts no ranks. Checks versions, driver and GPUs, memory, disk, ports and addresses, coordinator and
     clock, text, tokenizer and model, each as the recipe needs it here. Run it on every host before a run.
 
     \b
@@ -65,11 +66,10 @@ def doctor(
       moe-fragment doctor recipe.yaml --cluster oregon --listen 10.80.1.1:29401
       moe-fragment doctor recipe.yaml --cluster frankfurt --call 10.80.1.1:29401
 
-    It ends with 1 if the recipe cannot run here, and with 0 if there are only warnings, or checks that cannot tell.
+    Exits with 1 if a check found an error or did not complete, and with 0 otherwise.
     """
     from moe_fragment.doctor import diagnose
     from moe_fragment.topology.topology import check_address
-    from moe_fragment.units import parse_duration
 
     for option, address in (("--coordinator", coordinator), ("--listen", listen), ("--call", call)):
         if address is not None:
@@ -81,16 +81,18 @@ def doctor(
         raise typer.BadParameter("one end listens, the other calls", param_hint="--call")
     if cluster is not None and recipe is None:
         raise typer.BadParameter("needs a RECIPE whose topology has it", param_hint="--cluster")
+    within_s = _parse_time_limit(within)
     if listen:
-        sys.stderr.write(
-            f"waiting at {listen}; on the other host: moe-fragment doctor RECIPE --call {listen}\n"
-        )
+        arguments = [] if recipe is None else [str(recipe), *(overrides or [])]
+        command = shlex.join(["moe-fragment", "doctor", *arguments, "--call", listen])
+        sys.stderr.write(f"waiting at {listen}; on the other host: {command}\n")
     found = diagnose(
         recipe,
         overrides or [],
         cluster=cluster,
         coordinator=coordinator,
-        within_s=parse_duration(within),
+        within_s=within_s,
+        progress=lambda message: print(message, file=sys.stderr),
         listen=listen,
         call=call,
     )
@@ -100,6 +102,19 @@ def doctor(
         _print(found, whole=recipe is None)
     if not found.can_run:
         raise typer.Exit(1)
+
+
+def _parse_time_limit(text: str) -> float:
+    """Parse `--within`; a number without a unit means seconds."""
+    from moe_fragment.units import UnitError, parse_duration
+
+    try:
+        limit_s = parse_duration(f"{text} s" if text.replace(".", "", 1).isdecimal() else text)
+    except UnitError as error:
+        raise typer.BadParameter(str(error), param_hint="--within") from None
+    if limit_s == 0:
+        raise typer.BadParameter(f"expected a duration above zero, got {text!r}", param_hint="--within")
+    return limit_s
 
 
 def _print(found: Diagnosis, *, whole: bool) -> None:
@@ -122,19 +137,23 @@ def _print(found: Diagnosis, *, whole: bool) -> None:
         rates = f"{format_rate(way.there_bytes_per_s)}, back {format_rate(way.back_bytes_per_s)}"
         trip = format_duration(way.rtt_s)
         print(f"  to {way.cluster or 'the other host'}: {rates} (streams: {way.streams}), round trip {trip}")
+    for note in found.notes:
+        print(f"  {note}")
+    counts = Counter[str]()
     for finding in found.findings:
-        says = {"error": "error", "warning": "warning", "unknown": "cannot tell"}[finding.severity]
-        print(f"\n{says} ({finding.check}): {finding.sentence}\n  -> {finding.cure}")
-    counts = Counter(finding.severity for finding in found.findings)
+        label = "not checked" if finding.skipped else finding.severity.replace("unknown", "cannot tell")
+        counts[label] += 1
+        print(f"\n{label} ({finding.check}): {finding.sentence}\n  -> {finding.cure}")
     said = [
         f"{counts[kind]} {kind}{'s' * (counts[kind] > 1)}" for kind in ("error", "warning") if counts[kind]
     ]
-    if counts["unknown"]:
-        said.append(f"{counts['unknown']} cannot tell")
+    said += [f"{counts[label]} {label}" for label in ("not checked", "cannot tell") if counts[label]]
     outcome = ", ".join(said) or "nothing is wrong"
     what = "the installation can be used" if whole else "the recipe can run here"
-    if not found.can_run:
+    if counts["error"]:
         what = what.replace("can ", "cannot ")
-    elif counts["unknown"]:
-        what = f"as far as that goes, {what}"
+    elif not found.can_run:
+        what = f"the {'installation' if whole else 'recipe'} is not verified"
+    elif counts["cannot tell"]:
+        what = "the other checks passed"
     print(f"\n{found.checks} checks in {format_duration(found.took_s)}: {outcome}; {what}")

@@ -18,7 +18,7 @@ import psutil
 
 from moe_fragment.doctor.beside import begin
 from moe_fragment.doctor.examine import by_severity, examine
-from moe_fragment.doctor.finding import Finding, unknown
+from moe_fragment.doctor.finding import Finding, skipped
 from moe_fragment.doctor.link import LinkTest
 from moe_fragment.doctor.probe import Probe
 from moe_fragment.doctor.registry import all_checks, quick_checks
@@ -51,11 +51,13 @@ class Diagnosis:
     checks: int
     """How many were made."""
     took_s: float
+    notes: tuple[str, ...] = ()
+    """Settings that were resolved automatically."""
 
     @property
     def can_run(self) -> bool:
-        """Whether nothing speaks against it."""
-        return not any(finding.severity == "error" for finding in self.findings)
+        """Whether all required checks completed without an error."""
+        return not any(finding.severity == "error" or finding.skipped for finding in self.findings)
 
     def as_json(self) -> dict[str, Any]:
         """Plain data; the time is that of the host when this is called, see `together`."""
@@ -68,10 +70,11 @@ def diagnose(
     *,
     cluster: str | None = None,
     coordinator: str | None = None,
-    within_s: float = 8.0,
+    within_s: float = 600.0,
     listen: str | None = None,
     call: str | None = None,
     wait_s: float = 120.0,
+    progress: Callable[[str], None] | None = None,
 ) -> Diagnosis:
     """Look at this host.
 
@@ -83,6 +86,7 @@ def diagnose(
         within_s: longest time for all checks.
         listen, call: `host:port` to measure the way to another host at, see `link`.
         wait_s: longest wait for a call.
+        progress: called periodically with a message that names the unfinished checks.
 
     Raises:
         ConfigError: the recipe is wrong, or has no such cluster.
@@ -101,7 +105,7 @@ def diagnose(
     link = partial(measure, subject, at=listen, to=call, wait_s=wait_s)
     measured = begin(link) if listen or call else None
     try:
-        findings = examine(subject, checks, within_s)
+        findings = examine(subject, checks, within_s, progress)
     finally:
         probe.close()
     if measured is not None:
@@ -117,6 +121,7 @@ def diagnose(
         way=way,
         checks=len(checks) + bool(listen or call),
         took_s=time.monotonic() - began_s,
+        notes=tuple((probe.told("model") or {}).get("notes", ())),
     )
 
 
@@ -152,7 +157,7 @@ def before_start(
 def _nobody_here(recipe: Recipe) -> Finding:
     names = ", ".join(recipe.fleet().names)
     host = socket.gethostname()
-    found = unknown(
+    found = skipped(
         f"none of the topology's hosts is {host}, so that nothing says which cluster runs here",
         f"name it: --cluster, one of {names}",
     )

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from concurrent.futures import wait
 from dataclasses import replace
 from functools import partial
 
 from moe_fragment.doctor.beside import begin
-from moe_fragment.doctor.finding import Finding, unknown
+from moe_fragment.doctor.finding import MORE_TIME, Finding, skipped
 from moe_fragment.doctor.registry import Check
 from moe_fragment.doctor.subject import Subject
 from moe_fragment.units import format_duration
 
 _ORDER = ("error", "warning", "unknown")
+_PROGRESS_S = 10.0
 
 
-def examine(subject: Subject, checks: Iterable[Check], limit_s: float) -> list[Finding]:
+def examine(
+    subject: Subject, checks: Iterable[Check], limit_s: float, progress: Callable[[str], None] | None = None
+) -> list[Finding]:
     """Everything that is wrong, the worst first.
 
     A check that takes too long is left behind: its thread ends with the process.
@@ -26,22 +30,29 @@ def examine(subject: Subject, checks: Iterable[Check], limit_s: float) -> list[F
         subject: what is looked at.
         checks: by whom.
         limit_s: how long that may take.
+        progress: called periodically with a message that names the unfinished checks.
     """
     host, until_s = socket.gethostname(), time.monotonic() + limit_s
 
     def look(check: Check) -> list[Finding]:
         return list(check.look(subject))
 
+    outcomes = {check.name: begin(partial(look, check)) for check in checks}
+    while (left_s := until_s - time.monotonic()) > 0:
+        pending = wait(outcomes.values(), min(left_s, _PROGRESS_S)).not_done
+        if not pending:
+            break
+        if progress is not None and left_s > _PROGRESS_S:
+            progress(f"still checking: {', '.join(name for name in outcomes if outcomes[name] in pending)}")
     every = []
-    for name, outcome in {check.name: begin(partial(look, check)) for check in checks}.items():
-        try:
-            found = outcome.result(max(0.0, until_s - time.monotonic()))
-        except TimeoutError:
-            late = f"no answer within {format_duration(limit_s)}"
-            found = [unknown(late, "give it more time (--within), or look at it yourself")]
-        except Exception as error:  # one that fails must not hide what the others find
+    for name, outcome in outcomes.items():
+        if not outcome.done():
+            found = [skipped(f"no answer within {format_duration(limit_s)}", MORE_TIME)]
+        elif (error := outcome.exception()) is not None:
             failed = f"this check failed: {type(error).__name__}: {error}"
-            found = [unknown(failed, "look at it yourself")]
+            found = [skipped(failed, "remove the cause and run doctor again")]
+        else:
+            found = outcome.result()
         every += [replace(finding, check=name, host=host) for finding in found]
     return by_severity(every)
 

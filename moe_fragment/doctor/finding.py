@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 Severity = Literal["error", "warning", "unknown"]
+MORE_TIME = "run doctor again with a longer --within"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,6 +23,8 @@ class Finding:
     """Name of the check."""
     host: str = ""
     """Name of the host that it was found on."""
+    skipped: bool = False
+    """Whether a required check did not complete, so that the host is not verified."""
 
 
 def error(sentence: str, cure: str) -> Finding:
@@ -32,6 +35,11 @@ def error(sentence: str, cure: str) -> Finding:
 def warning(sentence: str, cure: str) -> Finding:
     """It can run, but not as it should."""
     return Finding(severity="warning", sentence=sentence, cure=cure)
+
+
+def skipped(sentence: str, cure: str) -> Finding:
+    """Report a required check that did not complete; the diagnosis then does not pass."""
+    return Finding(severity="unknown", sentence=sentence, cure=cure, skipped=True)
 
 
 def unknown(sentence: str, cure: str) -> Finding:

@@ -33,7 +33,7 @@ class Probe:
     def __init__(
         self, recipe: Path | None, overrides: Sequence[str], clusters: Sequence[str], limit_s: float
     ) -> None:
-        self._until_s = time.monotonic() + limit_s
+        self._until_s = time.monotonic() + min(limit_s, threading.TIMEOUT_MAX / 2)
         self._heard: dict[str, Mapping[str, Any]] = {}
         self._changed = threading.Condition()
         self._ended = False
@@ -44,6 +44,7 @@ class Probe:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
+            errors="replace",
             env={"OMP_NUM_THREADS": "1", **os.environ},
         )
         self._last_words = ""

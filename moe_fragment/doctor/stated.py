@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import errno
 import math
+import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 
 from moe_fragment.coordination import FleetError, StrangerError
 from moe_fragment.doctor import link
-from moe_fragment.doctor.finding import Finding, error, unknown, warning
+from moe_fragment.doctor.finding import Finding, error, skipped, warning
 from moe_fragment.doctor.link import LinkTest
 from moe_fragment.doctor.subject import Subject
 from moe_fragment.units import format_duration, format_rate
@@ -45,8 +46,9 @@ def measure(
     else:
         if way is not None:
             return way, list(_judge(way, subject, own))
-        found = unknown(
-            f"nobody has called at {at}", f"on the other host: moe-fragment doctor RECIPE --call {at}"
+        found = skipped(
+            f"nobody has called at {at}",
+            f"on the other host: moe-fragment doctor --call {shlex.quote(str(at))}",
         )
     return None, [replace(found, check="link")]
 
@@ -69,7 +71,8 @@ def _broken(failed: Exception, at: str | None, to: str | None) -> Finding:
     if to:
         return error(
             f"no `doctor` can be reached at {to}: {why}",
-            f"start one there, moe-fragment doctor RECIPE --listen {to}, and open that TCP port in its firewall",
+            f"open that TCP port in the other host's firewall, and run there: "
+            f"moe-fragment doctor --listen {shlex.quote(to)}",
         )
     if getattr(failed, "errno", None) == errno.EADDRINUSE:
         return error(f"{at}: the port is taken", "listen on another one")

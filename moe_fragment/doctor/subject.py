@@ -14,6 +14,7 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Host, Topology
 
 T = TypeVar("T")
+_PROGRAM_S = 60.0
 
 
 class Once(Generic[T]):
@@ -68,8 +69,8 @@ class Subject:
 
     @property
     def left_s(self) -> float:
-        """How long the checks may still take."""
-        return max(0.1, self._until_s - time.monotonic())
+        """How long a check may wait for an external program, such as ssh or nvidia-smi."""
+        return min(_PROGRAM_S, max(0.1, self._until_s - time.monotonic()))
 
     @property
     def is_hurried(self) -> bool:

@@ -57,8 +57,8 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
             from moe_fragment.train.model import check_model, configuration_of
             from moe_fragment.train.needs import needs
             from moe_fragment.train.resume import other_model
-    except Exception as error:  # `trainer` says more
-        return {"refused": [], "needs": {}, "others": [], "why": _first_line(error)}
+    except Exception as error:  # doctor reports this line, and the model as not checked
+        sys.exit(f"{type(error).__name__}: {_first_line(error)}")
     try:
         cache_folder(recipe.data.cache_dir)
     except ConfigError as error:
@@ -76,10 +76,12 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
             )
         elif differs:
             others.append(f"{run}: its newest checkpoint {differs}")
+    hidden_size = configuration_of(recipe).get_text_config(decoder=True).hidden_size
+    found = {"refused": refused, "others": others, "notes": recipe.deepspeed_notes(clusters, hidden_size)}
     try:
-        return {"refused": refused, "needs": needs(recipe, clusters), "others": others}
+        return {**found, "needs": needs(recipe, clusters)}
     except Exception as error:  # a model that the planner cannot describe trains all the same
-        return {"refused": refused, "needs": {}, "others": others, "why": _first_line(error)}
+        return {**found, "needs": {}, "why": _first_line(error)}
 
 
 def _manifests(recipe: Recipe, clusters: Sequence[str]) -> Iterator[tuple[Path, dict[str, Any]]]:

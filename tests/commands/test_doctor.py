@@ -16,9 +16,8 @@ COMMAND = str(Path(sys.executable).with_name("moe-fragment"))
 
 
 def doctor(*words: str) -> subprocess.CompletedProcess[str]:
-    within = f"{patient(9):g} s"
     return subprocess.run(
-        [COMMAND, "doctor", *words, "--within", within],
+        [COMMAND, "doctor", *words],
         capture_output=True,
         text=True,
         timeout=patient(60),
@@ -28,7 +27,7 @@ def doctor(*words: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.usefixtures("warm_starts")
 def test_a_recipe_that_runs_ends_with_0(tmp_path: Path) -> None:
-    found = doctor("demo", f"out={tmp_path}", "--json")
+    found = doctor("demo", f"out={tmp_path}", "--json", "--within", "900")
     said = json.loads(found.stdout)
     assert (found.returncode, said["findings"], said["clusters"]) == (0, [], ["alpha", "beta"])
     assert {"host", "time_s", "facts", "can_run"} <= said.keys()
@@ -54,13 +53,10 @@ def test_one_that_cannot_run_ends_with_1() -> None:
         (["demo", "--coordinator", "here"], "expected 'host:port'"),
         (["demo", "--listen", "a:1", "--call", "b:1"], "one end listens, the other calls"),
         (["demo", "--within", "soon"], "soon"),
+        (["demo", "--within", "0"], "above zero"),
     ],
 )
 def test_bad_input_ends_with_2(words: list[str], sentence: str) -> None:
-    found = (
-        doctor(*words)
-        if "--within" not in words
-        else subprocess.run([COMMAND, "doctor", *words], capture_output=True, text=True)
-    )
+    found = doctor(*words)
     assert (found.returncode, found.stdout) == (2, "")
     assert sentence in " ".join(found.stderr.split())

@@ -15,7 +15,6 @@ import yaml
 
 from moe_fragment.doctor import Diagnosis, diagnose
 from moe_fragment.doctor.checks import accelerators
-from tests.patience import patient
 from tests.train.runs import recipe_for
 
 
@@ -100,4 +99,4 @@ class Bed:
         """What `moe-fragment doctor` says."""
         path = self.home / "recipe.yaml"
         path.write_text(yaml.safe_dump(self.recipe))
-        return diagnose(path, **{"within_s": patient(9.0), **self.options, **options})
+        return diagnose(path, **{**self.options, **options})

@@ -117,7 +117,6 @@ def names_that_have_moved(bed: Bed) -> None:
         (package / name).mkdir(parents=True, exist_ok=True)
         (package / name / "__init__.py").write_text(kept)
     bed.patch.setenv("PYTHONPATH", f"{package.parent}:{ROOT}")
-    bed.options["within_s"] = patient(60.0)
 
 
 @planted("error", "a process may have 1024 files and connections open here", "ulimit -n")
@@ -343,9 +342,9 @@ def test_it_is_found(bed: Bed, problem: str) -> None:
     assert named, found.findings
     assert named[0].severity == severity
     assert re.search(cure, named[0].cure), named[0]
-    assert found.can_run == all(finding.severity != "error" for finding in found.findings)
-    if "within_s" not in bed.options:
-        assert found.took_s < patient(10.0)
+    assert found.can_run == all(
+        finding.severity != "error" and not finding.skipped for finding in found.findings
+    )
 
 
 def test_a_recipe_that_runs_has_no_problems(bed: Bed) -> None:

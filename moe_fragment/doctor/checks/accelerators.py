@@ -77,7 +77,7 @@ def number_of_gpus(subject: Subject) -> Iterator[Finding]:
     if len(gpus.devices) >= needed:
         yield error(
             f"{what}, and {VISIBLE} shows {len(gpus.visible)} of this host's {len(gpus.devices)}",
-            f"unset {VISIBLE}, or name {needed} of them in it",
+            f"run `unset {VISIBLE}`, or name {needed} of them in it",
         )
     else:
         yield error(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -39,7 +40,9 @@ def secret(subject: Subject) -> Iterator[Finding]:
         )
     path = os.environ.get(SECRET_FILE)
     if path and Path(path).stat().st_mode & 0o077:
-        yield warning(f"{SECRET_FILE}: other users of this host can read {path}", f"chmod 600 {path}")
+        yield warning(
+            f"{SECRET_FILE}: other users of this host can read {path}", f"chmod 600 {shlex.quote(path)}"
+        )
 
 
 @check()
@@ -54,8 +57,8 @@ def coordinator(subject: Subject) -> Iterator[Finding]:
     except OSError as failed:
         yield error(f"{there}: {failed}", "correct it, or add the name to the DNS or /etc/hosts")
         return
-    clusters = len(subject.topology.names) if subject.topology else "N"
-    start = f"moe-fragment coordinator --clusters {clusters} --host {host} --port {port}"
+    clusters = len(subject.topology.names) if subject.topology else 2
+    start = f"moe-fragment coordinator --clusters {clusters} --host {shlex.quote(host)} --port {port}"
     limit_s = min(_ANSWER_S, subject.left_s / 2)
     try:
         connection = socket.create_connection((found, port), timeout=limit_s)

@@ -82,11 +82,11 @@ def open_files(subject: Subject) -> Iterator[Finding]:
         first = (
             ""
             if hard == resource.RLIM_INFINITY or hard >= needed
-            else ", after raising the hard limit (limits.conf)"
+            else "raise the hard limit in limits.conf, then run: "
         )
         yield (error if soft < _FILES + peers else warning)(
             f"a process may have {soft} files and connections open here, and a rank may need {needed}",
-            f"ulimit -n {max(needed, 4096)}{first}",
+            f"{first}ulimit -n {max(needed, 4096)}",
         )
 
 

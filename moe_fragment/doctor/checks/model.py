@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from moe_fragment.doctor.finding import Finding, error, unknown
+from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown
 from moe_fragment.doctor.registry import check
 from moe_fragment.doctor.subject import Subject
 
@@ -23,8 +23,17 @@ def model(subject: Subject) -> Iterator[Finding]:
         return
     told = subject.told("model")
     if told is None:
-        yield unknown("the model could not be checked in time", "try again, or give it more time (--within)")
+        crashed = (subject.told("trainer") or {}).get("refused")
+        yield skipped(
+            "the model, tokenizer, checkpoints and memory were not checked",
+            "fix the error of the trainer check first" if crashed else MORE_TIME,
+        )
         return
+    if told.get("why"):
+        yield unknown(
+            f"memory and disk use cannot be estimated for this model: {told['why']}",
+            "watch both during the first steps",
+        )
     for refused in told["refused"]:
         cure = next(
             (cure for field, cure in _CURES.items() if field in refused), "correct that field of the recipe"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -13,8 +14,8 @@ from moe_fragment.doctor.subject import Subject
 
 _CONNECT_S = 4
 _CURES = {
-    "Host key verification failed": "connect once by hand to accept its key: ssh {host}; or ssh-keyscan {name} >> "
-    "~/.ssh/known_hosts, if nobody else can answer there",
+    "Host key verification failed": "connect once to accept its key with `ssh {host}`, or on a trusted network run "
+    "`ssh-keyscan {name} >> ~/.ssh/known_hosts`",
     "Permission denied": "let this host's key in there: ssh-copy-id {host}",
     "Could not resolve hostname": "correct the name in the topology, or add it to /etc/hosts",
 }
@@ -30,7 +31,7 @@ def ssh(subject: Subject) -> Iterator[Finding]:
         if shutil.which("ssh") is None:
             yield error(
                 f"ssh is missing, by which ranks start on the other hosts of cluster {cluster.name}",
-                "apt-get install openssh-client; or start every host by itself (docs/running.md, --no_ssh)",
+                "run `apt-get install openssh-client`, or start every host by itself (docs/running.md, --no_ssh)",
             )
             continue
         hosts = [host.host for host in cluster.hosts]
@@ -63,5 +64,5 @@ def _explained(host: str, why: str) -> Finding:
     )
     return error(
         f"ssh from this host to {host} fails: {why.strip()}",
-        cure.format(host=host, name=host.rpartition("@")[2]),
+        cure.format(host=shlex.quote(host), name=shlex.quote(host.rpartition("@")[2])),
     )

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from importlib import metadata
 
-from moe_fragment.doctor.finding import Finding, error, unknown, warning
+from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown, warning
 from moe_fragment.doctor.registry import check
 from moe_fragment.doctor.subject import Subject
 
@@ -22,7 +22,7 @@ def versions(_subject: Subject) -> Iterator[Finding]:
     except metadata.PackageNotFoundError:
         yield unknown(
             "moe_fragment is not installed, so that nothing says which versions it needs",
-            "pip install it, or look at pyproject.toml",
+            "in its source directory, run: pip install -e .",
         )
         return
     for line in ranges:
@@ -48,10 +48,10 @@ def trainer(subject: Subject) -> Iterator[Finding]:
     """Whether ranks can import what they are made of: names that DeepSpeed and transformers keep to themselves too."""
     told = subject.told("trainer")
     if told is None:
-        yield unknown(
+        yield skipped(
             "importing torch, transformers and DeepSpeed has not ended in time; a first import after a start of the "
             "machine, or from a network drive, may take a minute",
-            "try again, or give it more time (--within)",
+            MORE_TIME,
         )
     elif told["refused"]:
         yield error(
