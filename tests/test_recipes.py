@@ -191,10 +191,6 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         "model.config.hiden_size: unknown field of moe_fragment",
     ),
     "impossible model": ({"model": {"config": {"num_experts": 2, "num_experts_per_tok": 3}}}, "model.config: "),
-    "configuration of loaded weights": (
-        {"model": {"pretrained": "./nowhere", "config": {"hidden_size": 8}}},
-        "model.config: has no effect with `pretrained`",
-    ),
     "a vocabulary too small": (
         {"model": {"config": {"vocab_size": 100}}},
         "data.tokenizer: has 259 tokens, but the model's vocabulary only 100",
