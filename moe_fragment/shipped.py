@@ -6,6 +6,7 @@ where `setup.py` puts them. A file of the user's own always comes first.
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Literal
 
@@ -48,7 +49,7 @@ def find(named: str | Path, kind: Kind, beside: Path | None = None) -> Path:
     Raises:
         ConfigError: a bare name that nothing has; the message lists those that are shipped.
     """
-    named = Path(named)
+    named = Path(os.path.expanduser(named))
     path = named if beside is None else beside / named
     if kind == "recipe" and (path / OWN_RECIPE).is_file():
         return path / OWN_RECIPE
@@ -56,8 +57,8 @@ def find(named: str | Path, kind: Kind, beside: Path | None = None) -> Path:
         return path
     known = shipped(kind)
     if named.name == str(named) and not named.suffix:
-        if named.name in known:
-            return known[named.name]
+        if named.name.lower() in known:
+            return known[named.name.lower()]
         if not path.exists():
             from moe_fragment.schema import (
                 ConfigError,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -46,6 +47,6 @@ def collect(
     run = outcome["run_dir"]
     print(f"copied {format_size(outcome['bytes'])} of {len(outcome['clusters'])} clusters to {run}")
     if outcome["step"]:
-        print(f"next: moe-fragment export {run} --out exports/{Path(run).name}")
+        print("next:", shlex.join(["moe-fragment", "export", str(run), "--out", f"exports/{Path(run).name}"]))
     else:
         print("the clusters have no checkpoint in common yet")

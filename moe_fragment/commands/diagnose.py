@@ -27,8 +27,9 @@ def diagnose(
     how: Annotated[
         How | None,
         typer.Option(
+            case_sensitive=False,
             help="Of a replay: as it was (the default), without compression, or with each cluster's micro-batches on "
-            "another cluster."
+            "another cluster.",
         ),
     ] = None,
     as_json: Json = False,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -61,7 +62,12 @@ def place(
         return
     print_proposal(proposal, verbose=verbose)
     if target is not None:
-        print(f"next: moe-fragment launch RECIPE placement={target}")
+        from moe_fragment.schema import dump_yaml
+
+        print(
+            "next: add to your launch command:",
+            shlex.quote(f"placement={dump_yaml(str(target), one_line=True)}"),
+        )
 
 
 def _cost(path: Path) -> CopyCost:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
@@ -52,6 +52,8 @@ class DomainConfig(Section):
 
 class DataConfig(Section):
     """The `data` section of a recipe."""
+
+    keywords: ClassVar = {"tokenizer": (BYTES,)}
 
     domains: dict[str, DomainConfig] = Field(
         default_factory=lambda: {name: DomainConfig() for name in BUILTIN}, min_length=1

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, StringConstraints, model_validator
 
 from moe_fragment.schema import Count, FieldError, Positive, Section
 
@@ -41,7 +41,7 @@ class LoraConfig(Section):
 class ModelConfig(Section):
     """The `model` section: what is trained."""
 
-    architecture: str = "moe_fragment"
+    architecture: Annotated[str, StringConstraints(to_lower=True)] = "moe_fragment"
     """A transformers model type: `moe_fragment`, or one of the MoE families that docs/models.md lists. Default: the
     package's own model."""
     config: dict[str, Any] = Field(default_factory=dict)

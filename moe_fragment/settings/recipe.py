@@ -21,7 +21,6 @@ from moe_fragment.schema import (
     dump_yaml,
     explain,
     load_yaml,
-    override_field,
     parse_yaml,
 )
 from moe_fragment.settings.chain import ChainConfig
@@ -29,14 +28,14 @@ from moe_fragment.settings.data import BYTES, DataConfig
 from moe_fragment.settings.deepspeed import (
     MEASURED,
     check_deepspeed_config,
-    decided,
     is_bf16,
     offloads,
     partition_method,
     pipeline_stages,
 )
+from moe_fragment.settings.deepspeed_auto import resolve_config, written_config
 from moe_fragment.settings.fabric import FabricConfig
-from moe_fragment.settings.files import inline_files
+from moe_fragment.settings.files import read_recipe
 from moe_fragment.settings.sections import (
     DeepSpeedConfig,
     ExpertsConfig,
@@ -82,13 +81,7 @@ class Recipe(Section):
         Raises:
             ConfigError: one sentence that names the file, the field and what was expected.
         """
-        file = find(path, "recipe")
-        data = load_yaml(file)
-        inline_files(data, file)
-        for override in overrides:
-            override_field(data, override)
-            inline_files(data, file, base=Path())
-        return cls.from_dict(data, where=str(path))
+        return cls.from_dict(read_recipe(find(path, "recipe"), overrides), where=str(path))
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any], where: str = "recipe") -> Recipe:
@@ -97,7 +90,7 @@ class Recipe(Section):
             recipe = cls(**data)
         except ValidationError as error:
             raise ConfigError(explain(error, where)) from None
-        recipe._written = dict(data)
+        recipe._written = cls.normalize_case(data)
         recipe._check(where)
         return recipe
 
@@ -117,9 +110,12 @@ class Recipe(Section):
                 if name not in topology.names:
                     known = ", ".join(topology.names)
                     raise ConfigError(f"{where}: {section}.{name}: unknown cluster, expected one of {known}")
+        for cluster in topology.clusters:
+            own = f".clusters.{cluster.name}" if cluster.name in self.deepspeed.clusters else ""
+            written = written_config(self.deepspeed, cluster.name)
+            check_deepspeed_config(written, f"{where}: deepspeed{own}", on_cpu=cluster.accelerator == "cpu")
         for name in topology.names:
             config = self.deepspeed_config(name)
-            check_deepspeed_config(config, f"{where}: deepspeed")
             self._check_stages(config, topology, name, where)
             if self.experts.interleave > 1 and config["zero_optimization"]["stage"] == 3:
                 raise ConfigError(
@@ -140,7 +136,7 @@ class Recipe(Section):
             if offloads(config) and self.local_shares(topology, name) is not None:
                 raise ConfigError(
                     f"{where}: experts.local_parallel: expected false with zero_optimization.offload_optimizer "
-                    f"(cluster {name}), under which ZeRO-3 spreads the experts' states"
+                    f"(cluster {name}), which already shards the experts' optimizer state"
                 )
             if is_bf16(config) != is_bf16(self.deepspeed_config(topology.names[0])):
                 raise ConfigError(
@@ -319,11 +315,14 @@ class Recipe(Section):
         """The topology."""
         return Topology.from_dict(self.topology, where=self.name, within="topology")
 
-    def deepspeed_config(self, cluster: str) -> dict[str, Any]:
-        """The DeepSpeed configuration of one cluster; see `decided`."""
-        config = self.deepspeed.clusters.get(cluster, self.deepspeed.config)
-        assert isinstance(config, dict), "files are inlined when the recipe is read"
-        return decided(config)
+    def deepspeed_config(self, cluster: str, hidden_size: int | None = None) -> dict[str, Any]:
+        """Return the DeepSpeed configuration of one cluster; see `resolve_config`."""
+        return resolve_config(self.deepspeed, cluster, self.fleet, hidden_size).config
+
+    def deepspeed_notes(self, clusters: Sequence[str], hidden_size: int) -> list[str]:
+        """Report how the configurations of these clusters were resolved, without duplicates."""
+        resolved = [resolve_config(self.deepspeed, name, self.fleet, hidden_size) for name in clusters]
+        return list(dict.fromkeys(note for each in resolved for note in each.notes))
 
     @property
     def _local_shares(self) -> dict[str, list[float]]:
@@ -445,6 +444,8 @@ class Recipe(Section):
             else:
                 facts[f"recipe {section}"] = value
         facts["recipe topology"] = [list(topology.names), list(topology.sizes), topology.num_rails]
+        # `auto` depends on the accelerators in each site's copy of the topology.
+        facts["recipe deepspeed bf16.enabled"] = is_bf16(self.deepspeed_config(topology.names[0]))
         return facts
 
     def dump(self) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -74,6 +75,8 @@ class SweepConfig(Section):
     def _has_runs(self) -> SweepConfig:
         if not self.runs and not self.grid:
             raise FieldError("runs", "expected at least one run here or a field in grid")
+        if (combinations := math.prod(map(len, self.grid.values()))) > 10_000:
+            raise FieldError("grid", f"expected at most 10,000 combinations, got {combinations:,}")
         return self
 
     @model_validator(mode="after")

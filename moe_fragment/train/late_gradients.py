@@ -82,4 +82,6 @@ class LateGradients:
                     dist.all_reduce(total, group=self._engine.deepspeed.data_parallel_group)
             for slot, shard in self._shards[name]:
                 own = total[slot].flatten()[shard.offset : shard.offset + shard.size]
-                flats[shard.flat][shard.position : shard.position + shard.size].add_(own)
+                flats[shard.flat][shard.position : shard.position + shard.size].add_(
+                    own.to(flats[shard.flat].device)
+                )

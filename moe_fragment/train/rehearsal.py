@@ -47,6 +47,7 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     topology = recipe.fleet()
     devices = place_ranks(topology, accept(path, overrides))
     job, notes = job_of(recipe), list[str]()
+    notes += recipe.deepspeed_notes(topology.names, job.model.hidden_size)
     measured, guessed = _with_speeds(topology)
     fleet, _ = fleet_of(
         measured, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate

@@ -67,11 +67,13 @@ class Trained:
         if (split := split_groups(model, self.placement)) is not None:
             self.notes.append(("groups", split))
         share = place.largest_share(recipe.batches(topology)[place.index], train.accumulation)
+        hidden_size = model.config.get_text_config(decoder=True).hidden_size
+        self.notes += [("deepspeed", note) for note in recipe.deepspeed_notes([place.cluster], hidden_size)]
         engine = build_engine(
             model,
             self.placement,
             fabric,
-            recipe.deepspeed_config(place.cluster),
+            recipe.deepspeed_config(place.cluster, hidden_size),
             weights=weights,
             shares=recipe.local_shares(topology, place.cluster),
             sample=(share, recipe.data.sequence_length),

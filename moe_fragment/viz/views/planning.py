@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import html
+import shlex
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -283,7 +284,7 @@ class PlanView(View):
         try:
             path = self.save(self._file.value)
             hosts = "" if self._topology else "put your hosts into its topology, then "
-            said = f"{path} is written: {hosts}moe-fragment launch {path}"
+            said = f"{path} is written: {hosts}moe-fragment launch {shlex.quote(str(path))}"
         except ViewError as error:
             said = str(error)
         finally:
