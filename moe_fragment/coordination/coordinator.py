@@ -148,7 +148,8 @@ class Coordinator:
                 self._roll.forgive()
             looked_at = clock()
             for caller in self._roll.silent(self._heartbeat_s):
-                why = f"rank {caller.rail} was silent for {format_duration(self._heartbeat_s)}"
+                limit_s = caller.silence_limit_s(self._heartbeat_s)
+                why = f"rank {caller.rail} was silent for {format_duration(limit_s)}"
                 self._roll.lose(caller, why, for_good=True)
                 self._roll.tell_others(caller.cluster, {"gone": caller.cluster, "why": why})
                 caller.tell({"refused": f"cluster {caller.cluster} was given up: {why}"})
@@ -172,7 +173,7 @@ class Coordinator:
                     why, for_good = "it has left", True
                     break
                 else:
-                    caller.tell({})
+                    self._heartbeat(caller, message)
         except (OSError, EOFError, ValueError, KeyError, TypeError) as error:
             if isinstance(error, StrangerError):
                 log.warning("a connection from %s was refused: %s", _peer(writer), error)
@@ -183,9 +184,17 @@ class Coordinator:
             with contextlib.suppress(OSError):
                 writer.close()
 
+    def _heartbeat(self, caller: Caller, message: Message) -> None:
+        caller.is_loading = "loading" in message
+        if "progress" in message:
+            self._roll.record_progress(caller)
+        caller.tell({"progress": True} if caller.has_peer_progress else {})
+        caller.has_peer_progress = False
+
     def _answer(self, caller: Caller, message: Message) -> None:
         """A question: what others say on a topic, or who takes part from now on."""
-        question = Question(caller, int(message["ask"]), self._now() + float(message["timeout_s"]))
+        timeout_s = float(message["timeout_s"])
+        question = Question(caller, int(message["ask"]), self._now() + timeout_s, timeout_s)
         if "topic" in message:
             self._roll.ask(
                 question,
@@ -274,6 +283,7 @@ class Coordinator:
         while (holder := self._roll.holder(caller.cluster, caller.life)) is not None:
             if holder.heard_at_s > asked_at_s:
                 return True
+            holder.is_loading = False  # the new attempt only waits for the regular time-out
             await asyncio.sleep(_TICK_S)
         return False
 

@@ -8,10 +8,11 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from typing import Any
 
+from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.coordinator import BEATS
 from moe_fragment.coordination.dial import DIAL_S, Direct, Way, dial
 from moe_fragment.coordination.line import FleetError, Line, Message, watch_link
@@ -45,11 +46,13 @@ class Meeting:
 @dataclass(frozen=True)
 class _Question:
     message: Message
-    expires_at_s: float
+    asked_at_s: float
+    timeout_s: float
     answer: Future[Message]
 
-    def asked(self, number: int) -> Message:
-        return {**self.message, "ask": number, "timeout_s": max(0.0, self.expires_at_s - time.monotonic())}
+    def asked(self, number: int, activity: Activity) -> Message:
+        left_s = max(0.0, activity.remaining_s(self.asked_at_s, self.timeout_s))
+        return {**self.message, "ask": number, "timeout_s": left_s}
 
 
 class Member:
@@ -67,6 +70,7 @@ class Member:
         patience_s: longest wait for the coordinator here.
         gone: called with the name of a cluster that others can no longer hear, and why.
         absent: called with the name of a cluster that calls nobody after the last meeting, why, and its number.
+        activity: the progress that heartbeats report and receive.
 
     Raises:
         FleetError: no coordinator answers, or it refuses this cluster.
@@ -86,7 +90,9 @@ class Member:
         patience_s: float,
         gone: Callable[[str, str], None],
         absent: Callable[[str, str, int], None] = lambda *_: None,
+        activity: Activity | None = None,
     ) -> None:
+        self._activity = activity or Activity()
         self._way = Direct(way) if isinstance(way, str) else way
         self.address = self._way.address
         self.fleet = ""
@@ -112,6 +118,7 @@ class Member:
         self._left = False
         self._secret = fleet_secret()
         self._line = self._dial(patience_s)
+        self._activity.send_heartbeat = self._try_heartbeat
         self._attends = threading.Thread(target=self._attend, name="member", daemon=True)
         self._attends.start()
 
@@ -222,7 +229,7 @@ class Member:
         return bool(self._waiting)
 
     def _ask(self, message: Message, timeout_s: float) -> Message:
-        question = _Question(message, time.monotonic() + timeout_s, Future())
+        question = _Question(message, time.monotonic(), timeout_s, Future())
         patience_s = (
             timeout_s + self._way.answer_s
         )  # the coordinator answers when the time is over, at the latest
@@ -235,9 +242,12 @@ class Member:
             number, line = self._asked, self._line
             self._questions[number] = question
         with contextlib.suppress(OSError):  # else the next coordinator is asked
-            line.send(question.asked(number))
+            line.send(question.asked(number, self._activity))
+        while (left_s := self._activity.remaining_s(question.asked_at_s, patience_s)) > 0:
+            if wait([question.answer], left_s).done:
+                break
         try:
-            answer = question.answer.result(patience_s)
+            answer = question.answer.result(0)
         except TimeoutError:
             with self._lock:
                 self._questions.pop(number, None)
@@ -298,18 +308,31 @@ class Member:
         self._beat_s = min(self._heartbeat_s, answer["heartbeat_s"]) / BEATS
         return line
 
+    def _heartbeat(self) -> None:
+        flags = {
+            "progress": self._activity.poll(waiting=bool(self._questions)),
+            "loading": self._activity.is_loading,
+        }
+        self._line.send({name: True for name, is_set in flags.items() if is_set})
+
+    def _try_heartbeat(self) -> None:
+        with contextlib.suppress(OSError):  # `_attend` reconnects
+            self._heartbeat()
+
     def _attend(self) -> None:
         """Listens, and speaks when it is time."""
         next_beat_s, heard_at_s = time.monotonic(), self._way.now()
         while True:
             try:
                 if time.monotonic() >= next_beat_s:
-                    self._line.send({})
+                    self._heartbeat()
                     next_beat_s = time.monotonic() + self._beat_s
                 message = self._line.receive(next_beat_s - time.monotonic())
                 if message is not None:
                     heard_at_s = self._way.now()
                     self._take(message)
+                elif time.monotonic() - next_beat_s > self._beat_s:
+                    heard_at_s = self._way.now()  # this thread was stalled, not the coordinator
                 elif self._way.now() - heard_at_s > self._heartbeat_s + self._beat_s:
                     raise ConnectionError(f"silent for {format_duration(self._heartbeat_s)}")
             except OSError as error:
@@ -332,6 +355,8 @@ class Member:
                     self._waiting.clear()  # who still waits is named again
             if question is not None:
                 question.answer.set_result(message)
+        elif "progress" in message:
+            self._activity.peer_progress_at_s = time.monotonic()
         elif "stops" in message:
             self.stops = True
             with self._lock:
@@ -368,7 +393,7 @@ class Member:
             questions = dict(self._questions)
         with contextlib.suppress(OSError):  # `_attend` notices, and calls the next one
             for number, question in questions.items():
-                line.send(question.asked(number))
+                line.send(question.asked(number, self._activity))
 
     def leave(self) -> None:
         """Say goodbye."""

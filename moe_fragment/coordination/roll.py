@@ -18,6 +18,8 @@ from moe_fragment.coordination.line import Message
 
 CALL_AGAIN_S = 1.0
 """How long a cluster may be without a connection before it counts as gone."""
+_LOADING_SILENCE_S = 60.0
+"""The minimum heartbeat time-out of a gateway that is loading a model or a checkpoint."""
 _SPARE_S = 10.0
 """How long a fleet waits for a cluster that it can begin without."""
 _CHANCES = 2
@@ -37,6 +39,13 @@ class Caller:
     """`host:port` where the gateways of other clusters reach this one."""
     tell: Callable[[Message], None]
     heard_at_s: float = 0.0
+    is_loading: bool = False
+    has_peer_progress: bool = False
+    """Whether another gateway has reported progress since this one's last heartbeat."""
+
+    def silence_limit_s(self, timeout_s: float) -> float:
+        """Return the heartbeat time-out that applies to this gateway now."""
+        return max(timeout_s, _LOADING_SILENCE_S) if self.is_loading else timeout_s
 
 
 @dataclass
@@ -66,6 +75,8 @@ class Question:
     caller: Caller
     number: int
     expires_at_s: float
+    timeout_s: float = 0.0
+    """The time-out that restarts when a member reports progress."""
 
 
 @dataclass
@@ -208,8 +219,21 @@ class Roll:
             caller
             for place in self._places.values()
             for caller in place.callers.values()
-            if self._now() - caller.heard_at_s > timeout_s
+            if self._now() - caller.heard_at_s > caller.silence_limit_s(timeout_s)
         ]
+
+    def record_progress(self, caller: Caller) -> None:
+        """Restart the time-outs of the gateways that may be waiting for this one; see `Activity`."""
+        own = self._places.get(caller.cluster)
+        if own is None or (self.comes_late(caller.cluster) and not own.member):
+            return  # no member waits for a cluster that has not been admitted
+        for place in self._places.values():
+            for other in place.callers.values():
+                other.has_peer_progress |= other is not caller
+        questions = [question for topic in self._topics.values() for question in topic.askers.values()]
+        for question in (*questions, *(visit.question for visit in self._visits.values())):
+            if question.caller is not caller:
+                question.expires_at_s = max(question.expires_at_s, self._now() + question.timeout_s)
 
     def forgive(self) -> None:
         """Count everybody as heard just now: it was this process that did not listen."""

@@ -68,7 +68,7 @@ def connect(
     rails = topology.num_rails
     if size % stages or rails % stages:
         raise ValueError(f"{size} ranks and {rails} rails cannot be divided among {stages} stages")
-    patience = timedelta(seconds=config.join_timeout_s + _LOCAL_S)
+    patience = timedelta(seconds=config.join_timeout_s + config.load_timeout_s + _LOCAL_S)
     layout = LaneLayout.of(rank, size, rails, stages)
     lanes = LaneLayout.all(size, rails, stages)
     groups = [
@@ -127,6 +127,7 @@ def _join(
             side=side,
             copies=fabric.exchange_copies is not None,
             gone=fabric.lose,
+            activity=fabric.activity,
         )
 
     error: Exception | None = None
@@ -169,6 +170,7 @@ def _join(
             timeout_s=timeout_s,
             patience_s=patience_s,
             emulator=emulator,
+            activity=fabric.activity,
         )
         # What is to outlast steps may take as long as a start may.
         for emulator, timeout_s, patience_s in zip(

@@ -24,6 +24,8 @@ _LEAVES = 16
 """Added to an outcome on the wire: this cluster has been told to leave, and the others go on without it."""
 _ADOPTS = 32
 """Added to an outcome on the wire: this cluster could give the others the experts of one that is lost for good."""
+_CHECKPOINT = 64
+"""Added to an outcome on the wire: this cluster votes for a checkpoint."""
 _ABSENT = 3
 """Stands for the outcome of a cluster that takes no part."""
 
@@ -35,6 +37,10 @@ class Decisions(Meetings):
     """Whether this cluster has experts to give away for good; asked on its first rank."""
     adopts = False
     """Whether any has; the same on all ranks of those present."""
+    wants_checkpoint = False
+    """This cluster's vote for a checkpoint; the same on all its ranks."""
+    checkpoint_agreed = False
+    """Whether all clusters present voted for a checkpoint in the last verdict."""
     pace: float | None = None
     """A number that this cluster tells the others with every verdict, the same on all its ranks; None for none."""
     is_sent_away: Callable[[], bool] = staticmethod(lambda: False)
@@ -72,6 +78,7 @@ class Decisions(Meetings):
             outcome: of this rank; the worst of the cluster is sent.
             values: this cluster's numbers (the same on all its ranks), exchanged bit for bit.
         """
+        self.checkpoint_agreed = False
         if self._given_up:
             self._given_up, self.adopts = self._given_up - 1, False
             return Verdict(FAILED, [[0.0] * len(values)] * self.clusters, self.everybody)
@@ -101,6 +108,7 @@ class Decisions(Meetings):
         self._stops = self._stops or any(int(row[0]) & _STOPS for row in rows)
         self.adopts = any(int(row[0]) & _ADOPTS for row in rows)
         present = tuple(cluster for cluster, outcome in enumerate(outcomes) if outcome != _ABSENT)
+        self.checkpoint_agreed = all(int(rows[cluster][0]) & _CHECKPOINT for cluster in present)
         return Verdict(worst, [row[1:] for row in rows], present)
 
     def _vote(self, mine: int, values: list[float]) -> tuple[list[list[float]] | None, bool]:
@@ -131,7 +139,7 @@ class Decisions(Meetings):
         return None, again and own[1] == last
 
     def _exchange_verdict(self, outcome: int, values: list[float]) -> list[list[float]] | None:
-        said = outcome
+        said = outcome + _CHECKPOINT * self.wants_checkpoint
         if self._member is not None:
             goes = self.is_sent_away()
             enough = len(self.present) > (self._min_clusters or self.clusters)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from moe_fragment.coordination import FleetError
+from moe_fragment.coordination.activity import Activity
 from moe_fragment.fabric.transfer import WaitClock
 
 T = TypeVar("T")
@@ -24,6 +26,20 @@ class Inside:
     def __init__(self, control: dist.ProcessGroup | None) -> None:
         self.control = control
         self.clock = WaitClock()
+        self.activity = Activity()
+
+    @contextmanager
+    def busy(self, limit_s: float, *, loading: bool = False) -> Iterator[None]:
+        """Keep other clusters from timing out during local work, for at most `limit_s` seconds. Not collective.
+
+        With `loading`, the coordinator also tolerates late heartbeats. See `Activity`.
+        """
+        # Only the first rank knows when the cluster is itself waiting for the coordinator.
+        with (
+            self.activity.busy(limit_s if self.local_rank == 0 else 0.0),
+            self.activity.loading() if loading else nullcontext(),
+        ):
+            yield
 
     @property
     def local_rank(self) -> int:

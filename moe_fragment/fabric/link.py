@@ -18,6 +18,7 @@ from itertools import pairwise
 
 import torch
 
+from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.line import hang_up, is_cut
 from moe_fragment.fabric.wire import FAREWELL, FRAME_BYTES, Frame
 
@@ -258,21 +259,23 @@ def move(
     admit: Callable[[Link, Frame], None],
     *,
     hears: bool = True,
+    activity: Activity | None = None,
 ) -> dict[Link, tuple[Frame, torch.Tensor]]:
     """Send all that was put on some links, and receive a message from each of others, all at once.
 
     Args:
         sending, receiving: may overlap.
-        timeout_s: longest wait.
+        timeout_s: the longest silence. A transfer may take any time while bytes flow.
         admit: raises when a frame is not the one that is waited for.
         hears: see `Link.write`.
+        activity: records this transfer's progress, and restarts the time-out when a peer makes progress.
 
     Raises:
-        LinkError: a link broke, or a message did not come in time.
+        LinkError: a link broke, or was silent for too long.
         ValueError: something else than a message came.
         Exception: what `admit` raises.
     """
-    deadline = time.monotonic() + timeout_s
+    activity = activity or Activity()
     heard: dict[Link, tuple[Frame, torch.Tensor]] = {}
     unsent = {link for link in sending if not link.write(hears=hears)}
     awaited = {*receiving}
@@ -289,13 +292,17 @@ def move(
 
     for link in unsent | awaited:
         watch(link)
+    moved_at_s = checked_at_s = time.monotonic()
     while unsent or awaited:
-        left_s = deadline - time.monotonic()
+        left_s = activity.remaining_s(moved_at_s, timeout_s)
         ready = poll.poll(max(0.0, min(left_s, _LOOK_S)) * 1e3)
-        if not ready and left_s > _LOOK_S:
-            for link in unsent | awaited:
+        if (
+            time.monotonic() - checked_at_s >= _LOOK_S
+        ):  # traffic on one link must not hide that another is cut
+            checked_at_s = time.monotonic()
+            for link in (unsent | awaited) - {waiting[number] for number, _ in ready}:
                 link.check()
-        elif not ready:
+        if not ready and activity.remaining_s(moved_at_s, timeout_s) <= 0:
             names = " and ".join(sorted({link.name for link in awaited or unsent}))
             raise LinkError(f"cluster {names} {'sent' if awaited else 'took'} nothing for {timeout_s:g} s")
         for link in dict.fromkeys(waiting[number] for number, _ in ready):
@@ -306,5 +313,8 @@ def move(
                 if message is not None:
                     heard[link], link.whole_at_s = message, time.monotonic()
                     awaited.discard(link)
+            if link in unsent or link in awaited:
+                activity.record_transfer()
+            moved_at_s = time.monotonic()
             watch(link)
     return heard

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from moe_fragment.coordination import FleetError, Lead, Meeting, Member
+from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.network import address_towards
 from moe_fragment.coordination.through import is_store
 from moe_fragment.fabric.door import Door, MissedError
@@ -39,6 +40,7 @@ class Membership:
         side: connect side links too.
         copies: connect links to `partners` too.
         gone: told the index of a cluster that can no longer be heard, and why.
+        activity: the progress that heartbeats report and receive.
 
     Raises:
         FleetError: the coordinator does not answer, or refuses this cluster.
@@ -59,6 +61,7 @@ class Membership:
         side: bool,
         copies: bool,
         gone: Callable[[int, str], None],
+        activity: Activity | None = None,
     ) -> None:
         self._config, self._names, self._index, self._rail = config, names, index, rail
         self._streams = streams
@@ -88,6 +91,7 @@ class Membership:
                 patience_s=config.exchange_timeout_s,
                 gone=lambda cluster, why: gone(names.index(cluster), why),
                 absent=lambda cluster, why, meeting: self._door.give_up(names.index(cluster), why, meeting),
+                activity=activity,
             )
         except BaseException:
             self._door.close()

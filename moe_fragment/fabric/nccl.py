@@ -34,6 +34,9 @@ log = logging.getLogger(__name__)
 
 CARRIED_BYTES = 1 << 18
 """From this size on a message is worth two more copies."""
+_CHUNK_BYTES = 64 << 20
+"""Bodies travel in chunks, which bounds GPU memory and lets the receiver observe progress."""
+_PROGRESS, _COMPLETE = b".", b"!"
 _OFFER = struct.Struct("!16sH")
 """Version of NCCL, empty for none; and the port at which communicators meet, from the end that has it."""
 _ENDS_THE_PROCESS = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
@@ -134,13 +137,16 @@ class NcclLink(Link):
         return bodies
 
     def _send(self, body: torch.Tensor) -> None:
-        self._out.send([body.to(self._device)], self._peer, 0).wait()
+        for chunk in body.split(_CHUNK_BYTES):
+            self._out.send([chunk.to(self._device)], self._peer, 0).wait()
 
     def _fill(self, body: torch.Tensor) -> None:
-        there = torch.empty_like(body, device=self._device)
-        self._in.recv([there], self._peer, 0).wait()
-        body.copy_(there)
-        self._rope.send(b"!")
+        chunks = body.split(_CHUNK_BYTES)
+        for chunk in chunks:
+            there = torch.empty_like(chunk, device=self._device)
+            self._in.recv([there], self._peer, 0).wait()
+            chunk.copy_(there)
+            self._rope.send(_COMPLETE if chunk is chunks[-1] else _PROGRESS)
 
     def _is_carried(self, body: torch.Tensor) -> bool:
         return self._carries and body.numel() >= CARRIED_BYTES
@@ -171,7 +177,8 @@ class NcclLink(Link):
             self._coming = message
             self._to_fill.put(message[1])
         try:
-            self._bell.recv(1)
+            if self._bell.recv(1) == _PROGRESS:
+                return None
         except BlockingIOError:
             if self.is_open:
                 return None

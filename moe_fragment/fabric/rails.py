@@ -21,6 +21,7 @@ from dataclasses import dataclass
 
 import torch
 
+from moe_fragment.coordination.activity import Activity
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.link import Link, LinkError, move
 from moe_fragment.fabric.meter import ByteMeter
@@ -59,9 +60,10 @@ class Rail:
     Args:
         names: cluster names, for messages.
         meter: counts the bytes.
-        timeout_s: longest wait for one exchange.
+        timeout_s: the longest silence during an exchange.
         patience_s: longest wait for the first exchange of a step, to which clusters come when they are ready.
         emulator: holds messages back, or None for the links as they are.
+        activity: the gateway's progress reports.
     """
 
     def __init__(
@@ -72,7 +74,9 @@ class Rail:
         timeout_s: float,
         patience_s: float = 0.0,
         emulator: LinkEmulator | None = None,
+        activity: Activity | None = None,
     ) -> None:
+        self._activity = activity or Activity()
         self.emulator = emulator
         """Holds messages back, or None."""
         self.links: dict[int, Link] = {}
@@ -262,7 +266,7 @@ class Rail:
             self._meter.count(cluster, posted.channel, received=frame.size, received_framing=FRAME_BYTES)
             self._meter.time(cluster, posted.channel, link.took_s(frame))
         if self.emulator:
-            self._hold(deliver_at_s - time.monotonic(), mine)
+            self._hold(deliver_at_s - time.monotonic())
         return received
 
     def _move(
@@ -275,17 +279,17 @@ class Rail:
         hears: bool = True,
     ) -> dict[Link, tuple[Frame, torch.Tensor]]:
         try:
-            return move(sending, receiving, posted.timeout_s, admit, hears=hears)
+            return move(sending, receiving, posted.timeout_s, admit, hears=hears, activity=self._activity)
         except LinkError as error:
             place = "" if error.lost else f"{self._place(posted.frame)} failed: "  # who said so has named it
             raise ExchangeError(f"{place}{error}", lost=error.lost, silent=error.silent) from None
         except ValueError as error:
             raise ExchangeError(f"something else came in {self._place(posted.frame)}: {error}") from None
 
-    def _hold(self, wait_s: float, mine: Frame) -> None:
-        if wait_s > self._timeout_s:
-            raise ExchangeError(f"{self._place(mine)} would take {wait_s:.0f} s on the emulated link")
-        time.sleep(max(0.0, wait_s))
+    def _hold(self, wait_s: float) -> None:
+        """Wait for an emulated link, on which bytes would be flowing."""
+        with self._activity.busy(wait_s):
+            time.sleep(max(0.0, wait_s))
 
     @staticmethod
     def _place(frame: Frame) -> str:

@@ -40,11 +40,15 @@ class FabricConfig(Section):
     join_timeout_s: Duration = Field(default=600.0, alias="join_timeout")
     """Longest wait for all clusters to appear at the start; long, because queues start clusters apart."""
 
+    load_timeout_s: Duration = Field(default=7200.0, alias="load_timeout")
+    """How long a connected cluster may take to download and load the model, or to load a checkpoint, before the other
+    clusters' time-outs start to run."""
+
     quorum_timeout_s: Duration = Field(default=120.0, alias="quorum_timeout")
     """Longest wait for the other clusters at the beginning of a step (the slowest cluster's step time)."""
 
     exchange_timeout_s: Duration = Field(default=60.0, alias="exchange_timeout")
-    """Longest wait for one cross-cluster message before the step counts as failed."""
+    """Longest silence in a cross-cluster transfer before it fails. A transfer may take any time while bytes flow."""
 
     heartbeat_timeout_s: Duration = Field(default=5.0, alias="heartbeat_timeout")
     """A cluster whose heartbeat is older than this leaves the membership."""
@@ -81,7 +85,7 @@ class FabricConfig(Section):
     the first loses its disk. Default 0.1; 0, which is none, for a fleet on one machine."""
 
     max_retries: int = Field(default=3, ge=0)
-    """How often in a row a failed step is tried again before the run stops with its last checkpoint."""
+    """How often in a row a failed step or merge is tried again before the run stops with its last checkpoint."""
 
     @model_validator(mode="before")
     @classmethod

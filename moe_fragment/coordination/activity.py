@@ -1,0 +1,66 @@
+"""Progress reports that distinguish a slow cluster from a stalled one.
+
+A gateway can be silent towards one peer for a good reason: it is receiving a large message from another peer, writing a
+checkpoint or loading a model. It reports that work in its heartbeats, the coordinator relays the reports, and waiting
+peers restart their time-outs. A transfer counts only while bytes move, and other work only up to a limit, so every wait
+still ends.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+
+class Activity:
+    """The progress of one gateway and of its peers, shared between its rails and its heartbeat thread."""
+
+    def __init__(self) -> None:
+        self.peer_progress_at_s = -math.inf
+        """Monotonic time at which the coordinator last relayed the progress of another gateway."""
+        self.is_loading = False
+        """Whether a model or checkpoint is being read. Native readers can hold the GIL and delay heartbeats."""
+        self.send_heartbeat: Callable[[], None] = lambda: None
+        self._transferred = False
+        self._deadlines_s: list[float] = []
+
+    def record_transfer(self) -> None:
+        """Record that part of a message was sent or received."""
+        self._transferred = True
+
+    @contextmanager
+    def busy(self, limit_s: float) -> Iterator[None]:
+        """Report progress while the block runs, for at most `limit_s` seconds."""
+        deadline_s = time.monotonic() + limit_s
+        self._deadlines_s.append(deadline_s)
+        try:
+            yield
+        finally:
+            self._deadlines_s.remove(deadline_s)
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Tell the coordinator to tolerate late heartbeats while the block runs."""
+        self.is_loading = True
+        self.send_heartbeat()
+        try:
+            yield
+        finally:
+            self.is_loading = False
+            self.send_heartbeat()
+
+    def poll(self, *, waiting: bool) -> bool:
+        """Return whether there was progress since the last call.
+
+        Args:
+            waiting: whether this gateway is waiting for its peers. It is not busy then, so two waiting clusters cannot
+                extend each other's time-outs.
+        """
+        transferred, self._transferred = self._transferred, False
+        return transferred or (not waiting and time.monotonic() < max(self._deadlines_s, default=-math.inf))
+
+    def remaining_s(self, since_s: float, timeout_s: float) -> float:
+        """Return what is left of a time-out that started at `since_s` and restarts when a peer makes progress."""
+        return max(since_s, self.peer_progress_at_s) + timeout_s - time.monotonic()
