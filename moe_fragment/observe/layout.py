@@ -141,6 +141,18 @@ class Schema:
             records["chosen.bin"] = _record("<u2", (self.layers, self.sampled, self.top_k))
         return records
 
+    def check_matches(self, directory: Path, **fields: object) -> None:
+        """Check that a run with these fields can append to the log in `directory`.
+
+        Raises:
+            ValueError: a field differs.
+        """
+        for field, value in fields.items():
+            if (stored := getattr(self, field)) != value:
+                raise ValueError(
+                    f"{directory}: cannot resume, the log there has {field} {stored}, not {value}"
+                )
+
     def write(self, directory: Path) -> None:
         """Write `schema.json` atomically."""
         document = {

@@ -36,6 +36,7 @@ def render(summary: Mapping[str, Any]) -> RenderableType:
     parts: list[RenderableType] = [_drawn(table) for table in made if table.rows]
     if missing := tables.missing(summary):
         parts.append(Text(missing))
+    parts += [Text(f"Warning: {warning}", style="yellow") for warning in summary.get("warnings", ())]
     return Group(*parts)
 
 

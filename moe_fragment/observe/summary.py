@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from moe_fragment.observe.expert_age import cluster_warning
 from moe_fragment.observe.layout import STEP_DISCARDED, STEP_SKIPPED, SYNC_FAILED, SYNC_REFUSED, RunLogError
 
 if TYPE_CHECKING:
@@ -30,7 +31,8 @@ def summarise(log: RunLog) -> dict[str, Any]:
         `merges` (steps with one), `failed_merges`, `refused_merges`, `trunk_distance`, `codec_error` and
         `error_feedback_norm` (means over the steps in which they were measured), `per_cluster` (name to seconds and
         tokens; of a pipeline also `bubble`, `bubble_expected` and, by stage, the seconds in `stages`), `absences` (see
-        below), `events`, `discarded_steps`, `skipped_steps`. What was not measured is None.
+        below), `events`, `discarded_steps`, `skipped_steps`, `warnings` (about untrained or stale experts).
+        What was not measured is None.
 
         An absence is a time in which the others went on without a cluster: `cluster`, `first_step`, `last_step`,
         `back` (whether it took part again) and `experts_step` (how far its own experts were when it came back).
@@ -84,7 +86,14 @@ def summarise(log: RunLog) -> dict[str, Any]:
         "events": len(log.events),
         "discarded_steps": _fleet_count(log.events, STEP_DISCARDED, absences),
         "skipped_steps": _fleet_count(log.events, STEP_SKIPPED, absences),
+        "warnings": _warnings(log),
     }
+
+
+def _warnings(log: RunLog) -> list[str]:
+    step, clusters = int(log.step_numbers[-1]), log.events.groupby("cluster", observed=True)
+    found = (cluster_warning(str(name), events.to_dict("records"), step) for name, events in clusters)
+    return [warning for warning in found if warning]
 
 
 def _absences(log: RunLog) -> list[dict[str, Any]]:

@@ -198,12 +198,8 @@ class RunWriter:
         except DamagedSchemaError as error:  # whoever resumes has looked whether the run is the same
             self._damage = str(error)
             return
-        for field in ("cluster", "clusters", "layers", "experts", "channels"):
-            before, now = getattr(earlier, field), getattr(self.schema, field)
-            if before != now:
-                raise ValueError(
-                    f"{self.directory}: cannot resume, the log there has {field} {before}, not {now}"
-                )
+        fields = ("cluster", "clusters", "layers", "experts", "channels")
+        earlier.check_matches(self.directory, **{field: getattr(self.schema, field) for field in fields})
         if (earlier.top_k, earlier.sampled) != (self.schema.top_k, self.schema.sampled):
             (self.directory / "chosen.bin").unlink(missing_ok=True)  # of records of another size
 

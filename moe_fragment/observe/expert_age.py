@@ -1,0 +1,66 @@
+"""Finds experts that missed training steps because they were restored from an older checkpoint.
+
+The evidence is the event log, which also reaches the launching host when checkpoints stay at their sites. A `healed`
+event has `experts_step` only if trainable parameters were restored, so frozen experts are never reported.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from moe_fragment.observe.layout import EVENTS_FILE
+
+_NEGLIGIBLE_FRACTION = 0.01
+"""Experts that missed less of the run than this, and have been trained since, are not reported."""
+
+
+def stale_expert_warnings(run: Path, step: int) -> list[str]:
+    """Return one warning for each cluster that holds untrained or stale experts at `step`.
+
+    Args:
+        run: the run directory, which contains one directory per cluster.
+        step: the step of the checkpoint in question.
+    """
+    paths = sorted(run.glob(f"*/{EVENTS_FILE}"))
+    return [text for path in paths if (text := cluster_warning(path.parent.name, _read_events(path), step))]
+
+
+def cluster_warning(cluster: str, events: Iterable[Mapping[str, Any]], step: int) -> str | None:
+    """Return the warning for one cluster, given its events in the order in which they were written."""
+    gaps: list[tuple[int, int]] = []
+    for event in events:
+        if event["kind"] == "resumed":  # after a rollback, later steps are trained again
+            gaps = [(start, end) for start, end in gaps if end <= event["step"]]
+        elif event["kind"] == "healed":
+            restored = event["fields"].get("experts_step")
+            if isinstance(restored, int) and restored < event["step"] <= step:
+                gaps.append((restored, event["step"]))
+    missed = last = 0
+    for start, end in sorted(gaps):
+        missed += max(0, end - max(start, last))
+        last = max(last, end)
+    if not missed or (last < step and missed < _NEGLIGIBLE_FRACTION * step):
+        return None
+    advice = "Raise train.steps and launch the run again to train them."
+    if missed >= step:
+        return (
+            f"Cluster {cluster} holds untrained experts: they have their initial weights at step {step:,}, because no "
+            f"checkpoint of them survived a failure. {advice}"
+        )
+    return (
+        f"Cluster {cluster} holds stale experts: they missed {missed:,} of {step:,} steps, and were last restored from "
+        f"an older checkpoint at step {last:,}. {advice}"
+    )
+
+
+def _read_events(path: Path) -> Iterator[dict[str, Any]]:
+    """Yield the intact events of a file. A damaged log must not prevent an export."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        for line in file:
+            with contextlib.suppress(ValueError, KeyError, TypeError, OverflowError, RecursionError):
+                event = json.loads(line)
+                yield {"kind": event["kind"], "step": int(event["step"]), "fields": dict(event["fields"])}
