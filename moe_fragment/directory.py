@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.observe.layout import RunLogError, Schema
 from moe_fragment.schema import ConfigError
 
 MANIFEST = "manifest.json"
@@ -135,6 +136,41 @@ def is_merged(run: Path, step: int) -> bool:
         return whole and bool(manifest["sync"]["ended"])
     except (OSError, ValueError, KeyError, TypeError):
         return False
+
+
+def check_cluster_list(run: Path, clusters: Sequence[str]) -> None:
+    """Refuse to resume a run with a different list of clusters. Writes nothing.
+
+    Args:
+        run: the directory that contains the clusters' run directories; it need not exist.
+        clusters: the names in the recipe's topology, in order.
+
+    Raises:
+        ConfigError: a cluster was added, removed, renamed or moved.
+    """
+    for directory in sorted(run.glob("*/")):
+        stored = _stored_clusters(directory)
+        if directory.name not in stored or stored == [*clusters]:
+            continue
+        changes = [f"adds {name}" for name in clusters if name not in stored]
+        changes += [f"removes {name}" for name in stored if name not in clusters]
+        raise ConfigError(
+            f"topology.clusters: the run in {run} has the clusters {', '.join(stored)}, but the recipe "
+            f"{' and '.join(changes) or 'reorders them to ' + ', '.join(clusters)}. Restore the original list to "
+            f"resume, or choose another name for a new run"
+        )
+
+
+def _stored_clusters(directory: Path) -> list[str]:
+    """Return the cluster list in a cluster's log or, failing that, in its newest readable checkpoint."""
+    with contextlib.suppress(RunLogError):
+        return [*Schema.read(directory).clusters]
+    with contextlib.suppress(OSError):
+        for step in reversed(saved_steps(directory)):
+            with contextlib.suppress(CheckpointError, KeyError, TypeError):
+                manifest, _ = read_manifest(checkpoint_path(directory, step))
+                return [*map(str, manifest["placement"]["clusters"])]
+    return []
 
 
 def adopted_by(run: Path) -> tuple[str, ...]:

@@ -22,6 +22,7 @@ from moe_fragment.directory import (
     RunLock,
     adopted_by,
     asked_again,
+    check_cluster_list,
     is_merged,
     make_directory,
     saved_steps,
@@ -66,7 +67,7 @@ def launch(
 
     Returns:
         run_dir, steps, tokens, final_loss, eval_loss, wan_bytes by channel, clusters; and which of them are elsewhere,
-        so that `collect` can fetch their checkpoints.
+        so that `collect` can fetch their checkpoints; `warnings` if experts are untrained or stale.
 
     Raises:
         ConfigError: the recipe is wrong, or its run directory or the store of `fabric.through` cannot be used.
@@ -74,6 +75,7 @@ def launch(
     """
     recipe = Recipe.load(recipe_path, overrides)
     run = recipe.run_directory
+    check_cluster_list(run, recipe.fleet().names)
     complete = is_complete(recipe)
     if recipe.meeting_place is not None and not complete:
         check_store(recipe.meeting_place)
@@ -141,7 +143,8 @@ def result(run: Path) -> dict[str, Any]:
 
     summary = RunLog(run).summary()
     keys = ("steps", "tokens", "final_loss", "eval_loss", "wan_bytes", "clusters", "emulated")
-    return {"run_dir": str(run), **{key: summary[key] for key in keys}}
+    warnings = {"warnings": summary["warnings"]} if summary["warnings"] else {}
+    return {"run_dir": str(run), **{key: summary[key] for key in keys}, **warnings}
 
 
 def _adopted(recipe: Recipe) -> list[str]:
@@ -254,6 +257,7 @@ def _run(
             begin,
             recipe.least_clusters,
             spares=spares,
+            needs_all=recipe.chain is not None and recipe.fabric.adopt_after_s is None,
             frozen_s=recipe.fabric.heartbeat_timeout_s,
             say=progress.note if progress else lambda _: None,
         )

@@ -16,7 +16,7 @@ from typing import Any
 
 from moe_fragment.coordination import FleetError, check_store, fleet_trains, store_trains
 from moe_fragment.coordination.through import is_store
-from moe_fragment.directory import RunLock, asked_again, is_merged, saved_steps
+from moe_fragment.directory import RunLock, asked_again, check_cluster_list, is_merged, saved_steps
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.beside import LaunchError
 from moe_fragment.launch.hosts import hosts_of, launcher_for
@@ -100,6 +100,7 @@ def join(
             f"got {format_duration(notice_s)}"
         )
     directory = recipe.run_directory / cluster
+    check_cluster_list(recipe.run_directory, topology.names)
     RunLock(directory).release()  # who trains there already would be refused too late, and in the other's log
     launcher = launcher_for(own, hosts)
     words = training(recipe_path, overrides, cluster, address)
@@ -115,9 +116,17 @@ def join(
     ):
         before_start(recipe, cluster, hosts, say=progress.note if progress else None)
         watch = _Watch(recipe, cluster, address, progress, notice_s, spread=bool(hosts))
+        had_recipe_file = recipe_path.is_file()
         try:
             while watch.run(begin, interruption):
                 watch.wait_for_the_others()
+        except ConfigError:
+            if had_recipe_file and not recipe_path.exists():
+                # Not bad input: a remote launch keeps the recipe in the run directory, and rewrites it when it retries.
+                raise LaunchError(
+                    f"cluster {cluster} cannot be restarted because {recipe_path} was deleted"
+                ) from None
+            raise
         except KeyboardInterrupt:
             if interruption.asked_at_s is not None:
                 raise

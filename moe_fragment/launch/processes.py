@@ -72,6 +72,7 @@ class Launcher:
         command: Sequence[str], directory: Path, cluster: str, ranks: int, variables: Mapping[str, str]
     ) -> Launcher:
         """Start it by this command and with this environment; see `begin`."""
+        directory.mkdir(parents=True, exist_ok=True)  # a restarted cluster may have lost its disk
         log = directory / "launcher.log"
         with log.open("ab", buffering=0) as output:
             with contextlib.suppress(

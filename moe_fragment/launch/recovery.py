@@ -26,6 +26,8 @@ class Recovery:
         begin: starts a cluster by name.
         least: how many clusters go on when others are lost; 0 if they are not among these.
         spares: clusters that the run does without if they cannot be started.
+        needs_all: whether training pauses while any other cluster is away, as in a chain. Giving up on one then ends
+            the run.
         frozen_s: a cluster with a process that has been stopped (SIGSTOP) for so long is ended: the others have given
             it up.
         say: told what happens.
@@ -38,11 +40,13 @@ class Recovery:
         least: int,
         *,
         spares: Collection[str] = (),
+        needs_all: bool = False,
         frozen_s: float,
         say: Callable[[str], None],
     ) -> None:
         self._launchers, self._begin, self._least, self._say = launchers, begin, least, say
         self._spares, self._frozen_s = spares, frozen_s
+        self._needs_all = needs_all
         self._ended: list[Launcher] = []
         """Those that have ended badly and are not started again yet, in this order."""
         self._trained: set[str] = set()
@@ -83,7 +87,10 @@ class Recovery:
         for launcher in self._ended:
             self._start_again(self._launchers.index(launcher), launcher)
         given_up = [each for each in self._ended if self._starts[each.cluster] == _MOST_STARTS]
-        return given_up[0] if given_up and not running else None
+        return next((each for each in given_up if not running or self._is_required(each.cluster)), None)
+
+    def _is_required(self, name: str) -> bool:
+        return self._needs_all and name not in self._spares
 
     def _has_trained(self, launcher: Launcher) -> bool:
         """Whether the cluster has taken a step in this launch: then it can again."""
@@ -106,6 +113,7 @@ class Recovery:
 
     def _start_again(self, at: int, launcher: Launcher) -> None:
         name = launcher.cluster
+        outcome = "the run cannot continue" if self._is_required(name) else "the others go on"
         if name not in self._due_s:
             now_s = time.monotonic()
             if now_s - self._trains_since_s.get(launcher.process.pid, now_s) > _STEADY_S:
@@ -114,7 +122,7 @@ class Recovery:
             if launcher.process.poll() == BAD_INPUT and not launcher.is_full():
                 self._starts[name], self._due_s[name] = _MOST_STARTS, math.inf
                 self._say(
-                    f"cluster {name} cannot come back, and the others go on without it: {launcher.cause()}; "
+                    f"cluster {name} cannot come back, and {outcome} without it: {launcher.cause()}; "
                     f"its log is {launcher.log}"
                 )
                 return
@@ -122,7 +130,7 @@ class Recovery:
             self._due_s[name] = time.monotonic() + wait_s
             if starts == _MOST_STARTS:
                 self._say(
-                    f"cluster {name} has ended {starts} times, and the others go on without it: {launcher.cause()}; "
+                    f"cluster {name} has ended {starts} times, and {outcome} without it: {launcher.cause()}; "
                     f"its log is {launcher.log}"
                 )
             elif starts < _MOST_STARTS:
@@ -135,6 +143,13 @@ class Recovery:
             except OSError as error:  # its log cannot be written, perhaps because the disk is full
                 self._starts[name] += 1
                 self._due_s[name] = time.monotonic() + _FIRST_WAIT_S * 2 ** (self._starts[name] - 1)
-                self._say(f"cluster {name} cannot be started now ({error}); the others go on without it")
+                if self._starts[name] == _MOST_STARTS:
+                    self._say(
+                        f"giving up on cluster {name}, which cannot be restarted ({error}); {outcome} without it. "
+                        f"Fix the cause and launch the run again"
+                    )
+                else:
+                    meanwhile = "wait for" if self._is_required(name) else "go on without"
+                    self._say(f"cluster {name} cannot be started now ({error}); the others {meanwhile} it")
             else:
                 del self._due_s[name]

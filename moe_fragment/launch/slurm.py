@@ -102,7 +102,7 @@ def job_script(
         "job-name": f"{recipe.name}-{cluster.name}",
         "nodes": start.slurm.nodes,
         "ntasks-per-node": 1,
-        "output": f"{directory}/slurm.log",
+        "output": f"{directory}/slurm.log".replace("%", "%%"),  # sbatch expands patterns such as %j
         "open-mode": "append",
         "signal": f"B:TERM@{math.ceil(notice_s + _GRACE_S)}",
     }
@@ -116,7 +116,7 @@ def job_script(
     return "\n".join(
         [
             "#!/bin/bash",
-            *(f"#SBATCH --{name}={value}" for name, value in options.items()),
+            *(f"#SBATCH --{name}={shlex.quote(str(value))}" for name, value in options.items()),
             *(f"#SBATCH {option}" for option in ("--requeue", *start.slurm.options)),
             *([start.setup] if start.setup.strip() else []),
             f"exec {shlex.join(command)}",

@@ -37,15 +37,18 @@ class Peer:
     rank: int
     host: str
     pid: int
+    pid_namespace: str = ""
+    """Containers can share a host name without seeing each other's processes."""
 
     @staticmethod
     def this(cluster: str, rank: int) -> Peer:
         """The calling process."""
-        return Peer(cluster, rank, socket.gethostname(), os.getpid())
+        return Peer(cluster, rank, socket.gethostname(), os.getpid(), _pid_namespace())
 
     def is_dead(self) -> bool:
         """Whether it ran on this host and is gone; False for other hosts, whose processes cannot be seen."""
-        return self.host == socket.gethostname() and not _runs(self.pid)
+        is_visible = self.host == socket.gethostname() and self.pid_namespace in ("", _pid_namespace())
+        return is_visible and not _runs(self.pid)
 
     def __str__(self) -> str:
         return f"rank {self.rank} of cluster {self.cluster} (pid {self.pid} on {self.host})"
@@ -125,6 +128,13 @@ def _launcher_has_all() -> bool:
     except psutil.Error:
         return False
     return len(ranks) == int(os.environ.get("LOCAL_SIZE", "0"))
+
+
+def _pid_namespace() -> str:
+    try:
+        return os.readlink("/proc/self/ns/pid")
+    except OSError:
+        return ""
 
 
 def _runs(pid: int) -> bool:

@@ -80,11 +80,17 @@ def ssh_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshServer]:
 def slurm(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[str, ...]]:
-    """What stands before a command that is to find a scheduler with two nodes, which are both this machine."""
+    """What stands before a command that is to find a scheduler with two nodes, which are both this machine.
+
+    The second node has its own PID namespace, so that it cannot see the first node's processes.
+    """
     if not os.access(SLURMD, os.X_OK):
         pytest.skip("no Slurm on this machine (Debian's slurm-wlm)")
     if os.geteuid() != 0:
         pytest.skip("only root can give a scheduler a network of its own")
+    isolated = ("unshare", "--pid", "--kill-child", "--mount-proc")
+    if subprocess.run([*isolated, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("this machine does not allow PID namespaces")
     # Short: its jobs have sockets in there, whose paths may have 107 characters.
     home = tmp_path_factory.mktemp("s")
     network, host = f"moe-slurm-{os.getpid()}", socket.gethostname()
@@ -112,10 +118,12 @@ def slurm(
         for address in NODES.values():
             subprocess.run(["ip", "-n", network, "address", "add", f"{address}/32", "dev", "lo"], check=True)
         for server in (["slurmctld"], *([SLURMD, "-N", node] for node in NODES)):
+            # The shell is process 1 of the namespace, and reaps orphans.
+            prefix = (*isolated, "bash", "-c", '"$@"; exit', "init") if "node2" in server else ()
             with (home / f"{Path(server[0]).name}.log").open("ab") as log:
-                servers.append(subprocess.Popen([*inside, *server, "-D"], stdout=log, stderr=log))
+                servers.append(subprocess.Popen([*inside, *prefix, *server, "-D"], stdout=log, stderr=log))
             stack.callback(servers[-1].wait)
-            stack.callback(servers[-1].terminate)
+            stack.callback(servers[-1].kill if prefix else servers[-1].terminate)
 
         def idle() -> bool:
             asked = subprocess.run(

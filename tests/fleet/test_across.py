@@ -122,20 +122,27 @@ def test_by_ssh_a_cluster_of_two_hosts_trains_as_one_of_two_ranks_here(
     assert losses(home, "two")["bob"] == pytest.approx(local["bob"], rel=1e-4)
 
 
-@pytest.mark.timeout(180)
-def test_slurm_runs_a_cluster_on_its_nodes_and_again_when_it_has_sent_it_away(
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_slurm_runs_a_cluster_on_nodes_with_separate_process_ids(
     home: Path,
     local: dict[str, list[float]],
     slurm: tuple[str, ...],  # noqa: F811
 ) -> None:
-    """First on two nodes. Then as when its time is over, or another job is more important: SIGTERM to the job."""
-    start = {"slurm": {"nodes": 2, "options": ["--partition=all"]}, "setup": setup()}
+    """Processes start cold, because warm ones would be forked outside their node's PID namespace."""
+    start = {
+        "slurm": {"nodes": 2, "options": ["--partition=all"]},
+        "setup": f"{setup()}; unset TESTS_WARM_SERVER",
+    }
     file = recipe(home, "queued", {"processes": 2, "start": start})
     command = Command(home, *slurm, "moe-fragment", "launch", file, "--json")
     assert command.ends() == 0, command.said
     assert losses(home, "queued")["bob"] == pytest.approx(local["bob"], rel=1e-4)
 
-    start["slurm"] = {}
+
+@pytest.mark.timeout(180)
+def test_slurm_resubmits_a_preempted_cluster(home: Path, slurm: tuple[str, ...]) -> None:  # noqa: F811
+    start = {"slurm": {}, "setup": setup()}
     file = recipe(home, "again", {"processes": 1, "start": start}, steps=100_000, eval_every=0)
     command = Command(home, *slurm, "moe-fragment", "launch", file)
     wait_for(command, lambda: len(losses(home, "again").get("bob", [])) > 50)  # whoever runs it has seen that

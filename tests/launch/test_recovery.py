@@ -143,3 +143,27 @@ def test_one_that_cannot_come_back_does_not_end_the_others(
     assert watched.look() is launchers[0]
     with keep_handlers():
         stop(launchers)
+
+
+@pytest.mark.parametrize("chain", [False, True])
+def test_giving_up_is_reported_and_ends_a_chain(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chain: bool
+) -> None:
+    monkeypatch.setattr(recovery, "_FIRST_WAIT_S", 0.0)
+    said = list[str]()
+    launchers = [
+        start(tmp_path / "log", "print('phase: taking the first step'); exit(1)"),
+        start(tmp_path / "other", "import time; time.sleep(60)"),
+    ]
+    launchers[0].process.wait()
+
+    def begin(name: str) -> Launcher:
+        return Launcher.run(["true"], tmp_path / "log" / "below a file", name, 1, {})
+
+    watched = Recovery(launchers, begin, 1, needs_all=chain, frozen_s=60.0, say=said.append)
+    *_, failed = (watched.look() for _ in range(9))
+    with keep_handlers():
+        stop(launchers)
+    assert failed is (launchers[0] if chain else None)
+    assert said[-1].startswith("giving up on cluster ada")
+    assert ("the run cannot continue" in said[-1]) == chain

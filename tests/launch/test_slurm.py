@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import itertools
+import os
+import runpy
+import shlex
 from pathlib import Path
 
 import pytest
 
 from moe_fragment.launch import slurm
 from moe_fragment.launch.beside import LaunchError
+from moe_fragment.launch.owner import LAUNCH_PID
 from tests.train.runs import load, recipe_for
 
 HELD = "JobState=PENDING Reason=launch_failed_requeued_held ExitCode=0:0"
@@ -51,3 +55,20 @@ def test_a_job_that_could_not_be_started_is_submitted_again(
 def test_not_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LaunchError, match="could not start 3 jobs on their nodes; slurmd.log"):
         run(tmp_path, monkeypatch, HELD, HELD, HELD, HELD)
+
+
+def test_ranks_watch_a_process_on_their_own_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    watched = []
+    monkeypatch.setenv("SLURM_NODEID", "1")
+    monkeypatch.setenv(LAUNCH_PID, "999999999")
+    monkeypatch.setattr(os, "execv", lambda *_: watched.append(os.environ[LAUNCH_PID]))
+    runpy.run_path(str(Path(slurm.__file__).with_name("node.py")), run_name="__main__")
+    assert watched == [str(os.getpid())]
+
+
+def test_paths_in_the_job_script_are_quoted(tmp_path: Path) -> None:
+    form = recipe_for(tmp_path / "my 5%j runs")
+    form["topology"]["clusters"][0]["start"] = {"slurm": {}}
+    recipe, path = load(form), tmp_path / "it's $HOME.yaml"
+    words = shlex.split(slurm.job_script(path, recipe, recipe.fleet().clusters[0], None, notice_s=30))
+    assert {str(path), f"--output={tmp_path}/my 5%%j runs/run/ada/slurm.log"} <= set(words)
