@@ -30,6 +30,7 @@ from moe_fragment.train.resume import Absent, check_fits, newest_whole, rate_cha
 from moe_fragment.train.saving import Saver
 from moe_fragment.train.shelf import put_back
 from moe_fragment.train.snapshot import restore_rank, sync_reader
+from moe_fragment.train.start_agreement import CheckpointTransaction, try_on_cluster, vote
 from moe_fragment.train.state import trunk_checksum
 from moe_fragment.train.trackers import Story, Trackers
 from moe_fragment.train.trained import Trained
@@ -95,6 +96,8 @@ class Beginning:
         }
         saved = self._usable(saved, absent)
         shares = any(saved) and bool(set.intersection(*map(set, filter(None, saved))))
+        if self._recipe.sync.is_asynchronous and self._recipe.train.checkpoints_by_time:
+            shares = False  # each cluster follows its own timer, so a common step may be arbitrarily old
         if not self._stepper.meets and not shares:
             # Stopped each at a step of its own, before any that all were to save: the one that is furthest goes on, and
             # the others come back to it like lost ones.
@@ -110,18 +113,33 @@ class Beginning:
             self.notes.append(("went_back", f"goes on from step {step}: {'; '.join(damages)}"))
         without = [*self._fabric.here(without)]  # others come later
         moved = self._placed_anew(step) if step is not None else []
-        if without or moved:
-            assert step is not None
-            earlier = None
-            if self._place.index in moved:
-                earlier = checkpoint_path(self._directory, step)
-            elif self._place.index in without and self._place.index in absent[step]:
-                earlier = self.earlier(step)
-            try:
-                self.heal(step, [*without, *moved], earlier)
-            except FleetError as lost:
-                raise FleetError("; without it, ".join([*damages, str(lost)])) from None
-        return self.go_on_from(step)
+        if not (without or moved):
+            return self.go_on_from(step)
+        assert step is not None
+        receivers = [*without, *moved]
+        rebuild = CheckpointTransaction(
+            self._fabric, self._directory, step, receives=self._place.index in receivers
+        )
+        earlier = None
+        if self._place.index in moved:
+            earlier = checkpoint_path(self._directory, step)
+        elif self._place.index in without and self._place.index in absent[step]:
+            earlier = self.earlier(step)
+        try:
+            self.heal(step, receivers, earlier)
+        except FleetError as lost:
+            rebuild.discard_initial_weights()
+            raise FleetError("; without it, ".join([*damages, str(lost)])) from None
+        return self.go_on_from(step, rebuild)
+
+    @property
+    def trains_experts(self) -> bool:
+        """Whether this cluster holds trainable expert parameters. Frozen experts cannot become stale."""
+        return bool(self._stepper.shards.sizes(experts=True))
+
+    def loading(self) -> contextlib.AbstractContextManager[None]:
+        """Keep the other clusters waiting while this one reads a checkpoint. Not collective."""
+        return self._fabric.busy(self._recipe.fabric.load_timeout_s, loading=True)
 
     def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:
         """The steps to choose from, of those that each cluster has saved."""
@@ -135,10 +153,11 @@ class Beginning:
     ) -> str | None:
         """A sentence about a cluster whose own experts are too old to go on with at a step; None without one."""
         bound = self._recipe.fabric.stale_experts
+        trains = self.hear("trainable experts", self.trains_experts, False) if without else []
         ages = {
             cluster: step - max((own for own in saved[cluster] if own <= step), default=0)
             for cluster in self._fabric.here(without)
-            if cluster in absent.get(step, ())
+            if cluster in absent.get(step, ()) and trains[cluster]
         }
         return self.too_old(ages, min(step // 10, _STALE_STEPS) if bound is None else bound)
 
@@ -157,12 +176,26 @@ class Beginning:
         steps = [saved for saved in saved_steps(self._directory) if step is None or saved <= step]
         if not steps:  # what a run begins with is all that there is of its experts
             self._saver.lock()
-            self._saver.save(self.position, scheduled=False)
+            with self.loading():
+                self._saver.save(self.position, scheduled=False)
             steps = [self.position.step]
         return checkpoint_path(self._directory, max(steps))
 
-    def go_on_from(self, step: int | None) -> tuple[Position, list[str]]:
-        self._agree(step)
+    def go_on_from(
+        self, step: int | None, rebuild: CheckpointTransaction | None = None
+    ) -> tuple[Position, list[str]]:
+        """Load a step. The log is opened, and `rebuild` committed, only after every cluster has accepted the start."""
+        with self.loading():
+            error = try_on_cluster(self._fabric, self._take_up, step)
+        if refusal := self._compare(error, fresh=step is None):
+            if rebuild is not None:
+                rebuild.roll_back()
+            raise refusal
+        error = try_on_cluster(self._fabric, lambda: self.open_log(step) if self._place.is_first else None)
+        if refusal := vote(self._fabric, "log status", error, {}):
+            raise refusal
+        if rebuild is not None:
+            rebuild.commit()
         self._saver.common_step = step
         self.say_notes()
         if step is not None:
@@ -179,41 +212,21 @@ class Beginning:
             )
             self._journal.event(kind, message, self.position.step, **old)
 
-    def _agree(self, step: int | None) -> None:
-        """Take up that step everywhere, or nowhere.
+    def confirm_rejoin(self) -> None:
+        """Take part in the votes of clusters that call `go_on_from` to rejoin.
 
         Raises:
-            ConfigError, FleetError: see `begin`.
+            FleetError: one of them cannot start.
         """
-        error: Exception | None = None
-        try:
-            self._fabric.everyone(self._take_up, step)
-        except (ConfigError, FleetError) as caught:
-            error = caught
-        self.compare(error, fresh=step is None)
+        if refusal := self._compare(None) or vote(self._fabric, "log status", None, {}):
+            raise refusal
 
-    def compare(self, error: Exception | None, *, fresh: bool = False) -> None:
-        """Make sure that all who begin together have the same weights.
-
-        Raises:
-            ConfigError, FleetError: `error`, if there is one; or what is wrong elsewhere.
-        """
+    def _compare(self, error: Exception | None, *, fresh: bool = False) -> Exception | None:
+        """Return the reason to refuse the start: an error on any cluster, or weights that differ."""
         agreement = self._stepper.sync.agreement()
         if (fresh or self._recipe.sync.is_gradient) and self._trained.cut is None:
             agreement["trunk"] = trunk_checksum(self._stepper.shards, self._fabric)
-        heard = self._fabric.gather("begin", [str(error) if error else None, agreement])
-        if error is not None:
-            raise error
-        names = [self._clusters[cluster] for cluster in self._fabric.present]
-        for name, (trouble, theirs) in zip(names, heard, strict=True):
-            if trouble is not None:
-                raise FleetError(f"cluster {name} cannot begin: {trouble}")
-            differ = [what for what, value in theirs.items() if value != heard[0][1][what]]
-            if differ:
-                raise FleetError(
-                    f"clusters {names[0]} and {name} begin with different weights (in their "
-                    f"{differ[0]}); compare model.pretrained, or the run directories they resume from"
-                )
+        return vote(self._fabric, "begin", error, agreement)
 
     def _damages(self, step: int) -> list[str | None]:
         """What is wrong with each cluster's checkpoint of a step; its ranks share out the files."""
@@ -222,7 +235,8 @@ class Beginning:
         if step in saved_steps(self._directory):
             try:
                 self._checkpoint = Checkpoint(checkpoint_path(self._directory, step))
-                self._checkpoint.verify(self._place.rank, self._place.sizes[self._place.index])
+                with self.loading():
+                    self._checkpoint.verify(self._place.rank, self._place.sizes[self._place.index])
             except DamagedError as error:
                 found = error.damage
             except CheckpointError:
@@ -284,6 +298,7 @@ class Beginning:
             first=first,
             earlier=earlier,
             gives=gives,
+            timeout_s=self._recipe.fabric.load_timeout_s,
         )
         own: dict[str, object] = {
             "cluster": self._place.cluster,
@@ -316,7 +331,10 @@ class Beginning:
         if self._place.is_first:
             if step and self._place.index == 0 and (said := rate_changed(self._directory, train, step)):
                 self.notes.append(("learning_rate", said))
-            self.open_log(step)
+            placement = self._trained.placement
+            self._journal.check(
+                [*self._log_files()], layers=len(placement.layers), experts=placement.num_experts
+            )
 
     def load(self, checkpoint: Checkpoint, *, owes: bool = True) -> None:
         """Take weights, optimizer, data position and random state from a checkpoint of this cluster; `owes`: and what
@@ -356,17 +374,19 @@ class Beginning:
         placement = trained.placement if placed else None
         check_fits(checkpoint, self._place.cluster, placement, sizes, trained.configuration)
 
-    def open_log(self, resumed: int | None) -> None:
-        placement = self._trained.placement
-        files = {
+    def _log_files(self) -> dict[str, str]:
+        return {
             "recipe.yaml": self._recipe.dump(),
             "topology.yaml": self._recipe.dump_topology(),
-            "placement.json": json.dumps(placement.to_dict()) + "\n",
+            "placement.json": json.dumps(self._trained.placement.to_dict()) + "\n",
         }
+
+    def open_log(self, resumed: int | None) -> None:
+        placement = self._trained.placement
         story = Story(self._recipe, self._place.cluster, self._directory, resumed)
         self._journal.open(
             resumed,
-            files,
+            self._log_files(),
             trackers=lambda complain: Trackers(story, complain),
             layers=len(placement.layers),
             experts=placement.num_experts,

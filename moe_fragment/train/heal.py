@@ -10,8 +10,8 @@ or from the copy that another cluster keeps (`copies.py`).
 
 A cluster whose checkpoint has other experts than it is to hold gets another one in the same way. What one of them
 gives away another may need. So no old checkpoint makes room before all new ones are there, and none is removed before
-all have made room: whenever this is broken off, all clusters have either the old ones, to which `Beginning` goes back,
-or the new ones. Those that had none come last, since they have nothing to go back to.
+all have accepted the start (`start_agreement.py`): whenever this is broken off, all clusters have either the old ones,
+to which `Beginning` goes back, or the new ones. Those that had none come last, since they have nothing to go back to.
 
 On the wire are JSON and safetensors, over the first rail, on the channel `heal`.
 """
@@ -44,7 +44,7 @@ from moe_fragment.train.copies import kept_copy
 from moe_fragment.train.giving import Contents, Parcel, Stock, parcels_for
 from moe_fragment.train.parcel import Inbox, files_of, pieces
 from moe_fragment.train.position import Position
-from moe_fragment.train.shelf import keep_only, take_place
+from moe_fragment.train.shelf import take_place
 from moe_fragment.train.state import WEIGHT
 from moe_fragment.train.syncing import FleetSync
 
@@ -64,6 +64,7 @@ class Healing:
         earlier: this cluster's own checkpoint with other experts, or of an earlier step; the experts that nobody else
             has come from there.
         gives: whether this cluster has a checkpoint of the step, if it is no receiver; asynchronous ones may have none.
+        timeout_s: how long peers wait while this cluster verifies or assembles a checkpoint.
     """
 
     def __init__(
@@ -77,7 +78,9 @@ class Healing:
         first: bool,
         earlier: Path | None = None,
         gives: bool = True,
+        timeout_s: float = 0.0,
     ) -> None:
+        self._timeout_s = timeout_s
         self._fabric = fabric
         self._directory = directory
         self._partial = partial_path(directory, step)
@@ -109,7 +112,7 @@ class Healing:
         """Bring them there; collective over the fleet.
 
         Each file takes as long as it takes; reading what there is to give, and sealing what has arrived, at most
-        `fabric.join_timeout`.
+        `fabric.load_timeout`.
 
         Args:
             holds: canonical names of this cluster.
@@ -151,8 +154,6 @@ class Healing:
             if self.receives and has_one is turn:
                 error = self._attempt(take_place, self._directory, self._step)
             self._raise_worst(self._hear(f"healed {turn}", error))
-        if self.receives:
-            self._attempt(keep_only, self._directory, saved_steps(self._directory))
 
     def _note(self, parcels: Sequence[Parcel], what: str) -> str:
         """A sentence on what this cluster has received; `what` it alone holds are experts, or layers."""
@@ -188,7 +189,8 @@ class Healing:
         if not self._first:
             return None
         try:
-            act(*arguments)
+            with self._fabric.busy(self._timeout_s, loading=True):
+                act(*arguments)
         except _TROUBLE as error:
             return str(error)
         return None

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.observe import SYNC_POISONED, RunWriter
-from moe_fragment.observe.layout import SCHEMA_FILE
+from moe_fragment.observe.layout import (
+    EVALUATIONS_FILE,
+    EVENTS_FILE,
+    METRICS_FILE,
+    SCHEMA_FILE,
+    DamagedSchemaError,
+    Schema,
+)
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync import SyncReport
 from moe_fragment.train.measure import Measurements, remote_fraction
@@ -37,6 +45,27 @@ class Journal:
         """Who is missing, and since which step."""
         self._period: list[tuple[StepReport, Measurements]] = []
         """The last steps, in one of which tokens travelled."""
+
+    def check(self, files: Sequence[str], *, layers: int, experts: int) -> None:
+        """Raise the `ConfigError` that `open` would raise for these file names and this model, but write nothing."""
+        names = [*files, METRICS_FILE, EVALUATIONS_FILE, EVENTS_FILE]
+        try:
+            if (self._directory / SCHEMA_FILE).exists():
+                with contextlib.suppress(DamagedSchemaError):  # `open` replaces it
+                    schema = Schema.read(self._directory)
+                    schema.check_matches(
+                        self._directory,
+                        cluster=self._cluster,
+                        clusters=self._clusters,
+                        layers=layers,
+                        experts=experts,
+                    )
+                    names += schema.records()
+            for name in names:
+                with contextlib.suppress(FileNotFoundError):
+                    (self._directory / name).open("r+b").close()
+        except (ValueError, OSError) as error:
+            raise ConfigError(f"{error}; choose another name or out for this run") from None
 
     def open(
         self,

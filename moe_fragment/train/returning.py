@@ -59,14 +59,15 @@ class Returning:
         Raises:
             FleetError: it does not take this cluster in.
         """
-        of_step = self._take_up_own()
+        with self._beginning.loading():
+            of_step = self._take_up_own()
         step, newcomers = self._fabric.join()
         if not self.take_in(step, newcomers, self._beginning.position, of_step):
             return self._heal_live(step, newcomers)
         if self._recipe.sync.is_asynchronous:
             self._begin_apart(self._beginning.position)
         said = f"takes part after step {step}, and gets the trunk on the way"
-        if self._trained.placement.is_needed(self._place.index):
+        if self._trained.placement.is_needed(self._place.index) and self._beginning.trains_experts:
             self._beginning.experts_step = of_step
             said += f"; its own experts are of step {of_step}"
         self._beginning.notes.append(("healed", said))
@@ -98,7 +99,7 @@ class Returning:
         said: Any = None
         if comes:
             usable = of_step is not None and (of_step <= step or self._recipe.sync.is_asynchronous)
-            said = [of_step] if usable else None
+            said = [of_step, self._beginning.trains_experts] if usable else None
         elif own == next(cluster for cluster in self._fabric.reading if cluster not in newcomers):
             said = Live.of(
                 position,
@@ -112,7 +113,7 @@ class Returning:
         if not all(heard[cluster] for cluster in newcomers):
             return False
         if not self._recipe.sync.is_asynchronous:
-            ages = {cluster: step - heard[cluster][0] for cluster in newcomers}
+            ages = {cluster: step - heard[cluster][0] for cluster in newcomers if heard[cluster][1]}
             self.goes_back = self._beginning.too_old(ages, self._recipe.fabric.stale_experts) or ""
         donor, found = next((cluster, live) for cluster, live in enumerate(heard) if isinstance(live, dict))
         live = Live(**found)
@@ -141,7 +142,7 @@ class Returning:
             FleetError: they could not take it.
         """
         self._beginning.heal(step, newcomers, gives=gives)
-        self._beginning.compare(None)
+        self._beginning.confirm_rejoin()
 
     def _take_up_own(self) -> int | None:
         """Begin with this cluster's newest whole checkpoint, for the experts in it, before the others wait for it.

@@ -13,6 +13,7 @@ from moe_fragment.directory import (
     adopted_by,
     ask_again,
     asked_again,
+    check_cluster_list,
     checkpoint_path,
     saved_steps,
     write_adopted,
@@ -24,11 +25,13 @@ from moe_fragment.launch.phases import tell
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.sync import SyncReport
+from moe_fragment.sync.health import MergeFailures, slow_sync_warning
 from moe_fragment.train.adoption import Adoption
 from moe_fragment.train.arriving_apart import ArrivalsApart
 from moe_fragment.train.beginning import Beginning
 from moe_fragment.train.budget import Budget
 from moe_fragment.train.checkpoint import CheckpointError
+from moe_fragment.train.checkpoint_schedule import CheckpointSchedule
 from moe_fragment.train.copies import Copies
 from moe_fragment.train.facts import joining_facts
 from moe_fragment.train.journal import Journal
@@ -67,6 +70,7 @@ class ClusterRun:
         index = topology.index(world.cluster)
         place = Place(world.cluster, index, world.local_rank, topology.sizes, recipe.stages_of(world.cluster))
         self._place, self._topology = place, topology
+        check_cluster_list(recipe.run_directory, topology.names)
         check_model(recipe, topology)
         tell("reading the text")
         self.data = ClusterData(recipe.data, topology.names, index)
@@ -96,7 +100,12 @@ class ClusterRun:
         everybody = [own] if world.store is None else self._fabric.gather("peers", own)
         watch.peers = [Peer(**peer) for cluster in everybody for peer in cluster]
         tell("building the model")
-        self.trained = Trained(recipe, place, self.data, self._fabric)
+        with self._fabric.busy(recipe.fabric.load_timeout_s, loading=True):
+            self.trained = Trained(recipe, place, self.data, self._fabric)
+        if recipe.fabric.emulate or not topology.is_local:
+            replicas = [(each.among, sum(each.sizes.values())) for each in self.trained.stepper.sync.domains]
+            if warning := slow_sync_warning(recipe.sync, topology, replicas):
+                self.trained.notes.append(("slow_sync", warning))
         keep = recipe.train.keep_checkpoints
         self.saver = Saver(directory, place, self.data, self._fabric, self.trained, keep=keep)
         self._journal = Journal(directory, world.cluster, topology.names)
@@ -110,6 +119,8 @@ class ClusterRun:
         except BaseException:
             self.saver.close()
             raise
+        self._checkpoints = CheckpointSchedule(recipe.train, self._fabric)
+        self._merge_failures = MergeFailures(recipe.fabric.max_retries)
         self._pacing = Pacing(recipe, topology, place, self._fabric, self.position)
         if recipe.experts.is_limited and len(topology.names) > 1:
             fragmented = self.trained.stepper.engine.fragmented
@@ -164,13 +175,14 @@ class ClusterRun:
             if why := self._look_who_comes():
                 self._start_again(why)
                 return
+            self._checkpoints.before_step()
             self.step()
             last = self.position.step == train.steps
             if last:
                 self._finish_arrivals()
             if last or (train.eval_every and self.position.step % train.eval_every == 0):
                 self._evaluate()
-            if last or (train.checkpoint_every and self.position.step % train.checkpoint_every == 0):
+            if self._checkpoints.is_due(self.position.step, asynchronous=self._recipe.sync.is_asynchronous):
                 self.save()
             if not last and self._ends_early():
                 return
@@ -274,6 +286,7 @@ class ClusterRun:
         self._count_what_was_read(report.reading, syncs)
         self._follow_paces()
         self._check_skipped(report)
+        self._check_merges(syncs)
         return computed_s
 
     def _follow(self) -> None:
@@ -287,6 +300,11 @@ class ClusterRun:
         self._look_who_is_gone(self.position.step - 1)
         self._count_what_was_read(reading, syncs)
         self._follow_paces()
+        self._check_merges(syncs)
+
+    def _check_merges(self, syncs: Sequence[SyncReport]) -> None:
+        if self.position.step < self._recipe.train.steps:  # the final merge has its own retry loop
+            self._merge_failures.check(syncs)
 
     def _follow_paces(self) -> None:
         if change := self._pacing.follow():
@@ -321,7 +339,7 @@ class ClusterRun:
         try:
             if not self._returning.take_in(step, newcomers, self.position):
                 if gives and step not in saved_steps(self.saver.directory):
-                    self.saver.save(self.position, scheduled=False)
+                    self._write_checkpoint(scheduled=False)
                 self._returning.welcome(step, newcomers, gives=gives)
         except FleetError as error:
             self._fabric.meet_anew()
@@ -329,6 +347,7 @@ class ClusterRun:
         else:
             self._journal.event("joined", f"cluster {names} is here from step {step + 1} on", step)
         self._present = tuple(sorted({*self._present, *newcomers}))
+        self._merge_failures.reset()
 
     def _look_who_is_gone(self, step: int) -> None:
         """Say so. What it has read for a merge that never came will be read again."""
@@ -345,6 +364,7 @@ class ClusterRun:
                 merged = self.position.merged_by.get(name, 0)
                 self.position.consumed_by[name] = merged if read is None else read[cluster]
         self._present = present
+        self._merge_failures.reset()
 
     def _count_what_was_read(self, reading: Sequence[int], syncs: Sequence[SyncReport]) -> None:
         """Counts for all clusters that are here and have read; it holds for good once it is in everybody's trunk."""
@@ -363,11 +383,16 @@ class ClusterRun:
         if self._place.index not in self._fabric.reading:
             return
         began_s = time.monotonic()
-        self.saver.save(self.position, scheduled=scheduled)
+        self._write_checkpoint(scheduled=scheduled)
         if self._copies is not None:
             self._copies.saved(checkpoint_path(self.saver.directory, self.position.step))
         step, took_s = self.position.step, time.monotonic() - began_s
         self._journal.event("checkpoint", f"saved step {step}", step, took_s=took_s)
+        self._checkpoints.record_save(took_s)
+
+    def _write_checkpoint(self, *, scheduled: bool) -> None:
+        with self._fabric.busy(self._recipe.fabric.join_timeout_s):  # peers with faster disks wait
+            self.saver.save(self.position, scheduled=scheduled)
 
     def close(self) -> None:
         """Leave the fleet."""

@@ -1,0 +1,78 @@
+"""Detects synchronization that is too slow for its links, or that keeps failing."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from itertools import permutations
+
+from moe_fragment.fabric import FleetError
+from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.sync.report import SyncReport
+from moe_fragment.topology import Topology
+from moe_fragment.units import format_duration, format_size
+
+_SLOW_PER_STEP_S, _SLOW_PER_SYNC_S = 10.0, 600.0
+
+
+class MergeFailures:
+    """Counts the consecutive failed merges of each fragment, up to `max_retries` retries."""
+
+    def __init__(self, max_retries: int) -> None:
+        self._max_retries = max_retries
+        self._counts: Counter[tuple[bool, int]] = Counter()
+
+    def reset(self) -> None:
+        """Restart the counts after a membership change, so that all clusters reach the limit at the same step."""
+        self._counts.clear()
+
+    def check(self, reports: Sequence[SyncReport]) -> None:
+        """Count the merges of one step.
+
+        Raises:
+            FleetError: a fragment has used up its retries.
+        """
+        failed = {
+            (report.experts, report.fragment): report for report in reports if report.outcome == "failed"
+        }
+        for key in {(report.experts, report.fragment) for report in reports} - failed.keys():
+            del self._counts[key]
+        for key, report in failed.items():
+            self._counts[key] += 1
+            if self._counts[key] > self._max_retries:
+                raise FleetError(
+                    f"a merge failed {self._counts[key]} times in a row (fabric.max_retries), last after step "
+                    f"{report.step}: {report.reason}. Check the links with `moe-fragment doctor`, then start the run "
+                    f"again to resume"
+                )
+
+
+def slow_sync_warning(
+    sync: SyncConfig, topology: Topology, replicas: Sequence[tuple[Sequence[int], int]]
+) -> str | None:
+    """Return a warning if the topology's bandwidths make synchronization very slow.
+
+    Args:
+        sync: the recipe's `sync` section.
+        topology: the fleet.
+        replicas: the cluster indices and the number of trainable parameters of each replica set.
+    """
+    bits = sync.build_codec().bits
+    sent_bytes: dict[tuple[str, ...], float] = defaultdict(float)
+    for holders, parameters in replicas:
+        for pair in permutations((topology.names[holder] for holder in holders), 2):
+            # An all-reduce puts the least on each link that it uses, so this is a lower bound.
+            sent_bytes[pair] += parameters * bits / 8 * 2 / len(holders)
+    if not sent_bytes:
+        return None
+    transfer_s, pair = max(
+        (size / topology.link(*pair).bandwidth_bytes_per_s, pair) for pair, size in sent_bytes.items()
+    )
+    if transfer_s < min(_SLOW_PER_SYNC_S, _SLOW_PER_STEP_S * sync.every):
+        return None
+    period = "step" if sync.every == 1 else f"{sync.every} steps"
+    return (
+        f"synchronization sends at least {format_size(sent_bytes[pair])} from {pair[0]} to {pair[1]} every {period}, "
+        f"which takes {format_duration(round(transfer_s))} at that link's bandwidth. Compress it (sync.codec) or "
+        f"synchronize less often (sync.strategy, sync.every); `moe-fragment plan` compares the options"
+    )

@@ -1,0 +1,65 @@
+"""Decides after which steps a cluster writes a checkpoint.
+
+Clocks and disks differ between sites, but clusters must save the same step. Each cluster therefore adds one bit to the
+commit vote, set once its own timer has expired, and the fleet saves after a vote in which all bits are set. Clusters
+that only communicate at outer steps save at an outer step. Asynchronous clusters share neither votes nor a step
+counter, so each follows its own timer.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+from moe_fragment.fabric import Fabric
+from moe_fragment.settings.sections import TrainConfig
+
+_MIN_INTERVAL_S, _MAX_INTERVAL_S = 15.0, 600.0
+_FRACTION_AT_RISK = 0.25
+"""The default interval as a fraction of the time trained so far, so that short runs are protected too."""
+_MAX_OVERHEAD = 0.05
+"""The default interval is stretched until saving takes at most this fraction of the training time."""
+
+
+class CheckpointSchedule:
+    """The step-based and time-based checkpoint schedule of one rank.
+
+    Args:
+        train: the recipe's `train` section.
+        fabric: carries the vote.
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(
+        self, train: TrainConfig, fabric: Fabric, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._train, self._fabric, self._clock = train, fabric, clock
+        self._started_s = clock()
+        # A cluster that keeps rejoining must not postpone the checkpoints of its peers.
+        self._due_s = -math.inf if fabric.comes_late else self._started_s + self._interval_s(0.0)
+
+    def before_step(self) -> None:
+        """Set this cluster's vote for the next step; collective over the cluster."""
+        fabric = self._fabric
+        fabric.checkpoint_agreed = False
+        fabric.wants_checkpoint = self._train.checkpoints_by_time and bool(
+            fabric.cluster_min(int(self._clock() >= self._due_s))
+        )
+
+    def is_due(self, step: int, *, asynchronous: bool = False) -> bool:
+        """Return whether to save after `step`, counted from 1."""
+        every = self._train.checkpoint_every
+        if step == self._train.steps or (every and step % every == 0):
+            return True
+        return self._fabric.wants_checkpoint if asynchronous else self._fabric.checkpoint_agreed
+
+    def record_save(self, duration_s: float) -> None:
+        """Restart the timer after a checkpoint that took `duration_s` seconds."""
+        self._due_s = self._clock() + self._interval_s(duration_s)
+
+    def _interval_s(self, save_s: float) -> float:
+        if self._train.checkpoint_interval_s is not None:
+            return self._train.checkpoint_interval_s
+        ramp_s = min(_FRACTION_AT_RISK * (self._clock() - self._started_s), _MAX_INTERVAL_S)
+        return max(_MIN_INTERVAL_S, ramp_s, save_s / _MAX_OVERHEAD)
