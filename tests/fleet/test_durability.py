@@ -27,6 +27,7 @@ from moe_fragment.observe.expert_age import stale_expert_warnings
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.copies import kept_copy
 from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.test_chain import Case
 from tests.fleet.test_lost import events, strike, wait_for
@@ -147,6 +148,18 @@ def test_untrained_experts_are_reported(
     assert report(run)["warnings"] == stale_expert_warnings(run, 2)
     print_report(report(run))
     assert "Warning: Cluster bob holds untrained experts" in capsys.readouterr().out
+
+
+def test_frozen_experts_cause_no_warning_and_no_rollback(fleets: Fleets, tmp_path: Path) -> None:
+    base, run = save_base(tmp_path / "base"), tmp_path / "run"
+    recipe = finetune_recipe(tmp_path, base, sizes=(1, 1), model={"freeze": ["experts"]})
+    recipe["train"] |= {"steps": 2, "checkpoint_every": 1}
+    fleets(1, 1).run(train, recipe)
+    shutil.rmtree(checkpoint_path(run / "bob", 2))
+    last = checkpoint_path(run / "ada", 2)
+    write_manifest(last, read_manifest(last)[0] | {"absent": ["bob"]})
+    assert fleets(1, 1).run(train, recipe) == [[2], [2]]
+    assert stale_expert_warnings(run, 2) == []
 
 
 def train_with_failing_merges(rank: Rank, recipe: dict[str, Any]) -> str:
