@@ -65,14 +65,14 @@ def slow_sync_warning(
             sent_bytes[pair] += parameters * bits / 8 * 2 / len(holders)
     if not sent_bytes:
         return None
-    transfer_s, pair = max(
+    transfer_s, link = max(
         (size / topology.link(*pair).bandwidth_bytes_per_s, pair) for pair, size in sent_bytes.items()
     )
     if transfer_s < min(_SLOW_PER_SYNC_S, _SLOW_PER_STEP_S * sync.every):
         return None
     period = "step" if sync.every == 1 else f"{sync.every} steps"
     return (
-        f"synchronization sends at least {format_size(sent_bytes[pair])} from {pair[0]} to {pair[1]} every {period}, "
+        f"synchronization sends at least {format_size(sent_bytes[link])} from {link[0]} to {link[1]} every {period}, "
         f"which takes {format_duration(round(transfer_s))} at that link's bandwidth. Compress it (sync.codec) or "
         f"synchronize less often (sync.strategy, sync.every); `moe-fragment plan` compares the options"
     )
