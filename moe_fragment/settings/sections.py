@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from moe_fragment.placement.policies import PolicyName
-from moe_fragment.schema import NAME, Count, FieldError, Section, Share, Size
+from moe_fragment.schema import NAME, Count, Duration, FieldError, Section, Share, Size
 from moe_fragment.settings.data import Weight
 from moe_fragment.settings.model import ModelConfig as ModelConfig
 from moe_fragment.settings.rows import RowLevel
@@ -218,8 +218,11 @@ class TrainConfig(Section):
     """Largest gradient norm of the whole model (trunk once, each expert once); 0 for none. Default 1."""
     eval_every: int = Field(default=0, ge=0)
     """Evaluate each that many steps, and at the end; 0 for the end only. Default 0."""
-    checkpoint_every: int = Field(default=0, ge=0)
-    """Checkpoint each that many steps, and at the end; 0 for the end only. Default 0."""
+    checkpoint_every: int | None = Field(default=None, ge=0)
+    """Steps between checkpoints; 0 saves at the end only. Default: by elapsed time, see `checkpoint_interval`."""
+    checkpoint_interval_s: Duration | None = Field(default=None, alias="checkpoint_interval")
+    """Training time between checkpoints. Without this and `checkpoint_every`, the interval grows from 15 s to 10 min,
+    and is stretched so that saving takes at most 5 % of the time."""
     keep_checkpoints: Count = 2
     """How many to keep; the newest that all clusters are known to have stays in any case. Default 2: one may be damaged
     by whatever ended the run."""
@@ -235,6 +238,11 @@ class TrainConfig(Section):
     """Who is told each cluster's scalars besides its log."""
     tensorboard: bool = False
     """Write the scalars of each cluster's log as TensorBoard events too, beside it. Default off."""
+
+    @property
+    def checkpoints_by_time(self) -> bool:
+        """Whether elapsed time triggers checkpoints."""
+        return self.checkpoint_every is None or self.checkpoint_interval_s is not None
 
     @property
     def is_trial(self) -> bool:

@@ -95,7 +95,14 @@ def recipe_for(
         },
         "topology": topology_of(sizes).to_dict(),
         "placement": PLACEMENT,
-        "train": {"steps": 6, "batch": 5, "shares": {"ada": 3, "bob": 2}, "learning_rate": 1e-2, **train},
+        "train": {
+            "steps": 6,
+            "batch": 5,
+            "shares": {"ada": 3, "bob": 2},
+            "learning_rate": 1e-2,
+            "checkpoint_every": 0,
+            **train,
+        },
         "deepspeed": {"config": str(DEEPSPEED / f"{zero}.json")},
     }
     for section, fields in (sections or {}).items():

@@ -83,6 +83,8 @@ def disk(subject: Subject) -> Iterator[Finding]:
         if needs is None:
             continue
         saves = train.steps // train.checkpoint_every if train.checkpoint_every else 1
+        if train.checkpoints_by_time:
+            saves = train.steps
         # A new one is complete before an old one goes.
         kept = min(saves, train.keep_checkpoints + 1)
         held = len(saved_steps(subject.recipe.run_directory / cluster.name))

@@ -148,7 +148,7 @@ class ChainRun(ClusterRun):
             why = self._fabric.gone.get(name, "it did not come to meet the others")
             self._journal.event("gone", f"cluster {name} is gone ({why}); the chain waits for it", step)
         if step not in saved_steps(self.saver.directory):
-            self.saver.save(self.position, scheduled=False)
+            self._write_checkpoint(scheduled=False)
         self._is_loaded = False
 
     def _lost(self) -> list[str]:
