@@ -19,6 +19,7 @@ import faulthandler
 import gc
 import multiprocessing
 import multiprocessing.connection
+import multiprocessing.forkserver
 import os
 import pickle
 import shutil
@@ -49,14 +50,6 @@ LOG_LINES = 60
 MAX_RANKS = 18
 """Of all fleets that are up at once."""
 
-_PRELOAD = [
-    "torch",
-    "transformers",
-    "transformers.models.mixtral.modeling_mixtral",
-    "transformers.models.qwen3_moe.modeling_qwen3_moe",
-    "deepspeed",
-    "moe_fragment.train.runs",
-]
 _PR_SET_PDEATHSIG = 1
 _STILL_S = 86400.0
 """How long ranks may stand still between two cases."""
@@ -136,7 +129,7 @@ class Fleet:
         self._processes: list[BaseProcess] = []
         self._pipes: list[Connection] = []
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(_PRELOAD)
+        _start_server()
         ports = [free_port() for _ in sizes]
         try:
             for place in self.places:
@@ -284,6 +277,13 @@ class Fleets:
         for fleet in self._running.values():
             fleet.kill()
         _stop_server()
+
+
+def _start_server() -> None:
+    """Start the fork server unless it is running. It finds the module to preload through its working directory."""
+    multiprocessing.set_forkserver_preload(["tests.warm.preload"])
+    with contextlib.chdir(Path(__file__).parents[2]):
+        multiprocessing.forkserver.ensure_running()
 
 
 def _stop_server() -> None:

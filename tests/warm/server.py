@@ -20,15 +20,7 @@ from typing import Any
 
 from moe_fragment.heavy import heavy_imports
 
-PRELOAD = (
-    "torch._dynamo",
-    "transformers.models.mixtral.modeling_mixtral",
-    "transformers.models.qwen3_moe.modeling_qwen3_moe",
-    "deepspeed",
-    "moe_fragment.train.main",
-    "moe_fragment.train.runs",
-    "moe_fragment.viz",
-)
+PRELOAD = ("moe_fragment.viz", "tests.warm.preload")
 _NETWORK = 0x40000000
 """`CLONE_NEWNET`: the kind of namespace."""
 SETTLED = ("DS_", "HF_", "OMP_", "TORCH", "TRANSFORMERS_")
