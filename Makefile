@@ -6,11 +6,26 @@ VENV ?= .venv
 TORCH ?= torch==2.13.0
 # The versions that the tests ran on; empty: the newest that pyproject.toml allows.
 LOCKED ?= constraints.txt
+# Installs everything except torch: uv or pip. Of pip's settings, uv is only given the index URL.
+INSTALLER ?= uv
+# The pieces that test-all runs; see tests/pieces.py.
+PIECES ?= $(shell $(PYTHON) -m tests.pieces)
+# Further arguments for pytest.
+ARGS ?=
 
 READY := $(VENV)/.ready
 WHOLE := $(VENV)/.ready-dev
+REFERENCE := $(VENV)/.ready-reference
+CONSTRAINTS := $(addprefix -c ,$(LOCKED))
 # Compiling everything that is installed takes longer than the demo; what is imported compiles itself.
-PIP := DS_BUILD_OPS=0 $(VENV)/bin/python -m pip install --quiet --no-compile $(addprefix -c ,$(LOCKED))
+PIP := DS_BUILD_OPS=0 $(VENV)/bin/python -m pip install --quiet --no-compile $(CONSTRAINTS)
+UV := index=$${PIP_INDEX_URL:-$$($(VENV)/bin/python -m pip config get global.index-url 2>/dev/null)}; \
+	DS_BUILD_OPS=0 $(VENV)/bin/uv pip install --quiet --python $(VENV)/bin/python $(CONSTRAINTS) \
+	$${index:+--default-index "$$index"}
+INSTALL := $(if $(filter uv,$(INSTALLER)),$(UV),$(PIP))
+# Fleets spend much of their time waiting, so two workers keep two cores busy. tests/conftest.py groups the tests.
+PYTEST := $(VENV)/bin/python -m pytest --dist loadgroup --no-loadscope-reorder --durations=20
+WORKERS ?= 2
 # What a killed pip had copied but not finished would count as installed, without its commands.
 FORGET_UNFINISHED := @for each in $(VENV)/lib/python3*/site-packages/*.dist-info; do \
 	[ -e "$$each/INSTALLER" ] || rm -rf "$$each"; done
@@ -19,12 +34,13 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 # Containers like to set it. Every process would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo notebooks test check pytest format lock clean
+.PHONY: help setup demo notebooks test test-all check pytest format lock clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo       install the package into $(VENV), then train the demo fleet on this machine"
-	@echo "make test       set up, then check and pytest"
+	@echo "make test       set up, then run the checks and the default tests"
+	@echo "make test-all   run the checks and every test; PIECES='...' selects from: $(PIECES)"
 	@echo "make setup      create $(VENV) with everything that development needs in it"
 	@echo "make notebooks  set up, then open JupyterLab on the notebooks"
 	@echo "make check      ruff, mypy, import-linter, codespell"
@@ -34,19 +50,24 @@ help:
 
 setup: $(WHOLE)
 
-# torch first, by itself: deepspeed's set-up looks for it, and a bare `torch` may be another build.
+# pip installs torch first, so that TORCH and pip's configuration choose the build.
 $(READY): pyproject.toml Makefile $(LOCKED)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo "make: Python 3.11 or later is required, $(PYTHON) is older; say make PYTHON=..." >&2; exit 1; }
 	$(FORGET_UNFINISHED)
 	$(PYTHON) -m venv $(VENV)
-	$(PIP) '$(TORCH)'
-	$(PIP) -e .
+	$(PIP) --no-deps '$(TORCH)' uv
+	$(INSTALL) '$(TORCH)' -e .
 	touch $@
 
 $(WHOLE): $(READY)
 	$(FORGET_UNFINISHED)
-	$(PIP) -e '.[dev]'
+	$(INSTALL) '$(TORCH)' -e '.[dev]'
+	touch $@
+
+$(REFERENCE): $(WHOLE)
+	$(FORGET_UNFINISHED)
+	$(PIP) 'lm-eval==0.4.13'
 	touch $@
 
 # It ends with make, even with one that was killed: who starts it anew finds nobody at work there.
@@ -56,7 +77,22 @@ demo: $(READY)
 notebooks: $(WHOLE)
 	cd notebooks && jupyter lab $(if $(filter 0,$(shell id -u)),--allow-root) 1-first-training.ipynb
 
-test: check pytest
+# The checks use one core, so they run beside the tests. Their output is printed last.
+test: $(WHOLE)
+	@$(MAKE) --no-print-directory check > $(VENV)/check.log 2>&1 & checks=$$!; \
+	$(MAKE) --no-print-directory pytest; status=$$?; \
+	wait $$checks || status=$$?; cat $(VENV)/check.log; exit $$status
+
+# Pieces run one after another, and a failed piece does not stop the remaining ones.
+test-all: $(WHOLE)
+	@$(MAKE) --no-print-directory --keep-going --jobs=1 check $(addprefix piece-,$(PIECES))
+
+piece-%: $(WHOLE)
+	$(PYTEST) -n $(WORKERS) --piece $* $(ARGS)
+
+# One test at a time: each holds several copies of the reference model in memory.
+piece-reference: $(REFERENCE)
+	$(PYTEST) -n 0 --piece reference $(ARGS)
 
 check: $(WHOLE)
 	ruff check .
@@ -65,10 +101,7 @@ check: $(WHOLE)
 	lint-imports
 	codespell
 
-# One thread a rank: with more, the ranks of a test fleet fight for the cores. Fleets mostly wait for each other, so that
-# two workers keep two cores busy. What each of them does is decided in tests/conftest.py.
-pytest: $(WHOLE)
-	OMP_NUM_THREADS=1 python -m pytest -n 2 --dist loadgroup --no-loadscope-reorder --durations=20
+pytest: piece-default
 
 format: $(WHOLE)
 	ruff check --fix .
@@ -76,7 +109,6 @@ format: $(WHOLE)
 
 # torch and what it brings are left out: they differ between its builds, and TORCH above says which one.
 lock: $(WHOLE)
-	python -m pip install --quiet uv
 	echo '$(TORCH)' | uv pip compile pyproject.toml --quiet --upgrade --universal --python-version 3.11 --all-extras \
 		--constraints - --no-emit-index-url --no-annotate --no-header | \
 		grep -vE '^(torch|triton|nvidia-.*|cuda-.*|setuptools)==' > constraints.new

@@ -1,28 +1,64 @@
-"""Skips what this machine cannot run; keep it light, it is imported before every test run."""
+"""Selects, isolates and groups the tests. Keep this module light: every test run imports it."""
 
 from __future__ import annotations
 
+import os
 import shutil
+import tempfile
 from collections.abc import Generator
 
 import hypothesis
 import pytest
 
+from moe_fragment.heavy import heavy_imports
 from tests.patience import FACTOR, patient
+from tests.pieces import PIECES, REFERENCE, find_piece, is_listed_slow
 from tests.warm import warm
 
-# No time limit per example: the first one pays for lazy imports, and the machine may be busy with a fleet.
-hypothesis.settings.register_profile("unhurried", deadline=None)
-hypothesis.settings.load_profile("unhurried")
+# Libraries read these on import. With more than one thread each, the ranks of a fleet compete for the cores.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ.setdefault("DS_ACCELERATOR", "cpu")
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
+# No time limits: the first example pays for lazy imports, and the machine may be busy with a fleet.
+hypothesis.settings.register_profile(
+    "random", deadline=None, derandomize=False, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.register_profile("seeded", hypothesis.settings.get_profile("random"), derandomize=True)
+hypothesis.settings.load_profile("seeded")
+
+_NODE_IDS = pytest.StashKey[list[str]]()
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--piece", choices=PIECES, help="run one piece of the suite; see tests/pieces.py")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "reference: downloads the reference model; needs --piece reference")
+    if config.getoption("piece") != REFERENCE:
+        # The cache is empty, so that a test that needs the hub also fails on a machine that has the files.
+        cache = tempfile.TemporaryDirectory(prefix="hub-")
+        config.add_cleanup(cache.cleanup)
+        os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_CACHE=cache.name)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from traversing the imported libraries, during collection and in every test."""
+    with heavy_imports():
+        return (yield)
 
 
 def pytest_report_header() -> str:
     return f"time-outs: {FACTOR:g} times those of two quiet cores"
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` reads the markers
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    config.stash[_NODE_IDS] = [item.nodeid for item in items]
+    _select_piece(config, items)
     _share_out(items)
     gpu = [item for item in items if item.get_closest_marker("gpu")]
     if gpu and not _has_accelerator():
@@ -51,6 +87,27 @@ def warm_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever launches a test starts, at any remove, begin at once; see `tests.warm`."""
     for name, value in warm().items():
         monkeypatch.setenv(name, value)
+
+
+@pytest.fixture
+def collected_node_ids(pytestconfig: pytest.Config) -> list[str]:
+    """The IDs of all collected tests, including deselected ones."""
+    return pytestconfig.stash[_NODE_IDS]
+
+
+def _select_piece(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mark the tests that `slow.toml` lists, and deselect those outside the requested piece."""
+    requested = config.getoption("piece")
+    selected, deselected = [], []
+    for item in items:
+        if is_listed_slow(item.nodeid):
+            item.add_marker(pytest.mark.slow)
+        piece = find_piece(item.nodeid, {marker.name for marker in item.iter_markers()})
+        if piece == REFERENCE and requested is None:
+            item.add_marker(pytest.mark.skip(reason="downloads the reference model; pass --piece reference"))
+        (selected if requested in (None, piece) else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
 
 
 def _share_out(items: list[pytest.Item]) -> None:

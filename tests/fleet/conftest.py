@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
 
 from tests.fleet.harness import Fleets
-
-# Before anything is imported in the test process or forked from it.
-os.environ.setdefault("DS_ACCELERATOR", "cpu")
-os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 TIMEOUT_S = 400.0
 """Of a test; above the harness's own time-outs, whose messages are better."""

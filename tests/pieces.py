@@ -1,0 +1,58 @@
+"""Assigns every test to exactly one piece of the suite: `pytest --piece NAME`.
+
+`make test` runs the piece `default`. `make test-all` runs every piece that `python -m tests.pieces` prints.
+A test is slow if it has the `slow` marker or `slow.toml` lists it.
+"""
+
+from __future__ import annotations
+
+import sys
+import tomllib
+from collections.abc import Collection
+from pathlib import Path
+
+DEFAULT, REFERENCE = "default", "reference"
+
+_TABLE = tomllib.loads(Path(__file__).with_name("slow.toml").read_text(encoding="utf-8"))
+SLOW: frozenset[str] = frozenset(_TABLE["modules"]) | {
+    f"{module}::{name}" for module, names in _TABLE["tests"].items() for name in names
+}
+EXCEPTIONS = frozenset(
+    f"{module}::{name}" for module, names in _TABLE["exceptions"].items() for name in names
+)
+
+
+def _fleet(names: str) -> tuple[str, ...]:
+    return tuple(f"tests/fleet/test_{name}.py" for name in names.split())
+
+
+PREFIXES = {
+    "parity": _fleet("parity exact pipeline local_parallel interleave muon offload weights exchange_every"),
+    "sync": _fleet("apart asynchronous biases_apart budget bytes early shares strategies sync_state"),
+    "recovery": _fleet("campaign chain_lost damaged doors faults heal join lost resume"),
+    "launch": _fleet("across demo detach launch planned profile through written"),
+    "fleet": ("tests/fleet/",),
+    "notebooks": ("tests/notebooks/", "tests/viz/"),
+    "unit": ("",),
+}
+"""A slow test belongs to the first piece with a prefix of its path. The last prefix matches every path."""
+PIECES = (DEFAULT, *PREFIXES, REFERENCE)
+
+
+def is_listed_slow(node_id: str) -> bool:
+    """Return whether `slow.toml` lists the test case, its function or its module, and makes no exception for it."""
+    names = {node_id, node_id.partition("[")[0], node_id.partition("::")[0]}
+    return bool(names & SLOW) and not names & EXCEPTIONS
+
+
+def find_piece(node_id: str, markers: Collection[str]) -> str:
+    """Return the piece of a test, given the names of its markers."""
+    if REFERENCE in markers:
+        return REFERENCE
+    if "slow" not in markers:
+        return DEFAULT
+    return next(name for name, prefixes in PREFIXES.items() if node_id.startswith(prefixes))
+
+
+if __name__ == "__main__":
+    sys.stdout.write(" ".join(PIECES) + "\n")
