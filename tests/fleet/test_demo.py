@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from tests.text import trigram_loss
+
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, "-m", "moe_fragment.cli"]
 PROMPTS = ("The ", "If the ", "An object ", "This method ")
@@ -28,7 +30,10 @@ def run(*arguments: str) -> Any:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_demo_learns_its_text_and_its_export_writes_words(tmp_path: Path) -> None:
-    """Evaluation loss well below the unigram entropy; most words that plain transformers generates are real ones.
+    """Evaluation loss is close to a trigram model's; most words that plain transformers generates are real ones.
+
+    The held-out text differs between Python versions, and both losses follow it: 1.86 and 1.85 on 3.11.7, 1.96 and 1.97
+    on 3.11.2. The unigram entropy is about 3.2 on both.
 
     Links change no bit of it (`test_sync_state.py`) and most of its time: the short launches below emulate them, this
     one does not.
@@ -41,9 +46,14 @@ def test_demo_learns_its_text_and_its_export_writes_words(tmp_path: Path) -> Non
 
     outcome = run("demo", f"out={tmp_path}", "fabric.emulate=false", "--quiet")
     loaded = Recipe.load("demo")
-    entropy = ClusterData(loaded.data, loaded.fleet().names, 0).unigram_entropy()
+    names = loaded.fleet().names
+    clusters = [ClusterData(loaded.data, names, index) for index in range(len(names))]
+    seen = [
+        data.sequences(0, loaded.train.steps * loaded.train.batch // len(names)).numpy() for data in clusters
+    ]
+    baseline = trigram_loss(seen, clusters[0].evaluation().numpy(), len(clusters[0].tokenizer))
     assert outcome["steps"] == loaded.train.steps
-    assert outcome["eval_loss"] < 0.62 * entropy, (outcome["eval_loss"], entropy)
+    assert outcome["eval_loss"] < 1.08 * baseline
 
     report = run("report", outcome["run_dir"])
     assert report["wan_bytes"]["dispatch"] > report["wan_bytes"]["trunk"] > 0

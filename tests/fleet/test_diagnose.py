@@ -20,6 +20,7 @@ from moe_fragment.observe import RunLog
 from tests.diagnosis.planted import PLANTS, WAYS, Blow, is_named, recipe_of, run_planted, train_with
 from tests.fleet.commands import Command, nobody_outlives
 from tests.fleet.harness import Fleets, Rank
+from tests.text import write_fixed_domains
 from tests.train.runs import losses_of
 
 SEED = 4
@@ -33,20 +34,33 @@ def home(tmp_path: Path) -> Iterator[Path]:
         yield tmp_path
 
 
+@pytest.fixture(scope="module")
+def text(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    """Recipe changes that select a fixed text: whether an anomaly crosses its threshold depends on the data."""
+    directory = tmp_path_factory.mktemp("text")
+    return {"data": {"domains": write_fixed_domains(directory), "cache_dir": str(directory / "cache")}}
+
+
 def of_numbers(run: Path) -> list[Finding]:
     """The findings that are not about time."""
     return [each for each in diagnose(run).findings if {one.kind for one in each.anomalies} != {"slow"}]
 
 
 @pytest.mark.parametrize("cause", [name for name, plant in PLANTS.items() if not plant.timed])
-def test_a_planted_cause_is_named_first(fleets: Fleets, tmp_path: Path, cause: str) -> None:
-    found = of_numbers(run_planted(fleets, tmp_path, cause, SEED, {} if cause == "starved_expert" else SHORT))
+def test_a_planted_cause_is_named_first(
+    fleets: Fleets, tmp_path: Path, text: dict[str, Any], cause: str
+) -> None:
+    found = of_numbers(
+        run_planted(fleets, tmp_path, cause, SEED, text, {} if cause == "starved_expert" else SHORT)
+    )
     assert found
     assert is_named(found[0], cause, SEED), found
 
 
-def test_shuffled_text_is_named_although_a_young_model_hardly_minds(fleets: Fleets, tmp_path: Path) -> None:
-    (found,) = of_numbers(run_planted(fleets, tmp_path, "bad_data", 12, SHORT))
+def test_shuffled_text_is_named_although_a_young_model_hardly_minds(
+    fleets: Fleets, tmp_path: Path, text: dict[str, Any]
+) -> None:
+    (found,) = of_numbers(run_planted(fleets, tmp_path, "bad_data", 12, text, SHORT))
     assert is_named(found, "bad_data", 12), found
     assert "in no order" in found.evidence[0]
 
@@ -63,9 +77,13 @@ def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
         train_with(rank, recipe)
 
 
-def test_a_healthy_run_is_silent_and_evidence_changes_no_loss(fleets: Fleets, tmp_path: Path) -> None:
+def test_a_healthy_run_is_silent_and_evidence_changes_no_loss(
+    fleets: Fleets, tmp_path: Path, text: dict[str, Any]
+) -> None:
     changes = {"train": {"steps": 24, "eval_every": 8}, "model": {"config": {"attention_dropout": 0.1}}}
-    watched, alone = (recipe_of(tmp_path, name, (2, 1), SEED, WAYS["local SGD"], changes) for name in "ab")
+    watched, alone = (
+        recipe_of(tmp_path, name, (2, 1), SEED, WAYS["local SGD"], text, changes) for name in "ab"
+    )
     fleets(2, 1).run(train_with, watched)
     fleets(2, 1).run(unwitnessed, alone)
     assert losses_of(tmp_path, watched) == losses_of(tmp_path, alone)

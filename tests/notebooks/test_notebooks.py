@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import time
 import urllib.request
 from pathlib import Path
@@ -19,7 +20,7 @@ from tests.notebooks.execute import HOME, execute, folder, page
 
 NOTEBOOKS = sorted(HOME.glob("*.ipynb"))
 SHORTER = {
-    "1-first-training": {"steps": 60},
+    "1-first-training": {"steps": 120},
     "3-compression": {"steps": 60},
     "6-bring-your-own-moe": {"steps": 30},
     "7-lose-a-cluster": {"fleet": "two-local", "lost": "beta", "before": 17, "after": 3},
@@ -79,7 +80,8 @@ def test_make_notebooks_opens_the_first(tmp_path: Path) -> None:
     }
     with (tmp_path / "log").open("w") as log:
         command = subprocess.Popen(
-            ["make", "notebooks"],
+            # In the running environment, which make must not reinstall under the other tests.
+            ["make", "notebooks", f"VENV={sys.prefix}", f"--old-file={sys.prefix}/.ready-dev"],
             cwd=HOME.parent,
             env=os.environ | own,
             stdout=log,
