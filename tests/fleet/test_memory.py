@@ -10,17 +10,21 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.fleet.harness import Fleets, Rank
 from tests.train.runs import recipe_for, train
 
 SIZES = (4, 4)
 MODEL = {
     "hidden_size": 256,
-    "num_hidden_layers": 8,
+    "num_hidden_layers": 16,
     "num_experts": 16,
-    "moe_intermediate_size": 512,
-    "head_dim": 64,
+    "moe_intermediate_size": 256,
+    "head_dim": 8,
 }
+"""Many small layers and a small trunk. The gathered layers in flight add a varying amount to a rank's peak, and each
+cluster holds the whole trunk; both must be small beside the sharded experts for the limit to have a safe margin."""
 PLACEMENT = {"policy": "manual", "table": {"ada": list(range(0, 16, 2)), "bob": list(range(1, 16, 2))}}
 ZERO3 = {
     "zero_optimization": {
@@ -68,6 +72,7 @@ def export_measured(rank: Rank, run: Path, out: Path) -> int:
     return peak_of(export, run, out) if (rank.place.cluster, rank.place.rank) == (0, 0) else 0
 
 
+@pytest.mark.timeout(900)
 def test_a_model_that_no_rank_has_room_for(fleets: Fleets, tmp_path: Path) -> None:
     """A new one under ZeRO-3, its export, and a run that begins with that, with experts spread over the ranks."""
     fleet, peaks = fleets(*SIZES), {}
@@ -76,7 +81,7 @@ def test_a_model_that_no_rank_has_room_for(fleets: Fleets, tmp_path: Path) -> No
 
     def measure(name: str, recipe: dict[str, Any]) -> None:
         recipe["model"]["activation_checkpointing"] = True
-        peaks[name] = max(max(ranks) for ranks in fleet.run(train_measured, recipe))
+        peaks[name] = max(max(ranks) for ranks in fleet.run(train_measured, recipe, timeout_s=400))
 
     small = recipe_for(
         tmp_path, name="small", steps=1, config={"num_experts": 16}, sections=sections, **changes
