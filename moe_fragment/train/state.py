@@ -65,11 +65,10 @@ def restore(shards: ZeroShards, read: Reader, steps: dict[str, float], *, moment
         if not moments or shard.name not in steps:
             continue
         kinds = shards.moment_kinds(shard.flat)
-        held = fresh.setdefault(
-            shard.flat,
-            {kind: torch.zeros_like(master) for kind in kinds}
-            | {"step": torch.tensor(steps[shard.name], dtype=torch.float32)},
-        )
+        if shard.flat not in fresh:
+            fresh[shard.flat] = {kind: torch.zeros_like(master) for kind in kinds}
+            fresh[shard.flat]["step"] = torch.tensor(steps[shard.name], dtype=torch.float32)
+        held = fresh[shard.flat]
         for kind in kinds:
             held[kind][shard.position : end] = read(kind, shard.name, shard.offset, shard.size).to(
                 master.device
