@@ -16,7 +16,7 @@ import logging
 import math
 import shutil
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +42,33 @@ from moe_fragment.train.shelf import keep_only, sync_path, take_place
 from moe_fragment.train.tensor_file import TensorFile
 
 log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class BaseRecord:
+    """The pretrained model that a run started from, and which parts of it are trained."""
+
+    name: str
+    """Hub name or absolute path."""
+    revision: str | None
+    """Commit hash on the hub; None for a directory."""
+    fingerprint: str
+    """Identifies the weights."""
+    dtype: str
+    """Name of the weights' torch dtype, such as `bfloat16`."""
+    overrides: dict[str, Any]
+    """The recipe's `model.config`."""
+    lora: dict[str, Any] | None
+    """The recipe's `model.lora`."""
+    freeze: list[str]
+    """The recipe's `model.freeze`."""
+    legacy_layout: bool = False
+    """Whether release 0.1 started the run; see `Pretrained`."""
+
+    @property
+    def is_required(self) -> bool:
+        """Whether some weights are only in the base model."""
+        return self.lora is not None or bool(self.freeze)
 
 
 @dataclass(frozen=True)
@@ -81,10 +108,18 @@ class Manifest:
     """Clusters that took no part in the step; the others have gone on without them."""
     chain: dict[str, int] = field(default_factory=dict)
     """Decoder layers of each cluster that holds any, in order; empty where all have all."""
+    base: BaseRecord | None = None
+    """None for a model trained from scratch, and in checkpoints of release 0.1."""
+
+    @property
+    def has_legacy_layout(self) -> bool:
+        """See `BaseRecord.legacy_layout`."""
+        return self.base is None or self.base.legacy_layout
 
     def to_json(self) -> dict[str, Any]:
         """What the manifest file holds."""
-        return {**self.__dict__, "placement": self.placement.to_dict()}
+        base = None if self.base is None else asdict(self.base)
+        return {**self.__dict__, "placement": self.placement.to_dict(), "base": base}
 
     @staticmethod
     def from_json(data: dict[str, Any], where: str) -> Manifest:

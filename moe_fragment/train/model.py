@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-import inspect
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -13,31 +12,31 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokeniz
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.models.fragment import ExpertLayer, placeable_layers
+from moe_fragment.models.pretrained.config import check_fields
 from moe_fragment.models.recompute import recompute_layers
 from moe_fragment.models.router import routers
+from moe_fragment.models.trainable import select_trainable
 from moe_fragment.placement import Placement, splits_groups
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import ModelConfig, Recipe
 from moe_fragment.topology import Topology
 from moe_fragment.train.balance import check_balance
+from moe_fragment.train.base_model import check_same_base, open_base
 from moe_fragment.train.drawn import Drawing, DrawnWeights
 from moe_fragment.train.filling import Weights
-from moe_fragment.train.pretrained import load_configuration, load_weights, open_weights
+from moe_fragment.train.pretrained import Pretrained, load_weights
 from moe_fragment.train.stages import pieces
 from moe_fragment.train.zero import expert_name
-
-_UNDECLARED = {"head_dim"}
-"""Fields that attention reads in every family although some, Qwen3-MoE among them, do not declare them."""
 
 
 def configuration_of(recipe: Recipe) -> Any:
     """The transformers configuration of a recipe's model, new or pretrained.
 
     Raises:
-        ConfigError: see `model_configuration` and `load_configuration`.
+        ConfigError: see `model_configuration` and `Pretrained`.
     """
-    if recipe.model.pretrained:
-        return load_configuration(recipe.model.pretrained)
+    if (base := open_base(recipe)) is not None:
+        return base.config
     return model_configuration(recipe.model, load_tokenizer(recipe.data.tokenizer))
 
 
@@ -56,14 +55,9 @@ def model_configuration(config: ModelConfig, tokenizer: PreTrainedTokenizerBase)
     if config.architecture not in CONFIG_MAPPING:
         raise ConfigError(f"model.architecture: {config.architecture!r} is not a model type of transformers")
     family = CONFIG_MAPPING[config.architecture]
-    known = {*inspect.signature(family).parameters, *family.attribute_map, *_UNDECLARED}
-    with contextlib.suppress(Exception):  # not every family has defaults that go together
-        known |= family().to_dict().keys()
-    for field in config.config:
-        if field not in known:
-            raise ConfigError(f"model.config.{field}: unknown field of {config.architecture}")
+    check_fields(family, config.config)
     try:
-        return family(**{**tokens, **config.config})
+        return family(**{**tokens, **deepcopy(config.config)})
     except Exception as error:  # whatever a family's own checks raise
         raise ConfigError(f"model.config: {str(error).strip().splitlines()[-1].strip()}") from None
 
@@ -79,7 +73,7 @@ def build_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
         ConfigError: see `model_configuration` and `load_weights`.
     """
     if config.pretrained:
-        model = load_weights(config.pretrained, attention=config.attention)
+        model = load_weights(config.pretrained, attention=config.attention, overrides=config.config)
     else:
         torch.manual_seed(config.seed)
         model = _new_model(config, tokenizer)
@@ -88,18 +82,22 @@ def build_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
     return model
 
 
-def draft_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> tuple[Any, Weights | None]:
+def draft_model(
+    config: ModelConfig, tokenizer: PreTrainedTokenizerBase, base: Pretrained | None = None
+) -> tuple[Any, Weights | None]:
     """What `build_model` builds, its large tensors on the meta device, and where their values are; None if it has them.
 
     Args:
         config, tokenizer: see there.
+        base: the result of `open_base`; default the latest revision of `config.pretrained`.
 
     Raises:
         ConfigError: see there.
     """
     weights: Weights | None
     if config.pretrained:
-        model, weights = open_weights(config.pretrained, attention=config.attention)
+        stored = (base or Pretrained(config.pretrained, config.config)).open_weights(config.attention)
+        model, weights = stored.model, stored
     else:
         torch.manual_seed(config.seed)
         with Drawing() as drawing:
@@ -186,13 +184,18 @@ def outline(configuration: Any, attention: str) -> Any:
 
 
 def check_model(recipe: Recipe, topology: Topology) -> None:
-    """Refuse a model or placement that cannot be, before anybody waits for anybody; makes no weights.
+    """Validate the model and its placement before any rank starts, without allocating weights.
+
+    The weight files of a hub model are checked only if they are already downloaded.
 
     Raises:
-        ConfigError: see `outline` and `place_model`; or model, tokenizer and how the clusters train do not fit.
+        ConfigError: the model cannot be built or loaded, or does not fit the tokenizer, the fleet or the run's
+            checkpoints.
     """
-    configuration = configuration_of(recipe)
+    base = open_base(recipe)
+    check_same_base(recipe, base)
     tokenizer = load_tokenizer(recipe.data.tokenizer)
+    configuration = model_configuration(recipe.model, tokenizer) if base is None else base.config
     vocabulary = configuration.get_text_config(decoder=True).vocab_size
     if len(tokenizer) > vocabulary:
         raise ConfigError(
@@ -212,6 +215,9 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
         raise ConfigError(
             f"experts.home_bias: only the routers of moe_fragment take it, not those of {type(model).__name__}"
         )
+    select_trainable(model, recipe.model)
+    if base is not None and not base.source.needs_download:
+        base.open_weights()
 
 
 def _check_chain(model: Any, recipe: Recipe, topology: Topology) -> None:

@@ -84,6 +84,7 @@ class Saver:
             optimizer=stepper.shards.optimizer,
             absent=[name for cluster, name in enumerate(self._fabric.names) if cluster not in needed],
             chain=self._trained.chain,
+            base=self._trained.base,
         )
         first = self._place.replica == 0
         save(

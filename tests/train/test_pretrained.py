@@ -118,16 +118,16 @@ def test_shards_are_read_too(tmp_path: Path) -> None:
         assert torch.equal(found, tensor), name
 
 
-def test_what_is_no_safetensors_is_loaded_whole(tmp_path: Path) -> None:
+def test_pytorch_files_are_read_lazily(tmp_path: Path) -> None:
     whole = build("qwen3")
     whole.save_pretrained(tmp_path)
     state = load_file(tmp_path / "model.safetensors")
     (tmp_path / "model.safetensors").unlink()
     torch.save(state, tmp_path / "pytorch_model.bin")
     model, weights = open_weights(str(tmp_path), attention="eager")
-    assert weights is None
     for name, tensor in whole.named_parameters():
-        assert torch.equal(model.get_parameter(name), tensor), name
+        assert model.get_parameter(name).is_meta
+        assert torch.equal(weights.read(name), tensor), name
 
 
 def test_generation_settings_are_optional(tmp_path: Path) -> None:

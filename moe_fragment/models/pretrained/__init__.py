@@ -1,0 +1,1 @@
+"""Reads published checkpoints: their files, their configuration and their tensors, quantized or not."""

@@ -1,0 +1,151 @@
+"""Edits `config.json` as plain data, so that keys which transformers would rename or drop are preserved."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import re
+from collections.abc import Iterable, Mapping
+from copy import deepcopy
+from typing import Any
+
+from transformers import CONFIG_MAPPING
+
+from moe_fragment.schema import ConfigError
+
+Json = dict[str, Any]
+
+_ROPE_SCALARS = ("rope_theta", "partial_rotary_factor")
+_ROPE_FIELDS = {*_ROPE_SCALARS, "rope_scaling", "rope_parameters"}
+_FIXED = {"model_type", "architectures", "dtype", "torch_dtype", "quantization_config", "tie_word_embeddings"}
+_NOT_PER_LAYER = re.compile(r"architectures|mlp_only_layers|time_step_limit|.*_(ids?|idxs|indices)")
+_MTP_COUNTS = ("num_nextn_predict_layers", "num_mtp_layers", "mtp_num_hidden_layers", "num_mtp_modules")
+
+
+def parse_config(content: Json) -> Any:
+    """The transformers configuration for the content of a `config.json`. No code of the model is run."""
+    if content.get("model_type") not in CONFIG_MAPPING:
+        raise ValueError(f"transformers does not know the model type {content.get('model_type')!r}")
+    return CONFIG_MAPPING[content["model_type"]].from_dict(deepcopy(content))
+
+
+def text_section(content: Json) -> Json:
+    """The part of a `config.json` that describes the text model."""
+    return content.get("text_config") or content
+
+
+def check_fields(family: Any, fields: Iterable[str]) -> None:
+    """Raise a ConfigError for a `model.config` field that this configuration class would ignore."""
+    # Attention reads head_dim even in families that do not declare it.
+    known = {*inspect.signature(family).parameters, "head_dim"}
+    known |= {*family.attribute_map, *family.attribute_map.values()}
+    with contextlib.suppress(Exception):  # the defaults of some families are inconsistent
+        known |= family().to_dict().keys()
+    if "rope_parameters" in known:
+        known |= {"rope_theta", "rope_scaling"}
+    for field in fields:
+        if field not in known and not _is_converted(family, field):
+            raise ConfigError(f"model.config.{field}: unknown field of {family.model_type}")
+
+
+def _is_converted(family: Any, field: str) -> bool:
+    """Whether the class accepts a field without declaring it, as it does for the names of transformers 4."""
+    try:
+        source = inspect.getsource(family)
+    except (OSError, TypeError):
+        return False
+    return re.search(rf'kwargs\.(get|pop|setdefault)\(\s*"{re.escape(field)}"', source) is not None
+
+
+def apply_overrides(content: Json, overrides: Mapping[str, Any]) -> Json:
+    """A copy of a `config.json` with `model.config` applied to its text model.
+
+    Raises:
+        ConfigError: a field is unknown or cannot be overridden.
+    """
+    content = deepcopy(content)
+    if not overrides:
+        return content
+    section, config = text_section(content), parse_config(content).get_text_config(decoder=True)
+    check_fields(type(config), overrides)
+    for field, value in overrides.items():
+        if field in _FIXED and value != section.get(field, getattr(config, field, None)):
+            raise ConfigError(f"model.config.{field}: cannot be changed for a pretrained model; remove it")
+        target = config.attribute_map.get(field, field)
+        names = [name for name in section if config.attribute_map.get(name, name) == target]
+        section.update(dict.fromkeys(names or [field], deepcopy(value)))
+    if overrides.keys() & _ROPE_FIELDS and getattr(config, "rope_parameters", None):
+        _override_rope(section, config.rope_parameters, overrides)
+    if "num_hidden_layers" in overrides:
+        _cut_layers(section, config.num_hidden_layers, overrides["num_hidden_layers"])
+    return content
+
+
+def _override_rope(section: Json, original: Json, overrides: Mapping[str, Any]) -> None:
+    """Keep the RoPE fields of transformers 4 and 5 consistent; otherwise one form would shadow the override."""
+    if "rope_theta" not in original:
+        for field in overrides.keys() & _ROPE_FIELDS - {"rope_parameters"}:
+            raise ConfigError(
+                f"model.config.{field}: this model sets RoPE per layer type; use rope_parameters"
+            )
+        section.pop("rope_scaling", None)
+        return
+    rope = dict(original)
+    for field in ("rope_parameters", "rope_scaling"):
+        if field in overrides:
+            kept = {key: value for key, value in rope.items() if key in _ROPE_SCALARS or "mrope" in key}
+            rope = kept | (overrides[field] or {})
+    rope |= {field: overrides[field] for field in _ROPE_SCALARS if field in overrides}
+    rope.setdefault("rope_type", rope.get("type", "default"))
+    section.update(_version_4_rope(rope))
+    if "rope_parameters" in section:
+        section["rope_parameters"] = rope
+
+
+def _cut_layers(section: Json, layers: int, kept: Any) -> None:
+    if not isinstance(kept, int) or not 1 <= kept <= layers:
+        raise ConfigError(
+            f"model.config.num_hidden_layers: expected 1 to the pretrained model's {layers}, got {kept!r}"
+        )
+    for key, value in section.items():
+        if isinstance(value, list) and len(value) == layers and not _NOT_PER_LAYER.fullmatch(key):
+            section[key] = value[:kept]
+    if kept < layers:
+        remove_mtp_layers(section)
+
+
+def remove_mtp_layers(section: Json) -> None:
+    """Stop announcing multi-token-prediction layers, for a model that is written without them."""
+    section.update({key: 0 for key in _MTP_COUNTS if section.get(key)})
+
+
+def add_version_4_keys(content: Json) -> None:
+    """Add the keys that transformers 4 reads to a `config.json` that transformers 5 wrote.
+
+    Version 4 ignores `rope_parameters` and renamed fields, and silently uses its defaults in their place.
+    """
+    section, config = text_section(content), parse_config(content).get_text_config(decoder=True)
+    added: Json = {}
+    if "rope_theta" in (section.get("rope_parameters") or {}):
+        added |= _version_4_rope(section["rope_parameters"])
+    declared = inspect.signature(type(config)).parameters
+    for alias, name in config.attribute_map.items():
+        if alias in declared and name in section and name not in _MTP_COUNTS:
+            added[alias] = section[name]
+    section.update(added | section)
+    if (
+        "tie_word_embeddings" in content.keys() & section.keys()
+    ):  # version 4 reads the inner key, version 5 the outer
+        section["tie_word_embeddings"] = content["tie_word_embeddings"]
+    if config.model_type == "granitemoehybrid" and section.get(
+        "layer_types"
+    ):  # version 5 reads both spellings
+        names = {"linear_attention": "mamba", "full_attention": "attention"}
+        section["layer_types"] = [names.get(name, name) for name in section["layer_types"]]
+
+
+def _version_4_rope(rope: Json) -> Json:
+    scaling = {key: value for key, value in rope.items() if key not in _ROPE_SCALARS}
+    is_default = all(value == "default" for value in scaling.values())
+    scalars = {key: rope[key] for key in _ROPE_SCALARS if key in rope}
+    return scalars | {"rope_scaling": None if is_default else scaling}

@@ -1,0 +1,48 @@
+"""Presents the text model of a multimodal checkpoint as a causal language model."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from copy import deepcopy
+from typing import Any
+
+from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
+
+_EQUIVALENTS: dict[str, tuple[str, dict[str, Any]]] = {
+    "qwen3_vl_moe_text": ("qwen3_moe", {"norm_topk_prob": True}),
+    "glm4v_moe_text": ("glm4_moe", {"use_qk_norm": False}),
+}
+"""For text models without a causal LM class: the family and settings that compute the same function. On text, all
+axes of multimodal RoPE have the same position, which reduces it to ordinary RoPE."""
+
+
+def text_config(config: Any) -> Any:
+    """The causal LM configuration for the text model of a multimodal configuration.
+
+    Raises:
+        ValueError: transformers has no such class.
+    """
+    text = deepcopy(config.text_config)
+    if text.model_type in _EQUIVALENTS:
+        name, settings = _EQUIVALENTS[text.model_type]
+        family = CONFIG_MAPPING[name]
+        names = (*inspect.signature(family).parameters, "head_dim")
+        fields = {field: getattr(text, field) for field in names if hasattr(text, field)}
+        fields["rope_parameters"] = {
+            key: value for key, value in text.rope_parameters.items() if "mrope" not in key
+        }
+        text = family(**fields | settings)
+    if type(text) not in MODEL_FOR_CAUSAL_LM_MAPPING:
+        raise ValueError(
+            f"transformers has no causal language model for the text model of {config.model_type}; "
+            "use a text-only release"
+        )
+    if hasattr(config, "tie_word_embeddings"):  # the outer model owns the head
+        text.tie_word_embeddings = config.tie_word_embeddings
+    return text
+
+
+def text_key(key: str) -> str:
+    """The key that a tensor of a multimodal checkpoint would have in a text-only checkpoint."""
+    return re.sub(r"^(model\.)?language_model\.", r"\1", key)

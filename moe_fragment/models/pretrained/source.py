@@ -1,0 +1,83 @@
+"""Locates the files of a pretrained model, in a directory or at one revision of a hub repository."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from transformers import PreTrainedConfig
+from transformers.utils import (
+    CONFIG_NAME,
+    SAFE_WEIGHTS_INDEX_NAME,
+    SAFE_WEIGHTS_NAME,
+    WEIGHTS_INDEX_NAME,
+    WEIGHTS_NAME,
+)
+from transformers.utils.hub import cached_file, cached_files
+
+_WEIGHT_FILES = (SAFE_WEIGHTS_NAME, SAFE_WEIGHTS_INDEX_NAME, WEIGHTS_NAME, WEIGHTS_INDEX_NAME)
+
+
+@dataclass(frozen=True)
+class Source:
+    """The files of a pretrained model. Hub files are downloaded on first use."""
+
+    name: str
+    """Hub name or absolute path."""
+    revision: str | None
+    """Commit hash on the hub; None for a directory."""
+    directory: Path
+    """The directory itself, or the snapshot in the hub cache."""
+
+    @staticmethod
+    def locate(name: str, revision: str | None = None) -> Source:
+        """Resolve a directory or hub name; at most `config.json` is downloaded."""
+        path = Path(name)
+        if not path.is_dir() and (path.is_absolute() or name.startswith(".")):
+            raise FileNotFoundError("no such directory")
+        config = cached_file(name, CONFIG_NAME, revision=revision)
+        if config is None:
+            raise FileNotFoundError(
+                f"{CONFIG_NAME} is missing; an adapter must first be merged into its base"
+            )
+        if path.is_dir():
+            return Source(str(path.resolve()), None, path.resolve())
+        snapshot = Path(config).parent
+        return Source(name, snapshot.name, snapshot)
+
+    def read_config(self) -> dict[str, Any]:
+        """The content of `config.json`, without defaults or renamed keys."""
+        return dict(PreTrainedConfig.get_config_dict(self.directory)[0])
+
+    def find(self, file: str, *, download: bool = True) -> Path | None:
+        """The local path of a file, or None if the model has no such file."""
+        path = self.directory / file
+        if download and self.revision and not path.is_file():
+            cached_file(self.name, file, revision=self.revision, _raise_exceptions_for_missing_entries=False)
+        return path if path.is_file() else None
+
+    def weight_files(self, *, download: bool = True) -> list[Path]:
+        """The weight files that transformers would load. Without `download`, files may be missing."""
+        explicit = self.read_config().get("transformers_weights")
+        for name in [explicit] if explicit else _WEIGHT_FILES:
+            if (path := self.find(name, download=download)) is None:
+                continue
+            if path.suffix != ".json":
+                return [path]
+            shards = sorted(set(json.loads(path.read_bytes())["weight_map"].values()))
+            if download:
+                cached_files(self.name, shards, revision=self.revision)
+            return [self.directory / shard for shard in shards]
+        if download:
+            raise FileNotFoundError(f"found neither {SAFE_WEIGHTS_NAME} nor {WEIGHTS_NAME}")
+        return []
+
+    @property
+    def needs_download(self) -> bool:
+        """Whether reading the weights would start a download."""
+        if self.revision is None:
+            return False
+        files = self.weight_files(download=False)
+        return not files or not all(path.is_file() for path in files)

@@ -1,0 +1,114 @@
+"""Ties a run to its base model.
+
+Checkpoints omit frozen weights, and exports copy from the base whatever training did not change. A run is therefore
+valid only with the base weights and the LoRA and freezing settings that it started with.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from moe_fragment.directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.settings.model import ModelConfig
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.checkpoint import BaseRecord, Manifest
+from moe_fragment.train.pretrained import Pretrained
+
+
+def open_base(recipe: Recipe) -> Pretrained | None:
+    """The recipe's pretrained model. Once the run has a checkpoint, a hub model is pinned to its recorded revision."""
+    name = recipe.model.pretrained
+    if not name:
+        return None
+    for _, manifest in _latest_manifests(recipe):
+        revision = manifest.base.revision if manifest.base and manifest.base.name == name else None
+        return Pretrained(
+            name, recipe.model.config, revision=revision, legacy_layout=manifest.has_legacy_layout
+        )
+    return Pretrained(name, recipe.model.config)
+
+
+def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
+    """What a checkpoint records about its base model."""
+    return BaseRecord(
+        name=base.source.name,
+        revision=base.source.revision,
+        fingerprint=base.fingerprint,
+        dtype=str(base.dtype).removeprefix("torch."),
+        overrides=base.overrides,
+        lora=None if config.lora is None else config.lora.model_dump(mode="json"),
+        freeze=list(config.freeze),
+        legacy_layout=base.legacy_layout,
+    )
+
+
+def base_facts(recipe: Recipe) -> dict[str, Any]:
+    """What joining clusters compare: the base model's content, in place of its path. Downloads a hub model."""
+    if (base := open_base(recipe)) is None:
+        return {}
+    config = base.config.to_dict()
+    return {
+        "recipe model.pretrained": f"weights with fingerprint {base.fingerprint}",
+        **{
+            f"{key} in the config.json of model.pretrained": json.dumps(value, sort_keys=True, default=str)
+            for key, value in config.items()
+            if key != "_name_or_path"
+        },
+    }
+
+
+def check_same_base(recipe: Recipe, base: Pretrained | None) -> None:
+    """Refuse to resume with other base weights, or with other LoRA or freezing settings.
+
+    Raises:
+        CheckpointError: names the first difference.
+    """
+    for path, manifest in _latest_manifests(recipe):
+        if difference := _difference(manifest.base, recipe.model, base):
+            raise CheckpointError(
+                f"{path}: was trained with {difference}; restore the original, or set another `name` to start a new run"
+            )
+
+
+def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained | None) -> str | None:
+    before = _settings(record.lora, record.freeze) if record else _settings(None, [])
+    now = _settings(None if config.lora is None else config.lora.model_dump(mode="json"), config.freeze)
+    for field, value in before.items():
+        if value != now.get(field):
+            return f"model.{field} {value}, but the recipe has {now.get(field)}"
+    if record is None:
+        return None
+    if base is None:
+        return f"model.pretrained {record.name!r}, but the recipe has none"
+    # A hub revision is immutable, so it needs no download to be verified.
+    is_pinned = record.revision is not None and record.revision == base.source.revision
+    if not is_pinned and base.fingerprint != record.fingerprint:
+        return (
+            f"the base model {record.name!r} (fingerprint {record.fingerprint}), but {base.name!r} has different "
+            f"weights ({base.fingerprint})"
+        )
+    return None
+
+
+def _settings(lora: dict[str, Any] | None, freeze: list[str]) -> dict[str, Any]:
+    """The settings that define the meaning of a checkpoint's tensors. Dropout and the order of lists do not."""
+    settings: dict[str, Any] = {"lora": "off" if lora is None else "on", "freeze": freeze}
+    settings |= {f"lora.{field}": value for field, value in (lora or {}).items() if field != "lora_dropout"}
+    return {
+        field: sorted(set(value)) if isinstance(value, list) else value for field, value in settings.items()
+    }
+
+
+def _latest_manifests(recipe: Recipe) -> Iterator[tuple[Path, Manifest]]:
+    """The latest readable manifest of each cluster whose run directory is on this host."""
+    for cluster in recipe.fleet().names:
+        directory = recipe.run_directory / cluster
+        for step in reversed(saved_steps(directory)):
+            path = checkpoint_path(directory, step)
+            with suppress(CheckpointError):  # resuming reports damaged checkpoints
+                yield path, Manifest.from_json(read_manifest(path)[0], str(path))
+                break
