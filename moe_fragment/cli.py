@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import sys
-from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
@@ -18,12 +17,12 @@ from moe_fragment.commands import (
     Quiet,
     Run,
     print_json,
-    run_directories,
     shipped_or_file,
 )
 from moe_fragment.commands.collect import collect
 from moe_fragment.commands.diagnose import diagnose
 from moe_fragment.commands.doctor import doctor
+from moe_fragment.commands.export import export, export_command, path_argument
 from moe_fragment.commands.init import init
 from moe_fragment.commands.join import join
 from moe_fragment.commands.notebooks import notebooks
@@ -44,13 +43,6 @@ app = typer.Typer(
 
 _INTERRUPTED = 130
 """What typer makes of a KeyboardInterrupt."""
-
-
-class Dtype(StrEnum):
-    """Number formats of exported weights."""
-
-    fp32 = "fp32"
-    bf16 = "bf16"
 
 
 def _print_version(wanted: bool) -> None:
@@ -161,9 +153,9 @@ def launch(
     run = outcome["run_dir"]
     print_report(summarise(run))
     if outcome["elsewhere"]:
-        print(f"next: moe-fragment collect {shlex.join([str(recipe), *(overrides or [])])}")
+        print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *(overrides or [])])}")
     else:
-        print(f"next: moe-fragment export {run} --out exports/{Path(run).name}")
+        print(f"next: {export_command(run)}")
 
 
 def _launch_elsewhere(recipe: Path, overrides: list[str], *, ends: bool, as_json: bool, quiet: bool) -> None:
@@ -308,48 +300,6 @@ def report(
         print_json(summary)
     else:
         print_report(summary)
-
-
-def export(
-    run: Annotated[
-        Path,
-        typer.Argument(
-            metavar="RUN",
-            help="Run directory with one directory per cluster.",
-            autocompletion=run_directories,
-        ),
-    ],
-    out: Annotated[
-        Path, typer.Option(metavar="DIRECTORY", help="Where to write it; must be empty or not exist.")
-    ],
-    step: Annotated[
-        int | None,
-        typer.Option(metavar="STEP", help="Which checkpoint; default the newest all clusters have."),
-    ] = None,
-    dtype: Annotated[Dtype, typer.Option(help="Number format of the weights.")] = Dtype.fp32,
-    as_json: Json = False,
-) -> None:
-    """Write a trained model for plain transformers.
-
-    \b
-      moe-fragment export runs/demo --out exports/demo
-    """
-    with heavy_imports():
-        import torch
-
-        from moe_fragment.train.export import export as write
-        from moe_fragment.train.export import summary
-
-    dtypes = {Dtype.fp32: torch.float32, Dtype.bf16: torch.bfloat16}
-    exported = write(run, out, step=step, dtype=dtypes[dtype])
-    if as_json:
-        print_json(summary(exported))
-        return
-    print(
-        f"wrote step {exported.step} to {exported.path}; it opens as {exported.architecture} in plain transformers"
-    )
-    if exported.needs_moe_fragment:
-        print(f"  after `import moe_fragment`: {exported.why}")
 
 
 for _command in (

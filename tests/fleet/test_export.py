@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from peft import PeftModel
 from safetensors.torch import load_file, save_file
 from transformers import (
     AutoConfig,
@@ -22,11 +23,13 @@ from transformers import (
 
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.directory import read_manifest, write_manifest
+from moe_fragment.fabric import OK
 from moe_fragment.train.checkpoint import CheckpointError, checkpoint_path
 from moe_fragment.train.export import export, open_checkpoints, whole_state
 from moe_fragment.train.pretrained import GENERATION
-from tests.fleet.harness import Fleets
-from tests.train.runs import recipe_for, train
+from tests.fleet.harness import Fleets, Rank
+from tests.train import published
+from tests.train.runs import recipe_for, refused, run_on, train
 
 CHAT = {
     "eos_token_id": [257, 10],
@@ -225,6 +228,37 @@ def test_what_cannot_be_exported(runs: Path, tmp_path: Path) -> None:
     assert export(tmp_path / "run", tmp_path / "older").step == 2
     alter(checkpoint_path(tmp_path / "run" / "bob", 2), "weight|model.norm.weight|0")
     refuse("clusters ada and bob hold different copies of model.norm.weight")
+
+
+def train_and_predict(rank: Rank, recipe: dict[str, Any]) -> torch.Tensor:
+    """Case: train, and return the logits of the distributed model."""
+    with run_on(rank, recipe) as run:
+        run.train()
+        engine = run.trained.stepper.engine
+        with rank.fabric.meeting(run.position.step) as meeting:
+            engine.fragmented.reach(meeting.present)
+            logits = published.logits(engine.module.eval())
+            meeting.decide(OK, [0.0])
+        return logits
+
+
+@pytest.mark.parametrize("family", ["qwen3_vl_moe", pytest.param("qwen3_5_moe", marks=pytest.mark.slow)])
+def test_lora_exports_compute_what_the_fleet_trained(fleets: Fleets, tmp_path: Path, family: str) -> None:
+    base, run = published.publish(tmp_path / "base", family), tmp_path / "run"
+    recipe = published.finetune_recipe(tmp_path, base, lora={"r": 4})
+    trained = fleets(2, 1).run(train_and_predict, recipe)[0][0]
+    assert (trained - published.logits(published.load_plain(base))).abs().max() > 0.1
+    merged = published.load_plain(export(run, tmp_path / "merged").path)
+    adapter = export(run, tmp_path / "adapter", adapter=True).path
+    for model in (merged, PeftModel.from_pretrained(published.load_plain(base), adapter)):
+        torch.testing.assert_close(published.logits(model), trained, atol=2e-4, rtol=0)
+
+    recipe["train"]["steps"] = 3
+    assert fleets(2, 1).run(train, recipe)[0][0] == 2
+    before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
+    recipe["model"]["lora"]["lora_alpha"] = 4
+    assert "model.lora.lora_alpha 32.0, but the recipe has 4.0" in fleets(2, 1).run(refused, recipe)[0][0]
+    assert before == {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
 
 
 def alter(path: Path, key: str) -> None:

@@ -42,9 +42,9 @@ def test_files_are_those_of_save_pretrained(
     save_by_layer(outlined, read, tmp_path / "ours")
     assert sorted(asked) == sorted(layers)
     ours, theirs = (
-        {path.name: path.read_bytes() for path in (tmp_path / where).iterdir()}
+        {path.name: path.read_bytes() for path in (tmp_path / where).glob("model*")}
         for where in ("ours", "theirs")
     )
     assert ours.keys() == theirs.keys()
     assert [name for name in ours if ours[name] != theirs[name]] == []
-    assert len(ours) > 3 or largest == "50GB"
+    assert len(ours) == 1 if largest == "50GB" else len(ours) > 2

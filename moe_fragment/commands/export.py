@@ -1,0 +1,93 @@
+"""`moe-fragment export`: a trained model or LoRA adapter in the format that other tools load."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from moe_fragment.commands import Json, print_json, run_directories
+from moe_fragment.heavy import heavy_imports
+
+
+class Dtype(StrEnum):
+    """Data types of exported weights."""
+
+    auto = "auto"
+    fp32 = "fp32"
+    bf16 = "bf16"
+
+
+def export(
+    run: Annotated[
+        Path,
+        typer.Argument(
+            metavar="RUN",
+            help="Run directory with one directory per cluster.",
+            autocompletion=run_directories,
+        ),
+    ],
+    out: Annotated[
+        Path, typer.Option(metavar="DIRECTORY", help="Output directory; must be empty or absent.")
+    ],
+    step: Annotated[
+        int | None,
+        typer.Option(metavar="STEP", help="Checkpoint to export; default the latest that all clusters have."),
+    ] = None,
+    dtype: Annotated[
+        Dtype,
+        typer.Option(case_sensitive=False, help="Data type of the weights; auto keeps the base model's."),
+    ] = Dtype.fp32,
+    as_json: Json = False,
+    adapter: Annotated[
+        bool, typer.Option("--adapter", help="Write the LoRA adapter for peft instead of the merged model.")
+    ] = False,
+    base: Annotated[
+        str | None,
+        typer.Option(metavar="MODEL", help="Directory or hub name of the base model, if it has moved."),
+    ] = None,
+) -> None:
+    """Write a model for transformers, or an adapter for peft.
+
+    \b
+      moe-fragment export runs/demo --out exports/demo --dtype auto
+      moe-fragment export runs/finetune --out exports/adapter --adapter
+    """
+    with heavy_imports():
+        import torch
+
+        from moe_fragment.train.export import export as write
+        from moe_fragment.train.export import summary
+
+    dtypes: dict[Dtype, torch.dtype | Literal["auto"]] = {
+        Dtype.auto: "auto",
+        Dtype.fp32: torch.float32,
+        Dtype.bf16: torch.bfloat16,
+    }
+    exported = write(run, out, step=step, dtype=dtypes[dtype], adapter=adapter, base=base)
+    for warning in exported.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    if as_json:
+        print_json(summary(exported))
+        return
+    usage = "plain peft loads it on {}" if adapter else "it opens as {} in plain transformers"
+    print(f"wrote step {exported.step} to {exported.path}; {usage.format(exported.architecture)}")
+    if exported.needs_moe_fragment:
+        print(f"  after `import moe_fragment`: {exported.why}")
+    for omission in exported.left_out:
+        print(f"left out: {omission}")
+
+
+def export_command(run: str | Path) -> str:
+    """The shell command that exports this run."""
+    out = f"exports/{Path(run).name}"
+    return shlex.join(["moe-fragment", "export", path_argument(run), "--out", out, "--dtype", "auto"])
+
+
+def path_argument(path: str | Path) -> str:
+    """A path that a command cannot mistake for an option."""
+    return f"./{path}" if str(path).startswith("-") else str(path)
