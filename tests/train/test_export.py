@@ -102,7 +102,9 @@ def test_text_model_is_trained_and_vision_tower_is_kept(family: str) -> None:
     "family", sorted(set(families()) - {"dbrx", "doge", "ergo", "jetmoe", "llama4_text"})
 )
 def test_every_family_keeps_its_layout(family: str) -> None:
-    publish(BASE, family, **({"vocab_size_per_layer_input": 264} if family == "gemma4_text" else {}))
+    sizes = {"vocab_size_per_layer_input": 264} if family == "gemma4_text" else {}
+    sizes |= {"unpadded_vocab_size": 260} if family.startswith("inkling2") else {}
+    publish(BASE, family, **sizes)
     trained = finetune(HOME, BASE)
     assert not [
         omission for omission in export(RUN, OUT, dtype="auto").left_out if "tokenizer" not in omission
