@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from moe_fragment.commands import Json, Overrides, Quiet, print_json, shipped_or_file
+from moe_fragment.commands.export import export_command
 
 
 def collect(
@@ -47,6 +47,6 @@ def collect(
     run = outcome["run_dir"]
     print(f"copied {format_size(outcome['bytes'])} of {len(outcome['clusters'])} clusters to {run}")
     if outcome["step"]:
-        print("next:", shlex.join(["moe-fragment", "export", str(run), "--out", f"exports/{Path(run).name}"]))
+        print(f"next: {export_command(run)}")
     else:
         print("the clusters have no checkpoint in common yet")

@@ -7,6 +7,7 @@ import platform
 from typing import Any
 
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.base_model import base_facts
 
 _VERSIONS = ("moe_fragment", "torch", "transformers", "deepspeed")
 
@@ -20,5 +21,6 @@ def joining_facts(recipe: Recipe, data: str) -> dict[str, Any]:
     return {
         **recipe.facts(),
         **{f"version of {name}": version for name, version in versions.items()},
+        **base_facts(recipe),
         f"data (it depends on Python's version, here {platform.python_version()})": data,
     }

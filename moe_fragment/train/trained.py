@@ -12,6 +12,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.rows import ROW_LEVELS
 from moe_fragment.train.balance import balance_of
+from moe_fragment.train.base_model import open_base, record_base
 from moe_fragment.train.chain.cut import Cut
 from moe_fragment.train.chain.cutting import agree
 from moe_fragment.train.engine import build_engine
@@ -38,7 +39,10 @@ class Trained:
     def __init__(self, recipe: Recipe, place: Place, data: ClusterData, fabric: Fabric) -> None:
         self._recipe, self._place, self._data, self._fabric = recipe, place, data, fabric
         topology, train = recipe.fleet(), recipe.train
-        model, weights = draft_model(recipe.model, data.tokenizer)
+        base = open_base(recipe)
+        self.base = None if base is None else record_base(base, recipe.model)
+        """See `Manifest.base`."""
+        model, weights = draft_model(recipe.model, data.tokenizer, base)
         if (adapters := select_trainable(model, recipe.model)) is not None:
             weights = AdaptedWeights(weights, adapters, recipe.model.seed)
         frozen_routers = recipe.model.is_partly_frozen and not has_trainable_routers(model)
@@ -58,7 +62,9 @@ class Trained:
                 ]
         self.configuration = model.config.to_dict()
         """The model's configuration, as transformers has it."""
-        self.generation = generation_settings(recipe.model.pretrained)
+        self.generation = generation_settings(
+            recipe.model.pretrained, self.base.revision if self.base else None
+        )
         """The file that says how the model likes to generate, if it came with one."""
         if balance_of(model) is None and not frozen_routers:
             self.notes.append(
