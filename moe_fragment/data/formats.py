@@ -1,4 +1,4 @@
-"""The documents in a file: the text column of a table, or the whole of anything else.
+"""File readers: the text column of a table, its supervised rows, or the whole of any other file.
 
 Problem: readers that infer what a column holds turn a text such as `2020-01-01` into a date and stop where a later
 row has one field more.
@@ -8,25 +8,25 @@ is held as a whole. A row without text is a fault, unless it says so with null.
 
 from __future__ import annotations
 
-import csv
 import difflib
 import io
 import itertools
 import json
 import re
-import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import IO, Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from moe_fragment.data.delimited import find_header, read_cells
 from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, refuse_known
+from moe_fragment.data.rows import COLUMNS, column_name, detect_format, without_nulls
 
 _BATCH_CHARACTERS = 8_000_000
 _BATCH_ROWS = 10_000
-_SEPARATORS = ",;\t|"
+_NEXT_ENTRY = re.compile(r"[^\s,]")
 _SOMETHING = re.compile(r"\S")
 
 
@@ -54,6 +54,56 @@ def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
         raise NotText(f"has no text under {column!r}: it is empty in all {rows} rows")
 
 
+def read_rows(file: TextFile) -> Iterator[pa.Array]:
+    """Yield the supervised rows of a table in batches. Each is the JSON text of its location and its contents.
+
+    Raises:
+        NotText: the file is unreadable or not a table.
+    """
+    return _grouped(
+        json.dumps([f"{file.name} {location}", row], ensure_ascii=False, default=str)
+        for location, row in _rows(file)
+    )
+
+
+def read_columns(file: TextFile, text_column: str) -> list[str] | None:
+    """Return the column names of a table (in JSON: of its first row), or None if there is no table or no row."""
+    if file.ending in _BINARY:
+        return next(
+            (batch.schema.names for batch in _record_batches(file, lambda schema: schema.names)), None
+        )
+    if file.ending in _SEPARATED:
+        header = find_header(file, lambda names: text_column in names or bool(detect_format(names)))
+        return header.names if header else None
+    if file.ending in _JSON:
+        with file.open_text() as stream:
+            for _, _, row in _json_rows(stream, text_column, file.ending == ".json"):
+                return list(row) if isinstance(row, dict) else [text_column]
+    return None
+
+
+def _rows(file: TextFile) -> Iterator[tuple[str, Any]]:
+    if file.ending in _BINARY:
+        batches = _record_batches(
+            file, lambda schema: [name for name in schema.names if column_name(name) in COLUMNS]
+        )
+        for number, row in enumerate((row for batch in batches for row in batch.to_pylist()), start=1):
+            yield f"row {number}", without_nulls(row)
+    elif file.ending in _JSON:
+        with file.open_text() as stream:
+            for unit, number, row in _json_rows(stream, "text", file.ending == ".json"):
+                yield f"{unit} {number}", row
+    elif file.ending not in _SEPARATED:
+        raise NotText("is not a table of examples; select the JSON, CSV, Parquet or Arrow files with a glob")
+    elif header := find_header(file, lambda names: bool(detect_format(names))):
+        names = list(map(column_name, header.names))
+        if repeated := [name for name in names if name in COLUMNS and names.count(name) > 1]:
+            raise NotText(f"has {names.count(repeated[0])} columns called {repeated[0]!r}")
+        for line, cells in read_cells(file, header, skip_spaces=header.is_spaced):
+            if "".join(cells).strip() and cells != header.names:
+                yield f"line {line}", dict(zip(names, cells, strict=False))
+
+
 def no_text(column: str, kinds: Mapping[str, str]) -> str:
     """Why `column` is not it, with the columns there are and the one that was most likely meant.
 
@@ -66,9 +116,13 @@ def no_text(column: str, kinds: Mapping[str, str]) -> str:
     there = ", ".join(f"{name!r} ({kind})" for name, kind in itertools.islice(kinds.items(), 20))
     names = {name.casefold(): name for name, kind in kinds.items() if kind == "text" and name != column}
     near = difflib.get_close_matches(column.casefold(), names, n=1) or (
-        list(names) if len(names) == 1 else []
+        list(names) if len(names) == 1 and "id" not in names else []
     )
     hint = f"is it 'text_column: {names[near[0]]}'?" if near else "'text_column' says where the text is"
+    if detected := detect_format(kinds):
+        hint = f"to train on these rows, give them a domain with 'format: {detected}' and no 'text_column'"
+    elif not near:
+        hint += ", and fine-tuning needs messages, conversations, instruction/output, prompt/completion or input_ids"
     return f"no text under {column!r}, only {there}; {hint}"
 
 
@@ -88,6 +142,20 @@ def _kind(of: pa.DataType) -> str:
 
 
 def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
+    def select(schema: pa.Schema) -> list[str]:
+        kinds = arrow_kinds(schema)
+        if schema.names.count(column) > 1:
+            raise NotText(f"has {schema.names.count(column)} columns called {column!r}")
+        if kinds.get(column) not in ("text", "null"):
+            raise NotText(f"has {no_text(column, kinds)}")
+        return [column]
+
+    for batch in _record_batches(file, select):
+        yield pc.cast(batch.column(column), pa.large_string())
+
+
+def _record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) -> Iterator[pa.RecordBatch]:
+    """Yield the columns that `select` chooses from the schema of a Parquet or Arrow file."""
     with file.open_bytes() as stream:
         # Both formats are read from their end; a compressed stream cannot be.
         plain = isinstance(stream, io.BufferedReader) and isinstance(stream.raw, io.FileIO)
@@ -98,7 +166,7 @@ def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
             if head.startswith(b"PAR1"):
                 table = pq.ParquetFile(source)
                 schema = table.schema_arrow
-                batches = table.iter_batches(batch_size=256, columns=[column])
+                batches = table.iter_batches(batch_size=256, columns=select(schema))
             elif head.startswith(b"ARROW1"):
                 table = pa.ipc.open_file(source)
                 schema = table.schema
@@ -107,13 +175,11 @@ def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
                 refuse_known(head)
                 batches = pa.ipc.open_stream(source)
                 schema = batches.schema
-            kinds = arrow_kinds(schema)
-            if schema.names.count(column) > 1:
-                raise NotText(f"has {schema.names.count(column)} columns called {column!r}")
-            if kinds.get(column) not in ("text", "null"):
-                raise NotText(f"has {no_text(column, kinds)}")
+            columns = select(schema)
             for batch in batches:
-                yield pc.cast(batch.column(batch.schema.get_field_index(column)), pa.large_string())
+                yield batch.select(
+                    [index for index, name in enumerate(batch.schema.names) if name in columns]
+                )
         except pa.ArrowException as error:
             raise NotText(f"is not readable {file.ending[1:]} ({_first_line(error)})") from None
 
@@ -124,7 +190,7 @@ def _plain(file: TextFile, column: str) -> Iterator[str | None]:
             for unit, number, row in _json_rows(stream, column, file.ending == ".json"):
                 yield _text_of(row, column, f"{unit} {number}")
         elif file.ending in _SEPARATED:
-            yield from _separated(stream, column, "\t" if file.ending != ".csv" else ",")
+            yield from _separated(file, column)
         else:
             yield stream.read()
 
@@ -183,62 +249,50 @@ def _one_json(text: str, column: str) -> Iterator[tuple[str, int, Any]]:
             value, place = decoder.raw_decode(text, start)
         except json.JSONDecodeError as error:
             raise NotText(f"line {error.lineno}: not JSON ({error.msg})") from None
-        yield from _unwrapped(value, column, line)
+        if isinstance(value, list):
+            for number, (row, offset) in enumerate(
+                zip(value, _entry_lines(text, start), strict=False), start=1
+            ):
+                yield f"line {line + offset}, entry", number, row
+        else:
+            yield from _unwrapped(value, column, line)
         line += text.count("\n", start, place)
+
+
+def _entry_lines(text: str, start: int) -> Iterator[int]:
+    """Yield how many lines each entry lies below the opening bracket, at `start`, of a valid JSON array."""
+    decoder, end, lines = json.JSONDecoder(), start + 1, 0
+    while (entry := _NEXT_ENTRY.search(text, end)) and entry[0] != "]":
+        lines += text.count("\n", start, entry.start())
+        yield lines
+        start = entry.start()
+        _, end = decoder.raw_decode(text, start)
 
 
 def _unwrapped(value: Any, column: str, line: int) -> Iterator[tuple[str, int, Any]]:
     """The rows of an array or of an object around one; anything else is a row."""
     if isinstance(value, dict) and column not in value:
         lists = [inner for inner in value.values() if isinstance(inner, list)]
-        value = lists[0] if len(lists) == 1 else value
+        first = lists[0][0] if len(lists) == 1 and lists[0] else None
+        has_rows = isinstance(first, dict) and (column in first or detect_format(first))
+        if len(lists) == 1 and (has_rows or not detect_format(value)):
+            value = lists[0]
     if isinstance(value, list):
         yield from (("entry", number, row) for number, row in enumerate(value, start=1))
     else:
         yield "line", line, value
 
 
-def _separated(stream: IO[str], column: str, usual: str) -> Iterator[str | None]:
-    csv.field_size_limit(sys.maxsize)  # a document is longer than what the module takes for a cell
-    lines = iter(stream)
-    skipped = 0
-    header = next(lines, "")
-    # Spreadsheets are told the separator in a line of its own.
-    while header and (not header.strip() or header.lower().startswith("sep=")):
-        skipped += 1
-        header = next(lines, "")
-    if not header:
+def _separated(file: TextFile, column: str) -> Iterator[str | None]:
+    header = find_header(file, lambda names: column in names)
+    if header is None:
         return
-    separators = sorted(_SEPARATORS, key=lambda separator: separator != usual)
-    headers = {separator: _cells(header, separator) for separator in separators}
-    separator = max(separators, key=lambda separator: (column in headers[separator], len(headers[separator])))
-    names = headers[separator]
-    if names.count(column) != 1:
-        count = names.count(column)
+    if (count := header.names.count(column)) != 1:
         several = f"{count} columns called {column!r}"
-        raise NotText(f"has {several if count else no_text(column, dict.fromkeys(names, 'text'))}")
-    place = names.index(column)
-    if len(names) == 1:  # nothing says what would separate columns, and everything else is text
-        separator = "\x1f"
-    rows = csv.reader(itertools.chain([header], lines), delimiter=separator, strict=True)
-    line = skipped + 2
-    try:
-        next(rows)
-        for row in rows:
-            if (len(row) < len(names) and "".join(row).strip()) or any(row[len(names) :]):
-                raise NotText(
-                    f"line {line}: {len(row)} cells where the header has {len(names)}; "
-                    f"text with {separator!r} or a line break in it needs quotes around it"
-                )
-            if row:
-                yield row[place] if place < len(row) else None
-            line = skipped + rows.line_num + 1
-    except csv.Error as error:
-        raise NotText(f"line {line}: quotes do not match ({error})") from None
-
-
-def _cells(header: str, separator: str) -> list[str]:
-    return [name.strip() for name in next(csv.reader([header], delimiter=separator))]
+        raise NotText(f"has {several if count else no_text(column, dict.fromkeys(header.names, 'text'))}")
+    place = header.names.index(column)
+    for _, cells in read_cells(file, header):
+        yield cells[place] if place < len(cells) else None
 
 
 def _grouped(texts: Iterable[str | None]) -> Iterator[pa.Array]:

@@ -2,11 +2,9 @@
 
 Problem: clusters share no file system and may be killed at any step, yet the data of a run must be the same
 whoever reads it, never overlap between clusters, and resume from one integer.
-Method: documents are tokenised once, joined with an end-of-text token between them and cut into sequences.
-The tail of every domain is held out; the rest is dealt out to the clusters. Sample j of a cluster is a pure
-function of (seed, cluster, j): a fixed schedule says which domain, a seeded permutation per epoch says which
-sequence. How many ranks a cluster has does not enter.
-What it does not do: keep documents apart inside a sequence, or balance clusters with unequal shares.
+Method: a cluster opens only the domains that it reads (`domains.py`). The training sequences of a domain are divided
+among the clusters that train on it. Sample j of a cluster is a pure function of (seed, cluster, j): a fixed schedule
+selects the domain, and a seeded permutation per epoch selects the sequence.
 
 S sequence length.
 """
@@ -15,37 +13,50 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from functools import lru_cache
-from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 import torch
-from datasets import Dataset
 from transformers import PreTrainedTokenizerBase
 
-from moe_fragment.data.corpus import BUILTIN, stable_hash
-from moe_fragment.data.shared_cache import cache_folder
-from moe_fragment.data.text_source import file_documents, hub_documents
-from moe_fragment.data.token_cache import stored_fingerprint, stored_tokens
-from moe_fragment.data.tokenizer import load_tokenizer, tokenizer_fingerprint
-from moe_fragment.schema import ConfigError
-from moe_fragment.settings.data import DataConfig, DomainConfig
+from moe_fragment.data.batch import TOKEN_BITS, Batch, Layout
+from moe_fragment.data.chat import default_template
+from moe_fragment.data.corpus import stable_hash
+from moe_fragment.data.domains import ExampleDomain, TextDomain, open_domain, permutation
+from moe_fragment.data.tokenizer import bos_prefix, run_tokenizer, tokenizer_fingerprint
+from moe_fragment.settings.data import DataConfig
+from moe_fragment.settings.epochs import DomainRecord
 
+BOS_MARK = "bos-"
+"""Prefix of the fingerprint, and so a mark in the checkpoints, of runs whose documents start with BOS."""
 _FINEST_PERIOD = 10_000  # a schedule is held in memory: finer weights are rounded
 
 
+class HeldOut(NamedTuple):
+    """Held-out sequences that the same clusters have."""
+
+    clusters: tuple[int, ...]
+    sequences: torch.Tensor
+    """int64 [n, S + 1]; empty on other clusters."""
+
+
 class ClusterData:
-    """The sequences of one cluster, and the evaluation set that all clusters share.
+    """The training and held-out sequences of one cluster, in the encoding of `moe_fragment.data.batch`.
 
     Args:
         config: the `data` section.
         clusters: names of all clusters, in topology order.
         cluster_index: which of them this is.
         tokenizer: what `config.tokenizer` names, when it is loaded already.
+        readers: the clusters that open each domain; default `config.readers`.
+        rates: sequences per step by domain and cluster. Each domain is divided in proportion, so that all clusters
+            finish an epoch together. Default: equal parts, which do not depend on the sizes of the clusters.
+        add_bos: whether documents start with BOS if the tokenizer prepends it at inference.
+        layout: of the batches that `collate` returns.
 
     Raises:
         ConfigError: text cannot be read, is too little, or the mixture does not fit the fleet.
@@ -58,51 +69,91 @@ class ClusterData:
         cluster_index: int,
         *,
         tokenizer: PreTrainedTokenizerBase | None = None,
+        readers: Mapping[str, Sequence[str]] | None = None,
+        rates: Mapping[str, Mapping[str, Fraction]] | None = None,
+        add_bos: bool = True,
+        layout: Layout = "padded",
     ) -> None:
-        mixtures = config.mixtures(clusters)
-        self.config = config
-        self.tokenizer = tokenizer or load_tokenizer(config.tokenizer)
+        self.config, self.layout = config, layout
+        self.tokenizer = tokenizer or run_tokenizer(config)
         self.domains = tuple(config.domains)
-        self._mixtures = mixtures
-        self._packed: dict[str, _Packed] = {}
-        cache = cache_folder(config.cache_dir)
-        tokenizer_hash = tokenizer_fingerprint(self.tokenizer)
-        hashes = {}
-        for name, domain in config.domains.items():
-            try:
-                documents = _documents(name, domain, cache)
-                hashes[name] = stored_fingerprint(documents, cache)
-                path = cache / f"{stable_hash(hashes[name], tokenizer_hash)}.npy"
-                tokens = stored_tokens(name, documents, path, self.tokenizer, config.tokenizer)
-            except OSError as error:  # what is read has been explained by now
-                raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
-            self._packed[name] = _Packed(name, tokens, config, len(self._users(name)))
-        self._become(clusters[cluster_index])
-        self.fingerprint = stable_hash(
-            hashes,
-            tokenizer_hash,
-            list(mixtures.items()),
-            config.model_dump(include={"sequence_length", "eval_fraction", "eval_sequences", "seed"}),
+        self.readers = readers or config.readers(clusters)
+        self.add_bos = add_bos and bool(bos_prefix(self.tokenizer))
+        self._clusters, self._mixtures, self._users = (
+            clusters,
+            config.mixtures(clusters),
+            config.users(clusters),
         )
-        """Hash of everything that decides the samples of the fleet: clusters compare it when they join."""
+        self._unequal_rates = {
+            name: list(own.values()) for name, own in (rates or {}).items() if len(set(own.values())) > 1
+        }
+        self._tokenizer_hash = tokenizer_fingerprint(self.tokenizer)
+        cluster = clusters[cluster_index]
+        self.opened = {
+            name: open_domain(config, name, cluster, len(self._users[name]), self.tokenizer, add_bos=add_bos)
+            for name in self.domains
+            if cluster in self.readers[name]
+        }
+        self.records = {
+            name: DomainRecord(fingerprint=domain.fingerprint, sequences=domain.train)
+            for name, domain in self.opened.items()
+        }
+        """Hash and size of the opened domains. The trainer adds those that other clusters report."""
+        common = [name for name in self.domains if len(self.readers[name]) == len(clusters)]
+        self.is_site_local = len(common) < len(self.domains)
+        """Whether some cluster lacks some domain."""
+        self.facts = {
+            "data.tokenizer": self._tokenizer_hash,
+            "data.chat_template": stable_hash(self.tokenizer.chat_template),
+            **{f"data.domains.{name}": self.records[name].fingerprint for name in common},
+        }
+        """Hashes that must be equal on all clusters, by recipe field."""
+        self.uses_default_template = False
+        if any(isinstance(domain, ExampleDomain) and domain.is_templated for domain in self.opened.values()):
+            self.use_default_template()
+        self._become(cluster)
 
-    def _users(self, domain: str) -> list[str]:
-        return [cluster for cluster, weights in self._mixtures.items() if weights[domain]]
+    @property
+    def fingerprint(self) -> str:
+        """Hash of everything that determines the samples of the fleet. Checkpoints store it."""
+        fields = {"sequence_length", "eval_fraction", "eval_sequences", "seed"}
+        settings = self.config.model_dump(include=fields | {"packing"} if self.config.packing else fields)
+        if self._unequal_rates:
+            settings["rates"] = {name: list(map(str, rates)) for name, rates in self._unequal_rates.items()}
+        hashes = {name: record.fingerprint for name, record in self.records.items()}
+        digest = stable_hash(hashes, self._tokenizer_hash, list(self._mixtures.items()), settings)
+        return BOS_MARK + digest if self.add_bos else digest
+
+    def use_default_template(self) -> None:
+        """Give a tokenizer without a chat template the one that its examples were rendered with, for the export."""
+        if not self.tokenizer.chat_template:
+            self.tokenizer.chat_template = default_template(self.tokenizer)
+            self.uses_default_template = True
 
     def _become(self, cluster: str) -> None:
         self.cluster = cluster
-        self._schedule, self._drawn = mixture_schedule(list(self._mixtures[cluster].values()))
-        self._shares = {
-            name: range(users.index(cluster), packed.train, len(users))
-            for name, packed in self._packed.items()
-            if cluster in (users := self._users(name))
-        }
+        self._shares = {name: self._share(name) for name in self.domains if cluster in self._users[name]}
+        if self._shares:
+            self._schedule, self._drawn = mixture_schedule(list(self._mixtures[cluster].values()))
+
+    def _share(self, name: str) -> range | npt.NDArray[np.int64]:
+        """Return the indices of this cluster's training sequences in a domain."""
+        users, size = self._users[name], self.opened[name].train
+        if name in self._unequal_rates:
+            owners, _ = mixture_schedule(self._unequal_rates[name])
+            if len(share := np.flatnonzero(np.resize(owners == users.index(self.cluster), size))):
+                return share
+        return range(users.index(self.cluster), size, len(users))
 
     def of(self, cluster: str) -> ClusterData:
-        """The sequences of another cluster of the fleet; nothing is read again."""
+        """Return the sequences of another cluster, whose domains this one must have opened."""
         other = copy.copy(self)
         other._become(cluster)
         return other
+
+    def collate(self, sequences: torch.Tensor) -> Batch:
+        """Return the micro-batch of these sequences."""
+        return Batch.of(sequences, self.tokenizer.eos_token_id, self.layout)
 
     def sequences(self, start: int, count: int) -> torch.Tensor:
         """Samples `start` to `start + count - 1` of this cluster: int64 [count, S + 1].
@@ -114,7 +165,7 @@ class ClusterData:
         rows = np.empty((count, self.config.sequence_length + 1), dtype=np.int64)
         for row, sample in enumerate(range(start, start + count)):
             name, index = self.locate(sample)
-            rows[row] = self._packed[name].rows[index]
+            rows[row] = self.opened[name].sequence(index)
         return torch.from_numpy(rows)
 
     def locate(self, sample: int) -> tuple[str, int]:
@@ -127,15 +178,27 @@ class ClusterData:
             cycle * int(self._drawn[-1, which]) + int(self._drawn[place, which]), len(share)
         )
         order = _permutation(self.config.seed, self.cluster, name, epoch, len(share))
-        return name, share[int(order[position])]
+        return name, int(share[int(order[position])])
 
     def evaluation(self, domain: str | None = None) -> torch.Tensor:
-        """The held-out sequences, the same on every cluster, of one domain or of all: int64 [n, S + 1]."""
-        if domain is not None and domain not in self._packed:
-            raise ValueError(f"domain: {domain!r} is not one of {', '.join(self.domains)}")
-        names = self.domains if domain is None else (domain,)
-        parts = [self._packed[name].evaluation(self.config.eval_sequences) for name in names]
-        return torch.from_numpy(np.concatenate(parts))
+        """Return the held-out sequences of one domain, or of all that this cluster has: int64 [n, S + 1]."""
+        if domain is not None and domain not in self.opened:
+            raise ValueError(f"domain: {domain!r} is not one of {', '.join(self.opened)}")
+        return self._evaluation(self.domains if domain is None else (domain,))
+
+    def held_out(self) -> list[HeldOut]:
+        """Return the fleet's held-out data, grouped by the clusters that have it, in the same order everywhere."""
+        groups: dict[tuple[int, ...], list[str]] = {}
+        for name in self.domains:
+            groups.setdefault(tuple(map(self._clusters.index, self.readers[name])), []).append(name)
+        return [HeldOut(clusters, self._evaluation(names)) for clusters, names in sorted(groups.items())]
+
+    def _evaluation(self, names: Sequence[str]) -> torch.Tensor:
+        empty = np.empty((0, self.config.sequence_length + 1), dtype=np.int64)
+        parts = [
+            self.opened[name].evaluation(self.config.eval_sequences) for name in names if name in self.opened
+        ]
+        return torch.from_numpy(np.concatenate([empty, *parts]))
 
     def unigram_entropy(self) -> float:
         """Loss (nats per token) that a model knowing only token frequencies reaches on the evaluation set.
@@ -145,37 +208,23 @@ class ClusterData:
         """
         vocabulary = len(self.tokenizer)
         frequencies = np.zeros(vocabulary)
-        for name, packed in self._packed.items():
-            shares = [weights[name] / sum(weights.values()) for weights in self._mixtures.values()]
+        for name, packed in self.opened.items():
+            if not isinstance(packed, TextDomain):
+                raise ValueError(f"the unigram entropy is defined for plain text, but {name!r} has examples")
+            shares = [
+                weights[name] / sum(weights.values())
+                for weights in self._mixtures.values()
+                if any(weights.values())
+            ]
             counts = np.bincount(packed.rows[: packed.train].reshape(-1), minlength=vocabulary) + 1.0
             frequencies += sum(shares) / len(shares) * counts / counts.sum()
         targets = self.evaluation()[:, 1:].numpy()
-        return float(-np.log(frequencies[targets]).mean())
+        return float(-np.log(frequencies[targets[targets >= 0] & TOKEN_BITS]).mean())
 
 
-class _Packed:
-    """The sequences of one domain: training first, then what is held out."""
-
-    def __init__(self, name: str, tokens: npt.NDArray[Any], config: DataConfig, users: int) -> None:
-        width = config.sequence_length + 1
-        total = len(tokens) // width
-        self.held_out = max(1, round(total * config.eval_fraction))
-        self.train = total - self.held_out
-        if self.train < users:
-            raise ConfigError(
-                f"data.domains.{name}: too little text: {len(tokens)} tokens make {total} sequences of "
-                f"{width}; with {self.held_out} held out, none is left for some of {users} clusters"
-            )
-        self.rows = tokens[: total * width].reshape(total, width)
-
-    def evaluation(self, at_most: int) -> npt.NDArray[np.int64]:
-        count = min(at_most, self.held_out)
-        chosen = self.train + np.arange(count) * self.held_out // count
-        rows: npt.NDArray[np.int64] = self.rows[chosen].astype(np.int64)
-        return rows
-
-
-def mixture_schedule(weights: Sequence[float]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+def mixture_schedule(
+    weights: Sequence[float | Fraction],
+) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
     """A periodic order of D domains in which every start has the right mixture, to less than one sample.
 
     Tijdeman's algorithm ("The chairman assignment problem", 1980), which bounds the deviation of every domain
@@ -218,17 +267,5 @@ def mixture_schedule(weights: Sequence[float]) -> tuple[npt.NDArray[np.int64], n
 
 @lru_cache(maxsize=16)
 def _permutation(seed: int, cluster: str, domain: str, epoch: int, size: int) -> npt.NDArray[np.int64]:
-    """Order of a cluster's share in one epoch: sorts raw bits, a stream that numpy keeps across versions."""
-    bits = np.random.PCG64(int(stable_hash(seed, cluster, domain, epoch), 16)).random_raw(size)
-    return np.argsort(bits, kind="stable")
-
-
-def _documents(name: str, domain: DomainConfig, cache: Path) -> Dataset:
-    where = f"data.domains.{name}"
-    if domain.source == "builtin":
-        return BUILTIN[name]()
-    if domain.source == "hub":
-        assert domain.path is not None
-        return hub_documents(domain.path, domain.name, domain.split, domain.text_column, where, cache)
-    assert domain.files is not None
-    return file_documents(domain.files, domain.text_column, where, cache)
+    """Return the order of a cluster's share in one epoch."""
+    return permutation(size, seed, cluster, domain, epoch)

@@ -28,11 +28,14 @@ from datasets.data_files import DataFilesDict, get_data_patterns
 from tqdm import tqdm
 
 from moe_fragment.data.corpus import TEXT, stable_hash
-from moe_fragment.data.formats import arrow_kinds, no_text, read_texts
+from moe_fragment.data.formats import arrow_kinds, no_text, read_columns, read_rows, read_texts
 from moe_fragment.data.plain_text import NotText, text_files
+from moe_fragment.data.rows import COLUMNS, column_name, is_supervised
 from moe_fragment.data.shared_cache import made_once
 from moe_fragment.schema import ConfigError
 
+ROW = "located_row"
+"""The only column of supervised rows that were read from files; see `read_rows`."""
 _READING = 1  # part of the names of copies: raise it when the same file is read as other text
 _BATCH_BYTES = 8_000_000
 _END = b"\xff\xff\xff\xff\0\0\0\0"
@@ -40,19 +43,23 @@ _END = b"\xff\xff\xff\xff\0\0\0\0"
 _OURS = ("json", "csv", "text", "parquet", "arrow")  # folders of these are read like `files`
 
 
-def file_documents(pattern: str, text_column: str, where: str, cache: Path) -> Dataset:
-    """Local files, as `read_texts` reads them, in name order.
+def file_documents(
+    pattern: str, text_column: str, where: str, cache: Path, *, row_format: str = "text", field: str = "files"
+) -> Dataset:
+    """Local files, as `read_texts` or `read_rows` reads them, in name order.
 
     Args:
         pattern: a file, a folder (everything below it), or a glob, `**` included.
         text_column: column or key of the text in tables.
         where: the recipe's field, for error messages.
         cache: a folder that can be written.
+        row_format: see `DomainConfig.format`. Supervised rows are returned without a text column.
+        field: the field below `where` that gives the pattern.
 
     Raises:
         ConfigError: nothing matches, or a file cannot be read.
     """
-    where = f"{where}.files"
+    where = f"{where}.{field}"
     path = Path(pattern).expanduser()
     try:
         if _is_saved(path):
@@ -62,7 +69,37 @@ def file_documents(pattern: str, text_column: str, where: str, cache: Path) -> D
                     f"{where}: {pattern} has the splits {', '.join(saved)}: choose one with 'source: hub', "
                     "'path' and 'split'"
                 )
-            return _text_of(saved, text_column, f"{where}: {pattern}")
+            return _select_columns(saved, text_column, f"{where}: {pattern}", row_format)
+    except OSError as error:
+        raise ConfigError(f"{where}: {pattern!r} cannot be read ({error.strerror or error})") from None
+    return _copied(_matching_files(pattern, where), text_column, where, cache, row_format)
+
+
+def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: str) -> bool:
+    """Return whether `file_documents` would find supervised rows, without reading all the files."""
+    files, path = _matching_files(pattern, where), Path(pattern).expanduser()
+    if _is_saved(path):
+        files = [file for file in files if file.suffix == ".arrow"]
+    return _are_supervised(files, text_column, row_format, where)
+
+
+def _are_supervised(paths: Sequence[Path], column: str, row_format: str, where: str) -> bool:
+    """Decide by the first table among the files."""
+    for path in paths if row_format == "auto" else ():
+        name = str(path)
+        try:
+            for file in text_files(path):
+                name = file.name
+                if (columns := read_columns(file, column)) is not None:
+                    return is_supervised(columns, column, row_format, where)
+        except NotText as error:
+            raise ConfigError(f"{where}: {name} {error}") from None
+    return is_supervised((), column, row_format, where)
+
+
+def _matching_files(pattern: str, where: str) -> list[Path]:
+    path = Path(pattern).expanduser()
+    try:
         matches = [path] if path.exists() else sorted(map(Path, glob.glob(str(path), recursive=True)))
         files = [match for match in matches if match.is_file()] or [
             file for match in matches for file in _below(match)
@@ -71,11 +108,18 @@ def file_documents(pattern: str, text_column: str, where: str, cache: Path) -> D
         raise ConfigError(f"{where}: {pattern!r} cannot be read ({error.strerror or error})") from None
     if not files:
         raise ConfigError(f"{where}: no file {'in' if matches else 'matches'} {pattern!r}")
-    return _copied(files, text_column, where, cache)
+    return files
 
 
 def hub_documents(
-    path: str, name: str | None, split: str, text_column: str, where: str, cache: Path
+    path: str,
+    name: str | None,
+    split: str,
+    text_column: str,
+    where: str,
+    cache: Path,
+    *,
+    row_format: str = "text",
 ) -> Dataset:
     """A data set on the hub, one that `save_to_disk` wrote, or a folder of files with splits, reduced to its text.
 
@@ -86,6 +130,7 @@ def hub_documents(
         text_column: column that holds the text.
         where: the recipe's field, for error messages.
         cache: a folder that can be written.
+        row_format: see `DomainConfig.format`. Supervised rows are returned without a text column.
 
     Raises:
         ConfigError: it cannot be loaded, or has no such split or text column.
@@ -105,11 +150,11 @@ def hub_documents(
             saved = load_from_disk(str(folder))
             parts = saved if isinstance(saved, DatasetDict) else {_split_names(split)[0]: saved}
             whole = _part(list(parts), parts.__getitem__, split, where)
-            return _text_of(whole, text_column, f"{where}.text_column: {path!r}")
+            return _select_columns(whole, text_column, f"{where}.text_column: {path!r}", row_format)
         if folder.is_dir() and (files := _split_files(folder.absolute(), name, options)):
 
             def read(part: str) -> Dataset:
-                return _copied(files[part], text_column, f"{where}.path", cache)
+                return _copied(files[part], text_column, f"{where}.path", cache, row_format)
 
             return _part(list(files), read, split, where)
         dataset = load_dataset(str(folder) if folder.is_dir() else path, name, split=split, **options)
@@ -120,7 +165,7 @@ def hub_documents(
         reason = (str(cause).strip() or type(cause).__name__).splitlines()[0]
         place = f"; {theirs} cannot be written, and HF_HOME names another folder" if options else ""
         raise ConfigError(f"{where}: dataset {path!r} cannot be loaded ({reason}){place}") from error
-    return _text_of(dataset, text_column, f"{where}.text_column: {path!r}")
+    return _select_columns(dataset, text_column, f"{where}.text_column: {path!r}", row_format)
 
 
 def _split_files(folder: Path, name: str | None, options: dict[str, str]) -> dict[str, list[Path]]:
@@ -134,7 +179,9 @@ def _split_files(folder: Path, name: str | None, options: dict[str, str]) -> dic
     return {str(split): list(map(Path, files)) for split, files in splits.items()}
 
 
-def _text_of(dataset: Dataset, column: str, where: str) -> Dataset:
+def _select_columns(dataset: Dataset, column: str, where: str, row_format: str) -> Dataset:
+    if is_supervised(dataset.column_names, column, row_format, where):
+        return dataset.select_columns([name for name in dataset.column_names if column_name(name) in COLUMNS])
     kinds = arrow_kinds(dataset.features.arrow_schema)
     if kinds.get(column) != "text":
         raise ConfigError(f"{where} has {no_text(column, kinds)}")
@@ -158,20 +205,21 @@ def _split_names(split: str) -> list[str]:
     return [part.partition("[")[0].strip() for part in split.split("+")]
 
 
-def _copied(paths: Sequence[Path], column: str, where: str, cache: Path) -> Dataset:
-    """The text of these files, from the cache; the first who asks puts it there."""
+def _copied(paths: Sequence[Path], column: str, where: str, cache: Path, row_format: str) -> Dataset:
+    """The text or the rows of these files, from the cache; the first who asks puts it there."""
     try:
         stats = [(str(path.absolute()), path.stat()) for path in paths]
     except OSError as error:
         raise ConfigError(f"{where}: {error.filename} cannot be read ({error.strerror})") from None
     # A file's change time cannot be set, so that a copy with an old date is noticed too.
     states = [(name, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) for name, stat in stats]
-    copy = cache / f"text-{stable_hash(_READING, column, states)}.arrow"
+    copy = cache / f"text-{stable_hash(_READING, column, row_format, states)}.arrow"
 
     def make(partial: Path) -> None:
-        schema = pa.schema({TEXT: pa.large_string()})
+        supervised = _are_supervised(paths, column, row_format, where)
+        schema = pa.schema({ROW if supervised else TEXT: pa.large_string()})
         with pa.OSFile(str(partial), "wb") as file, pa.ipc.new_stream(file, schema) as writer:
-            for batch in _batches(paths, column, where):
+            for batch in _batches(paths, None if supervised else column, where):
                 writer.write_batch(pa.record_batch([batch], schema=schema))
 
     def read(copy: Path) -> Dataset:
@@ -189,8 +237,8 @@ def _copied(paths: Sequence[Path], column: str, where: str, cache: Path) -> Data
     return made_once(copy, make, read)
 
 
-def _batches(paths: Sequence[Path], column: str, where: str) -> Iterator[pa.Array]:
-    """The documents of all files; those of many small ones together, because each batch costs time later."""
+def _batches(paths: Sequence[Path], column: str | None, where: str) -> Iterator[pa.Array]:
+    """Yield a text column, or without one the supervised rows. Small files share a batch, as each costs time later."""
     waiting: list[pa.Array] = []
     size = 0
     with tqdm(desc=f"Reading {where}", unit=" documents", delay=2, mininterval=1) as progress:
@@ -199,7 +247,7 @@ def _batches(paths: Sequence[Path], column: str, where: str) -> Iterator[pa.Arra
             try:
                 for file in text_files(path):
                     name = file.name
-                    for texts in read_texts(file, column):
+                    for texts in read_rows(file) if column is None else read_texts(file, column):
                         waiting.append(texts)
                         progress.update(len(texts))
                         size += texts.nbytes

@@ -7,7 +7,7 @@ very long document is tokenised in pieces that begin where any tokenizer begins 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,19 +19,25 @@ from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.corpus import TEXT, corpus_fingerprint, stable_hash
 from moe_fragment.data.shared_cache import made_once
+from moe_fragment.data.tokenizer import working_copy
 from moe_fragment.settings.data import BYTES
 
 _PIECE_CHARACTERS = 4_000_000  # tokenizers take some 200 bytes a character
 _NEW_WORD = re.compile(r"(?<=\S\n)(?=\S)")
 
 
+def storage_key(dataset: Dataset) -> str:
+    """Return a hash that changes when a dataset or its files change, without reading them."""
+    files = [Path(file["filename"]) for file in dataset.cache_files]
+    states = [(str(file), file.stat().st_size, file.stat().st_ctime_ns) for file in files]
+    return stable_hash(dataset._fingerprint, len(dataset), states)
+
+
 def stored_fingerprint(documents: Dataset, cache: Path) -> str:
     """`corpus_fingerprint`, which reads every byte, remembered for documents that lie in files."""
-    files = [Path(file["filename"]) for file in documents.cache_files]
-    if not files:
+    if not documents.cache_files:
         return corpus_fingerprint(documents)
-    states = [(str(file), file.stat().st_size, file.stat().st_ctime_ns) for file in files]
-    note = cache / f"{stable_hash(documents._fingerprint, len(documents), states)}.corpus"
+    note = cache / f"{storage_key(documents)}.corpus"
 
     def make(partial: Path) -> None:
         partial.write_text(corpus_fingerprint(documents))
@@ -45,17 +51,23 @@ def stored_fingerprint(documents: Dataset, cache: Path) -> str:
 
 
 def stored_tokens(
-    name: str, documents: Dataset, path: Path, tokenizer: PreTrainedTokenizerBase, kind: str
+    name: str,
+    documents: Dataset,
+    path: Path,
+    tokenizer: PreTrainedTokenizerBase,
+    kind: str,
+    bos: Sequence[int] = (),
 ) -> npt.NDArray[Any]:
     """All tokens of the domain `name`, memory-mapped from `path`, with an end-of-text token after each document.
 
     Args:
         kind: what the recipe calls `tokenizer`; `bytes` needs no tokenizer to be run.
+        bos: tokens that each document starts with.
     """
 
     def make(partial: Path) -> None:
         with partial.open("wb") as file:
-            _write(file, name, documents, tokenizer, kind)
+            _write(file, name, documents, working_copy(tokenizer), kind, bos)
 
     def read(path: Path) -> npt.NDArray[Any]:
         tokens = np.load(path, mmap_mode="r")
@@ -66,7 +78,14 @@ def stored_tokens(
     return made_once(path, make, read)
 
 
-def _write(file: Any, name: str, documents: Dataset, tokenizer: PreTrainedTokenizerBase, kind: str) -> None:
+def _write(
+    file: Any,
+    name: str,
+    documents: Dataset,
+    tokenizer: PreTrainedTokenizerBase,
+    kind: str,
+    bos: Sequence[int],
+) -> None:
     width = np.dtype(np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32)
     header = {"descr": width.str, "fortran_order": False, "shape": (0,)}
     np.lib.format.write_array_header_1_0(file, header)
@@ -75,7 +94,7 @@ def _write(file: Any, name: str, documents: Dataset, tokenizer: PreTrainedTokeni
         desc=f"Tokenising {name}", total=len(documents), unit=" documents", delay=2, mininterval=1
     ) as progress:
         for batch in documents.with_format("arrow").iter(64):
-            for tokens in token_arrays(batch.column(TEXT).to_pylist(), tokenizer, kind):
+            for tokens in token_arrays(batch.column(TEXT).to_pylist(), tokenizer, kind, bos):
                 file.write(tokens.astype(width).tobytes())
             progress.update(len(batch))
     header["shape"] = ((file.tell() - start) // width.itemsize,)
@@ -85,7 +104,7 @@ def _write(file: Any, name: str, documents: Dataset, tokenizer: PreTrainedTokeni
 
 
 def token_arrays(
-    texts: Iterable[str | None], tokenizer: PreTrainedTokenizerBase, kind: str
+    texts: Iterable[str | None], tokenizer: PreTrainedTokenizerBase, kind: str, bos: Sequence[int] = ()
 ) -> Iterator[npt.NDArray[Any]]:
     """The tokens of all `texts` that are not empty, each ended by an end-of-text token, in arrays of any length."""
     documents = (text for text in texts if text)
@@ -95,11 +114,15 @@ def token_arrays(
             yield np.frombuffer(text.encode(), dtype=np.uint8)
             yield end
         return
+    is_first = True
     for group in _groups(documents):
         encoded = tokenizer([piece for piece, _ in group], add_special_tokens=False, verbose=False)[
             "input_ids"
         ]
         for tokens, (_, is_last) in zip(encoded, group, strict=True):
+            if is_first and tokens[: len(bos)] != list(bos):
+                yield np.asarray(bos)
+            is_first = is_last
             yield np.asarray(tokens, dtype=np.int64)
             if is_last:
                 yield end

@@ -6,6 +6,7 @@ of text, padding. It is made of stock parts, so an exported model's tokenizer op
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 import shutil
@@ -15,17 +16,18 @@ from typing import Any
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from moe_fragment.schema import ConfigError
-from moe_fragment.settings.data import BYTES
+from moe_fragment.schema import ConfigError, read_text
+from moe_fragment.settings.data import BYTES, DataConfig
 
 BOS, EOS, PAD = "<|bos|>", "<|eos|>", "<|pad|>"
+_SAMPLE = "The quick brown fox, 1 2 3."
 
 
-def load_tokenizer(name: str = BYTES) -> PreTrainedTokenizerBase:
+def load_tokenizer(name: str = BYTES, *, field: str = "data.tokenizer") -> PreTrainedTokenizerBase:
     """The tokenizer called `name`: `bytes`, or what `AutoTokenizer` knows (a directory or a hub name).
 
     Raises:
-        ConfigError: it cannot be loaded, or has no end-of-text token to put between documents.
+        ConfigError: it cannot be loaded, has no vocabulary, or has no end-of-text token to put between documents.
     """
     if name == BYTES:
         return byte_tokenizer()
@@ -33,10 +35,54 @@ def load_tokenizer(name: str = BYTES) -> PreTrainedTokenizerBase:
         tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(name)
     except Exception as error:  # whatever its readers raise of a damaged file
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        raise ConfigError(f"data.tokenizer: {name!r} cannot be loaded ({reason})") from None
+        raise ConfigError(f"{field}: {name!r} cannot be loaded ({reason})") from None
+    # Given only config.json, transformers builds the family's tokenizer with little more than its special tokens.
+    ordinary = tokenizer.get_vocab().keys() - set(tokenizer.all_special_tokens)
+    if len(ordinary) < 2:
+        raise ConfigError(
+            f"{field}: {name!r} has no vocabulary, so all text would be lost; copy the tokenizer files "
+            f"(tokenizer.json) there, or set {field} to a model that has them"
+        )
     if tokenizer.eos_token_id is None:
-        raise ConfigError(f"data.tokenizer: {name!r} has no end-of-text token, which separates documents")
+        raise ConfigError(f"{field}: {name!r} has no end-of-text token, which separates documents")
     return tokenizer
+
+
+def run_tokenizer(config: DataConfig) -> PreTrainedTokenizerBase:
+    """Load the tokenizer of a run, with `data.chat_template` in place of its own template.
+
+    Raises:
+        ConfigError: the tokenizer or the template cannot be loaded.
+    """
+    tokenizer = load_tokenizer(config.tokenizer)
+    if config.chat_template is None:
+        return tokenizer
+    path = Path(config.resolve(config.chat_template)).expanduser()
+    if path.is_file() or path.suffix in (".jinja", ".j2"):
+        try:
+            tokenizer.chat_template = read_text(path)
+        except ConfigError as error:
+            raise ConfigError(f"data.chat_template: {error}") from None
+    else:
+        tokenizer.chat_template = load_tokenizer(str(path), field="data.chat_template").chat_template
+    if "messages" not in str(tokenizer.chat_template):
+        raise ConfigError(
+            f"data.chat_template: {config.chat_template!r} contains no template that renders messages"
+        )
+    return tokenizer
+
+
+def bos_prefix(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Return the special tokens that the tokenizer puts before a text at inference: usually BOS, or none."""
+    tokenizer = working_copy(tokenizer)
+    plain, full = (tokenizer.encode(_SAMPLE, add_special_tokens=special) for special in (False, True))
+    return next((full[:start] for start in range(len(full)) if full[start : start + len(plain)] == plain), [])
+
+
+def working_copy(tokenizer: PreTrainedTokenizerBase) -> PreTrainedTokenizerBase:
+    """Copy a tokenizer that was saved with truncation or padding: a call resets both, and so its fingerprint."""
+    backend: Any = getattr(tokenizer, "backend_tokenizer", None)
+    return copy.deepcopy(tokenizer) if backend and (backend.truncation or backend.padding) else tokenizer
 
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:

@@ -107,6 +107,7 @@ class FragmentMoeModel(FragmentMoePreTrainedModel):
         inputs_embeds: Tensor | None = None,
         use_cache: bool | None = None,
         output_router_logits: bool | None = None,
+        token_mask: Tensor | None = None,
         **kwargs: Any,
     ) -> FragmentMoeModelOutput:
         """Run the layers.
@@ -118,6 +119,8 @@ class FragmentMoeModel(FragmentMoePreTrainedModel):
             position_ids: [B or 1, S]; default: counted on from the cache.
             cache: filled in place; use_cache makes one where none is given.
             output_router_logits: also return raw router logits, [T, E] of each MoE layer.
+            token_mask: [B, S] bool, False for padding, which counts in no router loss or load; default: from
+                attention_mask. Packed rows need it, because an attention mask turns off their isolation.
 
         Returns:
             last_hidden_state [B, S, D], cache, aux_loss (in training, or with output_router_logits), and what
@@ -146,7 +149,8 @@ class FragmentMoeModel(FragmentMoePreTrainedModel):
         # Decided here, outside the layers: under reentrant checkpointing they run without grad in a training
         # step too.
         count_load = self.training and torch.is_grad_enabled()
-        token_mask = _token_mask(attention_mask, length) if with_aux or count_load else None
+        if token_mask is None and (with_aux or count_load):
+            token_mask = _token_mask(attention_mask, length)
 
         aux_losses = []
         for layer in self.layers:

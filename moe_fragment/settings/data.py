@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import glob
+import os
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, model_validator
@@ -14,10 +17,18 @@ BYTES = "bytes"
 BUILTIN = ("prose", "code")
 """Domains of the built-in corpus."""
 Weight = Annotated[float, Field(ge=0, allow_inf_nan=False)]
+PATH_FIELDS = ("path", "files", "eval_files")
+"""Fields of a domain that may differ between sites."""
+
+
+def path_exists(pattern: str) -> bool:
+    """Return whether a path or a glob matches anything on this host."""
+    pattern = os.path.expanduser(pattern)
+    return os.path.exists(pattern) or any(glob.iglob(pattern, recursive=True))
 
 
 class DomainConfig(Section):
-    """One kind of text and where it comes from."""
+    """One dataset and where it comes from."""
 
     source: Literal["builtin", "hub", "files"] = "builtin"
     """`builtin`: the corpus every machine has (`prose` and `code`); `hub`: a data set with splits, from the hub
@@ -25,29 +36,44 @@ class DomainConfig(Section):
     weight: Weight = 1.0
     """Share of this domain, relative to the others, in clusters without a mixture of their own. Default 1:
     equal parts."""
-    path: str | None = None
+    path: str | dict[str, str] | None = None
     """Hub name of a `hub` dataset, or a local folder: of files, or as `save_to_disk` writes it; required
-    there."""
+    there. A mapping gives each cluster its own path."""
     name: str | None = None
     """Configuration of a `hub` dataset that has several. Default none."""
     split: str = "train"
     """Split of a `hub` dataset; slices such as `train[:1%]` too. Default train: most have it."""
-    files: str | None = None
+    files: str | dict[str, str] | None = None
     """A local file, a folder (everything below it) or a glob. JSON, CSV, TSV, Parquet and Arrow have a row a
-    document, any other text file is one; compressed ones too. Required with source `files`."""
+    document, any other text file is one; compressed ones too. A mapping gives the path of each cluster's copy.
+    Required with source `files`."""
+    eval_files: str | dict[str, str] | None = None
+    """Held-out data, given like `files`. Default: `data.eval_fraction` of the domain is held out."""
+    format: Literal["auto", "text", "messages", "sharegpt", "alpaca", "prompt_completion", "input_ids"] = (
+        "auto"
+    )
+    """Row format. Default auto: text if the rows have the text column, otherwise detected from their columns."""
     text_column: str = "text"
     """Column or key that holds the text, of `hub` datasets and tables. Default text, the usual."""
 
     @model_validator(mode="after")
     def _only_what_is_used(self) -> DomainConfig:
-        used = {"hub": {"path", "name", "split", "text_column"}, "files": {"files", "text_column"}}
+        rows = {"text_column", "format", "eval_files"}
+        used = {"hub": {"path", "name", "split", *rows}, "files": {"files", *rows}}
         allowed = {"source", "weight"} | used.get(self.source, set())
         for field in sorted(self.model_fields_set - allowed):
             raise FieldError(field, f"has no effect with source '{self.source}'")
         for source, field in (("hub", "path"), ("files", "files")):
             if self.source == source and not getattr(self, field):
                 raise FieldError(field, f"required with source '{source}', but not given")
+        if "text_column" in self.model_fields_set and self.format not in ("auto", "text"):
+            raise FieldError("text_column", f"has no effect with format '{self.format}'")
         return self
+
+    @property
+    def row_format(self) -> str:
+        """`format`, or `text` if a text column is named."""
+        return "text" if "text_column" in self.model_fields_set else self.format
 
 
 class DataConfig(Section):
@@ -61,18 +87,27 @@ class DataConfig(Section):
     """Name to source. Default: `prose` and `code` of the built-in corpus, so that a recipe runs anywhere."""
     mixture: dict[str, dict[str, Weight]] = Field(default_factory=dict)
     """Cluster to domain to weight, for clusters that differ from the domains' own weights; a domain left out
-    is not trained on there. Default: none differs."""
+    is not needed at that site. Default: none differs."""
     tokenizer: str = BYTES
-    """`bytes`, or a directory or hub name for `AutoTokenizer`. Default bytes: nothing to download."""
+    """`bytes`, or a directory or hub name for `AutoTokenizer`. Default: `model.pretrained`, otherwise bytes."""
+    chat_template: str | None = None
+    """A Jinja file, or the directory or hub name of a tokenizer whose chat template is used. Default: the tokenizer's
+    own template, or a plain one if it has none."""
+    packing: bool = False
+    """Fill each sequence with several examples that do not attend to each other; in plain text, stop attention at
+    document boundaries. Default off: one example per sequence."""
     sequence_length: Count = 256
-    """Tokens a sample predicts (one more is read). Default 256: a CPU can train on it."""
+    """Tokens a sample predicts (one more is read); longer examples are truncated. Default 256."""
     eval_fraction: Annotated[float, Field(gt=0, lt=1)] = 0.05
-    """Part of each domain, from its end, that is never trained on. Default 0.05."""
+    """Part of each domain, from its end, that is never trained on, unless it has `eval_files`. Default 0.05."""
     eval_sequences: Count = 64
     """Sequences of each domain in an evaluation at most, spread evenly over what is held out. Default 64:
     an evaluation stays cheap however large the corpus is."""
     seed: int = 0
     """Decides the order of the samples. Default 0."""
+    data_dir: str | None = None
+    """Where relative paths of data and of the chat template are looked up after the current directory. Default: the
+    recipe's directory."""
     cache_dir: str | None = None
     """Where text that was read and its tokens are kept; may be deleted between runs. Default `moe_fragment` in
     the user's cache directory."""
@@ -91,7 +126,7 @@ class DataConfig(Section):
                     known = ", ".join(self.domains)
                     where = f"mixture.{cluster}.{name}"
                     raise FieldError(where, f"unknown domain, expected one of {known}")
-            if not any(weights.values()):
+            if weights and not any(weights.values()):
                 raise FieldError(f"mixture.{cluster}", "every weight is zero")
         return self
 
@@ -113,9 +148,49 @@ class DataConfig(Section):
             for cluster in clusters
         }
         for cluster, weights in mixtures.items():
-            if not any(weights.values()):
+            if cluster not in self.mixture and not any(weights.values()):
                 raise ConfigError(f"data.mixture.{cluster}: not given, and every domain's own weight is zero")
         for name in self.domains:
             if not any(weights[name] for weights in mixtures.values()):
                 raise ConfigError(f"data.domains.{name}: no cluster gives it any weight, leave it out")
         return mixtures
+
+    def users(self, clusters: Sequence[str]) -> dict[str, list[str]]:
+        """Return the clusters that train on each domain."""
+        mixtures = self.mixtures(clusters)
+        return {name: [cluster for cluster in clusters if mixtures[cluster][name]] for name in self.domains}
+
+    def readers(self, clusters: Sequence[str], *, everywhere: bool = False) -> dict[str, list[str]]:
+        """Return the clusters that open each domain: its users, or all for the built-in corpus and with `everywhere`.
+
+        Raises:
+            ConfigError: the mixture or the paths by cluster do not fit the fleet.
+        """
+        readers = self.users(clusters)
+        for name, domain in self.domains.items():
+            if everywhere or domain.source == "builtin":
+                readers[name] = list(clusters)
+            for field in PATH_FIELDS:
+                if isinstance(paths := getattr(domain, field), dict) and paths.keys() != set(readers[name]):
+                    rule = "all clusters of a chain" if everywhere else "see data.mixture"
+                    raise ConfigError(
+                        f"data.domains.{name}.{field}: expected paths for {', '.join(readers[name])}, which read this "
+                        f"domain ({rule}), got {', '.join(paths) or 'none'}"
+                    )
+        return readers
+
+    def paths(self, domain: str, cluster: str) -> dict[str, str]:
+        """Return a reader's resolved paths of a domain by field, the training data first."""
+        given = {field: getattr(self.domains[domain], field) for field in PATH_FIELDS}
+        return {
+            field: self.resolve(path[cluster] if isinstance(path, dict) else path, is_name=field == "path")
+            for field, path in given.items()
+            if path
+        }
+
+    def resolve(self, path: str, *, is_name: bool = False) -> str:
+        """Return `path` below `data_dir` if it exists only there. What could be a hub name (`is_name`) is kept."""
+        if self.data_dir is None or (is_name and not path.startswith(".")) or path_exists(path):
+            return path
+        candidates = (str(Path(folder, path)) for folder in (self.data_dir, glob.escape(self.data_dir)))
+        return next(filter(path_exists, candidates), path)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pydantic import Field, PrivateAttr, ValidationError
+from pydantic import Field, PrivateAttr, ValidationError, ValidationInfo, field_validator
 
 from moe_fragment.placement import Placement, PlacementError, adopt, place_experts
 from moe_fragment.schema import (
@@ -24,7 +24,7 @@ from moe_fragment.schema import (
     parse_yaml,
 )
 from moe_fragment.settings.chain import ChainConfig
-from moe_fragment.settings.data import BYTES, DataConfig
+from moe_fragment.settings.data import BYTES, PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import (
     MEASURED,
     check_deepspeed_config,
@@ -58,7 +58,7 @@ class Recipe(Section):
     out: str = "runs"
     """Where run directories go, on each cluster's own file system. Default `runs`."""
     model: ModelConfig = ModelConfig()
-    data: DataConfig = DataConfig()
+    data: DataConfig = Field(default=DataConfig(), validate_default=True)
     topology: dict[str, Any]
     placement: PlacementConfig = PlacementConfig()
     experts: ExpertsConfig = ExpertsConfig()
@@ -69,6 +69,14 @@ class Recipe(Section):
     deepspeed: DeepSpeedConfig
 
     _written: dict[str, Any] = PrivateAttr(default_factory=dict)
+
+    @field_validator("data")
+    @classmethod
+    def _default_tokenizer(cls, data: DataConfig, info: ValidationInfo) -> DataConfig:
+        model = info.data.get("model")
+        if model is None or not model.pretrained or "tokenizer" in data.model_fields_set:
+            return data
+        return data.model_copy(update={"tokenizer": model.pretrained})
 
     @classmethod
     def load(cls, path: str | Path, overrides: Sequence[str] = ()) -> Recipe:
@@ -81,7 +89,26 @@ class Recipe(Section):
         Raises:
             ConfigError: one sentence that names the file, the field and what was expected.
         """
-        return cls.from_dict(read_recipe(find(path, "recipe"), overrides), where=str(path))
+        file = find(path, "recipe")
+        data = read_recipe(file, overrides)
+        train = data.get("train")
+        for override in reversed(overrides):  # the last override of steps or epochs replaces the other field
+            for given, replaced in (("steps", "epochs"), ("epochs", "steps")):
+                if override.startswith(f"train.{given}=") and isinstance(train, dict) and train.get(given):
+                    train.pop(replaced, None)
+        recipe = cls.from_dict(data, where=str(path))
+        folder = str(file.parent.resolve())
+        if recipe.data.data_dir is None and recipe._data_paths(folder) != recipe._data_paths(None):
+            # The directory becomes part of the recipe, so that its copy in the run directory finds the data too.
+            return cls.from_dict({**data, "data": {**data["data"], "data_dir": folder}}, where=str(path))
+        return recipe
+
+    def _data_paths(self, data_dir: str | None) -> list[Any]:
+        data = self.data.model_copy(update={"data_dir": data_dir})
+        paths = [
+            data.paths(name, cluster) for name, readers in self.data_readers().items() for cluster in readers
+        ]
+        return [*paths, data.chat_template and data.resolve(data.chat_template)]
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any], where: str = "recipe") -> Recipe:
@@ -97,7 +124,7 @@ class Recipe(Section):
     def _check(self, where: str) -> None:
         topology = Topology.from_dict(self.topology, where=where, within="topology")
         try:
-            self.data.mixtures(topology.names)
+            self._check_data(topology)
         except ConfigError as error:
             raise ConfigError(f"{where}: {error}") from None
         for section, named in (
@@ -161,7 +188,7 @@ class Recipe(Section):
                 )
         if self.model.pretrained and self.data.tokenizer == BYTES:
             raise ConfigError(
-                f"{where}: data.tokenizer: required with model.pretrained, usually the same directory or name"
+                f"{where}: data.tokenizer: bytes does not fit model.pretrained; leave it out to use the model's own"
             )
         if self.fabric.emulate and not topology.is_local:
             raise ConfigError(
@@ -205,6 +232,20 @@ class Recipe(Section):
                 f"{where}: train.shares: cluster {name} has no sequence of a batch, and where tokens stay "
                 f"(experts.exchange: local) and clusters train apart nothing to do"
             )
+
+    def _check_data(self, topology: Topology) -> None:
+        readers, shares, replay = self.data_readers(), self.train.shares, self.train.replay
+        for cluster, weights in self.data.mixture.items():
+            if not weights and not (isinstance(shares, dict) and shares.get(cluster) == 0):
+                raise ConfigError(
+                    f"data.mixture.{cluster}: has no domain; add one, or set train.shares.{cluster}: 0"
+                )
+        for name, clusters in readers.items():
+            if replay is not None and replay.elsewhere and len(clusters) < len(topology.names):
+                raise ConfigError(
+                    f"train.replay.elsewhere: data.domains.{name} stays on {' and '.join(clusters)}, so other "
+                    "clusters cannot compute its batches; replay the step on the same clusters"
+                )
 
     def _check_chain(self, topology: Topology, where: str) -> None:
         """Refuse what is about copies of the trunk or experts elsewhere, of which a chain has none."""
@@ -336,6 +377,14 @@ class Recipe(Section):
             return None
         return [1.0] * width if self.experts.local_parallel is True else self._local_shares.get(cluster)
 
+    def data_readers(self) -> dict[str, list[str]]:
+        """Return the clusters that open each domain. In a chain, every cluster reads the whole batch."""
+        return self.data.readers(self.fleet().names, everywhere=self.chain is not None)
+
+    def with_steps(self, steps: int) -> Recipe:
+        """Return the same run with the number of steps that `train.epochs` amounts to."""
+        return self.model_copy(update={"train": self.train.model_copy(update={"steps": steps})})
+
     def adopting(self, clusters: Collection[str]) -> Recipe:
         """The same run, in which the others hold what these clusters alone had, too, and nobody else's."""
         adopted = [name for name in self.fleet().names if name in clusters]
@@ -433,7 +482,10 @@ class Recipe(Section):
             mode="json",
             exclude={
                 "out": True,
-                "data": {"cache_dir"},
+                "data": {
+                    **dict.fromkeys(("cache_dir", "data_dir", "tokenizer", "chat_template"), True),
+                    "domains": {"__all__": set(PATH_FIELDS)},
+                },
                 "train": {"tensorboard", "trackers"},
                 "placement": {"adopted"},
                 "fabric": {"through"},

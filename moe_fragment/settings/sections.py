@@ -183,8 +183,10 @@ class ReplayConfig(Section):
 class TrainConfig(Section):
     """The `train` section."""
 
-    steps: Count
-    """Optimizer steps of the whole run."""
+    steps: Count = 0  # with `epochs`, 0 until the data is counted; see `settings.epochs`
+    """Optimizer steps of the whole run. Required unless `epochs` is given."""
+    epochs: float | None = Field(default=None, gt=0, allow_inf_nan=False)
+    """Train until every domain has been read this many times; fractions are allowed. Default: `steps` decides."""
     batch: Count
     """Sequences per step over the whole fleet."""
     shares: dict[str, Weight] | Literal["auto"] | None = None
@@ -262,6 +264,14 @@ class TrainConfig(Section):
         if value and find_spec("tensorboard") is None:
             raise ValueError("needs the tensorboard package: pip install 'moe_fragment[tensorboard]'")
         return value
+
+    @model_validator(mode="after")
+    def _has_one_length(self) -> TrainConfig:
+        if self.steps and self.epochs:
+            raise FieldError("epochs", "expected only one of steps and epochs")
+        if not self.steps and not self.epochs:
+            raise FieldError("steps", "required, but not given; set it or train.epochs")
+        return self
 
     @model_validator(mode="after")
     def _schedule_fits(self) -> TrainConfig:

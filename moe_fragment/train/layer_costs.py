@@ -12,12 +12,13 @@ import torch
 from deepspeed.accelerator import get_accelerator
 from torch.autograd.graph import saved_tensors_hooks
 
+from moe_fragment.data.batch import Batch
 from moe_fragment.models.fragment import expert_layers
 from moe_fragment.placement import Placement
 from moe_fragment.planning.chain import least_of_the_largest
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.train.filling import Weights, fill
-from moe_fragment.train.loss import Batch, token_losses
+from moe_fragment.train.loss import token_losses
 from moe_fragment.train.stages import StageRange, alone, parameters_of, pieces, run
 
 _REPEATS = 3

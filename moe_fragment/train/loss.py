@@ -11,71 +11,15 @@ import functools
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 
+from moe_fragment.data.batch import IGNORED as IGNORED
+from moe_fragment.data.batch import Batch as Batch
 from moe_fragment.experts.turns import in_turns
 from moe_fragment.models.fragment import expert_layers
-
-IGNORED = -100
-"""Label of a position that bears no loss."""
-
-
-@dataclass(frozen=True)
-class Batch:
-    """One micro-batch of one rank.
-
-    Attributes:
-        input_ids: int64 [B, S].
-        labels: int64 [B, S], already shifted (label t is the token after input t); IGNORED bears no loss.
-        attention_mask: int64 [B, S] with 0 at padding, or None without padding.
-        filler: stands for no sequence at all, and counts in no statistics.
-    """
-
-    input_ids: torch.Tensor
-    labels: torch.Tensor
-    attention_mask: torch.Tensor | None = None
-    filler: bool = False
-
-    @property
-    def tokens(self) -> int:
-        """Loss-bearing tokens."""
-        return int((self.labels != IGNORED).sum())
-
-    def to(self, device: torch.device) -> Batch:
-        """The same batch on `device`."""
-        mask = self.attention_mask.to(device) if self.attention_mask is not None else None
-        return Batch(self.input_ids.to(device), self.labels.to(device), mask, self.filler)
-
-    def parts(self, count: int) -> list[Batch]:
-        """So many batches of about the same size, with the same sequences in the same order; the last are fillers where
-        there are too few.
-        """
-        if count == 1:
-            return [self]
-        filler = Batch(self.input_ids[:1, :1], torch.full_like(self.labels[:1, :1], IGNORED), filler=True)
-        masks = [None] * count if self.attention_mask is None else split(self.attention_mask, count)
-        columns = zip(split(self.input_ids, count), split(self.labels, count), masks, strict=True)
-        return [
-            Batch(ids, labels, mask, self.filler) if len(ids) else filler for ids, labels, mask in columns
-        ]
-
-    @staticmethod
-    def of(sequences: torch.Tensor, filler: int) -> Batch:
-        """The batch of packed sequences int64 [B, S + 1]; of none, one token without loss, so that every rank runs."""
-        if not len(sequences):
-            lone = torch.full((1, 1), filler)
-            return Batch(lone, torch.full_like(lone, IGNORED), filler=True)
-        return Batch(sequences[:, :-1].contiguous(), sequences[:, 1:].contiguous())
-
-
-def split(rows: torch.Tensor, count: int) -> list[torch.Tensor]:
-    """So many parts of about the same size, the larger ones first."""
-    ends = [-(-len(rows) * part // count) for part in range(count + 1)]
-    return [rows[first:end] for first, end in pairwise(ends)]
 
 
 @dataclass(frozen=True)
@@ -91,14 +35,14 @@ def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, turn
     """Run `model` (a transformers causal LM or an engine around one) on a batch.
 
     Args:
-        model: called with input_ids and attention_mask.
+        model: called with input_ids and `batch_options`.
         batch: on the model's device.
         auxiliary: whether to add the router losses, as in training.
         turns: parts in which the batch takes turns; more than one only with a model that `let_parts_take_turns`.
     """
     options = {"use_cache": False, **(router_options(model) if auxiliary else {})}
     if turns == 1:
-        own, found = [batch], [_outputs(model, batch, options)]
+        own, found = [batch], [_outputs(model, model, batch, options)]
     else:
         own = batch.parts(turns)
         found = model(turns=own, **options)
@@ -115,8 +59,21 @@ def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, turn
     )
 
 
-def _outputs(model: Any, batch: Batch, options: Mapping[str, Any]) -> Any:
-    return model(input_ids=batch.input_ids, attention_mask=batch.attention_mask, **options)
+def _outputs(forward: Any, model: Any, batch: Batch, options: Mapping[str, Any]) -> Any:
+    return forward(input_ids=batch.input_ids, **batch_options(model, batch), **options)
+
+
+def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, Any]:
+    """Return the arguments that describe a batch to a causal LM, or to its decoder if `head` is false."""
+    options = {"attention_mask": batch.attention_mask}
+    if batch.position_ids is not None:
+        options["position_ids"] = batch.position_ids
+    if batch.lengths is not None:
+        if head:
+            options["logits_to_keep"] = batch.labels != IGNORED
+        if getattr(model, "module", model).config.model_type == "moe_fragment":
+            options["token_mask"] = batch.token_mask()
+    return options
 
 
 def let_parts_take_turns(model: Any) -> None:
@@ -131,7 +88,7 @@ def let_parts_take_turns(model: Any) -> None:
             return whole(*inputs, **options)
         counts = model.fragmented.counts
         return in_turns(
-            [functools.partial(_outputs, whole, batch, options) for batch in turns],
+            [functools.partial(_outputs, whole, model, batch, options) for batch in turns],
             lambda index: model.fragmented.count(counts and not turns[index].filler),
         )
 
@@ -139,9 +96,13 @@ def let_parts_take_turns(model: Any) -> None:
 
 
 def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
-    """Sum of the cross-entropies (nats) of a batch's loss-bearing tokens, in fp32 at least."""
+    """Sum of the cross-entropies (nats) of a batch's loss-bearing tokens, in fp32 at least.
+
+    The logits are [B, S, V], or [T, V] if they were computed only at the T positions with a loss.
+    """
     exact = logits_BSV.float() if logits_BSV.dtype.itemsize < 4 else logits_BSV
-    return F.cross_entropy(exact.flatten(0, 1), batch.labels.flatten(), ignore_index=IGNORED, reduction="sum")
+    labels = batch.labels[batch.labels != IGNORED] if exact.dim() == 2 else batch.labels.flatten()
+    return F.cross_entropy(exact.flatten(0, -2), labels, ignore_index=IGNORED, reduction="sum")
 
 
 def router_options(model: Any) -> dict[str, bool]:
@@ -181,13 +142,14 @@ def _stock_auxiliary(model: Any, router_logits: tuple[torch.Tensor, ...], batch:
     fragmented = getattr(inner, "fragmented", None)
     # Not those that gave logits: a stage has some of them, and a layer that routes by a table has none.
     layers = len(expert_layers(inner)) if fragmented is None else len(fragmented.placement.layers)
-    length = batch.labels.shape[1]
+    has_loss_T = (batch.labels != IGNORED).flatten().cpu()
     terms = []
     # Sequences without a loss stay in the graph with weight 0: under ZeRO-3 all ranks run the same backward.
-    for row, tokens in enumerate((batch.labels != IGNORED).sum(1).tolist()):
+    for row, span in enumerate(batch.spans()):
+        tokens = int(has_loss_T[span].sum())
         mask = batch.attention_mask[row : row + 1] if batch.attention_mask is not None and tokens else None
         for layer_TE in router_logits:
-            own_TE = layer_TE[row * length : (row + 1) * length]
+            own_TE = layer_TE[span]
             terms.append(tokens * balance((own_TE,), inner.num_experts, inner.num_experts_per_tok, mask))
     return torch.stack(terms).sum() / layers
 

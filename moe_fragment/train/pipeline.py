@@ -22,10 +22,10 @@ from deepspeed.runtime.pipe.schedule import BackwardPass, ForwardPass, Optimizer
 from deepspeed.utils import groups
 from torch import nn
 
+from moe_fragment.data.batch import Batch
 from moe_fragment.fabric.transfer import Moment
 from moe_fragment.train.cluster_engine import ClusterEngine, StageTimes
 from moe_fragment.train.local_experts import LocalExperts
-from moe_fragment.train.loss import Batch
 from moe_fragment.train.matrices import Matrices
 from moe_fragment.train.stage_pass import MicroBatches, StagePass
 from moe_fragment.train.stages import EMBEDDING, StageRange, cut, is_tied, pieces

@@ -12,12 +12,11 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from moe_fragment.data.mixture import ClusterData
+from moe_fragment.data.batch import Batch
 from moe_fragment.directory import adopted_by, checkpoint_path, final_path, saved_steps, write_adopted
 from moe_fragment.launch.phases import tell
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.loss import Batch
 from moe_fragment.train.peers import PeerWatch
 from moe_fragment.train.run import ClusterRun
 from moe_fragment.train.world import World
@@ -58,13 +57,13 @@ class ReplayedRun(ClusterRun):
         if not self._replay.elsewhere or self.position.step + 1 != self._replay.step:
             return super()._batches()
         other = (self._place.index + 1) % len(self._clusters)
-        data = ClusterData(self._recipe.data, self._clusters, other, tokenizer=self.data.tokenizer)
+        data = self.data.of(self._clusters[other])
         shares = self._pacing.shares(self._fabric.reading)
         start = self.position.read_by(
             self._clusters[other], share=shares[other], own_share=shares[self._place.index]
         )
         return [
-            Batch.of(data.sequences(start + first, end - first), data.tokenizer.eos_token_id)
+            data.collate(data.sequences(start + first, end - first))
             for first, end in self._place.shares(shares[other], self._recipe.train.accumulation)
         ]
 

@@ -14,9 +14,10 @@ from typing import Any
 
 import torch
 
+from moe_fragment.data.batch import Batch
 from moe_fragment.experts.turns import in_turns
 from moe_fragment.train.chain.ends import Ends
-from moe_fragment.train.loss import Batch, auxiliary_loss, router_options, split, token_losses
+from moe_fragment.train.loss import auxiliary_loss, batch_options, router_options, token_losses
 from moe_fragment.train.stages import StageRange, run
 
 
@@ -70,7 +71,7 @@ class StagePass:
         if ends is not None and ends.takes:
             inputs = ends.take(index)
         count = self._turns if model.training else 1
-        parts, rows = batch.parts(count), split(inputs, count)
+        parts, rows = batch.parts(count), batch.split(inputs, count)
         with model.fragmented.micro_batch(index, counted=not batch.filler):
             found = in_turns(
                 [partial(self._run, *each, inputs[:1, :1]) for each in zip(parts, rows, strict=True)],
@@ -83,7 +84,7 @@ class StagePass:
             work.tokens += batch.tokens
             return loss * (work.accumulation / work.expected_tokens)  # the engine divides by the accumulation
         hidden = [own_BSD for own_BSD, _ in found if own_BSD is not None]
-        hidden_BSD = hidden[0] if len(hidden) == 1 else torch.cat(hidden)
+        hidden_BSD = batch.concatenate(hidden)
         if loss is not None:
             hidden_BSD = _Attach.apply(hidden_BSD, loss / work.expected_tokens)
         return ends.give(index, hidden_BSD) if ends is not None and ends.gives else hidden_BSD
@@ -100,8 +101,8 @@ class StagePass:
         outputs, decoder = run(
             model,
             self.stage,
-            inputs if len(inputs) else stand_in,
-            attention_mask=batch.attention_mask,
+            inputs if inputs.numel() else stand_in,
+            **batch_options(model, batch, head=self.stage.is_last),
             **options,
         )
         loss = auxiliary_loss(model, decoder, batch) if model.training else None
@@ -109,7 +110,7 @@ class StagePass:
             cross_entropy = token_losses(outputs, batch)
             work.cross_entropy += cross_entropy.detach().double()
             return None, cross_entropy if loss is None else cross_entropy + loss.to(cross_entropy.dtype)
-        if len(inputs):
+        if inputs.numel():
             return outputs, loss
         nothing = 0.0 * outputs.sum()  # has its part in backward all the same
         return None, nothing if loss is None else loss + nothing

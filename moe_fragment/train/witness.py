@@ -19,8 +19,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
-from moe_fragment.train.loss import Batch
 from moe_fragment.train.state import trunk_checksum
 from moe_fragment.train.step import Stepper
 
@@ -46,12 +46,12 @@ class UsualText:
         """Mean of -log of how often each pair has come before, and how much more that is for the same tokens paired by
         chance (nats); NaN at first, and for no text.
         """
-        real = [batch for batch in batches if not batch.filler]
+        real = [(batch, batch.labels != IGNORED) for batch in batches if batch.tokens]
         if not real:
             return math.nan, math.nan
-        stride = -(-sum(batch.labels.numel() for batch in real) // _MOST_PAIRS)
-        firsts = np.concatenate([batch.input_ids.numpy().ravel()[::stride] for batch in real]) * 257
-        seconds = np.concatenate([batch.labels.numpy().ravel()[::stride] for batch in real])
+        stride = -(-sum(batch.tokens for batch, _ in real) // _MOST_PAIRS)
+        firsts = np.concatenate([batch.input_ids[kept].numpy()[::stride] for batch, kept in real]) * 257
+        seconds = np.concatenate([batch.labels[kept].numpy()[::stride] for batch, kept in real])
         pairs = (firsts + seconds) % _BUCKETS
         self._steps += 1
         found = by_chance = math.nan

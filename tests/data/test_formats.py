@@ -138,7 +138,7 @@ CHAT = b'{"id": 1, "messages": [{"role": "user", "content": "hi"}], "summary": "
         ("a.jsonl", b'{"text": "a"}\nnot json\n', r"line 2: not JSON \(Expecting value\)"),
         ("a.jsonl", b'{"text": "a" "b"}\n{}', r"line 1: not JSON \(Expecting ',' delimiter\)"),
         ("a.jsonl", b'{"text": 3}', r"line 1: no text under 'text', only 'text' \(a number\)"),
-        ("a.jsonl", CHAT * 2, r"line 1: .* 'messages' \(a list\), .*; is it 'text_column: summary'\?"),
+        ("a.jsonl", CHAT * 2, r"line 1: .* 'messages' \(a list\), .*; .* 'format: messages'"),
         ("a.jsonl", b"1\n2\n", "line 1: no text under 'text', because it is a number"),
         ("a.jsonl", b'{"text": ""}\n{"text": null}', "no text under 'text': it is empty in all 2 rows"),
         ("a.json", b'[\n{"text": "a"},\n{"text": ["b"]}]', r"entry 2: no text .* 'text' \(a list\)"),

@@ -49,7 +49,7 @@ def rows(sequences: torch.Tensor) -> list[bytes]:
 def test_packing_keeps_every_token_in_order(corpus: Path) -> None:
     """All sequences of a domain, in order, are its documents with an end-of-text token after each."""
     data = ClusterData(make_config(corpus), ["only"], 0)
-    packed = data._packed["down"]
+    packed = data.opened["down"]
     end = data.tokenizer.eos_token_id
     expected = [token for i in range(3) for token in [*(corpus / f"down{i}.txt").read_bytes(), end]]
     whole = len(expected) // (LENGTH + 1)
@@ -67,7 +67,7 @@ def test_clusters_and_evaluation_share_nothing(corpus: Path) -> None:
             assert not mine & others
     held_out = set(rows(fleet[0].evaluation()))
     assert not held_out & set().union(*seen)
-    packed = fleet[0]._packed.values()
+    packed = fleet[0].opened.values()
     assert sum(map(len, seen)) == sum(p.train for p in packed), "together the clusters see all of it"
 
 
@@ -124,7 +124,7 @@ def test_schedule_is_right_after_every_sample(weights: list[float]) -> None:
 
 
 def test_evaluation_is_the_same_everywhere(corpus: Path) -> None:
-    fleet = make_all(make_config(corpus, mixture={"oslo": {"down": 1}}))
+    fleet = make_all(make_config(corpus, mixture={"oslo": {"up": 1, "down": 9}}))
     sets = [data.evaluation() for data in fleet]
     assert all(torch.equal(sets[0], other) for other in sets)
     assert sets[0].shape == (10, LENGTH + 1)
@@ -153,7 +153,7 @@ def test_unigram_entropy_is_the_plain_formula(corpus: Path) -> None:
     data = ClusterData(make_config(corpus, mixture={"pune": {"up": 1}}), CLUSTERS, 0)
     frequencies = np.zeros(259)
     for name, share in (("up", (0.5 + 0.5 + 1) / 3), ("down", (0.5 + 0.5) / 3)):
-        packed = data._packed[name]
+        packed = data.opened[name]
         counts = Counter(packed.rows[: packed.train].reshape(-1).tolist())
         total = sum(counts.values()) + 259
         frequencies += [share * (counts[token] + 1) / total for token in range(259)]

@@ -2,9 +2,10 @@
 
 Nothing is waited for where it leaves. What is to come is waited for where it is needed: hidden vectors before the first
 layer, their gradient at the beginning of a backward. Vectors cross as those of tokens on their way to experts do, in
-the row format for copies, gradients in that for sums.
+the row format for copies, gradients in that for sums. Padding does not cross: it depends on how a cluster divides a
+micro-batch among its ranks.
 
-Legend: B sequences, S tokens of each, D model width, N = B S rows, M micro-batches, R local ranks.
+Legend: B sequences, S tokens of each, D model width, N tokens without padding, M micro-batches, R local ranks.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs.rows import VectorLayout
+from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.fabric.handover import Inflow, Outflow
 from moe_fragment.settings.rows import ROW_LEVELS, RowFormats
 from moe_fragment.train.chain.cut import Cut
-from moe_fragment.train.loss import Batch
 from moe_fragment.train.stages import StageRange
 
 
@@ -93,7 +94,7 @@ class Ends:
         formats = (self._rows.copied, self._rows.summed) if training else (ROW_LEVELS["exact"].copied,)
         self._batches = batches
         self._layouts = [VectorLayout(form, self._width, self._dtype) for form in formats]
-        own_M = [0 if batch.filler else batch.input_ids.numel() for batch in batches]
+        own_M = [0 if batch.filler else batch.input_tokens for batch in batches]
         none_M = [0] * len(batches)
         heard = fabric.cluster_gather([own_M if has else none_M for has in (self.takes, self.gives)])
         taken_MR, given_MR = (list(zip(*rows_RM, strict=True)) for rows_RM in zip(*heard, strict=True))
@@ -127,8 +128,11 @@ class Ends:
         return loss
 
     def _send(self, peer: int | None, layout: VectorLayout, index: int, vectors_BSD: torch.Tensor) -> None:
-        if not self._batches[index].filler:
-            self._outflows[peer].give(index, layout.start(vectors_BSD.detach().flatten(0, 1)))
+        batch, vectors_BSD = self._batches[index], vectors_BSD.detach()
+        if not batch.filler:
+            mask_BS = batch.token_mask()
+            vectors_ND = vectors_BSD.flatten(0, 1) if mask_BS is None else vectors_BSD[mask_BS]
+            self._outflows[peer].give(index, layout.start(vectors_ND))
 
     def _receive(self, peer: int | None, layout: VectorLayout, index: int) -> torch.Tensor:
         batch = self._batches[index]
@@ -136,4 +140,8 @@ class Ends:
         if batch.filler:
             return torch.zeros(shape, dtype=self._dtype, device=self._device)
         (vectors_ND,) = layout.unpack(self._inflows[peer].take(index), self._device)
-        return vectors_ND.reshape(shape)
+        if (mask_BS := batch.token_mask()) is None:
+            return vectors_ND.reshape(shape)
+        vectors_BSD = vectors_ND.new_zeros(shape)
+        vectors_BSD[mask_BS] = vectors_ND
+        return vectors_BSD

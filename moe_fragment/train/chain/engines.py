@@ -16,10 +16,10 @@ from typing import Any
 import torch
 from deepspeed.runtime.pipe.schedule import BackwardPass, RecvGrad, SendActivation, TrainSchedule
 
+from moe_fragment.data.batch import Batch
 from moe_fragment.train.chain.ends import Ends
 from moe_fragment.train.cluster_engine import ClusterEngine
 from moe_fragment.train.local_experts import LocalExperts
-from moe_fragment.train.loss import Batch
 from moe_fragment.train.matrices import Matrices
 from moe_fragment.train.pipeline import PipelineClusterEngine
 from moe_fragment.train.stage_pass import MicroBatches, StagePass

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 import torch
 
+from moe_fragment.data.batch import Batch
 from moe_fragment.directory import (
     adopted_by,
     ask_again,
@@ -30,7 +31,6 @@ from moe_fragment.train.beginning import Beginning
 from moe_fragment.train.chain.cutting import NoLayersError
 from moe_fragment.train.chain.ends import BrokenChainError
 from moe_fragment.train.copies import kept_copy
-from moe_fragment.train.loss import Batch
 from moe_fragment.train.peers import PeerWatch
 from moe_fragment.train.position import Position
 from moe_fragment.train.resume import Absent
@@ -214,7 +214,7 @@ class ChainRun(ClusterRun):
             ]
         )
         return [
-            Batch.of(sequences[first:end], self.data.tokenizer.eos_token_id)
+            self.data.collate(sequences[first:end])
             for first, end in self._place.shares(len(sequences), self._recipe.train.accumulation)
         ]
 

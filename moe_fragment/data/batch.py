@@ -1,0 +1,168 @@
+"""Micro-batches, and the encoding of the sequences that they are collated from.
+
+A sequence is a row of S + 1 integers. Plain text consists of token ids only. In other sequences two high bits mark the
+first token of an example and the tokens without a loss, and `PADDING` fills the row. One encoding for both lets text
+and chat datasets share a batch.
+
+Shapes: B rows, S positions of a row, T tokens without padding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Literal
+
+import torch
+from torch.nn.utils.rnn import pad_sequence
+
+IGNORED = -100
+"""Label of a position that has no loss."""
+EXAMPLE_START = 1 << 29
+NO_LOSS = 1 << 30
+TOKEN_BITS = EXAMPLE_START - 1
+PADDING = -1
+
+Layout = Literal["padded", "flat", "auto"]
+"""`padded`: one row per sequence, padded to the longest. `flat`: all sequences in one row without padding, for models
+that separate examples by `position_ids`. `auto`: whichever takes less compute under a dense attention mask."""
+
+_ATTENTION_PARITY = 8192
+"""Row length at which dense attention costs about as much as the rest of a layer."""
+
+
+@dataclass(frozen=True)
+class Batch:
+    """One micro-batch of one rank.
+
+    Attributes:
+        input_ids: int64 [B, S].
+        labels: int64 [B, S], already shifted (label t is the token after input t); IGNORED has no loss.
+        attention_mask: int64 [B, S] with 0 at padding. Not needed for padding on the right.
+        filler: whether the batch is a placeholder that counts in no statistics.
+        position_ids: int64 [B, S], restarting at 0 with each example. None if each row is one example.
+        lengths: tokens of each sequence. None for plain text, where each sequence fills its row.
+    """
+
+    input_ids: torch.Tensor
+    labels: torch.Tensor
+    attention_mask: torch.Tensor | None = None
+    filler: bool = False
+    position_ids: torch.Tensor | None = None
+    lengths: tuple[int, ...] | None = None
+
+    @property
+    def tokens(self) -> int:
+        """Number of tokens with a loss."""
+        return int((self.labels != IGNORED).sum())
+
+    @property
+    def input_tokens(self) -> int:
+        """Number of positions without the padding on the right."""
+        return self.input_ids.numel() if self.lengths is None else sum(self.lengths)
+
+    @property
+    def is_flat(self) -> bool:
+        """Whether several sequences share one row."""
+        return self.lengths is not None and len(self.lengths) > len(self.input_ids)
+
+    def token_mask(self) -> torch.Tensor | None:
+        """Return bool [B, S] that is False at the padding on the right, or None without such padding."""
+        if self.input_tokens == self.input_ids.numel():
+            return None
+        columns_S = torch.arange(self.input_ids.shape[1], device=self.input_ids.device)
+        return columns_S < columns_S.new_tensor(self.lengths).unsqueeze(1)
+
+    def spans(self) -> list[slice]:
+        """Return the positions of each sequence in the flattened batch."""
+        rows, width = self.input_ids.shape
+        spans, start = [], 0
+        for length in self.lengths or [width] * rows:
+            spans.append(slice(start, start + length))
+            start += length if self.is_flat else width
+        return spans
+
+    def to(self, device: torch.device) -> Batch:
+        """Return the same batch on `device`."""
+        return replace(
+            self,
+            input_ids=self.input_ids.to(device),
+            labels=self.labels.to(device),
+            attention_mask=None if self.attention_mask is None else self.attention_mask.to(device),
+            position_ids=None if self.position_ids is None else self.position_ids.to(device),
+        )
+
+    def parts(self, count: int) -> list[Batch]:
+        """Split the sequences, in order, into `count` batches. A part without a sequence is a filler."""
+        if count == 1:
+            return [self]
+        filler = Batch(self.input_ids[:1, :1], torch.full_like(self.labels[:1, :1], IGNORED), filler=True)
+        ids, labels = self.split(self.input_ids, count), self.split(self.labels, count)
+        masks = None if self.attention_mask is None else self.split(self.attention_mask, count)
+        positions = None if self.position_ids is None else self.split(self.position_ids, count)
+        return [
+            Batch(
+                ids[part],
+                labels[part],
+                masks[part] if masks else None,
+                self.filler,
+                positions[part] if positions else None,
+                self.lengths[first:end] if self.lengths else None,
+            )
+            if first < end
+            else filler
+            for part, (first, end) in enumerate(self._bounds(count))
+        ]
+
+    def split(self, values_BS: torch.Tensor, count: int) -> list[torch.Tensor]:
+        """Split a tensor [B, S, ...] as `parts` splits the batch. The part of a filler is empty."""
+        if self.lengths is None or not self.is_flat:
+            return [values_BS[first:end] for first, end in self._bounds(count)]
+        return list(values_BS.split([sum(self.lengths[first:end]) for first, end in self._bounds(count)], 1))
+
+    def concatenate(self, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Undo `split`."""
+        return parts[0] if len(parts) == 1 else torch.cat(list(parts), dim=int(self.is_flat))
+
+    def _bounds(self, count: int) -> list[tuple[int, int]]:
+        sequences = len(self.lengths or self.input_ids)
+        return list(pairwise(-(-sequences * part // count) for part in range(count + 1)))
+
+    @staticmethod
+    def of(sequences: torch.Tensor, filler: int, layout: Layout = "padded") -> Batch:
+        """Collate encoded sequences.
+
+        Args:
+            sequences: int64 [n, S + 1]. With n = 0 the batch is one token without loss, so that every rank runs.
+            filler: token id of that placeholder and of padding.
+            layout: how sequences of examples are arranged.
+        """
+        if len(sequences) and int(sequences.max()) <= TOKEN_BITS:
+            return Batch(sequences[:, :-1].contiguous(), sequences[:, 1:].contiguous())
+        inputs, targets = sequences[:, :-1], sequences[:, 1:]
+        # The last token of an example predicts nothing, so it is not an input.
+        kept = (targets != PADDING) & (targets & EXAMPLE_START == 0)
+        lengths = [length for length in kept.sum(1).tolist() if length]
+        if not lengths:
+            lone = torch.full((1, 1), filler)
+            return Batch(lone, torch.full_like(lone, IGNORED), filler=True)
+        columns = torch.arange(inputs.shape[1])
+        positions_T = (columns - (columns * (inputs & EXAMPLE_START != 0)).cummax(1).values)[kept]
+        labels_T = torch.where(targets & NO_LOSS == 0, targets, IGNORED)[kept]
+        is_cheaper = _row_cost(sum(lengths)) < len(lengths) * _row_cost(max(lengths))
+        rows = [sum(lengths)] if layout == "flat" or (layout == "auto" and is_cheaper) else lengths
+
+        def arrange(values_T: torch.Tensor, padding: int) -> torch.Tensor:
+            return pad_sequence(list(values_T.split(rows)), batch_first=True, padding_value=padding)
+
+        return Batch(
+            arrange(inputs[kept] & TOKEN_BITS, filler),
+            arrange(labels_T, IGNORED),
+            position_ids=arrange(positions_T, 0) if int((positions_T == 0).sum()) > len(rows) else None,
+            lengths=tuple(lengths),
+        )
+
+
+def _row_cost(length: int) -> int:
+    return length * (_ATTENTION_PARITY + length)

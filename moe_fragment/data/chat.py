@@ -1,0 +1,226 @@
+"""Tokenization of supervised rows with the model's chat template, and their loss masks.
+
+A template with `{% generation %}` markers defines the mask itself. For any other template, an assistant turn is the
+text that its message adds to the generation prompt. Some templates render a turn differently once another follows
+(Qwen3 removes its reasoning). Such a conversation becomes several examples, so that each turn is trained once, in the
+form and the context in which the model generates it.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import Any
+
+import numpy as np
+from transformers import PreTrainedTokenizerBase
+
+from moe_fragment.data.rows import Completion, Conversation, Example, Message, RowError
+from moe_fragment.data.tokenizer import bos_prefix, working_copy
+
+TEMPLATE_DATE = datetime(2025, 1, 1)
+"""What templates see as today, so that the tokens are the same at every site and on every day."""
+DEFAULT_TEMPLATE = (
+    "{% if tools %}{{ '### Tools:\\n' + tools | tojson + '\\n' }}{% endif %}"
+    "{% for message in messages %}"
+    "{{ '### ' + message.role | capitalize + ':\\n' + (message.content or '') }}"
+    "{% for call in message.tool_calls or [] %}"
+    "{{ '<tool_call>' + call.function | tojson + '</tool_call>' }}"
+    "{% endfor %}"
+    "{{ eos_token if message.role == 'assistant' else '\\n' }}"
+    "{% endfor %}"
+    "{% if add_generation_prompt %}{{ '### Assistant:\\n' }}{% endif %}"
+)
+"""For base models without a template. It needs no new tokens, so it works with frozen embeddings."""
+
+_CLOCK = re.compile(r"""strftime_now\(\s*(["'])(.*?)\1\s*\)""")
+_GENERATION_MARKER = re.compile(r"\{%-?\s*generation\s*-?%\}")
+_GRANITE_TOOL_CALL = "<|tool_call|>"
+_PROBE = "\ue000"
+_Span = tuple[int, int]
+
+
+def default_template(tokenizer: PreTrainedTokenizerBase) -> str:
+    """Return the template for a tokenizer that has none."""
+    return ("{{ bos_token }}" if bos_prefix(tokenizer) else "") + DEFAULT_TEMPLATE
+
+
+class ExampleEncoder:
+    """Turns parsed rows into examples."""
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._tokenizer = working_copy(tokenizer)
+        self._vocabulary = len(tokenizer)
+        self._bos = bos_prefix(tokenizer)
+        templates = tokenizer.chat_template or default_template(tokenizer)
+        self._templates = {
+            name: _CLOCK.sub(lambda call: json.dumps(TEMPLATE_DATE.strftime(call[2])), template)
+            for name, template in (
+                templates if isinstance(templates, dict) else {"default": templates}
+            ).items()
+        }
+        added = [token.content for token in tokenizer.added_tokens_decoder.values() if token.special]
+        self._special = tuple(sorted({*added, *tokenizer.all_special_tokens}, key=len, reverse=True))
+
+    def encode(self, row: Conversation | Completion | Example) -> list[Example]:
+        """Return the examples of a row: one, unless the template rewrites earlier turns.
+
+        Raises:
+            RowError: the template rejects the conversation, or a token id is outside the vocabulary.
+        """
+        if isinstance(row, Example):
+            for token in row.input_ids:
+                if not 0 <= token < self._vocabulary:
+                    raise RowError(
+                        f"input_ids: {token} is outside the vocabulary of {self._vocabulary} tokens; "
+                        "tokenize the data with data.tokenizer"
+                    )
+            return [row]
+        if isinstance(row, Completion):
+            end = self._tokenizer.eos_token
+            text = row.prompt + row.completion.removesuffix(end) + end
+            example = self._tokenize(text, [(len(row.prompt), len(text))])
+            bos = [] if example.input_ids[: len(self._bos)] == self._bos else self._bos
+            return [Example(bos + example.input_ids, [False] * len(bos) + example.loss_mask)]
+        return self._encode_conversation(self._adapt_tool_calls(row))
+
+    def _encode_conversation(self, chat: Conversation) -> list[Example]:
+        answers = sum(message["role"] == "assistant" for message in chat.messages)
+        if (
+            len(chat.trained) == answers
+            and self._tokenizer.is_fast
+            and _GENERATION_MARKER.search(self._template(chat))
+        ):
+            encoded = self._apply(
+                chat,
+                chat.messages,
+                return_dict=True,
+                return_assistant_tokens_mask=True,
+                tokenizer_kwargs={"split_special_tokens": False, "verbose": False},
+            )
+            ids, mask = encoded["input_ids"], list(map(bool, encoded["assistant_masks"]))
+            ends = [
+                at for at in range(1, len(ids)) if mask[at - 1] and ids[at] == self._tokenizer.eos_token_id
+            ]
+            for at in ends:  # markers that exclude the end of the turn would train a model that never stops
+                mask[at] = True
+            return [Example(ids, mask)]
+        texts: dict[str, list[_Span]] = {self._render(chat, chat.messages): []}
+        for index in reversed(chat.trained):
+            text = self._render(chat, chat.messages[: index + 1])
+            start = self._turn_start(chat, index, text)
+            text += self._missing_terminator(chat, index, text)
+            longer = next((other for other in texts if other.startswith(text) and texts[other]), None)
+            longer = longer or next((other for other in texts if other.startswith(text)), text)
+            texts.setdefault(longer, []).append((start, len(text)))
+        examples = [self._tokenize(text, spans) for text, spans in reversed(texts.items()) if spans]
+        return examples or [Example([], [])]
+
+    def _turn_start(self, chat: Conversation, index: int, text: str) -> int:
+        """Return where the model's output begins in `text`, the conversation up to and including message `index`."""
+        *earlier, previous, answer = chat.messages[: index + 1]
+        prompt = self._render(chat, [*earlier, previous], add_generation_prompt=True)
+        if text.startswith(prompt):
+            return len(prompt)
+
+        def shared_with(*last: Message) -> int:
+            return _prefix_length(text, self._render(chat, [*earlier, *last]))
+
+        start = _prefix_length(text, prompt)
+        if start >= shared_with({**previous, "content": previous["content"] + _PROBE}, answer):
+            return start  # only the end of the generation prompt differs, for example by an opening <think>
+        return shared_with(previous, {"role": "assistant", "content": _PROBE})
+
+    def _missing_terminator(self, chat: Conversation, index: int, text: str) -> str:
+        """Return the token that ends a turn which the template leaves open. GLM stops at the next role's token."""
+        if text.rstrip().endswith(self._special):
+            return ""
+        role = "tool" if "tool_calls" in chat.messages[index] else "user"
+        continued = [*chat.messages, {"role": role, "content": _PROBE}][: index + 2]
+        marked = {**continued[index], "content": continued[index]["content"] + _PROBE}
+        following = self._render(chat, continued)
+        if following.startswith(text):
+            following = following[len(text) :]
+        else:
+            following = self._render(chat, [*continued[:index], marked, continued[-1]]).partition(_PROBE)[2]
+        end: str = next(filter(following.startswith, self._special), self._tokenizer.eos_token)
+        return end
+
+    def _adapt_tool_calls(self, chat: Conversation) -> Conversation:
+        """Return the conversation with its tool calls in the form that the template renders."""
+        if not any("tool_calls" in message for message in chat.messages):
+            return chat
+        template, messages = self._template(chat), copy.deepcopy(chat.messages)
+        if "tool_calls" in template:
+            try:
+                self._render(chat, messages)
+            except RowError:  # some templates take the arguments as JSON text
+                for call in (call for message in messages for call in message.get("tool_calls", ())):
+                    call["function"]["arguments"] = json.dumps(
+                        call["function"]["arguments"], ensure_ascii=False
+                    )
+        elif _GRANITE_TOOL_CALL in template:  # its system prompt asks for this token and a JSON list
+            for message in messages:
+                if calls := [call["function"] for call in message.pop("tool_calls", ())]:
+                    message["content"] += _GRANITE_TOOL_CALL + json.dumps(calls, ensure_ascii=False)
+        else:
+            raise RowError(
+                "the conversation has tool calls, which the chat template would drop; set data.chat_template to a "
+                "template that renders tool_calls"
+            )
+        return replace(chat, messages=messages)
+
+    def _template(self, chat: Conversation) -> str:
+        name = "tool_use" if "tools" in chat.variables and "tool_use" in self._templates else "default"
+        if name not in self._templates:
+            raise RowError(
+                f"none of the chat templates {list(self._templates)} is the default; set data.chat_template"
+            )
+        if "strftime_now(" in self._templates[name]:
+            raise RowError(
+                "the chat template calls strftime_now with a computed format, so its tokens would change from day to "
+                "day; set data.chat_template to a copy with a literal format"
+            )
+        return self._templates[name]
+
+    def _render(self, chat: Conversation, messages: list[Message], **options: Any) -> str:
+        return str(self._apply(chat, messages, tokenize=False, **options))
+
+    def _apply(self, chat: Conversation, messages: list[Message], **options: Any) -> Any:
+        template = self._template(chat)
+        try:
+            return self._tokenizer.apply_chat_template(
+                messages, chat_template=template, **chat.variables, **options
+            )
+        except Exception as error:  # a template can raise any error
+            reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+            raise RowError(f"the chat template rejects the conversation ({reason})") from None
+
+    def _tokenize(self, text: str, spans: list[_Span]) -> Example:
+        """Tokenize `text` as a whole. Every token that overlaps one of the character spans has a loss."""
+        options: dict[str, Any] = {
+            "add_special_tokens": False,
+            "split_special_tokens": False,
+            "verbose": False,
+        }
+        encoded = self._tokenizer(text, return_offsets_mapping=self._tokenizer.is_fast, **options)
+        ids = encoded["input_ids"]
+        mask = np.zeros(len(ids), dtype=bool)
+        if self._tokenizer.is_fast:
+            starts, ends = np.array(encoded["offset_mapping"]).reshape(-1, 2).T
+            for start, end in spans:
+                mask |= (ends > start) & (np.minimum(starts, ends - 1) < end)  # trimmed spaces have no width
+        else:
+            for span in spans:
+                prefixes = [self._tokenizer(text[:bound], **options)["input_ids"] for bound in span]
+                mask[_prefix_length(ids, prefixes[0]) : len(prefixes[1])] = True
+        return Example(ids, mask.tolist())
+
+
+def _prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
+    differences = (at for at, (one, other) in enumerate(zip(first, second, strict=False)) if one != other)
+    return next(differences, min(len(first), len(second)))

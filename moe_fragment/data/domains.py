@@ -1,0 +1,223 @@
+"""One domain as numbered training sequences and held-out sequences, from plain text or from supervised examples."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from datasets import Dataset
+from transformers import PreTrainedTokenizerBase
+
+from moe_fragment.data.batch import EXAMPLE_START, PADDING
+from moe_fragment.data.corpus import BUILTIN, TEXT, stable_hash
+from moe_fragment.data.examples import Examples, pack
+from moe_fragment.data.shared_cache import cache_folder
+from moe_fragment.data.text_source import file_documents, hub_documents
+from moe_fragment.data.token_cache import stored_fingerprint, stored_tokens
+from moe_fragment.data.tokenizer import bos_prefix, tokenizer_fingerprint
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import DataConfig
+
+Sequences = npt.NDArray[np.int64]
+
+
+class TextDomain:
+    """Concatenated documents, cut into sequences of equal length.
+
+    Args:
+        tokens: of the training files, then of the evaluation files if there are any.
+        fingerprint: hash of the documents.
+        config: the `data` section.
+        end: the token that follows each document.
+    """
+
+    def __init__(
+        self, tokens: list[npt.NDArray[Any]], fingerprint: str, config: DataConfig, end: int
+    ) -> None:
+        self._width = width = config.sequence_length + 1
+        self._end = end if config.packing else None
+        self.fingerprint = fingerprint
+        self.rows, *separate = (part[: len(part) // width * width].reshape(-1, width) for part in tokens)
+        self.train = len(self.rows) - (
+            0 if separate else max(1, round(len(self.rows) * config.eval_fraction))
+        )
+        self._held_out = separate[0] if separate else self.rows[self.train :]
+        if separate and not len(self._held_out) and len(tokens[1]) > 1:
+            self._held_out = _padded([tokens[1]], width)[None]
+            self._held_out[0, 0] |= EXAMPLE_START
+        self.held_out = len(self._held_out)
+        self.shortage = f"too little text: {len(tokens[0])} tokens make {len(self.rows)} sequences of {width}"
+
+    def sequence(self, index: int) -> Sequences:
+        """Return a training sequence, [S + 1]."""
+        return self._encoded(self.rows[index])
+
+    def evaluation(self, at_most: int) -> Sequences:
+        """Return evenly spaced held-out sequences, [n, S + 1]."""
+        return self._encoded(self._held_out[_evenly_spaced(self.held_out, at_most)])
+
+    def _encoded(self, tokens: npt.NDArray[Any]) -> Sequences:
+        sequences = np.array(tokens, dtype=np.int64)
+        if self._end is not None:
+            ends = sequences == self._end
+            ends[..., 1:] &= ~ends[
+                ..., :-1
+            ]  # a repeated token is the BOS of a tokenizer that uses one id for both
+            sequences[..., 1:][ends[..., :-1]] |= EXAMPLE_START
+        return sequences
+
+
+class ExampleDomain:
+    """Supervised examples: one per sequence, or as many as fit with packing. Held-out examples are never packed.
+
+    Args:
+        parts: examples of the training files, then of the evaluation files if there are any.
+        config: the `data` section.
+    """
+
+    def __init__(self, parts: list[Examples], config: DataConfig) -> None:
+        self._width = config.sequence_length + 1
+        self.examples, self._evaluated = parts[0], parts[-1]
+        self.is_templated = any(part.is_templated for part in parts)
+        self.fingerprint = stable_hash([part.fingerprint for part in parts])
+        self._order, self._held_out = self.examples.usable, self._evaluated.usable
+        if len(parts) == 1:  # split by row, because the examples of one conversation overlap
+            rows = self.examples.rows[self._order]
+            distinct = np.unique(rows)
+            trained = rows < distinct[-max(1, round(len(distinct) * config.eval_fraction))]
+            self._order, self._held_out = self._order[trained], self._order[~trained]
+        self._bounds = np.arange(len(self._order) + 1)
+        if config.packing and len(self._order):
+            shuffled = self._order[permutation(len(self._order), config.seed, "packing")]
+            groups = list(pack(self.examples.lengths[shuffled].tolist(), self._width))
+            self._order = shuffled[np.concatenate(groups)]
+            self._bounds = np.cumsum([0, *map(len, groups)])
+        self.train, self.held_out = len(self._bounds) - 1, len(self._held_out)
+        self.shortage = f"too few examples: {len(self.examples.usable)} make {self.train} training sequences"
+        self.statistics: dict[str, Any] = {
+            "format": self.examples.format,
+            "rows": sum(int(part.rows[-1]) + 1 for part in parts),
+            "examples": len(self._order),
+            "sequences": self.train,
+            "tokens": int(self.examples.lengths[self._order].sum()),
+            "held_out": self.held_out,
+            "evaluated": min(self.held_out, config.eval_sequences),
+            "truncated": sum(part.truncated for part in parts),
+            "dropped": sum(len(part.lengths) - len(part.usable) for part in parts),
+        }
+
+    def sequence(self, index: int) -> Sequences:
+        """Return a training sequence, [S + 1]."""
+        members = self._order[self._bounds[index] : self._bounds[index + 1]]
+        return _padded((self.examples[member] for member in members), self._width)
+
+    def evaluation(self, at_most: int) -> Sequences:
+        """Return evenly spaced held-out sequences, [n, S + 1]."""
+        chosen = self._held_out[_evenly_spaced(self.held_out, at_most)]
+        return np.stack([_padded([self._evaluated[index]], self._width) for index in chosen])
+
+    def summary(self) -> str:
+        """Describe `statistics` in one line."""
+        return (
+            "{rows:,} rows ({format}) give {examples:,} training examples in {sequences:,} sequences, and "
+            "{held_out:,} held out ({evaluated:,} evaluated); {truncated:,} truncated by data.sequence_length, "
+            "{dropped:,} dropped because no token has a loss"
+        ).format(**self.statistics)
+
+
+def open_domain(
+    config: DataConfig,
+    name: str,
+    cluster: str,
+    users: int,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    add_bos: bool = True,
+) -> TextDomain | ExampleDomain:
+    """Read and tokenize a domain, or map it from the cache.
+
+    Args:
+        config: the `data` section.
+        name: the domain.
+        cluster: whose paths are read.
+        users: number of clusters that divide the training sequences.
+        tokenizer: of the run.
+        add_bos: whether documents start with the tokens that the tokenizer prepends at inference.
+
+    Raises:
+        ConfigError: the data is unreadable, malformed or too small.
+    """
+    cache, where = cache_folder(config.cache_dir), f"data.domains.{name}"
+    domain: TextDomain | ExampleDomain
+    try:
+        datasets = read_datasets(config, name, cluster, cache)
+        if TEXT in datasets[0].column_names:
+            bos = bos_prefix(tokenizer) if add_bos else []
+            encoding = [tokenizer_fingerprint(tokenizer), *bos]
+            hashes = [stored_fingerprint(dataset, cache) for dataset in datasets]
+            tokens = [
+                stored_tokens(
+                    name,
+                    dataset,
+                    cache / f"{stable_hash(key, *encoding)}.npy",
+                    tokenizer,
+                    config.tokenizer,
+                    bos,
+                )
+                for dataset, key in zip(datasets, hashes, strict=True)
+            ]
+            domain = TextDomain(tokens, "+".join(hashes), config, tokenizer.eos_token_id)
+        else:
+            row_format, width = config.domains[name].row_format, config.sequence_length + 1
+            parts = [
+                Examples(dataset, tokenizer, row_format, width, field, cache)
+                for dataset, field in zip(datasets, (where, f"{where}.eval_files"), strict=False)
+            ]
+            domain = ExampleDomain(parts, config)
+    except OSError as error:  # errors of the data files are ConfigErrors already
+        raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
+    if domain.train < users:
+        raise ConfigError(
+            f"{where}: {domain.shortage}; with {domain.held_out} held out, none is left for some of {users} clusters"
+        )
+    if not domain.held_out:
+        raise ConfigError(f"{where}.eval_files: the files contain no text")
+    return domain
+
+
+def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> list[Dataset]:
+    """Return a domain's dataset, followed by its evaluation dataset if it has one. Only text has a text column."""
+    domain, where = config.domains[name], f"data.domains.{name}"
+    if domain.source == "builtin":
+        return [BUILTIN[name]()]
+    paths, column, row_format = config.paths(name, cluster), domain.text_column, domain.row_format
+    datasets = [
+        hub_documents(path, domain.name, domain.split, column, where, cache, row_format=row_format)
+        if field == "path"
+        else file_documents(path, column, where, cache, row_format=row_format, field=field)
+        for field, path in paths.items()
+    ]
+    kinds = ["plain text" if TEXT in dataset.column_names else "supervised examples" for dataset in datasets]
+    if kinds[0] != kinds[-1]:
+        raise ConfigError(f"{where}.eval_files: expected {kinds[0]} like the training data, got {kinds[-1]}")
+    return datasets
+
+
+def permutation(size: int, *seed: Any) -> npt.NDArray[np.int64]:
+    """Return a seeded permutation. It sorts raw bits, a stream that numpy keeps stable across versions."""
+    return np.argsort(np.random.PCG64(int(stable_hash(*seed), 16)).random_raw(size), kind="stable")
+
+
+def _evenly_spaced(size: int, at_most: int) -> npt.NDArray[np.int64]:
+    count = min(at_most, size)
+    return np.arange(count) * size // count
+
+
+def _padded(parts: Iterable[npt.NDArray[Any]], width: int) -> Sequences:
+    tokens = np.concatenate(list(parts))
+    sequence = np.full(width, PADDING, dtype=np.int64)
+    sequence[: len(tokens)] = tokens
+    return sequence

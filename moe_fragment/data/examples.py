@@ -1,0 +1,154 @@
+"""Supervised examples, tokenized once per machine and memory-mapped, and their packing into sequences."""
+
+from __future__ import annotations
+
+import bisect
+import hashlib
+import itertools
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import transformers
+from datasets import Dataset
+from tqdm import tqdm
+from transformers import PreTrainedTokenizerBase
+
+from moe_fragment.data.batch import EXAMPLE_START, NO_LOSS
+from moe_fragment.data.chat import ExampleEncoder
+from moe_fragment.data.corpus import stable_hash
+from moe_fragment.data.rows import Conversation, RowError, parse_row, without_nulls
+from moe_fragment.data.shared_cache import made_once
+from moe_fragment.data.text_source import ROW
+from moe_fragment.data.token_cache import storage_key
+from moe_fragment.data.tokenizer import tokenizer_fingerprint
+from moe_fragment.schema import ConfigError
+
+_CACHE_VERSION = 1  # raise it when the same row gives other tokens
+_WRITE_EXAMPLES = 1000
+_PACKING_WINDOW = 1000
+_SCHEMA = pa.schema(
+    {
+        "tokens": pa.large_list(pa.uint32()),
+        "length": pa.int64(),
+        "row": pa.int64(),
+        "truncated": pa.bool_(),
+        "templated": pa.bool_(),
+        "format": pa.string(),
+        "digest": pa.uint64(),
+    }
+)
+
+
+class Examples:
+    """The examples of a dataset, in the encoding of `moe_fragment.data.batch`.
+
+    Args:
+        dataset: supervised rows from `file_documents` or `hub_documents`.
+        tokenizer: with the chat template to apply.
+        row_format: name of the format, or `auto`.
+        width: longer examples are truncated to this many tokens.
+        where: the recipe's field, for messages.
+        cache: a writable directory.
+
+    Raises:
+        ConfigError: a row is malformed. The message names its file and line.
+    """
+
+    def __init__(
+        self,
+        dataset: Dataset,
+        tokenizer: PreTrainedTokenizerBase,
+        row_format: str,
+        width: int,
+        where: str,
+        cache: Path,
+    ) -> None:
+        def write(path: Path) -> None:
+            records = _records(dataset, ExampleEncoder(tokenizer), row_format, width, where)
+            with pa.OSFile(str(path), "wb") as file, pa.ipc.new_file(file, _SCHEMA) as writer:
+                while group := list(itertools.islice(records, _WRITE_EXAMPLES)):
+                    writer.write_batch(pa.RecordBatch.from_pylist(group, _SCHEMA))
+
+        encoding = [transformers.__version__, tokenizer_fingerprint(tokenizer), tokenizer.chat_template]
+        key = stable_hash(_CACHE_VERSION, storage_key(dataset), encoding, row_format, width)
+        table = made_once(cache / f"examples-{key}.arrow", write, _read)
+        self._tokens = table["tokens"]
+        self.lengths: npt.NDArray[np.int64] = table["length"].to_numpy()
+        """Tokens of each example; 0 if none of its tokens has a loss."""
+        self.rows: npt.NDArray[np.int64] = table["row"].to_numpy()
+        """The dataset row of each example."""
+        self.usable = np.flatnonzero(self.lengths)
+        """Indices of the examples that have a loss."""
+        self.truncated = int(table["truncated"].to_numpy().sum())
+        self.is_templated = bool(table["templated"].to_numpy().any())
+        self.format = ", ".join(table["format"].unique().to_pylist())
+        self.fingerprint = hashlib.sha256(table["digest"].to_numpy().tobytes()).hexdigest()[:32]
+        if not len(self.usable):
+            advice = "raise data.sequence_length" if self.truncated else "check the rows"
+            raise ConfigError(
+                f"{where}: none of the {len(table)} examples has a loss in its first {width} tokens; {advice}"
+            )
+
+    def __getitem__(self, index: int) -> npt.NDArray[np.uint32]:
+        tokens: npt.NDArray[np.uint32] = self._tokens[int(index)].values.to_numpy()
+        return tokens
+
+
+def pack(lengths: Sequence[int], width: int) -> Iterator[list[int]]:
+    """Group indices of `lengths` into sequences of at most `width` tokens, by best-fit decreasing within windows."""
+    for first in range(0, len(lengths), _PACKING_WINDOW):
+        sequences: list[list[int]] = []
+        free: list[tuple[int, int]] = []  # (remaining tokens, sequence), sorted
+        window = range(first, min(first + _PACKING_WINDOW, len(lengths)))
+        for index in sorted(window, key=lambda index: -lengths[index]):
+            best = bisect.bisect_left(free, (lengths[index], 0))
+            room, chosen = free.pop(best) if best < len(free) else (width, len(sequences))
+            if chosen == len(sequences):
+                sequences.append([])
+            sequences[chosen].append(index)
+            bisect.insort(free, (room - lengths[index], chosen))
+        yield from sequences
+
+
+def _records(
+    dataset: Dataset, encoder: ExampleEncoder, row_format: str, width: int, where: str
+) -> Iterator[dict[str, Any]]:
+    with tqdm(
+        dataset.with_format(None), desc=f"Tokenizing {where}", unit=" rows", delay=2, mininterval=1
+    ) as rows:
+        for number, stored in enumerate(rows):
+            location, row = (
+                json.loads(stored[ROW]) if ROW in stored else (f"row {number + 1}", without_nulls(stored))
+            )
+            try:
+                name, parsed = parse_row(row, row_format)
+                examples = encoder.encode(parsed)
+            except RowError as error:
+                raise ConfigError(f"{where}: {location}: {error}") from None
+            for example in examples:
+                length = min(width, len(example.input_ids)) if any(example.loss_mask[1:width]) else 0
+                tokens = np.array(example.input_ids[:length], dtype=np.uint32)
+                tokens[np.logical_not(example.loss_mask[:length])] |= NO_LOSS
+                tokens[:1] |= EXAMPLE_START | NO_LOSS
+                yield {
+                    "tokens": tokens,
+                    "length": length,
+                    "row": number,
+                    "truncated": len(example.input_ids) > width,
+                    "templated": isinstance(parsed, Conversation),
+                    "format": name,
+                    "digest": int.from_bytes(hashlib.blake2b(tokens.tobytes(), digest_size=8).digest()),
+                }
+
+
+def _read(path: Path) -> pa.Table:
+    source = pa.memory_map(str(path))
+    try:
+        return pa.ipc.open_file(source).read_all()
+    except OSError as error:  # Arrow reports damaged metadata this way
+        raise ValueError(str(error)) from None

@@ -1,0 +1,141 @@
+"""A recipe's data before training starts: validation, counts, and one rendered example with its loss mask."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rich.console import Console
+from rich.text import Text
+from transformers import PreTrainedTokenizerBase
+
+from moe_fragment.data.batch import NO_LOSS, TOKEN_BITS
+from moe_fragment.data.corpus import TEXT
+from moe_fragment.data.domains import ExampleDomain, open_domain, read_datasets
+from moe_fragment.data.shared_cache import cache_folder
+from moe_fragment.data.text_source import has_supervised_rows
+from moe_fragment.data.tokenizer import run_tokenizer
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import path_exists
+from moe_fragment.settings.epochs import steps_for_epochs, total_steps
+from moe_fragment.settings.recipe import Recipe
+
+_SHOWN_CHARACTERS = 1000
+
+
+def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, Any]:
+    """Validate and describe the data that is on this host.
+
+    Supervised data is tokenized in full, into the cache that the run uses. Plain text can be very large, so it is
+    tokenized only if `train.epochs` needs its size.
+
+    Args:
+        recipe: the run.
+        clusters: those whose data must be on this host; default: the clusters that `launch` starts here.
+
+    Returns:
+        `steps` (None if it depends on data elsewhere) and `domains`. Each domain has `name`, `clusters` and `summary`.
+        Supervised domains also have `ExampleDomain.statistics` and an `example`: runs of `text`, `tokens` and `loss`.
+
+    Raises:
+        ConfigError: data is missing or malformed.
+    """
+    if clusters is None:
+        clusters = [cluster.name for cluster in recipe.fleet().clusters if cluster.is_local]
+    tokenizer = run_tokenizer(recipe.data)
+    domains = []
+    for name, readers in recipe.data_readers().items():
+        here = [reader for reader in readers if reader in clusters] or [
+            reader for reader in readers if all(map(path_exists, recipe.data.paths(name, reader).values()))
+        ]
+        copies = {tuple(recipe.data.paths(name, reader).values()): reader for reader in here}
+        found = [_describe(recipe, name, reader, tokenizer) for reader in copies.values()]
+        elsewhere = {"summary": "not on this host; run `moe-fragment doctor` at its site to check it"}
+        domains.append({"name": name, "clusters": readers, **(found[0] if found else elsewhere)})
+    steps = total_steps(recipe) or None
+    if recipe.train.epochs and all("sequences" in domain for domain in domains):
+        steps = steps_for_epochs(recipe, {domain["name"]: domain["sequences"] for domain in domains})
+    return {"steps": steps, "domains": domains}
+
+
+def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
+    """Return what these clusters would refuse in the contents of their data. Missing files are skipped."""
+    try:
+        tokenizer = run_tokenizer(recipe.data)
+    except ConfigError as error:
+        return [str(error)]
+    errors = []
+    for name, readers in recipe.data_readers().items():
+        copies = {
+            tuple(recipe.data.paths(name, reader).values()): reader
+            for reader in readers
+            if reader in clusters
+        }
+        for paths, reader in copies.items():
+            try:
+                if all(map(path_exists, paths)) and not _reason_to_skip(recipe, name, reader):
+                    _describe(recipe, name, reader, tokenizer)
+            except ConfigError as error:
+                errors.append(str(error))
+    return errors
+
+
+def print_preview(found: Mapping[str, Any]) -> None:
+    """Print the result of `preview`. Text is quoted, so that whitespace and control characters are visible."""
+    console = Console(soft_wrap=True)
+    for domain in found["domains"]:
+        console.print(
+            Text(f"Dataset {domain['name']} ({', '.join(domain['clusters'])}): {domain['summary']}.")
+        )
+        for run in domain.get("example", ()):
+            text, half = run["text"], _SHOWN_CHARACTERS // 2
+            pieces = [text] if len(text) <= _SHOWN_CHARACTERS else [text[:half], text[-half:]]
+            label, style = ("loss", "green") if run["loss"] else ("no loss", "dim")
+            console.print(
+                Text(f"  {label:7} {run['tokens']:5} tokens  {' ... '.join(map(repr, pieces))}", style)
+            )
+    if found["steps"] is None:
+        console.print(
+            "The number of steps depends on data at other sites, and is computed when the run starts."
+        )
+    else:
+        console.print(f"The run has {found['steps']:,} steps.")
+
+
+def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
+    config = recipe.data
+    if not recipe.train.epochs and (reason := _reason_to_skip(recipe, name, cluster)):
+        return {"summary": reason}
+    users = config.users(recipe.fleet().names)[name]
+    domain = open_domain(config, name, cluster, len(users), tokenizer)
+    if not isinstance(domain, ExampleDomain):
+        return {"summary": f"plain text in {domain.train:,} training sequences", "sequences": domain.train}
+    example = []
+    first = domain.examples[domain.examples.usable[0]].tolist()
+    for has_loss, run in itertools.groupby(first, lambda token: not token & NO_LOSS):
+        ids = [token & TOKEN_BITS for token in run]
+        text = tokenizer.decode(ids, clean_up_tokenization_spaces=False)
+        example.append({"text": text, "tokens": len(ids), "loss": has_loss})
+    return {"summary": domain.summary(), **domain.statistics, "example": example}
+
+
+def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
+    """Describe a domain that is not worth tokenizing for a preview; return None for supervised data."""
+    config, plain = recipe.data, "plain text, with a loss on every token"
+    domain, paths = config.domains[name], config.paths(name, cluster)
+    if domain.source == "builtin":
+        return plain
+    if domain.source == "files":
+        where = f"data.domains.{name}.files"
+        return (
+            None
+            if has_supervised_rows(paths["files"], domain.text_column, domain.row_format, where)
+            else plain
+        )
+    if domain.row_format != "auto":
+        return plain if domain.row_format == "text" else None
+    if not path_exists(paths["path"]):
+        return "downloaded when the run starts; set its `format` to download and check it now"
+    dataset, *_ = read_datasets(config, name, cluster, cache_folder(config.cache_dir))
+    return plain if TEXT in dataset.column_names else None

@@ -1,0 +1,29 @@
+"""Which model families can train on several examples in one row.
+
+transformers derives a block-diagonal attention mask from `position_ids` that restart at 0. That does not isolate
+examples in a family with linear attention, state-space layers, convolutions or compressed keys, or in one that builds
+its mask without `position_ids`. Such a leak is silent, so only families that are tested for it are listed.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from moe_fragment.schema import ConfigError
+
+PACKABLE = frozenset({"moe_fragment", "granitemoe", "qwen3_moe", "mixtral"})
+"""Model types whose logits for an example do not depend on the other examples of its row."""
+
+
+def isolates_examples(configuration: Any) -> bool:
+    """Return whether `position_ids` separate the examples of a row under this transformers configuration."""
+    return configuration.get_text_config(decoder=True).model_type in PACKABLE
+
+
+def check_packing(configuration: Any) -> None:
+    """Raise a `ConfigError` if packed examples would influence each other."""
+    if not isolates_examples(configuration):
+        raise ConfigError(
+            f"data.packing: position_ids are not known to isolate the examples of a sequence in "
+            f"{configuration.model_type} models; set data.packing: false"
+        )
