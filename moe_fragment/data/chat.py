@@ -81,6 +81,8 @@ class ExampleEncoder:
                     )
             return [row]
         if isinstance(row, Completion):
+            if not row.completion:
+                return [Example([], [])]
             end = self._tokenizer.eos_token
             text = row.prompt + row.completion.removesuffix(end) + end
             example = self._tokenize(text, [(len(row.prompt), len(text))])

@@ -92,7 +92,8 @@ def _parse(file: TextFile, header: Header, *, skip_spaces: bool) -> Iterator[tup
         try:
             next(rows)
             line = header.line + rows.line_num
-            for row in rows:
+            for cells in rows:
+                row = [] if width > 1 and cells == ["```"] else cells  # the end of a Markdown code block
                 if (len(row) < width and "".join(row).strip()) or any(row[width:]):
                     raise NotText(
                         f"line {line}: {len(row)} cells where the header has {width}; "

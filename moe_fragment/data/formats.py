@@ -213,7 +213,9 @@ def _json_kind(value: Any) -> str:
 
 def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[str, int, Any]]:
     """Rows with where they stand. One a line, or, if the first line is no whole row, the file is one JSON text."""
-    lines = ((number, line) for number, line in enumerate(stream, start=1) if line.strip())
+    # Comments and Markdown fences are common in generated data, and no line of valid JSON starts like them.
+    source = ("\n" if line.lstrip().startswith(("```", "//", "#")) else line for line in stream)
+    lines = ((number, line) for number, line in enumerate(source, start=1) if line.strip())
     head = list(itertools.islice(lines, 2))
     if not head:
         return
@@ -226,7 +228,7 @@ def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[s
         text = ""
         for number, line in head:
             text += "\n" * (number - 1 - text.count("\n")) + line
-        yield from _one_json(text + stream.read(), column)
+        yield from _one_json(text + "".join(source), column)
         return
     if len(head) == 1 and (may_wrap or isinstance(row, list)):
         yield from _unwrapped(row, column, number)

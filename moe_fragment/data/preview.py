@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from rich.console import Console
@@ -60,7 +61,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
 
 
 def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
-    """Return what these clusters would refuse in the contents of their data. Missing files are skipped."""
+    """Return what these clusters would refuse in the contents of their data. Inaccessible files are skipped."""
     try:
         tokenizer = run_tokenizer(recipe.data)
     except ConfigError as error:
@@ -74,7 +75,7 @@ def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
         }
         for paths, reader in copies.items():
             try:
-                if all(map(path_exists, paths)) and not _reason_to_skip(recipe, name, reader):
+                if all(map(_is_accessible, paths)) and not _reason_to_skip(recipe, name, reader):
                     _describe(recipe, name, reader, tokenizer)
             except ConfigError as error:
                 errors.append(str(error))
@@ -101,6 +102,16 @@ def print_preview(found: Mapping[str, Any]) -> None:
         )
     else:
         console.print(f"The run has {found['steps']:,} steps.")
+
+
+def _is_accessible(pattern: str) -> bool:
+    try:
+        if (path := Path(pattern).expanduser()).is_file():
+            with path.open("rb") as file:
+                file.read(1)
+    except OSError:
+        return False
+    return path_exists(pattern)
 
 
 def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:

@@ -154,7 +154,13 @@ def _conversation(row: Mapping[str, Any], messages: list[Message]) -> Conversati
     for key in ("tools", "documents"):
         if values := _nested(row.get(key) or [], list, key):
             variables[key] = [_nested(value, dict, f"{key}[{index}]") for index, value in enumerate(values)]
-    return Conversation(messages, [index for index in answers if weights[index]], variables)
+    trained = [index for index in answers if weights[index] and not _is_blank(messages[index])]
+    return Conversation(messages, trained, variables)
+
+
+def _is_blank(answer: Message) -> bool:
+    """Return whether an answer is empty. That is usually a missing value, and would teach the model to say nothing."""
+    return not answer["content"].strip() and "tool_calls" not in answer
 
 
 def _messages(row: Mapping[str, Any], column: str) -> list[Message]:
@@ -170,6 +176,8 @@ def _message(raw: Any, where: str) -> Message:
     name = str(speaker).strip().lower()
     role = _ROLE_ALIASES.get(name, name)
     if role not in _ROLES:
+        if "value" in raw or "from" in raw:
+            raise _expected(f"{where}.from", "system, human, gpt, function_call or observation", speaker)
         raise _expected(f"{where}.role", "system, user, assistant or tool", speaker)
     if message.get("weight", 1) not in (0, 1):
         raise _expected(f"{where}.weight", "0 or 1", message["weight"])

@@ -37,6 +37,7 @@ from moe_fragment.schema import ConfigError
 ROW = "located_row"
 """The only column of supervised rows that were read from files; see `read_rows`."""
 _READING = 1  # part of the names of copies: raise it when the same file is read as other text
+_DETECTION_FILES = 100
 _BATCH_BYTES = 8_000_000
 _END = b"\xff\xff\xff\xff\0\0\0\0"
 """The last bytes of an Arrow stream."""
@@ -84,8 +85,8 @@ def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: 
 
 
 def _are_supervised(paths: Sequence[Path], column: str, row_format: str, where: str) -> bool:
-    """Decide by the first table among the files."""
-    for path in paths if row_format == "auto" else ():
+    """Decide by the first table among the first files."""
+    for path in paths[:_DETECTION_FILES] if row_format == "auto" else ():
         name = str(path)
         try:
             for file in text_files(path):

@@ -6,9 +6,9 @@ import glob
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from moe_fragment.schema import ConfigError, Count, FieldError, Section
 
@@ -55,6 +55,14 @@ class DomainConfig(Section):
     """Row format. Default auto: text if the rows have the text column, otherwise detected from their columns."""
     text_column: str = "text"
     """Column or key that holds the text, of `hub` datasets and tables. Default text, the usual."""
+
+    @field_validator(*PATH_FIELDS, mode="before")
+    @classmethod
+    def _is_a_path(cls, value: Any) -> Any:
+        paths = value.values() if isinstance(value, dict) else [value]
+        if value and not all(path and isinstance(path, str) for path in paths):
+            raise ValueError(f"expected a path, a glob, or a mapping from cluster to path, got {value!r}")
+        return value
 
     @model_validator(mode="after")
     def _only_what_is_used(self) -> DomainConfig:

@@ -22,7 +22,8 @@ _PROBE_TOKENS = 64
 def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: int) -> int:
     """Return the sequences per forward: no more than in any cluster's training micro-batch, unless they are tiny."""
     trained = min(
-        math.ceil(batch / (recipe.train.accumulation * count))
+        math.ceil(batch / (recipe.train.accumulation * max(1, count)))
+        # In a chain, which sizes its own batches, the count of another cluster can be 0.
         for batch, count in zip(recipe.batches(recipe.fleet()), replicas, strict=True)
     )
     return min(_MAX_BATCH, max(1, trained, _SMALL_LOGITS // (recipe.data.sequence_length * vocabulary)))

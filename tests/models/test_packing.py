@@ -1,0 +1,86 @@
+"""Packed, padded and padding-free batches give the loss of their examples run one by one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch.nn.utils.rnn import pad_sequence
+from transformers import AutoModelForCausalLM
+
+from benchmarks.families import small
+from moe_fragment.data.batch import EXAMPLE_START, NO_LOSS, PADDING, Batch
+from moe_fragment.models.packing import PACKABLE, check_packing
+from moe_fragment.schema import ConfigError
+from moe_fragment.train.loss import micro_batch_losses
+
+EXAMPLES = torch.randint(0, 60, (26,), generator=torch.Generator().manual_seed(0)).split([5, 9, 4, 8])
+PACKED, UNPACKED = [[0, 1], [2, 3]], [[0], [1], [2], [3]]
+QUICK = {"moe_fragment", "granitemoe", "qwen3_moe", "mixtral"}
+
+
+def sequences(groups: list[list[int]]) -> torch.Tensor:
+    """Encode the examples with a prompt of two tokens."""
+    encoded = [example.clone() for example in EXAMPLES]
+    for tokens in encoded:
+        tokens[:2] |= NO_LOSS
+        tokens[0] |= EXAMPLE_START
+    return pad_sequence([torch.cat([encoded[index] for index in group]) for group in groups], True, PADDING)
+
+
+def build(family: str, **options: Any) -> Any:
+    torch.manual_seed(0)
+    model = AutoModelForCausalLM.from_config(small(family, **options), dtype=torch.float32).eval()
+    for parameter in model.requires_grad_(False).parameters():
+        parameter.add_(0.1 * torch.randn_like(parameter))
+    return model
+
+
+def reference_loss(model: Any) -> Any:
+    logits = torch.cat([model(example[None], use_cache=False).logits[0, 1:-1] for example in EXAMPLES])
+    labels = torch.cat([example[2:] for example in EXAMPLES])
+    return pytest.approx(float(torch.nn.functional.cross_entropy(logits, labels, reduction="sum")), rel=2e-6)
+
+
+def loss(model: Any, *batches: Batch) -> float:
+    return sum(float(micro_batch_losses(model, batch, auxiliary=False).total) for batch in batches)
+
+
+@pytest.mark.parametrize(
+    "family",
+    [*sorted(QUICK), *(pytest.param(name, marks=pytest.mark.slow) for name in sorted(PACKABLE - QUICK))],
+)
+def test_packed_and_unpacked_batches_give_the_same_loss(family: str) -> None:
+    model = build(family)
+    check_packing(model.config)
+    expected = reference_loss(model)
+    for groups in (PACKED, UNPACKED):
+        for batch in (Batch.of(sequences(groups), 0, "padded"), Batch.of(sequences(groups), 0, "flat")):
+            assert loss(model, batch) == expected
+            assert loss(model, *batch.parts(3)) == expected
+
+
+def test_a_family_with_convolutions_is_padded_and_refuses_packing() -> None:
+    model = build("lfm2_moe")
+    assert loss(model, Batch.of(sequences(UNPACKED), 0)) == reference_loss(model)
+    assert loss(model, Batch.of(sequences(PACKED), 0)) != reference_loss(model)
+    with pytest.raises(ConfigError, match=r"^data\.packing: .* lfm2_moe"):
+        check_packing(model.config)
+
+
+@pytest.mark.parametrize("family", ["qwen3_moe", "moe_fragment"])
+def test_padding_does_not_enter_the_router_loss(family: str) -> None:
+    model = build(family, router_aux_loss_coef=1.0).train()
+    first, second = (micro_batch_losses(model, Batch.of(sequences(UNPACKED), pad)) for pad in (0, 7))
+    assert float(first.total) == pytest.approx(float(second.total), rel=1e-6)
+    assert first.total > first.cross_entropy + 1
+
+
+def test_short_examples_need_no_padding_and_logits_only_where_there_is_a_loss() -> None:
+    model, shapes = build("granitemoe"), []
+    model.lm_head.register_forward_hook(lambda _module, _inputs, logits: shapes.append(logits.shape))
+    batch = Batch.of(sequences(UNPACKED), 0, "auto")
+    loss(model, batch)
+    assert (batch.input_ids.shape, shapes) == ((1, 22), [(18, 64)])
+    assert len(Batch.of(sequences([[1] * 400, [1] * 390]), 0, "auto").input_ids) == 2
