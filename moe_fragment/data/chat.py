@@ -9,6 +9,7 @@ form and the context in which the model generates it.
 from __future__ import annotations
 
 import copy
+import itertools
 import json
 import re
 from collections.abc import Sequence
@@ -55,6 +56,7 @@ class ExampleEncoder:
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
         self._tokenizer = working_copy(tokenizer)
         self._vocabulary = len(tokenizer)
+        self._is_checked = False
         self._bos = bos_prefix(tokenizer)
         templates = tokenizer.chat_template or default_template(tokenizer)
         self._templates = {
@@ -88,6 +90,11 @@ class ExampleEncoder:
             example = self._tokenize(text, [(len(row.prompt), len(text))])
             bos = [] if example.input_ids[: len(self._bos)] == self._bos else self._bos
             return [Example(bos + example.input_ids, [False] * len(bos) + example.loss_mask)]
+        if not self._is_checked:
+            probe = [{"role": "user", "content": "?"}, {"role": "assistant", "content": _PROBE}]
+            if _PROBE not in self._render(row, probe):
+                raise RowError("the chat template drops the text of messages; set data.chat_template")
+            self._is_checked = True
         return self._encode_conversation(self._adapt_tool_calls(row))
 
     def _encode_conversation(self, chat: Conversation) -> list[Example]:
@@ -133,7 +140,7 @@ class ExampleEncoder:
             return _prefix_length(text, self._render(chat, [*earlier, *last]))
 
         start = _prefix_length(text, prompt)
-        if start >= shared_with({**previous, "content": previous["content"] + _PROBE}, answer):
+        if start >= shared_with({**previous, "content": (previous["content"] or "") + _PROBE}, answer):
             return start  # only the end of the generation prompt differs, for example by an opening <think>
         return shared_with(previous, {"role": "assistant", "content": _PROBE})
 
@@ -143,7 +150,7 @@ class ExampleEncoder:
             return ""
         role = "tool" if "tool_calls" in chat.messages[index] else "user"
         continued = [*chat.messages, {"role": role, "content": _PROBE}][: index + 2]
-        marked = {**continued[index], "content": continued[index]["content"] + _PROBE}
+        marked = {**continued[index], "content": (continued[index]["content"] or "") + _PROBE}
         following = self._render(chat, continued)
         if following.startswith(text):
             following = following[len(text) :]
@@ -156,25 +163,27 @@ class ExampleEncoder:
         """Return the conversation with its tool calls in the form that the template renders."""
         if not any("tool_calls" in message for message in chat.messages):
             return chat
-        template, messages = self._template(chat), copy.deepcopy(chat.messages)
-        if "tool_calls" in template:
-            try:
-                self._render(chat, messages)
-            except RowError:  # some templates take the arguments as JSON text
-                for call in (call for message in messages for call in message.get("tool_calls", ())):
-                    call["function"]["arguments"] = json.dumps(
-                        call["function"]["arguments"], ensure_ascii=False
-                    )
-        elif _GRANITE_TOOL_CALL in template:  # its system prompt asks for this token and a JSON list
-            for message in messages:
+        template = self._template(chat)
+        if "tool_calls" not in template and _GRANITE_TOOL_CALL in template:
+            messages = copy.deepcopy(chat.messages)
+            for message in messages:  # the system prompt asks for this token and a JSON list
                 if calls := [call["function"] for call in message.pop("tool_calls", ())]:
                     message["content"] += _GRANITE_TOOL_CALL + json.dumps(calls, ensure_ascii=False)
-        else:
-            raise RowError(
-                "the conversation has tool calls, which the chat template would drop; set data.chat_template to a "
-                "template that renders tool_calls"
-            )
-        return replace(chat, messages=messages)
+            return replace(chat, messages=messages)
+        rejections = []
+        # Some templates take the arguments as JSON text, and some render calls only if the content is null.
+        for empty, as_text in itertools.product(("", None), (False, True)):
+            try:
+                if _PROBE in self._render(chat, _convert_calls(chat.messages, empty, as_text, _PROBE)):
+                    return replace(chat, messages=_convert_calls(chat.messages, empty, as_text))
+            except RowError as error:
+                rejections.append(error)
+        if len(rejections) == 4:
+            raise rejections[0]
+        raise RowError(
+            "the conversation has tool calls, which the chat template would drop; set data.chat_template to a "
+            "template that renders tool_calls"
+        )
 
     def _template(self, chat: Conversation) -> str:
         name = "tool_use" if "tools" in chat.variables and "tool_use" in self._templates else "default"
@@ -221,6 +230,20 @@ class ExampleEncoder:
                 prefixes = [self._tokenizer(text[:bound], **options)["input_ids"] for bound in span]
                 mask[_prefix_length(ids, prefixes[0]) : len(prefixes[1])] = True
         return Example(ids, mask.tolist())
+
+
+def _convert_calls(
+    messages: list[Message], empty: str | None, as_text: bool, suffix: str = ""
+) -> list[Message]:
+    """Copy messages, with `empty` as the missing content of a tool call and `suffix` after each function name."""
+    messages = copy.deepcopy(messages)
+    for message in messages:
+        for function in (call["function"] for call in message.get("tool_calls", ())):
+            message["content"] = message["content"] or empty
+            function["name"] += suffix
+            if as_text:
+                function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
+    return messages
 
 
 def _prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:

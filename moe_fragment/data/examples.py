@@ -28,7 +28,7 @@ from moe_fragment.data.token_cache import storage_key
 from moe_fragment.data.tokenizer import tokenizer_fingerprint
 from moe_fragment.schema import ConfigError
 
-_CACHE_VERSION = 1  # raise it when the same row gives other tokens
+_CACHE_VERSION = 2  # raise it when the same row gives other tokens
 _WRITE_EXAMPLES = 1000
 _PACKING_WINDOW = 1000
 _SCHEMA = pa.schema(

@@ -11,7 +11,45 @@ from typing import Any
 
 from moe_fragment.schema import ConfigError
 
-PACKABLE = frozenset({"moe_fragment", "granitemoe", "qwen3_moe", "mixtral"})
+PACKABLE = frozenset(
+    {
+        "aria_text",
+        "axk1",
+        "beam",
+        "cohere2_moe",
+        "deepseek_v2",
+        "deepseek_v3",
+        "dots1",
+        "ernie4_5_moe",
+        "exaone_moe",
+        "flex_olmo",
+        "flint",
+        "glm4_moe",
+        "glm4_moe_lite",
+        "granitemoe",
+        "granitemoe_swa",
+        "granitemoeshared",
+        "hunyuan_v1_moe",
+        "hy_v3",
+        "kolibri1",
+        "laguna",
+        "longcat_flash",
+        "mellum",
+        "mimo_v2_flash",
+        "minicpm5_moe",
+        "minimax_m2",
+        "mixtral",
+        "moe_fragment",
+        "olmoe",
+        "param2moe",
+        "phimoe",
+        "qwen2_moe",
+        "qwen3_moe",
+        "sarvam_mla",
+        "sarvam_moe",
+        "solar_open",
+    }
+)
 """Model types whose logits for an example do not depend on the other examples of its row."""
 
 

@@ -141,10 +141,24 @@ def test_tool_calls_are_never_dropped() -> None:
         render({"messages": TOOL_USE})
     (text,) = render({"messages": TOOL_USE}, "Use <|tool_call|>." + TEMPLATE)
     assert text.endswith(f"«<|tool_call|>[{RENDERED_CALL}]<end>\n»")
-    as_text = "{% for call in m.tool_calls %}{{ '=' + call.function.arguments }}{% endfor %}<end>"
-    assert render({"messages": TOOL_USE}, TEMPLATE.replace("<end>", as_text))[0].endswith(
-        '«={"x": 1}<end>\n»'
+    as_text = (
+        "{% for call in m.tool_calls %}{{ call.function.name + call.function.arguments }}{% endfor %}<end>"
     )
+    assert render({"messages": TOOL_USE}, TEMPLATE.replace("<end>", as_text))[0].endswith(
+        '«add{"x": 1}<end>\n»'
+    )
+
+
+def test_a_template_that_needs_null_content_renders_tool_calls() -> None:
+    template = TEMPLATE.replace(
+        "m.content", "m.tool_calls[0].function.name if m.content is none else m.content"
+    )
+    assert render({"messages": TOOL_USE}, template)[0].endswith("«add<end>\n»")
+
+
+def test_a_template_that_drops_text_is_refused() -> None:
+    with pytest.raises(RowError, match="drops the text of messages"):
+        render({"messages": turns("Q", "A")}, TEMPLATE.replace("m.content", "m.content[0].text"))
 
 
 def test_the_byte_tokenizer_ends_a_turn_with_its_eos_token() -> None:
