@@ -171,7 +171,7 @@ class ExampleEncoder:
                     message["content"] += _GRANITE_TOOL_CALL + json.dumps(calls, ensure_ascii=False)
             return replace(chat, messages=messages)
         rejections = []
-        # Some templates take the arguments as JSON text, and some render calls only if the content is null.
+        # Some templates take the arguments as JSON text, or render calls only in a message without content.
         for empty, as_text in itertools.product(("", None), (False, True)):
             try:
                 if _PROBE in self._render(chat, _convert_calls(chat.messages, empty, as_text, _PROBE)):

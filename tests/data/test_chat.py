@@ -149,11 +149,13 @@ def test_tool_calls_are_never_dropped() -> None:
     )
 
 
-def test_a_template_that_needs_null_content_renders_tool_calls() -> None:
+def test_a_template_that_needs_null_content_is_refused() -> None:
+    """Null fields never reach a template, so this one would render an empty turn."""
     template = TEMPLATE.replace(
         "m.content", "m.tool_calls[0].function.name if m.content is none else m.content"
     )
-    assert render({"messages": TOOL_USE}, template)[0].endswith("«add<end>\n»")
+    with pytest.raises(RowError, match="which the chat template would drop"):
+        render({"messages": TOOL_USE}, template)
 
 
 def test_a_template_that_drops_text_is_refused() -> None:
