@@ -12,6 +12,7 @@ from setuptools.command.build_py import build_py
 SHIPPED = (
     "recipes/**/*.yaml",
     "recipes/**/*.json",
+    "recipes/**/*.jsonl",
     "ds_configs/*.json",
     "notebooks/*.ipynb",
     "notebooks/recorded/**/*",

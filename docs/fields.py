@@ -107,6 +107,8 @@ def _default(name: str, field: Any) -> str:
     value = field.get_default(call_default_factory=True)
     if value is None or value is PydanticUndefined or isinstance(value, BaseModel) or value == {}:
         return ""
+    if name == "steps":  # 0 stands for "derived from epochs"
+        return ""
     if name.endswith("timeout"):
         return f"`{exact_duration(value)}`"
     if name.endswith("size"):

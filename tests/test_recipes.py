@@ -204,8 +204,8 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         "deepspeed: bf16.bf16_master_weights_and_grads: true is not supported; remove it, master weights",
     ),
     "foreign weights with the byte tokenizer": (
-        {"model": {"pretrained": "./nowhere", "config": {}}},
-        "data.tokenizer: required with model.pretrained",
+        {"model": {"pretrained": "./nowhere", "config": {}}, "data": {"tokenizer": "bytes"}},
+        "data.tokenizer: bytes does not fit model.pretrained",
     ),
     "DeepSpeed without a configuration": ({"deepspeed": {}}, "deepspeed.config: required, but not given"),
     "weights that are not there": (

@@ -16,6 +16,7 @@ from moe_fragment.launch.processes import stop_on_signals
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.view import RunView
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe
 
 
@@ -50,7 +51,7 @@ def follow(recipe: Recipe, *, quiet: bool) -> bool:
         GoesOnError: Ctrl-C.
     """
     run = recipe.run_directory
-    progress = None if quiet else ProgressLine(recipe.train.steps, recipe.name)
+    progress = None if quiet else ProgressLine(lambda: total_steps(recipe), recipe.name)
     view = RunView(run, recipe.fleet().names, progress) if progress else None
     began_s, shown, was_ending = time.monotonic(), False, False
     try:

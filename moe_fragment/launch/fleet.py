@@ -44,6 +44,7 @@ from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.recovery import Recovery
 from moe_fragment.launch.view import RunView
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 
@@ -97,7 +98,7 @@ def _launch(
     recipe_path: Path, overrides: Sequence[str], recipe: Recipe, *, quiet: bool, accepted: bool
 ) -> None:
     topology, run = recipe.fleet(), recipe.run_directory
-    progress = None if quiet else ProgressLine(recipe.train.steps, recipe.name)
+    progress = None if quiet else ProgressLine(lambda: total_steps(recipe), recipe.name)
     with (
         stop_on_signals() as interruption,
         contextlib.closing(progress) if progress else contextlib.nullcontext(),
@@ -158,7 +159,7 @@ def is_complete(recipe: Recipe) -> bool:
     """Whether this very recipe has been run to its end already, so that there is nothing to start."""
     adopted = _adopted(recipe)
     directories = [recipe.run_directory / name for name in recipe.fleet().names if name not in adopted]
-    last = recipe.train.steps
+    last = total_steps(recipe)
     saved = all(last in saved_steps(directory) and is_merged(directory, last) for directory in directories)
     return saved and _has_begun(recipe)
 

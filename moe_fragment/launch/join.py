@@ -34,6 +34,7 @@ from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.recovery import BAD_INPUT, Recovery
 from moe_fragment.launch.view import RunView
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology.topology import check_address
 from moe_fragment.units import format_duration
@@ -109,7 +110,7 @@ def join(
         with sheltered():
             return Launcher.run([*launcher(), *words], directory, cluster, own.size, environment())
 
-    progress = None if quiet else ProgressLine(recipe.train.steps, recipe.name)
+    progress = None if quiet else ProgressLine(lambda: total_steps(recipe), recipe.name)
     with (
         stop_on_signals() as interruption,
         contextlib.closing(progress) if progress else contextlib.nullcontext(),
@@ -170,7 +171,8 @@ class _Watch:
     @property
     def is_complete(self) -> bool:
         """Whether the cluster has seen the end of the run."""
-        return is_merged(self._directory, self._recipe.train.steps)
+        steps = total_steps(self._recipe)
+        return steps > 0 and is_merged(self._directory, steps)
 
     def wait_for_the_others(self) -> None:
         """All clusters end, to start again together."""

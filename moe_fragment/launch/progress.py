@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from tqdm import tqdm
 
@@ -26,12 +26,13 @@ class ProgressLine:
     """A line for what happens before the first step, then for steps.
 
     Args:
-        steps: of the whole run.
+        steps: of the whole run, or a function that returns them once training has begun.
         name: of the run.
     """
 
-    def __init__(self, steps: int, name: str) -> None:
-        self._steps, self._name = steps, name
+    def __init__(self, steps: int | Callable[[], int], name: str) -> None:
+        self._total = steps if callable(steps) else lambda: steps
+        self._steps, self._name = 0, name
         self._waiting: tqdm | None = None
         self._bar: tqdm | None = None
         self._said = ""
@@ -74,6 +75,7 @@ class ProgressLine:
         `missing` has the first step without each cluster that takes no part. Where tokens travel in one of
         `exchange_every` steps only, `tokens_per_s`, `remote_fraction` and `wan_bytes` are means over so many.
         """
+        self._steps = self._steps or self._total()
         figures = [
             *(f"without {name} since {first}" for name, first in (missing or {}).items()),
             # One cluster alone may read none, such as while its trunk is on the way.

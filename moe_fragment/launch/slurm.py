@@ -22,6 +22,7 @@ from moe_fragment.launch.beside import LaunchError
 from moe_fragment.launch.processes import free_port, stop_on_signals, world_info
 from moe_fragment.launch.secret_file import secret_in_file
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.start import Start
@@ -61,7 +62,7 @@ def run_jobs(
     script.write_text(job_script(recipe_path, recipe, own, coordinator, notice_s=notice_s), encoding="utf-8")
     held = 0
     with secret_in_file(directory), stop_on_signals() as interruption:
-        while not is_merged(directory, recipe.train.steps):
+        while not ((steps := total_steps(recipe)) and is_merged(directory, steps)):
             job = _ask(["sbatch", "--parsable", str(script)]).partition(";")[0].strip()
             sys.stderr.write(f"Slurm job {job} is to run cluster {cluster}\n")
             sys.stderr.flush()

@@ -21,6 +21,7 @@ from moe_fragment.launch import is_complete
 from moe_fragment.observe import STEP_SKIPPED, SYNC_FAILED, RunLog
 from moe_fragment.observe.curves import MERGE, loss_curve, merges
 from moe_fragment.schema import dump_yaml
+from moe_fragment.settings.epochs import total_steps
 from moe_fragment.sweep.config import Sweep, SweepJob, resolved
 from moe_fragment.sweep.run import failure
 from moe_fragment.train.checkpoint import Checkpoint, CheckpointError, checkpoint_path
@@ -202,7 +203,7 @@ def plain_bytes_per_step(job: SweepJob) -> float:
     """
     held: dict[str, list[int]] = {}
     for cluster in job.recipe.fleet().names:
-        directory = checkpoint_path(job.recipe.run_directory / cluster, job.recipe.train.steps)
+        directory = checkpoint_path(job.recipe.run_directory / cluster, total_steps(job.recipe))
         try:
             sizes = Checkpoint(directory).manifest.sizes
         except CheckpointError:

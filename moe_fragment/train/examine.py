@@ -53,6 +53,7 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
     refused: list[str] = []
     try:
         with heavy_imports():
+            from moe_fragment.data.preview import data_errors
             from moe_fragment.data.shared_cache import cache_folder
             from moe_fragment.train.model import check_model, configuration_of
             from moe_fragment.train.needs import needs
@@ -67,6 +68,7 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
         check_model(recipe, recipe.fleet())
     except Exception as error:  # a rank would end of it too
         return {"refused": [*refused, _first_line(error)], "needs": {}, "others": []}
+    refused = refused or data_errors(recipe, clusters)
     others = []
     for run, manifest in _manifests(recipe, clusters):
         differs = other_model(manifest["model"], configuration_of(recipe).to_dict())

@@ -12,6 +12,7 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokeniz
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.models.fragment import ExpertLayer, placeable_layers
+from moe_fragment.models.packing import check_packing
 from moe_fragment.models.pretrained.config import check_fields
 from moe_fragment.models.recompute import recompute_layers
 from moe_fragment.models.router import routers
@@ -211,6 +212,8 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
             partition(model, recipe.deepspeed_config(name))
     place_model(model, recipe, topology)
     check_balance(model, recipe)
+    if recipe.data.packing:
+        check_packing(configuration)
     if recipe.experts.home_bias and not routers(model):
         raise ConfigError(
             f"experts.home_bias: only the routers of moe_fragment take it, not those of {type(model).__name__}"

@@ -14,6 +14,7 @@ from pydantic import ValidationError
 from moe_fragment.fabric import FleetError
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError, load_yaml
+from moe_fragment.settings.epochs import DataRecord
 from moe_fragment.settings.recipe import TrainConfig
 from moe_fragment.train.checkpoint import Checkpoint, CheckpointError
 from moe_fragment.train.schedule import learning_rate
@@ -107,6 +108,8 @@ def rate_changed(directory: Path, train: TrainConfig, step: int) -> str | None:
         before = TrainConfig(**load_yaml(directory / "recipe.yaml")["train"])
     except (ConfigError, ValidationError, KeyError, TypeError):
         return None
+    if before.epochs:
+        before = before.model_copy(update={"steps": DataRecord.read(directory).steps or train.steps})
     there, here = learning_rate(before, step), learning_rate(train, step)
     if step >= train.steps or math.isclose(there, here, rel_tol=1e-6):
         return None

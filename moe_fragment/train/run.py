@@ -8,7 +8,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from moe_fragment.data.mixture import ClusterData
 from moe_fragment.directory import (
     adopted_by,
     ask_again,
@@ -34,6 +33,7 @@ from moe_fragment.train.checkpoint import CheckpointError
 from moe_fragment.train.checkpoint_schedule import CheckpointSchedule
 from moe_fragment.train.copies import Copies
 from moe_fragment.train.facts import joining_facts
+from moe_fragment.train.fleet_data import agree_on_data, open_data, record_data
 from moe_fragment.train.journal import Journal
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.model import check_model
@@ -73,7 +73,7 @@ class ClusterRun:
         check_cluster_list(recipe.run_directory, topology.names)
         check_model(recipe, topology)
         tell("reading the text")
-        self.data = ClusterData(recipe.data, topology.names, index)
+        self.data = open_data(recipe, world.cluster)
         tell("meeting the other clusters")
         rates = recipe.copy_rates(world.cluster)
         directory = recipe.run_directory / world.cluster
@@ -84,13 +84,14 @@ class ClusterRun:
             recipe.fabric.model_copy(update={"min_clusters": recipe.least_clusters}),
             cluster=world.cluster,
             coordinator=world.coordinator,
-            facts=joining_facts(recipe, self.data.fingerprint),
+            facts=joining_facts(recipe, self.data.facts),
             adopted=recipe.placement.adopted,
             side=not recipe.sync.only_mixes,
             copies=self._copies.meet if self._copies is not None else None,
             stages=recipe.stages if recipe.chain is None else 1,  # a chain's rails belong to no stage
             address=world.address,
         )
+        recipe, self.data = agree_on_data(recipe, self.data, self._fabric)
         self._recipe = recipe = recipe.adopting(self._fabric.adopted)
         self._fabric.pace = 0.0 if recipe.train.shares == "auto" else None
         self._watch = watch
@@ -130,6 +131,7 @@ class ClusterRun:
         self._notice = Notice(directory)
         if place.is_first:
             self._notice.begin()
+            record_data(recipe, self.data)
             asked_again(directory)  # by an earlier life
             self._fabric.is_sent_away = lambda: self._notice.read() != STAY
         self._adoption = Adoption(recipe, self._fabric, self.trained.needed, directory)
@@ -406,10 +408,9 @@ class ClusterRun:
 
     def _batches(self) -> list[Batch]:
         """This rank's micro-batches of the next step."""
-        filler = self.data.tokenizer.eos_token_id
         count = self._pacing.shares(self._fabric.reading)[self._place.index]
         return [
-            Batch.of(self.data.sequences(self.position.consumed + first, end - first), filler)
+            self.data.collate(self.data.sequences(self.position.consumed + first, end - first))
             for first, end in self._place.shares(count, self._recipe.train.accumulation)
         ]
 

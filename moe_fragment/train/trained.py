@@ -16,8 +16,9 @@ from moe_fragment.train.base_model import open_base, record_base
 from moe_fragment.train.chain.cut import Cut
 from moe_fragment.train.chain.cutting import agree
 from moe_fragment.train.engine import build_engine
-from moe_fragment.train.evaluation import evaluate
+from moe_fragment.train.evaluation import evaluate, evaluation_batch_size
 from moe_fragment.train.filling import AdaptedWeights
+from moe_fragment.train.fleet_data import data_notes
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.model import draft_model, experts_of, parameter_shapes, place_model, split_groups
 from moe_fragment.train.place import Place
@@ -49,7 +50,7 @@ class Trained:
         bias_rate = recipe.model.router_bias_update_rate
         self.cut: Cut | None = None
         """Of a chain."""
-        self.notes: list[tuple[str, str]] = []
+        self.notes = data_notes(recipe, data)
         """What is to be said of it: kind of event and message."""
         if recipe.chain is None:
             self.placement = place_model(model, recipe, topology)
@@ -158,7 +159,9 @@ class Trained:
         loss, tokens = evaluate(
             self.stepper.engine,
             self._fabric,
-            sequences,
+            self._data.held_out(),
+            batch_size=evaluation_batch_size(self._recipe, self._place.replicas, len(self._data.tokenizer)),
+            layout=self._data.layout,
             step=step,
             replicas=self._place.replicas,
             replica=self._place.replica,

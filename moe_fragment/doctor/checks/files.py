@@ -16,7 +16,6 @@ from moe_fragment.directory import saved_steps
 from moe_fragment.doctor.finding import Finding, error, unknown, warning
 from moe_fragment.doctor.registry import check
 from moe_fragment.doctor.subject import Subject
-from moe_fragment.settings.data import DomainConfig
 from moe_fragment.units import format_size
 
 _LOOKED_AT, _HURRIED = 1000, 50
@@ -86,7 +85,7 @@ def disk(subject: Subject) -> Iterator[Finding]:
         if train.checkpoints_by_time:
             saves = train.steps
         # A new one is complete before an old one goes.
-        kept = min(saves, train.keep_checkpoints + 1)
+        kept = min(saves, train.keep_checkpoints + 1) if train.steps else train.keep_checkpoints + 1
         held = len(saved_steps(subject.recipe.run_directory / cluster.name))
         needed += needs["checkpoint"] * max(0, kept - held)
     if needed > free:
@@ -101,24 +100,28 @@ def disk(subject: Subject) -> Iterator[Finding]:
 
 @check(quick=True)
 def data(subject: Subject) -> Iterator[Finding]:
-    """Whether there is text in the files of every domain; all clusters read all of them."""
+    """Whether there is text in the files of every domain that a cluster of this host reads."""
     if subject.recipe is None or not subject.clusters:
         return
-    for name, domain in subject.recipe.data.domains.items():
-        field = f"data.domains.{name}"
-        if domain.source == "hub" and domain.path and domain.path.startswith(("/", ".", "~")):
-            if not Path(domain.path).expanduser().exists():
-                yield error(f"{field}.path: there is no {domain.path} on this host", "copy it here")
-        elif domain.source == "files":
+    paths = {
+        (f"data.domains.{name}.{field}", path)
+        for name, readers in subject.recipe.data_readers().items()
+        for cluster in subject.clusters
+        if cluster.name in readers
+        for field, path in subject.recipe.data.paths(name, cluster.name).items()
+    }
+    for field, path in sorted(paths):
+        if not field.endswith(".path"):
             try:
-                yield from _files(f"{field}.files", domain, _HURRIED if subject.is_hurried else _LOOKED_AT)
+                yield from _files(field, path, _HURRIED if subject.is_hurried else _LOOKED_AT)
             except OSError as failed:
-                yield _unreadable(f"{field}.files", str(failed.filename), failed)
+                yield _unreadable(field, str(failed.filename), failed)
+        elif path.startswith(("/", ".", "~")) and not Path(path).expanduser().exists():
+            yield error(f"{field}: there is no {path} on this host", "copy it here")
 
 
-def _files(field: str, domain: DomainConfig, most: int) -> Iterator[Finding]:
-    assert domain.files is not None
-    path = Path(domain.files).expanduser()
+def _files(field: str, pattern: str, most: int) -> Iterator[Finding]:
+    path = Path(pattern).expanduser()
     found = [path] if path.exists() else [Path(match) for match in glob.iglob(str(path), recursive=True)]
     files = (file for match in found for file in (match.rglob("*") if match.is_dir() else [match]))
     looked_at = has_text = 0
@@ -132,12 +135,12 @@ def _files(field: str, domain: DomainConfig, most: int) -> Iterator[Finding]:
             return
     if not looked_at:
         yield error(
-            f"{field}: there is no file {domain.files} on this host (relative paths start from {Path.cwd()})",
-            "copy the text here, to the same path as on all hosts",
+            f"{field}: there is no file {pattern} on this host (relative paths start from {Path.cwd()})",
+            "copy the text here, or leave the domain out of this cluster's data.mixture",
         )
     elif not has_text:
         yield (error if looked_at < most else unknown)(
-            f"{field}: {domain.files} is empty", "copy the text anew; perhaps a copy broke off"
+            f"{field}: {pattern} is empty", "copy the text anew; perhaps a copy broke off"
         )
 
 

@@ -9,6 +9,7 @@ from moe_fragment.doctor.registry import check
 from moe_fragment.doctor.subject import Subject
 
 _CURES = {
+    "data.domains": "correct the data, or that field of the recipe",
     "data.tokenizer": "copy the tokenizer to this path on every host, or name one that fits the model",
     "model.pretrained": "copy the whole checkpoint to this path on every host",
     "data.cache_dir": "set data.cache_dir to a folder that can be written",
