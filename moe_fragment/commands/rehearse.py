@@ -15,7 +15,9 @@ from moe_fragment.units import format_duration, format_size
 
 def print_rehearsal(found: Mapping[str, Any]) -> None:
     """As tables, and sentences on what nobody knows."""
-    console = Console()
+    console = Console(emoji=False)
+    trainable, total = found["parameters"]["trainable"], found["parameters"]["total"]
+    console.print(f"Trainable parameters: {trainable:,} of {total:,} ({100 * trainable / total:.3g}%).")
     table = Table(title="Clusters", box=box.SIMPLE_HEAD)
     for heading in ("cluster", "on", "ranks", "sequences a step", "experts a layer", "memory of a rank"):
         table.add_column(heading, justify="left" if heading in ("cluster", "on") else "right")

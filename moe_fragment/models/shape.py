@@ -7,33 +7,40 @@ two and no memory. Not here: how plans are made (`planning`), which never import
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
-from moe_fragment.models.fragment import TOP_K, expert_layers, top_k_of
-from moe_fragment.planning.shape import ModelShape, from_transformers
+from moe_fragment.models.fragment import TOP_K, ExpertLayer, expert_layers, top_k_of
+from moe_fragment.models.trainable import select_trainable
+from moe_fragment.planning.shape import ModelShape, Trainable, from_transformers
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.model import ModelConfig
 
 _SHORT = re.compile("sliding|chunked|linear|mamba|conv|recurrent")
 """Kinds of layers that see a window, or keep a state, instead of the whole context."""
 
 
-def shape_of(configuration: Any) -> ModelShape:
+def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelShape:
     """The shape of the decoder that a transformers configuration builds.
 
     Layers without experts are taken to come first, wherever they are; parts of one kind that differ count as their
     mean.
 
+    Args:
+        configuration: a transformers configuration. Only the text model of a multimodal one is counted.
+        settings: the `model` section of a recipe, for its LoRA adapters and frozen parameters.
+
     Raises:
         ConfigError: transformers cannot build it as a causal language model, or its experts do not dispatch through
-            the interface that `fragment` needs.
+            the interface that `fragment` needs, or `settings` names parameters that it does not have.
     """
     text = configuration.get_text_config(decoder=True)
+    stored_dtype = text.dtype or configuration.dtype
     try:
         with torch.device("meta"):
             model: Any = AutoModelForCausalLM.from_config(configuration)
@@ -44,18 +51,11 @@ def shape_of(configuration: Any) -> ModelShape:
         experts = expert_layers(model, may_have_none=not _speaks_of_experts(text))
     except ValueError as error:
         raise ConfigError(str(error)) from None
+    if settings is not None:
+        select_trainable(model, settings)
     embedding, head = model.get_input_embeddings().weight, model.get_output_embeddings().weight
-    routed = {f"{layer.name}.{name}" for layer in experts for name, _ in layer.stacked()}
     number = experts[0].module.num_experts if experts else 0
-    layers: dict[int, int] = defaultdict(int)
-    ends = in_experts = 0
-    for name, parameter in model.named_parameters():
-        if name in routed:
-            in_experts += parameter.numel()
-        elif place := re.search(r"\.(\d+)\.", name):
-            layers[int(place[1])] += parameter.numel()
-        elif parameter is not embedding and parameter is not head:
-            ends += parameter.numel()
+    layers, routed, ends = _count(model, experts)
     sparse = [layers.pop(layer.index) for layer in experts]
     dense = list(layers.values())
     hidden = embedding.shape[1]
@@ -70,10 +70,21 @@ def shape_of(configuration: Any) -> ModelShape:
         "counted": {
             "dense_layer": _mean(dense),
             "sparse_layer": _mean(sparse),
-            "expert": in_experts // (len(experts) * number) if experts else 0,
+            "expert": routed.total() // (len(experts) * number) if experts else 0,
             "ends": ends,
         },
     }
+    if settings is not None and settings.is_partly_frozen:
+        order = [*layers, *(layer.index for layer in experts)]
+        layers, routed, ends = _count(model, experts, trainable_only=True)
+        found["trainable"] = Trainable(
+            layers=tuple(layers[index] for index in order),
+            expert=tuple(routed[index] // max(1, number) for index in order),
+            embedding=embedding.numel() if embedding.requires_grad else 0,
+            head=head.numel() if head.requires_grad and head is not embedding else 0,
+            ends=ends,
+            bf16_checkpoint=stored_dtype in (torch.bfloat16, "bfloat16"),
+        )
     if experts:
         found["top_k"] = top_k_of(configuration)
         if found["top_k"] is None:
@@ -101,6 +112,25 @@ def shape_of_dict(config: Mapping[str, Any]) -> ModelShape | None:
     except Exception as error:  # whatever a family's own checks raise
         raise ConfigError(f"{config['model_type']}: {str(error).strip().splitlines()[-1]}") from None
     return shape_of(configuration)
+
+
+def _count(
+    model: Any, experts: Sequence[ExpertLayer], *, trainable_only: bool = False
+) -> tuple[Counter[int], Counter[int], int]:
+    """Count trunk parameters by layer, routed-expert parameters by layer, and the rest without embedding and head."""
+    embedding, head = model.get_input_embeddings().weight, model.get_output_embeddings().weight
+    stacks = {f"{layer.name}.{name}": layer.index for layer in experts for name, _ in layer.stacked()}
+    layers, routed, ends = Counter[int](), Counter[int](), 0
+    for name, parameter in model.named_parameters():
+        if trainable_only and not parameter.requires_grad:
+            continue
+        if name in stacks:
+            routed[stacks[name]] += parameter.numel()
+        elif place := re.search(r"\.(\d+)\.", name):
+            layers[int(place[1])] += parameter.numel()
+        elif parameter is not embedding and parameter is not head:
+            ends += parameter.numel()
+    return layers, routed, ends
 
 
 def _speaks_of_experts(text: Any) -> bool:

@@ -12,7 +12,7 @@ import math
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.parameters import count
+from moe_fragment.planning.parameters import count_synced
 from moe_fragment.settings.strategies import STRATEGIES
 
 NOTICE_S = 1.0
@@ -152,7 +152,10 @@ def welcome_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     clusters = len(fleet.sites)
     if clusters == 1 or not trains_apart(candidate) or merges(candidate):
         return 0.0
-    path, copy = fleet.paths[(site + 1) % clusters, site], _shared(job, candidate) * COPY_BYTES
+    path, copy = (
+        fleet.paths[(site + 1) % clusters, site],
+        count_synced(job.model, candidate.replicated) * COPY_BYTES,
+    )
     # Those that are left sum, and all when it is back: a part of the copy to each other cluster, twice.
     return sum(
         2 * (copy / there / path.bytes_per_s + path.one_way_s)
@@ -168,16 +171,10 @@ def arrival_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     path = fleet.paths[(site + 1) % len(fleet.sites), site]
     if merges(candidate):  # while no fragment is under way
         idle = 1 - candidate.fragments * candidate.overlap / candidate.every
-        return _shared(job, candidate) * MERGED_BYTES / path.bytes_per_s / idle
-    return _shared(job, candidate) * STATE_BYTES / path.bytes_per_s / ARRIVAL_SHARE
+        return count_synced(job.model, candidate.replicated) * MERGED_BYTES / path.bytes_per_s / idle
+    return count_synced(job.model, candidate.replicated) * STATE_BYTES / path.bytes_per_s / ARRIVAL_SHARE
 
 
 def comes_at_once(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> bool:
     """Whether a cluster that returns has the trunk before the next step, where trunks are merged."""
     return merges(candidate) and arrival_s(job, fleet, candidate, site) <= AT_ONCE_S
-
-
-def _shared(job: Job, candidate: Candidate) -> float:
-    """Parameters that others hold too."""
-    parameters = count(job.model)
-    return parameters.trunk + parameters.experts * candidate.replicated / max(1, job.model.num_experts)

@@ -16,7 +16,7 @@ from moe_fragment.planning.activations import ITEM_BYTES, dense_layer_bytes, row
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.parameters import attention_flops_per_token, count
+from moe_fragment.planning.parameters import attention_flops_per_token, count, count_trainable
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.planning.state import GRADIENT_BYTES
 from moe_fragment.schema import FieldError
@@ -46,7 +46,7 @@ class PartTimes(NamedTuple):
     activations_s: float
     """Backward of activations: the gradient of what came in."""
     parameters_s: float
-    """Backward of parameters."""
+    """Backward of trainable parameters."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,10 +111,11 @@ def layer_times(
     for field, rate in (("flops", site.flops), ("memory_bytes_per_s", site.memory_bytes_per_s)):
         if not rate > 0:
             raise FieldError(field, f"expected more than 0 for {site.name}, got {rate}")
-    shape, counts = job.model, count(job.model)
+    shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
     sparse = shape.num_layers - shape.dense_layers
     attention = attention_flops_per_token(shape, job.sequence_length) / 3 / shape.num_layers
     shared = 3 * shape.hidden_size * shape.shared_intermediate_size if sparse and not shape.shared_gate else 0
+    trained_shared = shared * (trained.one_sparse_layer / max(1, counts.one_sparse_layer))
 
     item, recomputes = ITEM_BYTES[job.dtype], job.activation_checkpointing
     if candidate is not None:
@@ -124,12 +125,18 @@ def layer_times(
         """Seconds of a layer's parts at so many seconds per FLOP, per byte, and per FLOP of matrices in FP8."""
 
         def part(
-            parameters: int, of: float, kept: float, scores: float = 0.0, *, cast: bool = True
+            parameters: int,
+            trainable: float,
+            of: float,
+            kept: float,
+            scores: float = 0.0,
+            *,
+            cast: bool = True,
         ) -> PartTimes:
             each, passes = (fp8_s, FP8_PASSES * PASSES) if fp8_s and cast else (second, PASSES)
             matrices = 2.0 * parameters * of * each
             rest = of * (scores * second + passes / 3 * kept * byte_s) if parameters else 0.0
-            return PartTimes(matrices + rest, matrices + 2 * rest, matrices)
+            return PartTimes(matrices + rest, matrices + 2 * rest, 2.0 * trainable * of * each)
 
         optimizer_s = (ADAM_BYTES + item) / site.memory_bytes_per_s
         if candidate is not None and candidate.offload:
@@ -139,11 +146,29 @@ def layer_times(
         if job.optimizer == "muon":
             optimizer_s += turning_flops(shape) * second
         return LayerTimes(
-            trunk=part(counts.one_sparse_layer, tokens, sparse_layer_bytes(shape, item), attention),
-            shared=part(shared, tokens, 0.0),
-            dense=part(counts.one_dense_layer, tokens, dense_layer_bytes(shape, item), attention),
-            expert_row=part(counts.one_expert, 1, row_bytes(shape, item)),
-            ends=part(counts.head_matrix + counts.last_norm, tokens, item * shape.vocab_size, cast=False),
+            trunk=part(
+                counts.one_sparse_layer,
+                trained.one_sparse_layer,
+                tokens,
+                sparse_layer_bytes(shape, item),
+                attention,
+            ),
+            shared=part(shared, trained_shared, tokens, 0.0),
+            dense=part(
+                counts.one_dense_layer,
+                trained.one_dense_layer,
+                tokens,
+                dense_layer_bytes(shape, item),
+                attention,
+            ),
+            expert_row=part(counts.one_expert, trained.one_expert, 1, row_bytes(shape, item)),
+            ends=part(
+                counts.head_matrix + counts.last_norm,
+                trained.head_matrix + trained.last_norm,
+                tokens,
+                item * shape.vocab_size,
+                cast=False,
+            ),
             recomputes=recomputes,
             optimizer_s=updated_parameters * optimizer_s,
         )

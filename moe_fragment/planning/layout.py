@@ -15,6 +15,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.chain import behind
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.parameters import Parameters, TrainableParameters, count_trainable
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.planning.state import ITEM_BYTES
 from moe_fragment.schema import FieldError
@@ -38,6 +39,16 @@ class StageLayers(NamedTuple):
     """Whether it has the last norm, the head and the loss."""
     in_flight: int
     """Micro-batches between their forward and their backward, at most."""
+
+    def layer_parameters(self, counts: Parameters | TrainableParameters, experts: int) -> float:
+        """Count the parameters in the stage's decoder layers, with `experts` routed experts per MoE layer."""
+        sparse_layer = counts.one_sparse_layer + experts * counts.one_expert
+        return self.dense * counts.one_dense_layer + self.sparse * sparse_layer
+
+    def end_parameters(self, counts: Parameters | TrainableParameters, *, tied: bool) -> int:
+        """Count the stage's parameters outside decoder layers; a `tied` embedding is on the last stage too."""
+        embedding = counts.embedding if self.is_first or (self.is_last and tied) else 0
+        return embedding + (counts.head + counts.last_norm if self.is_last else 0)
 
 
 def stage_ranks(site: Site, candidate: Candidate) -> int:
@@ -84,6 +95,37 @@ def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[Stage
     """
     part = part_of(shape, candidate, cluster)
     return _stages(shape.num_layers, shape.dense_layers, *part, candidate.stages, candidate.micro_batches)
+
+
+def trainable_stages(
+    shape: ModelShape, candidate: Candidate, cluster: int
+) -> list[tuple[StageLayers, TrainableParameters]]:
+    """Return the distinct stages of a cluster, each with the trainable parameters of its own layers."""
+    parts = stages(shape, candidate, cluster)
+    if shape.trainable is None:
+        trained = count_trainable(shape)
+        return [(stage, trained) for stage in unlike(parts)]
+    first, distinct = part_of(shape, candidate, cluster)[0], {}
+    for stage in parts:
+        layers = range(first, first + stage.dense + stage.sparse)
+        trained, first = count_trainable(shape, layers), layers.stop
+        # Among equal stages, the first has the most micro-batches in flight.
+        if (kind := (stage._replace(in_flight=0), trained)) not in distinct:
+            distinct[kind] = stage, trained
+    return list(distinct.values())
+
+
+def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
+    """Whether a stage of any cluster leaves DeepSpeed without a trainable parameter, which `launch` refuses."""
+    if shape.trainable is None:
+        return False
+    for cluster, pinned in enumerate(candidate.pinned):
+        experts = 0 if candidate.local_parallel else pinned + candidate.replicated
+        for stage, trained in trainable_stages(shape, candidate.of(cluster), cluster):
+            ends = stage.end_parameters(trained, tied=shape.tie_word_embeddings)
+            if not stage.layer_parameters(trained, experts) + ends:
+                return True
+    return False
 
 
 def part_of(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int, int, int]:

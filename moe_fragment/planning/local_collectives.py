@@ -21,8 +21,7 @@ from moe_fragment.planning.layout import (
     micro_batch_tokens,
     rows_sent,
     stage_ranks,
-    stages,
-    unlike,
+    trainable_stages,
     uses,
 )
 from moe_fragment.planning.parameters import above_first_experts, count
@@ -103,24 +102,28 @@ def local_collectives(
     ):
         if not rate > 0:
             raise FieldError(field, f"expected more than 0 for {site.name}, got {rate}")
-    shared = 0 if candidate.local_parallel else experts_held * counts.one_expert
+    shared = 0 if candidate.local_parallel else experts_held
     fetches = candidate.exchange == "weights" and len(candidate.batches) > 1
     elsewhere = shape.num_experts - experts_held if fetches else 0
     reduce_s = gather_s = fetched_s = 0.0
-    for stage in unlike(stages(shape, candidate, cluster)):
-        ends = counts.embedding if stage.is_first or (stage.is_last and not counts.head) else 0
-        ends += counts.head + counts.last_norm if stage.is_last else 0
-        parts = (
-            (stage.dense, counts.one_dense_layer),
-            (stage.sparse, counts.one_sparse_layer + shared),
-            (1, ends),
+    for stage, trained in trainable_stages(shape, candidate, cluster):
+        parts, trained_parts = (
+            (
+                (stage.dense, each.one_dense_layer),
+                (stage.sparse, each.one_sparse_layer + shared * each.one_expert),
+                (1, stage.end_parameters(each, tied=not counts.head)),
+            )
+            for each in (counts, trained)
         )
         if elsewhere:
-            one = _all_reduce(site, width, item * elsewhere * counts.one_expert)
+            weights_s = _all_reduce(site, width, item * elsewhere * counts.one_expert)
+            gradients_s = _all_reduce(site, width, item * elsewhere * trained.one_expert)
             times_each = stage.sparse * candidate.micro_batches / candidate.exchange_every
             # Gathered for each forward, then reduced: half an all-reduce each.
-            fetched_s = max(fetched_s, (2 + candidate.recomputes(job)) / 2 * times_each * one)
-        times = _zero(candidate, site, width, parts, item)
+            fetched_s = max(
+                fetched_s, times_each * ((1 + candidate.recomputes(job)) * weights_s + gradients_s) / 2
+            )
+        times = _zero(candidate, site, width, parts, trained_parts, item)
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times
     if candidate.early:
@@ -138,11 +141,16 @@ def local_collectives(
 
 
 def _zero(
-    candidate: Candidate, site: Site, width: int, parts: Sequence[tuple[int, int]], item: int
+    candidate: Candidate,
+    site: Site,
+    width: int,
+    parts: Sequence[tuple[int, float]],
+    trained_parts: Sequence[tuple[int, float]],
+    item: int,
 ) -> tuple[float, float]:
     """Seconds of reductions and of gathers per step, of a stage with ``parts``: so many modules of so many
-    parameters."""
-    whole, micro = sum(times * part for times, part in parts), candidate.micro_batches
+    parameters. Only ZeRO-3's gathers include frozen weights; everything else moves ``trained_parts``."""
+    whole, micro = sum(times * part for times, part in trained_parts), candidate.micro_batches
     match candidate.zero:
         case 0:
             return _all_reduce(site, width, item * whole), 0.0
@@ -153,15 +161,17 @@ def _zero(
                 _all_reduce(site, width, item * whole) / 2,
             )
         case 3:
-            gathered = sum(times * _all_reduce(site, width, item * part) for times, part in parts if part)
-            half = micro * gathered / 2
-            return half, 2 * half
+            reduced, gathered = (
+                sum(times * _all_reduce(site, width, item * part) for times, part in each if part)
+                for each in (trained_parts, parts)
+            )
+            return micro * reduced / 2, micro * gathered
     raise FieldError("zero", f"expected 0, 1, 2 or 3, got {candidate.zero}")
 
 
 def _all_reduce(site: Site, width: int, size_bytes: float) -> float:
     """Seconds of an all-reduce; a reduce-scatter or an all-gather takes half of it."""
-    if width == 1:
+    if width == 1 or not size_bytes:
         return 0.0
     inside = min(width, site.ranks_per_node)
     machines = math.ceil(width / inside)

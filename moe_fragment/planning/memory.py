@@ -20,13 +20,18 @@ from moe_fragment.planning.layout import (
     micro_batch_tokens,
     rows_sent,
     stage_ranks,
-    stages,
-    unlike,
+    trainable_stages,
     uses,
 )
 from moe_fragment.planning.outer_state import OuterState, outer_state
-from moe_fragment.planning.parameters import Parameters, above_first_experts, count
-from moe_fragment.planning.state import ModelState, own, partitioned, uses_bf16_optimizer
+from moe_fragment.planning.parameters import (
+    Parameters,
+    TrainableParameters,
+    above_first_experts,
+    count,
+    count_synced,
+)
+from moe_fragment.planning.state import ModelState, frozen_expert_bytes, own, partitioned, uses_bf16_optimizer
 from moe_fragment.planning.wire import wire_bytes
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.rows import ROW_LEVELS
@@ -57,7 +62,7 @@ class Memory:
     """Bytes on one rank at its peak."""
 
     weights: float
-    """Weights of the trunk and of experts that DeepSpeed partitions, in the number format of the job."""
+    """Weights of the trunk and of experts that DeepSpeed partitions, trainable and frozen."""
     gradients: float
     masters: float
     """fp32 copies of weights; 0 where offloaded."""
@@ -171,12 +176,13 @@ def memory(
         experts=experts_held,
         outer=outer_state(
             candidate,
-            counts.trunk + candidate.replicated * counts.experts / max(1, job.model.num_experts),
+            count_synced(job.model, candidate.replicated),
             cluster=cluster,
             rails=rails,
         ),
     )
-    return max(map(rank.of, unlike(stages(job.model, candidate, cluster))), key=lambda found: found.total)
+    parts = trainable_stages(job.model, candidate, cluster)
+    return max((rank.of(stage, trained) for stage, trained in parts), key=lambda found: found.total)
 
 
 @dataclass(frozen=True)
@@ -213,74 +219,83 @@ class _Rank:
         return math.ceil(self.experts / self.width) if self.candidate.local_parallel else 0
 
     @property
-    def layer_parameters(self) -> float:
+    def partitioned_experts(self) -> int:
+        """Experts per layer whose states DeepSpeed keeps."""
+        return 0 if self.candidate.local_parallel else self.experts
+
+    def largest_layer(self, counts: Parameters | TrainableParameters) -> float:
         """Parameters of the largest layer that DeepSpeed partitions."""
-        shared = 0 if self.candidate.local_parallel else self.experts
         return max(
-            self.counts.one_dense_layer, self.counts.one_sparse_layer + shared * self.counts.one_expert
+            counts.one_dense_layer, counts.one_sparse_layer + self.partitioned_experts * counts.one_expert
         )
 
-    def of(self, stage: StageLayers) -> Memory:
+    def of(self, stage: StageLayers, trained: TrainableParameters) -> Memory:
         """Memory of a rank of ``stage``."""
         zero, dtype, offload = self.candidate.zero, self.job.dtype, self.candidate.offload
-        shared = self.partitioned_parameters(stage)
-        turned = 1 - self.ends(stage) / shared if self.job.optimizer == "muon" else 0.0
+        shared = self.partitioned_parameters(stage, trained)
+        ends = stage.end_parameters(trained, tied=not self.counts.head)  # AdamW updates these in any case
+        turned = 1 - ends / shared if self.job.optimizer == "muon" and shared else 0.0
         state = partitioned(shared, dtype, zero, self.width, offload=offload, turned=turned)
-        alone = stage.sparse * self.alone * self.counts.one_expert
+        alone = stage.sparse * self.alone * trained.one_expert
         experts = own(alone, dtype, turned=float(self.job.optimizer == "muon"))
+        frozen, frozen_alone = self.frozen_bytes(stage, trained)
         logits = (self.item + 8.0) * self.tokens * self.job.model.vocab_size if stage.is_last else 0.0
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 sums gradients in one buffer, and steps with another
         apart = 4.0 * above_first_experts(self.job.model) if self.candidate.early else 0.0
         if self.candidate.defer and not self.candidate.local_parallel:
-            apart += 4.0 * stage.sparse * self.experts * self.counts.one_expert
+            apart += 4.0 * stage.sparse * self.experts * trained.one_expert
         return Memory(
-            weights=state.weights,
+            weights=state.weights + frozen,
             gradients=(0.0 if offload and zero > 1 else state.gradients) + apart,
             masters=0.0 if offload else state.masters,
             optimizer=0.0 if offload else state.moments,
-            expert_weights=experts.weights,
+            expert_weights=experts.weights + frozen_alone,
             expert_gradients=experts.gradients,
             expert_masters=experts.masters,
             expert_optimizer=experts.moments,
             activations=self.kept(stage) + self.put_off(stage),
             logits=logits,
             exchange_buffers=self.vectors(stage),
-            workspace=self.workspace(stage, shared),
+            workspace=self.workspace(stage, trained),
             step_workspace=self.step_workspace(state, experts, turned),
             offloaded=(on_host * state.updated + state.masters + state.moments) if offload else 0.0,
             outer_state=self.outer.copies,
             error_feedback=self.outer.error_feedback,
             sync_buffers=self.outer.buffers,
             staging=self.staged if stage.sparse else 0.0,
-            start=self.start(stage, state.weights + experts.weights),
+            start=self.start(stage, state.weights + experts.weights, frozen + frozen_alone),
             updated_parameters=state.updated + experts.updated,
             unified=self.site.accelerator == "cpu",
         )
 
-    def partitioned_parameters(self, stage: StageLayers) -> float:
+    def partitioned_parameters(self, stage: StageLayers, counts: Parameters | TrainableParameters) -> float:
         """Parameters of a stage whose states DeepSpeed keeps."""
-        counts = self.counts
-        found = stage.dense * counts.one_dense_layer + stage.sparse * counts.one_sparse_layer
-        if not self.candidate.local_parallel:
-            found += stage.sparse * self.experts * counts.one_expert
-        return found + self.ends(stage)
+        ends = stage.end_parameters(counts, tied=not self.counts.head)
+        return stage.layer_parameters(counts, self.partitioned_experts) + ends
 
-    def ends(self, stage: StageLayers) -> float:
-        """Parameters of a stage outside its layers, which AdamW updates in any case."""
-        counts, tied = self.counts, not self.counts.head
-        found = counts.embedding if stage.is_first or (stage.is_last and tied) else 0
-        return found + (counts.head + counts.last_norm if stage.is_last else 0)
+    def frozen_bytes(self, stage: StageLayers, trained: TrainableParameters) -> tuple[float, float]:
+        """Bytes of frozen weights: those that DeepSpeed keeps, and those of this rank's expert-parallel shard."""
+        frozen = self.partitioned_parameters(stage, self.counts) - self.partitioned_parameters(stage, trained)
+        per_expert = stage.sparse * (self.counts.one_expert - trained.one_expert)
+        routed, routed_item = (
+            self.partitioned_experts * per_expert,
+            frozen_expert_bytes(self.job, self.candidate.zero),
+        )
+        shards = self.width if self.candidate.zero == 3 else 1
+        return (
+            self.item * (frozen - routed) + routed_item * routed
+        ) / shards, routed_item * self.alone * per_expert
 
-    def start(self, stage: StageLayers, weights: float) -> float:
+    def start(self, stage: StageLayers, weights: float, frozen: float) -> float:
         """Bytes of the host while parameters are read one by one, and DeepSpeed then copies them into flat buffers.
 
-        It does so on the accelerator if that has room for both.
+        It does so on the accelerator if that has room for both. Only the trainable `weights` are copied.
         """
         stack = (self.alone or self.experts) * STACKED_SHARE * self.counts.one_expert if stage.sparse else 0.0
         reading = READING_BYTES * max(stack, self.counts.embedding)
         if self.site.accelerator == "cpu":
-            return max(weights + reading, 2 * weights)
-        flat = self.candidate.zero in (1, 2) and 2 * weights > self.site.memory_bytes
+            return frozen + max(weights + reading, 2 * weights)
+        flat = self.candidate.zero in (1, 2) and frozen + 2 * weights > self.site.memory_bytes
         return max(reading, 2 * weights) if flat else reading
 
     def kept(self, stage: StageLayers) -> float:
@@ -319,7 +334,7 @@ class _Rank:
             found += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.hidden_size * item
         return found
 
-    def workspace(self, stage: StageLayers, shared: float) -> float:
+    def workspace(self, stage: StageLayers, trained: TrainableParameters) -> float:
         """Bytes beside states and activations while a micro-batch runs."""
         shape, item, zero = self.job.model, self.item, self.candidate.zero
         inner = shape.moe_intermediate_size or 0
@@ -328,18 +343,20 @@ class _Rank:
             self.tokens * item * 4 * (shape.intermediate_size or 0) if stage.dense else 0.0,
             self.tokens * item * 4 * shape.num_heads * shape.head_width,
         )
-        found = gradient + (item * self.alone * self.counts.one_expert if stage.sparse else 0.0)
+        found = gradient + (item * self.alone * trained.one_expert if stage.sparse else 0.0)
         if self.width == 1 or not zero:
             return found
+        shared = self.partitioned_parameters(stage, trained)
         whole = uses_bf16_optimizer(self.job.dtype, zero, self.candidate.offload)
         on_demand = (
             whole or self.site.accelerator == "cpu"
         )  # pages of a host's buffer count once they are written
         found += (4 if whole else item) * (min(BUCKET, shared) if on_demand else BUCKET)
         if zero >= 2:
-            found += item * self.layer_parameters
+            found += item * self.largest_layer(trained)
         if zero == 3:
-            found += item * min(shared, max(self.layer_parameters, MAX_LIVE))
+            gathered = self.partitioned_parameters(stage, self.counts)
+            found += item * min(gathered, max(self.largest_layer(self.counts), MAX_LIVE))
         return found
 
     def step_workspace(self, state: ModelState, experts: ModelState, turned: float) -> float:

@@ -8,7 +8,8 @@ one count is given.
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from statistics import fmean
 
 from moe_fragment.planning.shape import ModelShape
 
@@ -69,10 +70,69 @@ class Parameters:
         return self.active_without_embedding
 
 
+@dataclass(frozen=True, kw_only=True)
+class TrainableParameters:
+    """The trainable part of the `Parameters` attributes of the same names. Per-layer counts are means."""
+
+    trunk: int
+    experts: int
+    embedding: int
+    head: int
+    head_matrix: int
+    last_norm: int
+    one_expert: float
+    one_dense_layer: float
+    one_sparse_layer: float
+    matmul: float
+
+    @property
+    def total(self) -> int:
+        """All trainable parameters."""
+        return self.trunk + self.experts
+
+
+@functools.lru_cache(maxsize=1024)
+def count_trainable(shape: ModelShape, layers: range | None = None) -> TrainableParameters:
+    """Count the parameters that have gradients and optimizer state, and that are synced and checkpointed.
+
+    Args:
+        shape: the model.
+        layers: the decoder layers over which per-layer counts are averaged, such as a pipeline stage. Default: all.
+    """
+    counts, given = count(shape), shape.trainable
+    if given is None:
+        return TrainableParameters(
+            **{field.name: getattr(counts, field.name) for field in fields(TrainableParameters)}
+        )
+    layers = range(shape.num_layers) if layers is None else layers
+    dense = slice(layers.start, min(layers.stop, shape.dense_layers))
+    sparse = slice(max(layers.start, shape.dense_layers), layers.stop)
+    head_matrix = given.head + (given.embedding if counts.is_tied else 0)
+    return TrainableParameters(
+        trunk=sum(given.layers) + given.embedding + given.head + given.ends,
+        experts=shape.num_experts * sum(given.expert),
+        embedding=given.embedding,
+        head=given.head,
+        head_matrix=head_matrix,
+        last_norm=given.ends,
+        one_expert=fmean(given.expert[sparse] or (0,)),
+        one_dense_layer=fmean(given.layers[dense] or (0,)),
+        one_sparse_layer=fmean(given.layers[sparse] or (0,)),
+        matmul=sum(given.layers) + shape.top_k * sum(given.expert) + head_matrix + given.ends,
+    )
+
+
+def count_synced(shape: ModelShape, replicated: int) -> float:
+    """Count the trainable parameters that every cluster holds: the trunk and `replicated` experts per layer."""
+    trained = count_trainable(shape)
+    return trained.trunk + trained.experts * replicated / max(1, shape.num_experts)
+
+
 def above_first_experts(shape: ModelShape) -> int:
-    """Parameters of the trunk after the first layer with experts: those whose gradients can leave early."""
-    counts, sparse = count(shape), shape.num_layers - shape.dense_layers
-    return (sparse - 1) * counts.one_sparse_layer + counts.last_norm + counts.head
+    """Trainable trunk parameters after the first MoE layer, whose all-reduce can overlap with backward."""
+    layers = range(shape.dense_layers + 1, shape.num_layers)
+    trained = count_trainable(shape, layers)
+    return round(len(layers) * trained.one_sparse_layer) + trained.last_norm + trained.head
 
 
 @functools.lru_cache(maxsize=64)
@@ -168,9 +228,12 @@ def attention_flops_per_token(shape: ModelShape, sequence: int) -> float:
 def training_flops_per_token(shape: ModelShape, sequence: int) -> float:
     """FLOPs per token, forward and backward: 6 N of active matrix parameters, and causal attention.
 
+    A frozen parameter has no weight gradient, and costs 4 FLOPs instead of 6.
+
     Args:
         sequence: tokens per sequence; 0 leaves attention out (the plain 6 N rule).
 
     Source: Kaplan et al. (arXiv:2001.08361, section 2.1).
     """
-    return 6.0 * count(shape).matmul + attention_flops_per_token(shape, sequence)
+    matrices = 4.0 * count(shape).matmul + 2.0 * count_trainable(shape).matmul
+    return matrices + attention_flops_per_token(shape, sequence)

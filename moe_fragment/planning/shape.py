@@ -29,6 +29,23 @@ class Counted(Section):
     """What there is beside layers, embedding and head: the last norm."""
 
 
+class Trainable(Section):
+    """Trainable parameters of a partly frozen model by component, including LoRA adapters."""
+
+    layers: tuple[Whole, ...]
+    """Per decoder layer, without routed experts. Dense layers come first."""
+    expert: tuple[Whole, ...]
+    """One routed expert, per decoder layer; 0 for a dense layer."""
+    embedding: Whole = 0
+    """The input embedding."""
+    head: Whole = 0
+    """The output head, without a weight that is tied to the embedding."""
+    ends: Whole = 0
+    """Everything else, such as the final norm."""
+    bf16_checkpoint: bool = False
+    """Whether the frozen weights come from a bf16 checkpoint."""
+
+
 class ModelShape(Section):
     """One decoder; every feed-forward block is gated (three matrices), as in all models of the catalogue."""
 
@@ -92,11 +109,15 @@ class ModelShape(Section):
     """Layers whose attention reaches the whole context; None: all."""
     counted: Counted | None = None
     """What the widths above do not say, such as state-space layers; None: parameters follow from widths."""
+    trainable: Trainable | None = None
+    """The parameters that are trained with LoRA or freezing; None: all of them."""
 
     @model_validator(mode="after")
     def _check(self) -> ModelShape:
         if self.context_layers is not None and self.context_layers > self.num_layers:
             raise FieldError("context_layers", f"expected at most num_layers ({self.num_layers})")
+        if self.trainable and not len(self.trainable.layers) == len(self.trainable.expert) == self.num_layers:
+            raise FieldError("trainable", f"expected counts for each of the {self.num_layers} layers")
         if self.first_k_dense > self.num_layers:
             raise FieldError("first_k_dense", f"expected at most num_layers ({self.num_layers})")
         if self.num_experts and not 1 <= self.top_k <= self.num_experts:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from moe_fragment.planning.activations import ITEM_BYTES
+from moe_fragment.planning.job import Job
 
 MOMENTS_BYTES = 8
 """Bytes per parameter of Adam's two moments, fp32."""
@@ -38,6 +39,16 @@ class ModelState:
 def moments_bytes(turned: float) -> float:
     """Bytes per parameter where Muon moves this share of them."""
     return MOMENTS_BYTES - MOMENTS_BYTES / 2 * turned
+
+
+def frozen_expert_bytes(job: Job, zero: int) -> int:
+    """Return the bytes per frozen parameter of a routed expert.
+
+    Frozen weights have no other state. They are held in the compute dtype, except that the routed experts of a bf16
+    checkpoint stay bf16 under ZeRO 0 to 2.
+    """
+    trainable = job.model.trainable
+    return ITEM_BYTES["bf16" if trainable and trainable.bf16_checkpoint and zero < 3 else job.dtype]
 
 
 def uses_bf16_optimizer(dtype: str, zero: int, offload: bool) -> bool:

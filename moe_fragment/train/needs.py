@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from moe_fragment.planning.fleet import Site
-from moe_fragment.planning.layout import stages
+from moe_fragment.planning.layout import part_of, stages
 from moe_fragment.planning.memory import memory
 from moe_fragment.planning.outer_state import outer_state
-from moe_fragment.planning.parameters import count
+from moe_fragment.planning.parameters import count, count_synced, count_trainable
 from moe_fragment.planning.state import MASTER_BYTES, moments_bytes
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.planned import job_of
@@ -25,7 +25,7 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
 
     `states` (weights, gradients and optimizer) and `accelerator` (all) are those of a rank's accelerator at its peak,
     `host` what it takes of the host's memory, `least` the part of that which no micro-batch makes smaller, `checkpoint`
-    what a checkpoint of the cluster takes on disk.
+    what a checkpoint of the cluster takes on disk; it holds no frozen weights.
 
     Args:
         recipe: whose model has been checked.
@@ -35,9 +35,8 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
         ValueError: the planner cannot describe it.
     """
     job, topology = job_of(recipe), recipe.fleet()
-    counts, candidate = count(job.model), candidate_of(recipe, job)
-    experts = max(1, job.model.num_experts)
-    synced = counts.trunk + counts.experts * candidate.replicated / experts
+    candidate, tied = candidate_of(recipe, job), not count(job.model).head
+    synced = count_synced(job.model, candidate.replicated)
     found = {}
     for name in clusters:
         at = topology.index(name)
@@ -48,11 +47,13 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
         parts = stages(job.model, candidate.of(at), at)
         used = memory(job, site, candidate.of(at), experts_held=held, cluster=at, rails=topology.num_rails)
         outer = outer_state(candidate, synced, cluster=at, rails=1)
-        layer = counts.one_sparse_layer + held * counts.one_expert
-        first, last = parts[0].is_first, parts[-1].is_last
-        inside = last * counts.last_norm
-        inside += sum(part.dense * counts.one_dense_layer + part.sparse * layer for part in parts)
-        ends = (first or (last and not counts.head)) * counts.embedding + last * counts.head
+        first, layers, _ = part_of(job.model, candidate.of(at), at)
+        trained = count_trainable(job.model, range(first, first + layers))
+        inside = sum(
+            part.layer_parameters(trained, held) + part.is_last * trained.last_norm for part in parts
+        )
+        is_first, is_last = parts[0].is_first, parts[-1].is_last
+        ends = (is_first or (is_last and tied)) * trained.embedding + is_last * trained.head
         found[name] = {
             "states": used.states,
             "accelerator": used.total,

@@ -26,7 +26,7 @@ def job_of(recipe: Recipe) -> Job:
     try:
         return Job(
             **saves,
-            model=shape_of(configuration),
+            model=shape_of(configuration, recipe.model),
             sequence_length=length,
             batch=train.batch,
             tokens=float(train.steps * train.batch * length),

@@ -16,6 +16,7 @@ from moe_fragment.planning import fleet_of, predict
 from moe_fragment.planning.candidate import Candidate, Engine
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.parameters import count, count_trainable
 from moe_fragment.planning.search.chains import Cuts
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.schema import ConfigError, FieldError
@@ -38,7 +39,7 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     Returns:
         `run_dir`, `coordinator`, `clusters` (name, host, ranks, devices, sequences, layers, experts, memory_bytes
         of the fullest rank and what it has), `links` (from, to, bytes_per_step), `step_s` or None where nobody
-        knows how fast clusters compute, and `notes`.
+        knows how fast clusters compute, `parameters` (trainable, total), and `notes`.
 
     Raises:
         ConfigError: it cannot be launched.
@@ -96,6 +97,7 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         "run_dir": str(recipe.run_directory),
         "steps": recipe.train.steps,
         "coordinator": topology.coordinator,
+        "parameters": {"trainable": count_trainable(job.model).total, "total": count(job.model).total},
         "rails": topology.num_rails,
         "clusters": clusters,
         "links": [

@@ -15,7 +15,15 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.compute import layer_times
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import expert_rows, micro_batch_tokens, part_of, stage_ranks, stages, unlike
+from moe_fragment.planning.layout import (
+    expert_rows,
+    has_frozen_stage,
+    micro_batch_tokens,
+    part_of,
+    stage_ranks,
+    stages,
+    unlike,
+)
 from moe_fragment.planning.local_collectives import local_collectives
 from moe_fragment.planning.memory import USABLE_SHARE, Memory, memory
 
@@ -175,7 +183,9 @@ class Layouts:
 
     def _layouts(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         """Every split that `launch` runs, recomputed or not; it offloads under ZeRO-3 without spread experts."""
-        for layout in self._splits(fleet, candidate):
+        splits = list(self._splits(fleet, candidate))
+        trainable = [layout for layout in splits if not has_frozen_stage(self._job.model, layout)]
+        for layout in trainable or splits:
             offloads = [] if self._offload else [False]
             known = all(site.host_memory_bytes is not None for site in fleet.sites)
             if (

@@ -13,7 +13,7 @@ from moe_fragment.planning.availability import (
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import part_of
+from moe_fragment.planning.layout import has_frozen_stage, part_of
 from moe_fragment.planning.search.layouts import filled
 from moe_fragment.planning.search.penalty import Penalty, penalty
 from moe_fragment.planning.search.variants import unlaunched_formats
@@ -181,9 +181,10 @@ class Planned:
 
     @property
     def obstacles(self) -> tuple[str, ...]:
-        """Accelerators and number format of the question that `launch` does not train with."""
+        """Accelerators, number formats and layouts that `launch` does not train with."""
         unused = dict.fromkeys(site.accelerator for site in self.fleet.sites if not site.is_launched)
-        return *unused, *unlaunched_formats(self.job)
+        frozen = ("a fully frozen stage",) if has_frozen_stage(self.job.model, self.candidate) else ()
+        return *unused, *unlaunched_formats(self.job), *frozen
 
     def better(self, objective: str) -> tuple[float, ...]:
         """Sort key: what fits first, then what keeps the limits or comes nearest, then fastest or cheapest per useful

@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from moe_fragment.planning.parameters import count, training_flops_per_token
+from moe_fragment.planning.parameters import count, count_trainable, training_flops_per_token
 from moe_fragment.planning.planner import Plan
 from moe_fragment.planning.search.advice import format_usd, travels, waits_for, why
 from moe_fragment.planning.search.planned import Planned
@@ -260,6 +260,11 @@ def _explain(plan: Plan, console: Console) -> None:
         f"\n[bold]Model[/]: {counts.total / 1e9:.4g} billion parameters, {counts.active / 1e9:.4g} active; trunk "
         f"{counts.trunk / 1e9:.4g}, experts {counts.experts / 1e9:.4g}; {flops / 1e9:.4g} GFLOPs per token"
     )
+    if plan.job.model.trainable is not None:
+        trained = count_trainable(plan.job.model)
+        console.print(
+            f"[bold]Trainable[/]: {trained.total:,} parameters; trunk {trained.trunk:,}, experts {trained.experts:,}"
+        )
     _print(
         console,
         f"Seconds of a step of {_title(row)}",

@@ -12,7 +12,7 @@ import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.parameters import above_first_experts, count
+from moe_fragment.planning.parameters import above_first_experts, count_trainable
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.passes import Pass
 from moe_fragment.planning.simulator.sync import payloads
@@ -25,14 +25,14 @@ def lead_s(job: Job, backward: Pass) -> np.ndarray:
         last = backward.exchanges[-1]
         arrival_s = (last.messages.serial_s + last.messages.late_s).max(axis=0)
         return np.asarray(backward.end_s + np.maximum(last.beside.seconds, arrival_s))
-    counts = count(job.model)
+    counts = count_trainable(job.model)
     enough = max(EARLY_LEAST_ELEMENTS, counts.trunk / EARLY_MOST_PARTS)
-    filling = math.ceil(max(0.0, enough - counts.head) / counts.one_sparse_layer)
+    filling = math.ceil(max(0.0, enough - counts.head) / max(1, counts.one_sparse_layer))
     return np.asarray(max(1, backward.layers - filling) * backward.tail.seconds + backward.after.seconds)
 
 
 def rest_s(job: Job, candidate: Candidate, links: Links) -> np.ndarray:
     """[C] seconds that the sum of the rest of the trunk takes on links that carry nothing else."""
-    size = 4.0 * (count(job.model).trunk - above_first_experts(job.model))
+    size = 4.0 * (count_trainable(job.model).trunk - above_first_experts(job.model))
     exchanges = map(links.messages, payloads(candidate, size, len(links.rate)))
     return np.asarray(sum((each.serial_s + each.late_s).max(axis=0, initial=0.0) for each in exchanges))

@@ -14,7 +14,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import handed_bytes, micro_batch_tokens, stage_ranks, stages
 from moe_fragment.planning.local_collectives import local_collectives
 from moe_fragment.planning.memory import Memory, memory
-from moe_fragment.planning.parameters import count
+from moe_fragment.planning.parameters import count, count_trainable
 from moe_fragment.planning.simulator.composes import check
 from moe_fragment.planning.state import ITEM_BYTES
 from moe_fragment.planning.trips import trip_bytes, trips
@@ -57,7 +57,9 @@ class LayerTraffic:
     combine_gradient: np.ndarray
     dispatch_gradient: np.ndarray
     weights: np.ndarray
-    """Weights of pinned experts, by who sends them; their gradients go the other way."""
+    """Weights of pinned experts, by who sends them."""
+    weight_gradients: np.ndarray
+    """Gradients of their trainable parameters, which go the other way."""
     handed: tuple[float, float]
     """Bytes of a whole micro-batch from one cluster's last stage to the next cluster's first, and back."""
     domains: tuple[float, ...]
@@ -82,7 +84,7 @@ def traffic_of(job: Job, fleet: Fleet, candidate: Candidate) -> LayerTraffic:
 
 @lru_cache(maxsize=64)
 def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candidate) -> LayerTraffic:
-    shape, counts = job.model, count(job.model)
+    shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
     joined = candidate.strategy == "pipeline"
     check(job, candidate)
     held = [candidate.replicated + pinned for pinned in candidate.pinned]
@@ -122,9 +124,10 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         for found, rows, part in zip(times, own, parts, strict=True)
     ]
     compute_s = np.array(whole_s) / candidate.stages_C
-    tied = () if counts.head or len(sites) == 1 else (4.0 * counts.embedding,)
+    tied = () if counts.head or len(sites) == 1 or not trained.embedding else (4.0 * trained.embedding,)
     busy_s = candidate.micro_batches * compute_s
-    replicated = 4.0 * counts.experts * candidate.replicated / experts
+    replicated = 4.0 * trained.experts * candidate.replicated / experts
+    fetched = pinned[:, None] * (1 - np.eye(len(sites))) * ITEM_BYTES[job.dtype]
     return LayerTraffic(
         trunk_s=np.array([found.trunk for found in times]).T,
         shared_s=np.array([found.shared for found in times]).T,
@@ -142,9 +145,10 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         combine=rows.T * trip.combine,
         combine_gradient=rows * trip.combine_gradient,
         dispatch_gradient=rows.T * trip.dispatch_gradient,
-        weights=pinned[:, None] * (1 - np.eye(len(sites))) * ITEM_BYTES[job.dtype] * counts.one_expert,
+        weights=fetched * counts.one_expert,
+        weight_gradients=fetched.T * trained.one_expert,
         handed=handed_bytes(job, candidate),
-        domains=tied if joined else (4.0 * counts.trunk, *((replicated,) if replicated else ())),
+        domains=tied if joined else (4.0 * trained.trunk, *((replicated,) if replicated else ())),
         layers=layers,
         memory=tuple(used),
         compute_s=compute_s,
