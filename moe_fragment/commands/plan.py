@@ -15,7 +15,9 @@ from moe_fragment.shipped import shipped
 from moe_fragment.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
+    from moe_fragment.planning.ask import Question
     from moe_fragment.planning.shape import ModelShape
+    from moe_fragment.settings.recipe import Recipe
 
 
 class PlanDtype(StrEnum):
@@ -47,8 +49,8 @@ def plan(
     model: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME|CONFIG.json",
-            help="Without a recipe: a model of the catalogue, or a transformers configuration.",
+            metavar="NAME|PATH",
+            help="A catalogue name, hub name, model directory or config.json. Default: the recipe's model.",
         ),
     ] = None,
     topology: Annotated[
@@ -73,20 +75,26 @@ def plan(
     ] = None,
     dtype: Annotated[
         PlanDtype | None,
-        typer.Option(help="Number format; default bf16, or the recipe's. fp8: matrix products only."),
+        typer.Option(
+            case_sensitive=False,
+            help="Number format; default bf16, or the recipe's. fp8: matrix products only.",
+        ),
     ] = None,
     recompute: Annotated[
         bool | None,
-        typer.Option("--recompute/--no-recompute", help="Layers in backward. Default: the search chooses."),
+        typer.Option(
+            "--recompute/--no-recompute", help="Use activation checkpointing. Default: the search chooses."
+        ),
     ] = None,
     offload: Annotated[
         bool | None,
         typer.Option(
-            "--offload/--no-offload", help="The optimizer to host memory. Default: the search chooses."
+            "--offload/--no-offload",
+            help="Offload the optimizer to host memory. Default: the search chooses.",
         ),
     ] = None,
     objective: Annotated[
-        Objective, typer.Option(help="What to rank by, per token and loss reached.")
+        Objective, typer.Option(case_sensitive=False, help="What to rank by, per token and loss reached.")
     ] = Objective.fastest,
     strategy: Annotated[
         list[str] | None,
@@ -128,7 +136,10 @@ def plan(
     ] = False,
     write: Annotated[
         Path | None,
-        typer.Option(metavar="RECIPE.yaml", help="Write the best recipe that launch runs; needs a RECIPE."),
+        typer.Option(
+            metavar="RECIPE.yaml",
+            help="Write the best recipe that launch runs; needs a RECIPE or a pretrained --model.",
+        ),
     ] = None,
     trace: Annotated[
         Path | None,
@@ -196,7 +207,7 @@ def plan(
         budget_usd=budget,
         deadline_s=_parsed(parse_duration, deadline, "--deadline"),
         dtype=None if dtype is None else dtype.value,
-        rows=token_rows,
+        rows=token_rows and token_rows.lower(),
         link_bytes=_parsed(parse_size, link_bytes, "--link-bytes"),
         streams=streams,
         mfu=mfu,
@@ -206,29 +217,28 @@ def plan(
         describe=_describe,
     )
     loaded = None
+    if write is not None:
+        question = question.with_weights()
     if recipe is not None:
-        from moe_fragment.settings.recipe import Recipe
-        from moe_fragment.train.planned import job_of
-
-        loaded = Recipe.load(recipe, overrides or [])
-        question = question.over(job_of(loaded), loaded.fleet(), emulated=loaded.fabric.emulate)
-        question = replace(question, streams=streams or loaded.fabric.streams)
-    if write is not None and loaded is None:
-        raise typer.BadParameter("needs a RECIPE to change", param_hint="--write")
+        question, loaded = _ask_about_recipe(question, recipe, overrides or [])
+    if write is not None and loaded is None and question.pretrained is None:
+        raise typer.BadParameter(
+            "needs a RECIPE, or a hub name or directory as --model", param_hint="--write"
+        )
     if write is not None:
         from moe_fragment.planning.search.written import new_file
 
         new_file(write)
     found = question.plan(
         objective=objective.value,
-        strategies=strategy or (),
-        exchange=exchange or (),
+        strategies=[name.lower() for name in strategy or ()],
+        exchange=[name.lower() for name in exchange or ()],
         launchable=launchable,
         together=together,
         recompute=recompute,
         offload=offload,
     )
-    if write is not None and loaded is not None:
+    if write is not None:
         from moe_fragment.planning.search.written import write_recipe
 
         if found.best.excess > 1:
@@ -236,13 +246,28 @@ def plan(
         if found.launched is None:
             why = next(iter(found.unlaunched), "None of the plans fits")
             raise ValueError(f"{why}; no recipe was written")
-        write_recipe(found.launched, question.whole(), write, loaded)
+        write_recipe(found.launched, question.whole(), write, loaded, pretrained=question.pretrained)
     if trace is not None:
         trace_of(found.best, trace)
     if as_json:
         print_json(plan_json(found))
     else:
         print_plan(found, shown=rows, explain=explain)
+
+
+def _ask_about_recipe(question: Question, path: Path, overrides: list[str]) -> tuple[Question, Recipe]:
+    """Load the recipe, apply a pretrained `--model` to it, and complete the question from it."""
+    from moe_fragment.settings.recipe import Recipe
+    from moe_fragment.train.planned import job_of, with_pretrained
+
+    recipe = Recipe.load(path, overrides)
+    if recipe.model.is_partly_frozen:
+        question = question.with_weights()
+    if question.pretrained is not None:
+        recipe = with_pretrained(recipe, question.pretrained)
+    job = job_of(recipe, question.whole() if question.topology else None)
+    question = question.over(job, recipe.fleet(), emulated=recipe.fabric.emulate)
+    return replace(question, streams=question.streams or recipe.fabric.streams), recipe
 
 
 def _parsed(parse: Callable[[str], float], text: str | None, option: str) -> float | None:

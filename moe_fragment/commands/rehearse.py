@@ -10,11 +10,13 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from moe_fragment.data.preview import print_preview
 from moe_fragment.units import format_duration, format_size
 
 
 def print_rehearsal(found: Mapping[str, Any]) -> None:
     """As tables, and sentences on what nobody knows."""
+    print_preview(found["data"])
     console = Console(emoji=False)
     trainable, total = found["parameters"]["trainable"], found["parameters"]["total"]
     console.print(f"Trainable parameters: {trainable:,} of {total:,} ({100 * trainable / total:.3g}%).")
@@ -55,11 +57,11 @@ def print_rehearsal(found: Mapping[str, Any]) -> None:
             f"which the system picks."
         )
     )
-    if found["step_s"] is not None:
+    if found["step_s"] is not None and found["steps"]:
         whole = format_duration(found["step_s"] * found["steps"])
         console.print(
             f"A step takes about {format_duration(found['step_s'])}, all {found['steps']:,} of them {whole}."
         )
     for note in found["notes"]:
         console.print(escape(f"{note[0].upper()}{note[1:]}."))
-    console.print(escape(f"Results go to {found['run_dir']}. Nothing was started."))
+    console.print(escape(f"Results go to {found['run_dir']}. Nothing was started."), soft_wrap=True)

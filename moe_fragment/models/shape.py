@@ -16,7 +16,9 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.models.fragment import TOP_K, ExpertLayer, expert_layers, top_k_of
+from moe_fragment.models.pretrained.multimodal import text_config
 from moe_fragment.models.trainable import select_trainable
+from moe_fragment.planning.model_config import has_experts
 from moe_fragment.planning.shape import ModelShape, Trainable, from_transformers
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
@@ -32,7 +34,7 @@ def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelSh
     mean.
 
     Args:
-        configuration: a transformers configuration. Only the text model of a multimodal one is counted.
+        configuration: the transformers configuration of a causal language model.
         settings: the `model` section of a recipe, for its LoRA adapters and frozen parameters.
 
     Raises:
@@ -48,7 +50,7 @@ def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelSh
         reason = str(error).strip().partition("\n")[0]
         raise ConfigError(f"{configuration.model_type}: transformers cannot build it: {reason}") from None
     try:
-        experts = expert_layers(model, may_have_none=not _speaks_of_experts(text))
+        experts = expert_layers(model, may_have_none=not has_experts(text.to_dict()))
     except ValueError as error:
         raise ConfigError(str(error)) from None
     if settings is not None:
@@ -102,6 +104,8 @@ def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelSh
 def shape_of_dict(config: Mapping[str, Any]) -> ModelShape | None:
     """The same for what a ``config.json`` says; None if the installed transformers does not know its ``model_type``.
 
+    Only the text model of a multimodal configuration is counted.
+
     Raises:
         ConfigError: see `shape_of`; or the family refuses a value.
     """
@@ -109,6 +113,8 @@ def shape_of_dict(config: Mapping[str, Any]) -> ModelShape | None:
         return None
     try:
         configuration = CONFIG_MAPPING[config["model_type"]].from_dict(dict(config))
+        if getattr(configuration, "text_config", None) is not None:
+            configuration = text_config(configuration)
     except Exception as error:  # whatever a family's own checks raise
         raise ConfigError(f"{config['model_type']}: {str(error).strip().splitlines()[-1]}") from None
     return shape_of(configuration)
@@ -131,16 +137,6 @@ def _count(
         elif parameter is not embedding and parameter is not head:
             ends += parameter.numel()
     return layers, routed, ends
-
-
-def _speaks_of_experts(text: Any) -> bool:
-    fields = text.to_dict()
-    return any(
-        isinstance(value, int)
-        and value > 1
-        and re.fullmatch(r"(n|num|moe_num)_(routed_|local_)?experts", field)
-        for field, value in fields.items()
-    )
 
 
 def _head_dim(text: Any) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -16,6 +17,7 @@ from rich.progress import BarColumn, Progress, TextColumn
 
 from moe_fragment.planning.catalogue.models import find_model, models
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.model_config import read_model_config, resolve_pretrained
 from moe_fragment.planning.planner import Plan, PlanObjective, plan
 from moe_fragment.planning.search.planned import Planned
 from moe_fragment.planning.search.strategies import PLANNED
@@ -24,7 +26,7 @@ from moe_fragment.planning.simulator.step import Simulator
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.sites import fleet_of, without_arithmetic
 from moe_fragment.planning.trips import in_bytes
-from moe_fragment.schema import ConfigError, explain, load_json
+from moe_fragment.schema import ConfigError, explain
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.topology import Topology
 
@@ -37,7 +39,7 @@ class Question:
     """What is planned for; fields that are None come from a recipe, or have to be given."""
 
     model: str | None = None
-    """A name of the catalogue, or the path of a transformers ``config.json``."""
+    """A name of the catalogue, a hub name, a model directory, or the path of a ``config.json``."""
     topology: Path | None = None
     sequence_length: int | None = None
     batch: int | None = None
@@ -55,6 +57,8 @@ class Question:
     own_models: Path | None = None
     describe: Callable[[Mapping[str, Any]], ModelShape | None] = lambda config: None
     """Counts the model that a transformers configuration builds, which takes torch; None if it does not know it."""
+    pretrained: str | None = None
+    """The weights that `model` names, if training starts from them; see `with_weights`."""
     job: Job | None = None
     """What a recipe trains."""
     fleet: Topology | None = None
@@ -64,6 +68,12 @@ class Question:
     def over(self, job: Job, fleet: Topology, *, emulated: bool) -> Question:
         """The question about a recipe's job and fleet, with what was given besides on top."""
         return replace(self, job=job, fleet=fleet, emulated=emulated and self.topology is None)
+
+    def with_weights(self) -> Question:
+        """Set `pretrained` if `model` is a directory or a hub name, even one that the catalogue knows."""
+        if self.model is None or not _names_weights(self.model) or self.model in models(self.own_models):
+            return self
+        return replace(self, pretrained=resolve_pretrained(self.model))
 
     def plan(
         self,
@@ -141,7 +151,14 @@ class Question:
         given: dict[str, Any] = {"activation_checkpointing": False}  # as recipes have it
         if self.job is not None:
             given = self.job.model_dump()
-        if self.model is not None:
+        if self.model is not None and not (
+            self.job and self.pretrained
+        ):  # else the job has that model already
+            if self.job and self.job.model.trainable:
+                raise ConfigError(
+                    f"--model: the recipe's LoRA or frozen parameters need pretrained weights, got {self.model!r}; "
+                    "give a hub name or a model directory"
+                )
             given["model"] = self._model(self.model, notes)
         for field in (
             "sequence_length",
@@ -168,29 +185,37 @@ class Question:
             raise ConfigError(explain(error, "plan")) from None
 
     def _model(self, text: str, notes: list[str]) -> Any:
-        path = Path(text)
-        if path.suffix != ".json":
+        is_path = text.lower().endswith(".json") or ("/" in text and os.path.isdir(os.path.expanduser(text)))
+        if not is_path and self.pretrained is None:
             known = models(self.own_models)
             try:
                 name = find_model(known, text)
             except ValueError as error:
-                raise ConfigError(f"--model: {error}, which is no config.json either") from None
-            notes.append(f"{name}: shape of the catalogue ({known[name].as_of})")
-            return known[name].shape
-        config = load_json(path)
-        if not isinstance(config, dict):
-            raise ConfigError(f"{path}: expected a transformers configuration, got {type(config).__name__}")
+                if not _names_weights(text):
+                    raise ConfigError(
+                        f"--model: {error}; a hub name (OWNER/NAME), a model directory or a config.json also works"
+                    ) from None
+            else:
+                notes.append(f"{name}: shape of the catalogue ({known[name].as_of})")
+                return known[name].shape
+        config = read_model_config(text)
         if config.get("model_type") in EXACT:
             with contextlib.suppress(ConfigError):
                 return from_transformers(config)
         try:
             shape = self.describe(config)
             if shape is None:
-                notes.append(f"{path}: counted from what the configuration says, not in the model itself")
+                notes.append(f"{text}: counted from what the configuration says, not in the model itself")
+                if isinstance(config.get("text_config"), dict):
+                    config = config["text_config"]
                 return from_transformers(config) if "num_hidden_layers" in config else config
         except ConfigError as error:
-            raise ConfigError(f"{path}: {error}") from None
+            raise ConfigError(f"{text}: {error}") from None
         return shape
+
+
+def _names_weights(model: str) -> bool:
+    return os.path.isdir(os.path.expanduser(model)) or ("/" in model and not model.lower().endswith(".json"))
 
 
 def stale(topology: Topology, today: datetime.date) -> Iterator[str]:

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.data.preview import preview
 from moe_fragment.launch.fleet import place_ranks
 from moe_fragment.launch.ssh import host_of
 from moe_fragment.planning import fleet_of, predict
@@ -47,8 +48,9 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     recipe = Recipe.load(path, overrides)
     topology = recipe.fleet()
     devices = place_ranks(topology, accept(path, overrides))
-    job, notes = job_of(recipe), list[str]()
-    notes += recipe.deepspeed_notes(topology.names, job.model.hidden_size)
+    data = preview(recipe)
+    job = job_of(recipe)
+    notes = recipe.deepspeed_notes(topology.names, job.model.hidden_size)
     measured, guessed = _with_speeds(topology)
     fleet, _ = fleet_of(
         measured, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate
@@ -95,7 +97,8 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     links = [] if found is None else found.wan_bytes.items()
     return {
         "run_dir": str(recipe.run_directory),
-        "steps": recipe.train.steps,
+        "steps": data["steps"],
+        "data": data,
         "coordinator": topology.coordinator,
         "parameters": {"trainable": count_trainable(job.model).total, "total": count(job.model).total},
         "rails": topology.num_rails,

@@ -29,7 +29,9 @@ model:
     num_experts_per_tok: 2
     qk_norm: true
     router_aux_loss_coef: 0.01
-  # pretrained: ./my-model # weights to start from (directory or hub name) instead of these two; needs data.tokenizer
+  # pretrained: ./my-model # weights to start from (directory or hub name) instead of these two
+  # lora: {r: 16, lora_alpha: 32, lora_dropout: 0, target_modules: [q_proj], target_parameters: []} # train adapters only; default off
+  # freeze: [embed_tokens] # name patterns of pretrained parameters that are not trained; default none
   # seed: 1 # of the initial weights; default 0
   # activation_checkpointing: true # less memory: layers are computed again in backward; default false
   # attention: flash_attention_2 # default sdpa, which every device has
@@ -46,7 +48,10 @@ data:
     alpha: {prose: 0.8, code: 0.2}
     beta: {prose: 0.2, code: 0.8}
   sequence_length: 128 # tokens
-  # tokenizer: ./my-model # directory or hub name; default bytes: a token is a byte
+  # tokenizer: ./my-model # directory or hub name; default model.pretrained, otherwise one token per byte
+  # chat_template: chat.jinja # a Jinja file or a tokenizer; default the tokenizer's own template
+  # packing: true # several examples per sequence, without attention between them; default false
+  # data_dir: /data # where relative data paths are also looked up; default the directory of this file
   # eval_fraction: 0.01 # of each domain, never trained on; default 0.05
   # eval_sequences: 256 # of each domain at most, in an evaluation; default 64
   # seed: 1 # of the order of the text; default 0
@@ -103,8 +108,9 @@ fabric: # how clusters talk
   # through: s3://bucket/prefix # or a shared directory, where clusters that train apart meet; default: they connect
   # seed: 1 # of the emulated jitter; default 0
   # join_timeout: 1 h # for all clusters to appear; default 10 min
+  # load_timeout: 4 h # for a cluster to download and load the model or a checkpoint; default 2 h
   # quorum_timeout: 5 min # for the others at the beginning of a step; default 2 min
-  # exchange_timeout: 30 s # for one message; default 60 s
+  # exchange_timeout: 30 s # of silence during a transfer; default 60 s
   # heartbeat_timeout: 10 s # of silence, after which a cluster is gone; default 5 s
   # streams: 4 # TCP connections of each rail to each other cluster; default: what rate and round trip need
   # nccl: true # carries large messages between clusters that both have it; default false: TCP
@@ -118,13 +124,15 @@ fabric: # how clusters talk
 
 train:
   steps: 100
+  # epochs: 3 # passes over the data, instead of steps
   batch: 16 # sequences per step of the whole fleet
   # optimizer: muon # for matrices inside the layers; default adamw, for all
   learning_rate: 6e-3 # the highest; default 3e-4, for larger models
   min_learning_rate: 3e-4 # the last; default 0
   warmup_steps: 10 # default 0
   eval_every: 50 # steps; always at the end too; default 0: only then
-  checkpoint_every: 50 # likewise
+  checkpoint_every: 50 # steps; default: by elapsed time
+  # checkpoint_interval: 30 min # training time between checkpoints; default: grows from 15 s to 10 min
   # keep_checkpoints: 5 # default 2
   # shares: auto # by how fast clusters compute, or {alpha: 3, beta: 1}; default by ranks
   # keep_batch: true # the others read a lost cluster's share too; default false

@@ -50,7 +50,7 @@ def by_kind(outcomes: Sequence[Outcome]) -> dict[str, tuple[int, int]]:
 
 def print_check(outcomes: Sequence[Outcome], console: Console | None = None) -> None:
     """Print a line per value, by kind; then how many of each kind passed, then why any could not be evaluated."""
-    console = console or Console()
+    console = console or Console(emoji=False)
     kinds = by_kind(outcomes)
     for kind in kinds:
         _print_kind([each for each in outcomes if each.case.kind == kind and not each.problem], console)

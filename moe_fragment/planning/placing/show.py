@@ -37,7 +37,7 @@ def as_json(proposal: Proposal) -> dict[str, Any]:
 
 def print_proposal(proposal: Proposal, *, verbose: bool) -> None:
     """What a run sends between clusters now, and would send; `verbose`: layer by layer too."""
-    console, counted = Console(), _counted(proposal)
+    console, counted = Console(emoji=False), _counted(proposal)
     table = Table(title=f"{counted} sent to other clusters in a step", box=box.SIMPLE_HEAD)
     for heading in ("cluster", "now", "proposed", "work now", "proposed", "experts", "of them new"):
         table.add_column(heading, justify="left" if heading == "cluster" else "right")

@@ -123,7 +123,7 @@ def print_plan(
     plan: Plan, *, shown: int = SHOWN, explain: bool = False, console: Console | None = None
 ) -> None:
     """Print the ranked table and the advice; with ``explain`` the terms of the best row and where figures are from."""
-    console = console or Console()
+    console = console or Console(emoji=False)
     table = Table(title=f"Plans, {plan.objective} first", box=box.SIMPLE_HEAD, padding=(0, 1, 1, 0))
     table.add_column("", no_wrap=True)
     table.add_column("plan", overflow="fold")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,8 @@ from moe_fragment.planning.search.advice import why
 from moe_fragment.planning.search.planned import Planned
 from moe_fragment.planning.search.variants import CODECS
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
-from moe_fragment.settings.deepspeed import offloads
+from moe_fragment.settings.data import PATH_FIELDS, DataConfig
+from moe_fragment.settings.deepspeed import is_bf16, offloads
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 from moe_fragment.topology import Topology
@@ -38,17 +40,25 @@ def new_file(path: Path) -> Path:
     return path
 
 
-def write_recipe(row: Planned, topology: Topology, path: Path, recipe: Recipe | None = None) -> Path:
+def write_recipe(
+    row: Planned,
+    topology: Topology,
+    path: Path,
+    recipe: Recipe | None = None,
+    *,
+    pretrained: str | None = None,
+) -> Path:
     """Write the recipe that trains as `row` says: its clusters, placement, sync, batches and layout.
 
     Everything else stays as in `recipe`, under the name `NAME-planned`; clusters that the plan leaves out leave the
-    topology and the data mixture. A new recipe draws its weights anew and reads the corpus that every machine has.
+    topology and the data mixture. A new recipe reads the built-in corpus. Periodic checkpoints are always on.
 
     Args:
         row: that `launch` can run.
         topology: of all clusters that were planned for.
         path: of the new file; see `new_file`.
-        recipe: what was planned for; None for a new one, in bf16, called as the file.
+        recipe: what was planned for; None for a new one, called as the file.
+        pretrained: hub name or directory that a new recipe starts from; None for random weights.
 
     Returns:
         where it is.
@@ -58,7 +68,7 @@ def write_recipe(row: Planned, topology: Topology, path: Path, recipe: Recipe | 
             valid. Nothing is written.
     """
     path = new_file(path)
-    data = _new(row, topology, path.stem) if recipe is None else _changed(row, topology, recipe)
+    data = _new(row, topology, path.stem, pretrained) if recipe is None else _changed(row, topology, recipe)
     written = Recipe.from_dict(copy.deepcopy(data), where=str(path))
     _check_placement(written, row)
     try:
@@ -74,11 +84,13 @@ def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]
     data: dict[str, Any] = parse_yaml(recipe.dump())
     data["name"] = f"{recipe.name}-planned"
     written_for = names[0] if names[0] in recipe.fleet().names else recipe.fleet().names[0]
-    decided = _sections(row, topology, recipe.deepspeed_config(written_for))
+    decided = _sections(row, topology, recipe.deepspeed_config(written_for, row.job.model.hidden_size))
     for section in ("placement", "sync", "chain"):
         data.pop(section, None)
+    if data["train"].get("checkpoint_every") == 0:
+        del data["train"]["checkpoint_every"]  # the default saves by elapsed time
     data |= decided | {"train": data["train"] | decided["train"]}
-    data["model"]["activation_checkpointing"] = row.candidate.recomputes(row.job)
+    data.setdefault("model", {})["activation_checkpointing"] = row.candidate.recomputes(row.job)
     if recipe.experts.home_bias and data["experts"].get("exchange") == "tokens":
         data["experts"]["home_bias"] = recipe.experts.home_bias
     if "chain" in data:  # which waits for whoever is lost, and goes back to one checkpoint
@@ -92,21 +104,47 @@ def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]
         served = {domain for weights in left.values() for domain, weight in weights.items() if weight}
         lost = {domain for weights in mixture.values() for domain in weights} - served
         data["data"]["mixture"] = {} if lost and len(left) == len(names) else left
+    _keep_data_at_its_sites(data, recipe, names)
     return data
 
 
-def _new(row: Planned, topology: Topology, name: str) -> dict[str, Any]:
+def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tuple[str, ...]) -> None:
+    """Remove the data paths of clusters that the plan leaves out.
+
+    Raises:
+        ConfigError: the plan would make a site read a dataset that only other sites read in the recipe.
+    """
+    fleet, section = recipe.fleet(), data.get("data", {})
+    before, users = recipe.data_readers(), DataConfig(**section).users(clusters)
+    for name, domain in section.get("domains", {}).items():
+        readers = clusters if "chain" in data else users[name]
+        by_cluster = [field for field in PATH_FIELDS if isinstance(domain.get(field), dict)]
+        for reader in readers:
+            is_other_site = not fleet.is_local and reader in fleet.names and "files" in domain
+            if reader not in before[name] and (by_cluster or is_other_site):
+                raise ConfigError(
+                    f"data.domains.{name}: is on {' and '.join(before[name])}, but the best plan reads it on {reader}; "
+                    "plan with --together and a --strategy other than pipeline, or give that cluster the data"
+                )
+        for field in by_cluster:
+            domain[field] = {reader: domain[field][reader] for reader in readers}
+
+
+def _new(row: Planned, topology: Topology, name: str, pretrained: str | None) -> dict[str, Any]:
     job = row.job
-    family, fields = to_transformers(job.model)
+    model: dict[str, Any] = {"pretrained": pretrained}
+    if pretrained is None:
+        family, fields = to_transformers(job.model)
+        model = {"architecture": family, "config": fields}
+    elif not job.model.num_experts:
+        raise ConfigError(
+            f"--model: {pretrained!r} has no routed experts, so launch cannot train it; omit --write"
+        )
     decided = _sections(row, topology, _DEEPSPEED)
     steps = _STEPS if job.tokens is None else max(1, round(job.tokens / job.tokens_per_step))
     return {
-        "name": name,
-        "model": {
-            "architecture": family,
-            "config": fields,
-            "activation_checkpointing": row.candidate.recomputes(job),
-        },
+        "name": re.sub(r"[^A-Za-z0-9_.-]", "", name).lstrip("_.-") or "planned",
+        "model": {**model, "activation_checkpointing": row.candidate.recomputes(job)},
         "data": {"sequence_length": job.sequence_length},
         **decided,
         **({"fabric": {"min_clusters": row.min_clusters}} if row.min_clusters > 1 else {}),
@@ -236,9 +274,12 @@ def _sync(row: Planned) -> dict[str, Any]:
 
 
 def _deepspeed(config: Mapping[str, Any], row: Planned) -> dict[str, Any]:
-    """The configuration with the plan's ZeRO stage, offloading and stages."""
+    """The configuration with the plan's precision, ZeRO stage, offloading and stages."""
     c = row.candidate
     found = copy.deepcopy(dict(config))
+    if is_bf16(found) != (row.job.dtype == "bf16"):
+        found["bf16"] = {"enabled": row.job.dtype == "bf16"}
+        found.setdefault("data_types", {"grad_accum_dtype": "fp32"})
     zero = {**found.get("zero_optimization", {}), "stage": c.zero}
     zero.pop("compute_grad_norm", None)
     if not c.offload:
