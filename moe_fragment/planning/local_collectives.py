@@ -116,13 +116,10 @@ def local_collectives(
             for each in (counts, trained)
         )
         if elsewhere:
-            weights_s = _all_reduce(site, width, item * elsewhere * counts.one_expert)
-            gradients_s = _all_reduce(site, width, item * elsewhere * trained.one_expert)
+            one = _all_reduce(site, width, item * elsewhere * counts.one_expert)
             times_each = stage.sparse * candidate.micro_batches / candidate.exchange_every
             # Gathered for each forward, then reduced: half an all-reduce each.
-            fetched_s = max(
-                fetched_s, times_each * ((1 + candidate.recomputes(job)) * weights_s + gradients_s) / 2
-            )
+            fetched_s = max(fetched_s, (2 + candidate.recomputes(job)) / 2 * times_each * one)
         times = _zero(candidate, site, width, parts, trained_parts, item)
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times

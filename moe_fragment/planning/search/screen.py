@@ -158,7 +158,7 @@ class Screen:
         """[C, C] bytes of every exchange of a layer and micro-batch."""
         traffic = self._traffic
         if candidate.exchange == "weights":
-            return [traffic.weights, traffic.weight_gradients]
+            return [traffic.weights, traffic.weights.T]
         return [traffic.dispatch, traffic.combine, traffic.combine_gradient, traffic.dispatch_gradient]
 
     def _serial(self, payload: np.ndarray) -> float:

@@ -192,7 +192,7 @@ def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Lay
     # The layer is recomputed with what came in its forward.
     recomputed = trunk_again + own_again + again * _again(_GUESTS[mode], traffic.guest_rows_s)
     if mode == "weights":
-        back = links.messages(traffic.weight_gradients)
+        back = links.messages(traffic.weights.T)
         return (
             LayerExchange("weight gradients", Work(recomputed + guests), back, Work(shared + own)),
         ), Work(trunk)

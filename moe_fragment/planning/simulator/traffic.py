@@ -57,9 +57,7 @@ class LayerTraffic:
     combine_gradient: np.ndarray
     dispatch_gradient: np.ndarray
     weights: np.ndarray
-    """Weights of pinned experts, by who sends them."""
-    weight_gradients: np.ndarray
-    """Gradients of their trainable parameters, which go the other way."""
+    """Weights of pinned experts, by who sends them; their gradients go the other way, even if frozen."""
     handed: tuple[float, float]
     """Bytes of a whole micro-batch from one cluster's last stage to the next cluster's first, and back."""
     domains: tuple[float, ...]
@@ -127,7 +125,6 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     tied = () if counts.head or len(sites) == 1 or not trained.embedding else (4.0 * trained.embedding,)
     busy_s = candidate.micro_batches * compute_s
     replicated = 4.0 * trained.experts * candidate.replicated / experts
-    fetched = pinned[:, None] * (1 - np.eye(len(sites))) * ITEM_BYTES[job.dtype]
     return LayerTraffic(
         trunk_s=np.array([found.trunk for found in times]).T,
         shared_s=np.array([found.shared for found in times]).T,
@@ -145,8 +142,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         combine=rows.T * trip.combine,
         combine_gradient=rows * trip.combine_gradient,
         dispatch_gradient=rows.T * trip.dispatch_gradient,
-        weights=fetched * counts.one_expert,
-        weight_gradients=fetched.T * trained.one_expert,
+        weights=pinned[:, None] * (1 - np.eye(len(sites))) * ITEM_BYTES[job.dtype] * counts.one_expert,
         handed=handed_bytes(job, candidate),
         domains=tied if joined else (4.0 * trained.trunk, *((replicated,) if replicated else ())),
         layers=layers,
