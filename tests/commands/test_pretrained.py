@@ -160,7 +160,7 @@ def test_checkpoint_estimate_counts_only_adapters(run: Run, zero: str) -> None:
     assert needs(recipe, ["beta"])["beta"]["checkpoint"] == 20 * LORA_TRUNK + 12 * 2 * LORA_EXPERT
 
 
-@pytest.mark.parametrize("recipe", [(), ("demo",)])
+@pytest.mark.parametrize("recipe", [(), ("demo", "fabric.emulate=true", "--dtype", "BF16")])
 def test_plan_reads_a_hub_model_and_starts_from_its_weights(run: Run, recipe: tuple[str, ...]) -> None:
     out = run("plan", *recipe, "--model", "acme/tiny", *SEARCH, *JOB, "--explain", "--write", "my plan.yaml")
     assert f"{TOTAL / 1e9:.4g} billion parameters" in out
@@ -170,6 +170,8 @@ def test_plan_reads_a_hub_model_and_starts_from_its_weights(run: Run, recipe: tu
         "acme/tiny",
         {},
     )
+    assert written.data.sequence_length == 64
+    assert is_bf16(written.deepspeed_config("oregon"))
     assert written.train.checkpoint_every or written.train.checkpoints_by_time
 
 

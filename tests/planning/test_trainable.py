@@ -111,7 +111,8 @@ def test_offload_moves_only_trainable_state(lora: Job, zero: int) -> None:
 
 
 def test_a_pipeline_stage_counts_its_own_layers() -> None:
-    assert rank_memory(make_job(freeze=["layers.[0-9].*"]), stages=2) == rank_memory(make_job(), stages=2)
+    last_stage = rank_memory(make_job(freeze=["layers.[0-9].*"]), stages=2)
+    assert last_stage.states == 20 * (12 * LAYER + 16 * EXPERT / 2 + EMBEDDING + 1024)
 
 
 def test_sync_and_rejoin_send_only_adapters(lora: Job) -> None:

@@ -98,6 +98,10 @@ def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]
             data.get("fabric", {}).pop(field, None)
     elif row.min_clusters > 1:
         data["fabric"] = {**data.get("fabric", {}), "min_clusters": row.min_clusters}
+    if not topology.only(names).is_local:
+        data.get("fabric", {}).pop("emulate", None)
+    if row.job.sequence_length != recipe.data.sequence_length:
+        data.setdefault("data", {})["sequence_length"] = row.job.sequence_length
     mixture = data.get("data", {}).get("mixture")
     if mixture:
         left = {name: weights for name, weights in mixture.items() if name in names}
