@@ -71,6 +71,10 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             f"no time is predicted, as nobody has measured the speed of {' and '.join(guessed)} (`measured` in the "
             f"topology)"
         )
+    if not recipe.data.packing and any("example" in domain for domain in data["domains"]):
+        notes.append(
+            f"the estimates assume {job.sequence_length:,} tokens per example; shorter ones cost less"
+        )
     if candidate.layers:
         held = ", ".join(
             f"{name} {count}" for name, count in zip(topology.names, candidate.layers, strict=True)

@@ -16,6 +16,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from moe_fragment import cli
 from moe_fragment.commands.init import DEFAULT_MODEL
 from moe_fragment.data.tokenizer import load_tokenizer
+from moe_fragment.directory import checkpoint_path, saved_steps
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.needs import needs
@@ -108,8 +109,10 @@ def test_init_recipe_passes_a_dry_run_from_any_directory(
 def test_init_recipe_trains_and_saves_the_predicted_size(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     run(*INIT)
     monkeypatch.chdir("hub")
-    run("launch", "../run", "--quiet", "train.keep_checkpoints=1")
-    saved = sum(path.stat().st_size for path in Path("runs/run/alpha").rglob("*.safetensors"))
+    run("launch", "../run", "--quiet")
+    cluster = Path("runs/run/alpha")
+    final = checkpoint_path(cluster, saved_steps(cluster)[-1])
+    saved = sum(path.stat().st_size for path in final.rglob("*.safetensors"))
     predicted = needs(Recipe.load("../run"), ["alpha"])["alpha"]["checkpoint"]
     assert 0 <= saved - predicted < 30_000  # headers and random state
 
