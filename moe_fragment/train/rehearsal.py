@@ -10,12 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.data.preview import preview
 from moe_fragment.launch.fleet import place_ranks
 from moe_fragment.launch.ssh import host_of
 from moe_fragment.planning import fleet_of, predict
 from moe_fragment.planning.candidate import Candidate, Engine
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.parameters import count, count_trainable
 from moe_fragment.planning.search.chains import Cuts
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.schema import ConfigError, FieldError
@@ -38,7 +40,7 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     Returns:
         `run_dir`, `coordinator`, `clusters` (name, host, ranks, devices, sequences, layers, experts, memory_bytes
         of the fullest rank and what it has), `links` (from, to, bytes_per_step), `step_s` or None where nobody
-        knows how fast clusters compute, and `notes`.
+        knows how fast clusters compute, `parameters` (trainable, total), and `notes`.
 
     Raises:
         ConfigError: it cannot be launched.
@@ -46,8 +48,9 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     recipe = Recipe.load(path, overrides)
     topology = recipe.fleet()
     devices = place_ranks(topology, accept(path, overrides))
-    job, notes = job_of(recipe), list[str]()
-    notes += recipe.deepspeed_notes(topology.names, job.model.hidden_size)
+    data = preview(recipe)
+    job = job_of(recipe)
+    notes = recipe.deepspeed_notes(topology.names, job.model.hidden_size)
     measured, guessed = _with_speeds(topology)
     fleet, _ = fleet_of(
         measured, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate
@@ -67,6 +70,10 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         notes.append(
             f"no time is predicted, as nobody has measured the speed of {' and '.join(guessed)} (`measured` in the "
             f"topology)"
+        )
+    if not recipe.data.packing and any("example" in domain for domain in data["domains"]):
+        notes.append(
+            f"the estimates assume {job.sequence_length:,} tokens per example; shorter ones cost less"
         )
     if candidate.layers:
         held = ", ".join(
@@ -94,8 +101,10 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     links = [] if found is None else found.wan_bytes.items()
     return {
         "run_dir": str(recipe.run_directory),
-        "steps": recipe.train.steps,
+        "steps": data["steps"],
+        "data": data,
         "coordinator": topology.coordinator,
+        "parameters": {"trainable": count_trainable(job.model).total, "total": count(job.model).total},
         "rails": topology.num_rails,
         "clusters": clusters,
         "links": [
