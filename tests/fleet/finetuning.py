@@ -1,10 +1,8 @@
-"""A tiny pretrained checkpoint, recipes that fine-tune it, and the same model in plain transformers and peft."""
-
-import copy
+"""A tiny pretrained checkpoint, and recipes that fine-tune it."""
 
 import torch
 
-from tests.train.runs import load, recipe_for
+from tests.train.runs import recipe_for
 
 LORA = {"lora": {"r": 4, "lora_alpha": 8}}
 
@@ -31,26 +29,3 @@ def finetune_recipe(home, base, model=LORA, **options):
     recipe["model"] = {"pretrained": str(base), **model}
     recipe["data"]["tokenizer"] = str(base)
     return recipe
-
-
-def reference_model(recipe):
-    """The recipe's model in plain transformers and peft, with the initial LoRA factors of the run."""
-    import peft
-    from transformers import AutoModelForCausalLM
-
-    from moe_fragment.models.trainable import select_trainable
-
-    config = load(recipe).model
-    model = AutoModelForCausalLM.from_pretrained(config.pretrained, dtype=torch.float32)
-    if config.lora is None:
-        select_trainable(model, config)
-        return model
-    adapters = select_trainable(copy.deepcopy(model), config)
-    state = {}
-    for adapter in adapters.by_weight.values():
-        state |= adapter.to_peft(
-            *(adapters.initial_factor(name, config.seed) for name in (adapter.a, adapter.b))
-        )
-    model = peft.get_peft_model(model, adapters.peft_config)
-    assert not peft.set_peft_model_state_dict(model, state).unexpected_keys
-    return model

@@ -3,11 +3,12 @@
 import pytest
 import torch
 
+from benchmarks.finetune import reference_model
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.directory import checkpoint_path
 from moe_fragment.observe import RunLog
 from moe_fragment.train.schedule import learning_rate
-from tests.fleet.finetuning import LORA, finetune_recipe, reference_model, save_base
+from tests.fleet.finetuning import LORA, finetune_recipe, save_base
 from tests.fleet.test_strategies import STRATEGIES
 from tests.train.runs import EVERYWHERE, load, losses_of, state_of, train, train_to
 
@@ -20,6 +21,7 @@ OVERLAP = {"experts": {"interleave": 2, "ahead": True, "defer": 1}, "sync": {"ea
 LAYOUTS = {
     "zero1": {},
     "zero2-recomputed": {"zero": "zero2-fp32", "model": RECOMPUTED},
+    "zero2-offload": {"zero": "zero2-offload-fp32"},
     "zero3": {"zero": "zero3-fp32"},
     "zero3-recomputed": {"zero": "zero3-fp32", "model": RECOMPUTED},
     "zero3-attention-only": {"zero": "zero3-fp32", "model": ATTENTION_ONLY},
@@ -47,7 +49,8 @@ def base(tmp_path_factory):
 
 def reference_losses(recipe):
     """Loss by cluster and step, from a plain PyTorch loop."""
-    model, recipe = reference_model(recipe), load(recipe)
+    recipe = load(recipe)
+    model = reference_model(recipe)
     config, fleet, losses = recipe.train, recipe.fleet(), {}
     optimizer = torch.optim.AdamW(model.parameters(), betas=config.betas, eps=config.eps, weight_decay=0.0)
     data = [ClusterData(recipe.data, fleet.names, index) for index in range(2)]
@@ -127,7 +130,9 @@ def test_sync_and_checkpoint_hold_only_trainable_parameters(fleets, tmp_path):
     base = save_base(tmp_path / "base", hidden_size=256, moe_intermediate_size=128)
     recipe = finetune_recipe(tmp_path, base, {"lora": {"r": 16}}, steps=1)
     fleets(2, 1).run(train, recipe)
-    sizes = {name: p.numel() for name, p in reference_model(recipe).named_parameters() if p.requires_grad}
+    sizes = {
+        name: p.numel() for name, p in reference_model(load(recipe)).named_parameters() if p.requires_grad
+    }
     experts = sum(size for name, size in sizes.items() if ".experts." in name)
     trunk = sum(sizes.values()) - experts
     sent = RunLog(tmp_path / "run").wan.query("cluster == 'ada' and channel == 'trunk'")["sent_bytes"].sum()

@@ -132,7 +132,7 @@ def test_freeze_patterns_match_whole_name_components():
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"freeze": ["atention"]}, "model.freeze: 'atention' matches no parameter.*self_attn"),
+        ({"freeze": ["attn"]}, "model.freeze: 'attn' matches no parameter.*self_attn"),
         ({"freeze": ["*"]}, "nothing would be trained"),
         ({"lora": {"target_modules": ["q_proj", "vproj"]}}, "'vproj' matches nothing.*self_attn.v_proj"),
         ({"lora": {"target_modules": ["query"]}}, "query.*self_attn.q_proj"),
