@@ -45,7 +45,7 @@ def cluster_warning(cluster: str, events: Iterable[Mapping[str, Any]], step: int
         last = max(last, end)
     if not missed or (last < step and missed < _NEGLIGIBLE_FRACTION * step):
         return None
-    advice = "Raise train.steps and launch the run again to train them."
+    advice = "Raise train.steps or train.epochs and launch the run again to train them."
     if missed >= step:
         return (
             f"Cluster {cluster} holds untrained experts: they have their initial weights at step {step:,}, because no "

@@ -6,7 +6,7 @@ Only the ranks can count sequences. They record the result in each cluster's run
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -65,6 +65,11 @@ def total_steps(recipe: Recipe) -> int:
     settings = step_settings(recipe)
     records = (DataRecord.read(recipe.run_directory / name) for name in recipe.fleet().names)
     return next((record.steps for record in records if record.settings == settings), 0)
+
+
+def recorded_steps(directories: Iterable[Path]) -> int:
+    """Return the steps that the latest start recorded in these cluster directories, or 0 if none did."""
+    return max((DataRecord.read(directory).steps for directory in directories), default=0)
 
 
 def sampling_rates(recipe: Recipe) -> dict[str, dict[str, Fraction]]:

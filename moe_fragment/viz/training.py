@@ -25,6 +25,7 @@ import ipywidgets as widgets
 from IPython.display import Pretty
 
 from moe_fragment.schema import ConfigError, load_yaml, override_field
+from moe_fragment.settings.epochs import recorded_steps
 from moe_fragment.settings.files import inline_files
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
@@ -212,10 +213,12 @@ class Training(widgets.VBox):
         elif at is None or at.time < born:
             self._show(f"starting {self._fleet} ({format_duration(round(time.time() - born))})")
         else:
+            steps = self._steps or recorded_steps(self.run_dir.glob("*"))
+            self._bar.max = max(1, steps)
             self._bar.value = self._step = at.step
-            told = f"step {at.step} of {self._steps}{at.without}, loss {at.loss:.3f}"
+            told = f"step {at.step} of {steps}{at.without}, loss {at.loss:.3f}"
             if not math.isnan(at.step_s):
-                left = format_duration(round(at.step_s * (self._steps - at.step)))
+                left = format_duration(round(at.step_s * (steps - at.step)))
                 told += f", {at.tokens_per_s:,.0f} tokens/s, {left} left"
             self._show(told)
 

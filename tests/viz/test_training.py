@@ -16,6 +16,7 @@ import yaml
 from jupyter_client.manager import KernelManager
 
 from moe_fragment.observe import RunLog, RunLogError
+from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.viz import Training, ViewError
 from tests.fleet.commands import RUN_S, belonging_to, until
@@ -198,3 +199,19 @@ def test_knows_where_the_run_will_be(
     recipe = ROOT / "recipes" / "demo.yaml"
     monkeypatch.chdir(tmp_path)
     assert Training(recipe, *overrides).run_dir == tmp_path / Recipe.load(recipe, overrides).run_directory
+
+
+@pytest.mark.slow
+def test_progress_shows_the_steps_derived_from_epochs(tmp_path: Path) -> None:
+    recipe = recipe_for(tmp_path, sizes=(1, 1), epochs=10)
+    del recipe["train"]["steps"]
+    path = tmp_path / "epochs.yaml"
+    path.write_text(yaml.safe_dump(recipe))
+    training = Training(path).start()
+    try:
+        until(lambda: training.status.startswith("step"), RUN_S, lambda: training.status)
+        steps = total_steps(Recipe.load(path))
+        assert steps > 1000
+        assert f" of {steps}," in training.status
+    finally:
+        training.stop()

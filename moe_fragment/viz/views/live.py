@@ -12,6 +12,7 @@ import ipywidgets as widgets
 import pandas as pd
 
 from moe_fragment.observe import RunLogError
+from moe_fragment.settings.epochs import recorded_steps
 from moe_fragment.units import format_duration
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.errors import ViewError, sentences
@@ -149,7 +150,8 @@ class LiveView(View):
     def _last_step(self) -> int | None:
         """The last step of a complete run, as far as its recipe tells."""
         with contextlib.suppress(RunLogError):  # a damaged recipe is not what is shown here
-            return None if self.run.run is None else (self.run.run.recipe.get("train") or {}).get("steps")
+            if (run := self.run.run) is not None:
+                return (run.recipe.get("train") or {}).get("steps") or recorded_steps(run.log.directories)
         return None
 
 
