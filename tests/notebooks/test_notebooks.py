@@ -19,10 +19,11 @@ from tests.fleet.commands import nobody_outlives
 from tests.notebooks.execute import HOME, execute, folder, page
 
 NOTEBOOKS = sorted(HOME.glob("*.ipynb"))
+OFFLINE = [path for path in NOTEBOOKS if path.stem != "6-bring-your-own-moe"]
+"""Notebook 6 downloads the reference model, so tests/reference runs it."""
 SHORTER = {
     "1-first-training": {"steps": 120},
     "3-compression": {"steps": 60},
-    "6-bring-your-own-moe": {"steps": 30},
     "7-lose-a-cluster": {"fleet": "two-local", "lost": "beta", "before": 17, "after": 3},
 }
 """Parameters that save time: another test runs the first one's recipe whole, and what they assert holds earlier too."""
@@ -34,7 +35,7 @@ MOST_BYTES = 300_000
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", OFFLINE, ids=lambda path: path.stem)
 def test_runs_from_a_clean_kernel(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:

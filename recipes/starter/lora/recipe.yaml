@@ -28,6 +28,11 @@ data:
 placement:
   policy: even # each expert is on one cluster; replicated needs more memory but sends no tokens
 
+# experts: {rows: half} # int8 token dispatch; `deep` and traffic budgets harm a pretrained model
+
+fabric:
+  min_clusters: 2 # keep equal to the number of clusters, so that the run saves and stops if experts are lost
+
 sync:
   strategy: allreduce # syncs in every step; diloco suits slow links
 
