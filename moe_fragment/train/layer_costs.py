@@ -64,25 +64,31 @@ def measure_costs(
     zero = config.get("zero_optimization", {}).get("stage", 1)
     # Master weights and two moments, fp32 gradients, working weights: each ZeRO stage shares out one more.
     item_bytes = sum(size / width if at < zero else size for at, size in enumerate((12, 4, dtype.itemsize)))
+    frozen_bytes = dtype.itemsize / (width if zero == 3 else 1)
+    frozen = _parameters(model, placement, cluster, trainable=False)
     found = []
-    for index, parameters in enumerate(_parameters(model, placement, cluster)):
+    for index, parameters in enumerate(_parameters(model, placement, cluster, trainable=True)):
         piece, stage = alone(model, index)
         if weights is not None:
             fill(piece, weights, device=device, dtype=dtype)
         seconds, activation_bytes = _run(piece.to(device, dtype).train(), stage, sample)
-        found.append(Cost(seconds, parameters * item_bytes, activation_bytes))
+        found.append(Cost(seconds, parameters * item_bytes + frozen[index] * frozen_bytes, activation_bytes))
     return found
 
 
-def _parameters(model: Any, placement: Placement, cluster: int) -> list[float]:
-    """How many parameters of each piece this cluster holds."""
-    elsewhere: dict[str, float] = {}
-    for layer in expert_layers(model):
-        part = 1 - len(placement.experts_of(layer.index, cluster)) / placement.num_experts
-        stacked = sum(parameter.numel() for _, parameter in layer.stacked())
-        elsewhere[f"layers.{layer.index}"] = part * stacked
+def _parameters(model: Any, placement: Placement, cluster: int, *, trainable: bool) -> list[float]:
+    """Count the trainable or the frozen parameters that this cluster holds of each piece."""
+    fractions = {
+        id(stack): len(placement.experts_of(layer.index, cluster)) / placement.num_experts
+        for layer in expert_layers(model)
+        for _, stack in layer.stacked()
+    }
     return [
-        sum(parameter.numel() for parameter in parameters_of(piece.module)) - elsewhere.get(piece.name, 0.0)
+        sum(
+            parameter.numel() * fractions.get(id(parameter), 1.0)
+            for parameter in parameters_of(piece.module)
+            if parameter.requires_grad == trainable
+        )
         for piece in pieces(model)
     ]
 

@@ -16,6 +16,7 @@ from moe_fragment.models.trainable import has_trainable_routers, select_trainabl
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
 from moe_fragment.train.filling import fill
+from moe_fragment.train.layer_costs import measure_costs
 from moe_fragment.train.model import experts_of, outline
 
 
@@ -158,3 +159,11 @@ def test_bad_targets_are_refused(fields, message):
 def test_contradictory_settings_are_refused(fields, message):
     with pytest.raises(ValidationError, match=message):
         ModelConfig(**{"pretrained": "base", **fields})
+
+
+def test_measured_pipeline_costs_give_frozen_weights_no_optimizer_state():
+    model = AutoModelForCausalLM.from_config(small("mixtral"))
+    select(model, freeze=["layers.0"])
+    placement = place_experts(CLUSTERS, **experts_of(model))
+    _, frozen, trained, *_ = measure_costs(model, {}, placement, 0, width=1, sample=(1, 4))
+    assert frozen.state_bytes / trained.state_bytes == pytest.approx(4 / 20)

@@ -93,6 +93,10 @@ def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]
     data.setdefault("model", {})["activation_checkpointing"] = row.candidate.recomputes(row.job)
     if recipe.experts.home_bias and data["experts"].get("exchange") == "tokens":
         data["experts"]["home_bias"] = recipe.experts.home_bias
+    for field in ("min_clusters", "min_clusters_to_start"):
+        if required := getattr(recipe.fabric, field):
+            requires_all = required == len(recipe.fleet().names)
+            data["fabric"][field] = len(names) if requires_all else min(required, len(names))
     if "chain" in data:  # which waits for whoever is lost, and goes back to one checkpoint
         for field in ("min_clusters", "stale_experts"):
             data.get("fabric", {}).pop(field, None)

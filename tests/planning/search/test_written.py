@@ -12,7 +12,8 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.search.planned import planned
 from moe_fragment.planning.search.written import write_recipe
 from moe_fragment.planning.simulator import predict
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.recipe import Recipe, split_batch
+from moe_fragment.topology import Topology
 from moe_fragment.train.planned import job_of
 from tests.planning.search.fleets import fleet, site
 
@@ -63,3 +64,16 @@ def test_experts_defer_only_where_there_is_room(defer: int, kept: int) -> None:
     assert {row.candidate.defer for row in rows if row.candidate.zero < 3 and row.candidate.stages == 1} == {
         kept
     }
+
+
+@pytest.mark.parametrize("clusters", [1, 3])
+def test_a_recipe_that_requires_all_clusters_still_does(tmp_path: Path, clusters: int) -> None:
+    recipe, topology = Recipe.load("demo", ["fabric.min_clusters=2"]), Topology.load("three-local")
+    job, sites = job_of(recipe), fleet(*(site(name, ranks=1) for name in topology.names[:clusters]))
+    batches = split_batch(job.batch, [1] * clusters)
+    how = Candidate(
+        strategy="allreduce", batches=batches, pinned=(0,) * clusters, replicated=8, exchange="local"
+    )
+    row = planned(job, sites, how, predict(job, sites, how))
+    written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
+    assert Recipe.load(written).fabric.min_clusters == clusters
