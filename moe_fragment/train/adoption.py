@@ -26,12 +26,21 @@ class Adoption:
         fabric: knows who is lost.
         needed: indices of the clusters that hold something which nobody else has.
         directory: this cluster's run directory, where copies of others' experts may be.
+        needs_copy: False if the experts are frozen, so that adopters read them from the pretrained model.
     """
 
-    def __init__(self, recipe: Recipe, fabric: Fabric, needed: Sequence[int], directory: Path) -> None:
+    def __init__(
+        self,
+        recipe: Recipe,
+        fabric: Fabric,
+        needed: Sequence[int],
+        directory: Path,
+        *,
+        needs_copy: bool = True,
+    ) -> None:
         self._after_s = recipe.fabric.adopt_after_s
         self._fabric, self._directory = fabric, directory
-        self._needed = needed
+        self._needed, self._needs_copy = needed, needs_copy
         self._lost_at_s: dict[int, float] = {}
         self._looked_at_s: dict[int, float] = {}
         self._ready: list[str] = []
@@ -64,5 +73,5 @@ class Adoption:
             ):
                 continue
             self._looked_at_s[cluster] = now_s
-            if kept_copy(self._directory, name, gone=True) is not None:
+            if not self._needs_copy or kept_copy(self._directory, name, gone=True) is not None:
                 self._ready.append(name)

@@ -25,7 +25,7 @@ class Parcel:
     copy_of: str | None = None
     """The cluster whose experts these are, if they come from a copy that the donor keeps."""
     first: bool = False
-    """Whether it has the trunk, and all that goes with it."""
+    """Whether it carries the manifest, the buffers and the trunk. With a frozen trunk, `names` may be empty."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,12 @@ class Stock:
 
 
 def parcels_for(
-    receivers: Sequence[int], stocks: Mapping[int, Stock], step: int, clusters: Sequence[str]
+    receivers: Sequence[int],
+    stocks: Mapping[int, Stock],
+    step: int,
+    clusters: Sequence[str],
+    *,
+    chain: bool = False,
 ) -> list[Parcel]:
     """All that is to be given. The first cluster after a receiver gives all it has, so that receivers spread over
     donors.
@@ -78,6 +83,7 @@ def parcels_for(
         stocks: of the clusters that are here.
         step: that all go on from.
         clusters: names.
+        chain: whether the clusters form a chain, where the manifest comes with the layers.
 
     Raises:
         FleetError: nobody has something that a receiver needs.
@@ -85,11 +91,14 @@ def parcels_for(
     parcels = []
     for receiver in receivers:
         missing = set(stocks[receiver].needs)
+        first = True
         for donor, contents, copy_of in _sources(receiver, stocks, step, clusters):
-            if given := sorted(missing & contents.names):
-                first = len(missing) == len(stocks[receiver].needs)
+            given = sorted(missing & contents.names)
+            # Data positions and sync state must be current, even if the donor has none of the parameters.
+            if given or (first and not chain and contents.step == step and copy_of is None):
                 parcels.append(Parcel(receiver, donor, given, contents.step, copy_of, first))
                 missing.difference_update(given)
+                first = False
         if missing:
             raise FleetError(
                 f"cluster {clusters[receiver]} has no checkpoint, and {len(missing)} of its parameters are on no other "

@@ -131,7 +131,8 @@ class Healing:
         heard = self._hear("heal", [error, stock.to_json()])
         self._raise_worst({cluster: said for cluster, (said, _) in heard.items()})
         stocks = {cluster: Stock.from_json(said) for cluster, (_, said) in heard.items()}
-        parcels = parcels_for(self._receivers, stocks, self._step, self._fabric.names)
+        chain = bool(fields.get("chain"))
+        parcels = parcels_for(self._receivers, stocks, self._step, self._fabric.names, chain=chain)
         with self._fabric.meeting(self._step):
             error = None
             for parcel in parcels:
@@ -144,7 +145,7 @@ class Healing:
                 self._give_up()
             self._raise_worst(errors)
             self._make_room()
-        return self._note(own, "layers" if fields.get("chain") else "experts") if self.receives else ""
+        return self._note(own, "layers" if chain else "experts") if self.receives else ""
 
     def _make_room(self) -> None:
         """Have what was received count, first on those that have another checkpoint of the step."""
@@ -343,7 +344,7 @@ def _pass_on(
 def _together(
     inboxes: Sequence[Inbox], fields: Mapping[str, Any], batches: Sequence[int], receiver: int
 ) -> tuple[Manifest, list[Path]]:
-    """One checkpoint of what several clusters gave; the first of them has given the trunk."""
+    """One checkpoint of what several clusters gave; the first of them is the `Parcel.first`."""
     manifests = [Manifest.from_json(inbox.head["manifest"], f"from {inbox.name}") for inbox in inboxes]
 
     def merged(field: str) -> dict[str, Any]:
