@@ -44,7 +44,7 @@ from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.recovery import Recovery
 from moe_fragment.launch.view import RunView
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.epochs import total_steps
+from moe_fragment.settings.epochs import files_changed, total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 
@@ -159,6 +159,8 @@ def is_complete(recipe: Recipe) -> bool:
     """Whether this very recipe has been run to its end already, so that there is nothing to start."""
     adopted = _adopted(recipe)
     directories = [recipe.run_directory / name for name in recipe.fleet().names if name not in adopted]
+    if recipe.train.epochs and any(files_changed(recipe, directory.name) for directory in directories):
+        return False
     last = total_steps(recipe)
     saved = all(last in saved_steps(directory) and is_merged(directory, last) for directory in directories)
     return saved and _has_begun(recipe)

@@ -171,7 +171,7 @@ class _Watch:
     @property
     def is_complete(self) -> bool:
         """Whether the cluster has seen the end of the run."""
-        steps = total_steps(self._recipe)
+        steps = total_steps(self._recipe, self._cluster)
         return steps > 0 and is_merged(self._directory, steps)
 
     def wait_for_the_others(self) -> None:

@@ -22,7 +22,7 @@ from moe_fragment.launch.beside import LaunchError
 from moe_fragment.launch.processes import free_port, stop_on_signals, world_info
 from moe_fragment.launch.secret_file import secret_in_file
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.epochs import total_steps
+from moe_fragment.settings.epochs import recorded_at_ns, total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.start import Start
@@ -60,9 +60,18 @@ def run_jobs(
     directory = recipe.run_directory / cluster
     script = directory / "job.sh"
     script.write_text(job_script(recipe_path, recipe, own, coordinator, notice_s=notice_s), encoding="utf-8")
+    previous_record_ns = recorded_at_ns(directory)
+
+    def is_complete() -> bool:
+        # The data of any site may have changed, so only steps that one of these jobs has derived count.
+        if recipe.train.epochs and recorded_at_ns(directory) == previous_record_ns:
+            return False
+        steps = total_steps(recipe, cluster)
+        return steps > 0 and is_merged(directory, steps)
+
     held = 0
     with secret_in_file(directory), stop_on_signals() as interruption:
-        while not ((steps := total_steps(recipe)) and is_merged(directory, steps)):
+        while not is_complete():
             job = _ask(["sbatch", "--parsable", str(script)]).partition(";")[0].strip()
             sys.stderr.write(f"Slurm job {job} is to run cluster {cluster}\n")
             sys.stderr.flush()

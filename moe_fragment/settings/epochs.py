@@ -5,7 +5,9 @@ Only the ranks can count sequences. They record the result in each cluster's run
 
 from __future__ import annotations
 
+import glob
 import math
+import os
 from collections.abc import Iterable, Mapping
 from fractions import Fraction
 from pathlib import Path
@@ -13,7 +15,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from moe_fragment.schema import ConfigError
+from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.recipe import Recipe
 
 _RECORD = "data.json"
@@ -33,6 +35,8 @@ class DataRecord(BaseModel):
     steps: int = 0
     settings: list[Any] = []
     """The `step_settings` that `steps` was computed for."""
+    file_bytes: dict[str, int] = {}
+    """The size of this cluster's training files, by domain."""
 
     @staticmethod
     def read(directory: Path) -> DataRecord:
@@ -58,12 +62,46 @@ def step_settings(recipe: Recipe) -> list[Any]:
     return [recipe.train.epochs, list(recipe.batches(recipe.fleet())), data]
 
 
-def total_steps(recipe: Recipe) -> int:
-    """Return the steps of the whole run, or 0 if the ranks have not yet derived them from `train.epochs`."""
+def recorded_at_ns(directory: Path) -> int:
+    """Return the modification time of a cluster's record, or 0 if it has none."""
+    try:
+        return (directory / _RECORD).stat().st_mtime_ns
+    except OSError:
+        return 0
+
+
+def file_bytes(recipe: Recipe, cluster: str) -> dict[str, int]:
+    """Return the size of a cluster's training `files` by domain, omitting those that are not on this host."""
+    sizes = {}
+    for name, readers in recipe.data_readers().items():
+        if cluster not in readers or not (pattern := recipe.data.paths(name, cluster).get("files")):
+            continue
+        pattern = os.path.expanduser(pattern)
+        matches = [pattern] if os.path.exists(pattern) else glob.glob(pattern, recursive=True)
+        below = (path for match in matches for path in glob.iglob(f"{glob.escape(match)}/**", recursive=True))
+        if files := [*filter(os.path.isfile, matches)] or [*filter(os.path.isfile, below)]:
+            sizes[name] = sum(map(os.path.getsize, files))
+    return sizes
+
+
+def files_changed(recipe: Recipe, cluster: str) -> bool:
+    """Return whether a cluster's training files on this host have changed in size since its latest start."""
+    recorded = DataRecord.read(recipe.run_directory / cluster).file_bytes
+    return any(recorded.get(name, size) != size for name, size in file_bytes(recipe, cluster).items())
+
+
+def total_steps(recipe: Recipe, cluster: str | None = None) -> int:
+    """Return the steps of the whole run, or 0 if the ranks have not yet derived them from `train.epochs`.
+
+    Args:
+        recipe: the run.
+        cluster: whose record to read. Default: the newest, because that of an absent cluster may be stale.
+    """
     if recipe.train.steps:
         return recipe.train.steps
     settings = step_settings(recipe)
-    records = (DataRecord.read(recipe.run_directory / name) for name in recipe.fleet().names)
+    directories = [recipe.run_directory / name for name in ([cluster] if cluster else recipe.fleet().names)]
+    records = map(DataRecord.read, sorted(directories, key=recorded_at_ns, reverse=True))
     return next((record.steps for record in records if record.settings == settings), 0)
 
 
@@ -87,5 +125,46 @@ def sampling_rates(recipe: Recipe) -> dict[str, dict[str, Fraction]]:
 def steps_for_epochs(recipe: Recipe, sequences: Mapping[str, int]) -> int:
     """Return the steps after which each domain, with these numbers of sequences, was read `train.epochs` times."""
     epochs = Fraction(str(recipe.train.epochs))
-    rates = {name: sum(by_cluster.values()) for name, by_cluster in sampling_rates(recipe).items()}
+    rates = _fleet_rates(recipe)
     return max(math.ceil(epochs * sequences[name] / rate) for name, rate in rates.items() if rate)
+
+
+def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
+    """Check that the steps derived from `train.epochs` are valid for a run that resumes. Writes nothing.
+
+    Args:
+        recipe: the run, with its derived steps.
+        directory: a cluster's run directory, which still has the recipe of the previous start.
+        step: the step of the checkpoint.
+
+    Raises:
+        ConfigError: the earlier steps sampled a domain at another rate, or the run is already past its last step.
+    """
+    try:
+        previous = Recipe.from_dict(load_yaml(directory / "recipe.yaml"))
+    except ConfigError:
+        previous = recipe  # this cluster has lost its disk; the others check
+    advice = (
+        f"but train.epochs needs a constant value and run {recipe.name} is at step {step}; restore it, set "
+        "train.steps instead of train.epochs, or choose another name"
+    )
+    if previous.train.batch != recipe.train.batch:
+        raise ConfigError(
+            f"train.batch: changed from {previous.train.batch} to {recipe.train.batch}, {advice}"
+        )
+    previous_rates = _fleet_rates(previous)
+    for name, rate in _fleet_rates(recipe).items():
+        if rate != (before := previous_rates.get(name, Fraction())):
+            raise ConfigError(
+                f"data.domains.{name}: its part of the batch (set by its weight, data.mixture, and train.shares or "
+                f"the cluster sizes) changed from {float(before):g} to {float(rate):g} sequences, {advice}"
+            )
+    if step > recipe.train.steps:
+        raise ConfigError(
+            f"train.epochs: {recipe.train.epochs:g} ends at step {recipe.train.steps}, but run {recipe.name} is "
+            f"already at step {step}; raise it, or choose another name"
+        )
+
+
+def _fleet_rates(recipe: Recipe) -> dict[str, Fraction]:
+    return {name: sum(rates.values(), Fraction()) for name, rates in sampling_rates(recipe).items()}

@@ -15,6 +15,7 @@ from moe_fragment.directory import checkpoint_path, replaced_path, saved_steps
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.epochs import check_resumable
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.checkpoint import (
     Checkpoint,
@@ -319,6 +320,8 @@ class Beginning:
         """What may fail on one rank alone."""
         self._saver.lock()
         train = self._recipe.train
+        if step and train.epochs and not self._fabric.comes_late:
+            check_resumable(self._recipe, self._directory, step)
         if step is not None:
             path, seen = checkpoint_path(self._directory, step), self._checkpoint
             self.load(seen if seen is not None and seen.path == path else Checkpoint(path))

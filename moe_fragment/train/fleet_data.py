@@ -21,6 +21,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import (
     DataRecord,
     DomainRecord,
+    file_bytes,
     sampling_rates,
     step_settings,
     steps_for_epochs,
@@ -91,6 +92,8 @@ def record_data(recipe: Recipe, data: ClusterData) -> None:
     """Save the result of `agree_on_data` for the launcher, and for later starts at which a cluster is absent."""
     if recipe.train.epochs or data.is_site_local:
         record = DataRecord(domains=data.records, steps=recipe.train.steps, settings=step_settings(recipe))
+        if recipe.train.epochs:
+            record.file_bytes = file_bytes(recipe, data.cluster)
         record.write(recipe.run_directory / data.cluster)
 
 
