@@ -34,6 +34,11 @@ def select_trainable(model: Any, config: ModelConfig) -> Adapters | None:
     return adapters
 
 
+def has_trainable_experts(model: Any) -> bool:
+    """Whether training changes any routed expert of a whole model."""
+    return any(weight.requires_grad for layer in expert_layers(model) for weight in layer.module.parameters())
+
+
 def has_trainable_routers(model: Any) -> bool:
     """Whether training changes any router weight of a whole model."""
     layers = expert_layers(model)

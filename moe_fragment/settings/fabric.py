@@ -78,7 +78,8 @@ class FabricConfig(Section):
 
     adopt_after_s: Duration | None = Field(default=None, alias="adopt_after")
     """How long a cluster may be lost before the others save and start again, with the experts that it alone had shared
-    out among them. They need a copy of these (`copy_share`), or its run directory beside theirs. Default: never."""
+    out among them. They need a copy of these (`copy_share`), or its run directory beside theirs, unless all routed
+    experts are frozen. Default: never."""
 
     copy_share: float | None = Field(default=None, ge=0, le=1)
     """Share of a link that copies of experts may take which only one cluster has: another one keeps them, in case that

@@ -134,7 +134,8 @@ class ClusterRun:
             record_data(recipe, self.data)
             asked_again(directory)  # by an earlier life
             self._fabric.is_sent_away = lambda: self._notice.read() != STAY
-        self._adoption = Adoption(recipe, self._fabric, self.trained.needed, directory)
+        needs_copy = recipe.chain is not None or not self.trained.has_frozen_experts
+        self._adoption = Adoption(recipe, self._fabric, self.trained.needed, directory, needs_copy=needs_copy)
         if self._copies is not None and self.position.step:
             self._copies.saved(checkpoint_path(directory, self.position.step))
 

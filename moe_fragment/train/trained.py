@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric, FleetError
-from moe_fragment.models.trainable import has_trainable_routers, select_trainable
+from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.rows import ROW_LEVELS
@@ -47,6 +47,8 @@ class Trained:
         if (adapters := select_trainable(model, recipe.model)) is not None:
             weights = AdaptedWeights(weights, adapters, recipe.model.seed)
         frozen_routers = recipe.model.is_partly_frozen and not has_trainable_routers(model)
+        self.has_frozen_experts = recipe.model.is_partly_frozen and not has_trainable_experts(model)
+        """Whether no cluster trains any routed expert."""
         bias_rate = recipe.model.router_bias_update_rate
         self.cut: Cut | None = None
         """Of a chain."""
