@@ -362,7 +362,7 @@ def test_inputs_that_contradict_each_other(
         ('{"cases": [3]}', r"cases\[0\]: expected a mapping"),
         ('{"cases": [{"id": "a", "id": "b"}]}', "'id' is given twice"),
         ('{"cases": [' + "1" * 5000 + "]}", "not valid JSON"),
-        ("[" * 100_000, "not valid JSON: nested too deeply"),
+        ("[" * 100_000, "nested too deeply, the limit is 32 levels"),
     ],
 )
 def test_files_that_are_no_case_files(tmp_path: Path, text: str, sentence: str) -> None:
