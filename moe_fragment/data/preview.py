@@ -16,7 +16,7 @@ from moe_fragment.data.corpus import TEXT
 from moe_fragment.data.domains import ExampleDomain, open_domain, read_datasets
 from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.data.text_source import has_supervised_rows
-from moe_fragment.data.tokenizer import run_tokenizer
+from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import path_exists
 from moe_fragment.settings.epochs import steps_for_epochs, total_steps
@@ -44,7 +44,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
     """
     if clusters is None:
         clusters = [cluster.name for cluster in recipe.fleet().clusters if cluster.is_local]
-    tokenizer = run_tokenizer(recipe.data)
+    tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe))
     domains = []
     for name, readers in recipe.data_readers().items():
         here = [reader for reader in readers if reader in clusters] or [
@@ -63,7 +63,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
 def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
     """Return what these clusters would refuse in the contents of their data. Inaccessible files are skipped."""
     try:
-        tokenizer = run_tokenizer(recipe.data)
+        tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe))
     except ConfigError as error:
         return [str(error)]
     errors = []

@@ -10,20 +10,26 @@ import copy
 import hashlib
 import json
 import shutil
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
+from moe_fragment.directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
 from moe_fragment.schema import ConfigError, read_text
 from moe_fragment.settings.data import BYTES, DataConfig
+from moe_fragment.settings.recipe import Recipe
 
 BOS, EOS, PAD = "<|bos|>", "<|eos|>", "<|pad|>"
 _SAMPLE = "The quick brown fox, 1 2 3."
 
 
-def load_tokenizer(name: str = BYTES, *, field: str = "data.tokenizer") -> PreTrainedTokenizerBase:
+def load_tokenizer(
+    name: str = BYTES, *, field: str = "data.tokenizer", revision: str | None = None
+) -> PreTrainedTokenizerBase:
     """The tokenizer called `name`: `bytes`, or what `AutoTokenizer` knows (a directory or a hub name).
 
     Raises:
@@ -32,7 +38,7 @@ def load_tokenizer(name: str = BYTES, *, field: str = "data.tokenizer") -> PreTr
     if name == BYTES:
         return byte_tokenizer()
     try:
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(name)
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(name, revision=revision)
     except Exception as error:  # whatever its readers raise of a damaged file
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
         raise ConfigError(f"{field}: {name!r} cannot be loaded ({reason})") from None
@@ -48,13 +54,33 @@ def load_tokenizer(name: str = BYTES, *, field: str = "data.tokenizer") -> PreTr
     return tokenizer
 
 
-def run_tokenizer(config: DataConfig) -> PreTrainedTokenizerBase:
+def recorded_revisions(recipe: Recipe) -> dict[str, str | None]:
+    """Return the base model's hub revision by its name, if a checkpoint on this host records it."""
+    if not recipe.model.pretrained:
+        return {}
+    for cluster in recipe.fleet().names:
+        directory = recipe.run_directory / cluster
+        for step in reversed(saved_steps(directory)):
+            with suppress(CheckpointError):  # resuming reports damaged checkpoints
+                base = read_manifest(checkpoint_path(directory, step))[0].get("base")
+                return {base["name"]: base["revision"]} if base else {}
+    return {}
+
+
+def run_tokenizer(
+    config: DataConfig, revisions: Mapping[str, str | None] | None = None
+) -> PreTrainedTokenizerBase:
     """Load the tokenizer of a run, with `data.chat_template` in place of its own template.
+
+    Args:
+        config: the `data` section.
+        revisions: see `recorded_revisions`. Other hub repositories are read at their latest revision.
 
     Raises:
         ConfigError: the tokenizer or the template cannot be loaded.
     """
-    tokenizer = load_tokenizer(config.tokenizer)
+    revisions = revisions or {}
+    tokenizer = load_tokenizer(config.tokenizer, revision=revisions.get(config.tokenizer))
     if config.chat_template is None:
         return tokenizer
     path = Path(config.resolve(config.chat_template)).expanduser()
@@ -64,7 +90,8 @@ def run_tokenizer(config: DataConfig) -> PreTrainedTokenizerBase:
         except ConfigError as error:
             raise ConfigError(f"data.chat_template: {error}") from None
     else:
-        tokenizer.chat_template = load_tokenizer(str(path), field="data.chat_template").chat_template
+        source = load_tokenizer(str(path), field="data.chat_template", revision=revisions.get(str(path)))
+        tokenizer.chat_template = source.chat_template
     if "messages" not in str(tokenizer.chat_template):
         raise ConfigError(
             f"data.chat_template: {config.chat_template!r} contains no template that renders messages"

@@ -10,7 +10,7 @@ from torch import nn
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokenizerBase
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
-from moe_fragment.data.tokenizer import load_tokenizer
+from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.fragment import ExpertLayer, placeable_layers
 from moe_fragment.models.packing import check_packing
 from moe_fragment.models.pretrained.config import check_fields
@@ -195,7 +195,8 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
     """
     base = open_base(recipe)
     check_same_base(recipe, base)
-    tokenizer = load_tokenizer(recipe.data.tokenizer)
+    revision = recorded_revisions(recipe).get(recipe.data.tokenizer)
+    tokenizer = load_tokenizer(recipe.data.tokenizer, revision=revision)
     configuration = model_configuration(recipe.model, tokenizer) if base is None else base.config
     vocabulary = configuration.get_text_config(decoder=True).vocab_size
     if len(tokenizer) > vocabulary:
