@@ -97,6 +97,18 @@ class ExampleEncoder:
             self._is_checked = True
         return self._encode_conversation(self._adapt_tool_calls(row))
 
+    def end_of_turn_id(self) -> int | None:
+        """Return the special token that the model learns to end an answer with, or None if there is none."""
+        messages = [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}]
+        try:
+            example = self.encode(Conversation(messages, trained=[1]))[-1]
+        except RowError:  # the template requires inputs that only real rows have
+            return None
+        for token in reversed(list(itertools.compress(example.input_ids, example.loss_mask))):
+            if text := str(self._tokenizer.decode([token], clean_up_tokenization_spaces=False)).strip():
+                return token if text in self._special else None
+        return None
+
     def _encode_conversation(self, chat: Conversation) -> list[Example]:
         answers = sum(message["role"] == "assistant" for message in chat.messages)
         if (

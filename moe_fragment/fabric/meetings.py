@@ -328,25 +328,26 @@ class Meetings(Inside):
         """Whether the other clusters have gone on without this one; known to gateways."""
         return self._member is not None and self._member.is_given_up
 
-    def gather(self, key: str, value: Any, *, kept: bool = False) -> list[Any]:
+    def gather(self, key: str, value: Any, *, kept: bool = False, among: Sequence[str] = ()) -> list[Any]:
         """One JSON-able value per cluster present, in order, through the coordinator; collective over them.
 
         Args:
             key: a name that is used once.
             value: of this cluster, as its first rank has it.
             kept: a cluster that comes later gets the values of the beginning, its own of then included.
+            among: the clusters to wait for; default those present.
 
         Raises:
             FleetError: a cluster did not answer within the join time-out.
         """
         heard: list[Any] = []
-        self.everyone(self._gather, key, value, kept, heard)
+        self.everyone(self._gather, key, value, kept, among, heard)
         return self.share(heard)
 
-    def _gather(self, key: str, value: Any, kept: bool, heard: list[Any]) -> None:
+    def _gather(self, key: str, value: Any, kept: bool, among: Sequence[str], heard: list[Any]) -> None:
         if self._member is None or self.lane.layout.rail:
             return
-        among = [self.names[cluster] for cluster in self.present]
+        among = among or [self.names[cluster] for cluster in self.present]
         found = self._member.hear(
             key if kept else f"{key} after meeting {self._meeting}",
             value,

@@ -6,7 +6,6 @@ valid only with the base weights and the LoRA and freezing settings that it star
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -46,23 +45,15 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
     )
 
 
-def base_facts(recipe: Recipe) -> dict[str, Any]:
-    """What joining clusters compare: the base model's content, in place of its path. Downloads a hub model."""
-    if (base := open_base(recipe)) is None:
-        return {}
-    config = base.config.to_dict()
-    return {
-        "recipe model.pretrained": f"weights with fingerprint {base.fingerprint}",
-        **{
-            f"{key} in the config.json of model.pretrained": json.dumps(value, sort_keys=True, default=str)
-            for key, value in config.items()
-            if key != "_name_or_path"
-        },
-    }
+def has_checkpoint(recipe: Recipe) -> bool:
+    """Whether `open_base` finds a checkpoint on this host to take the revision and the layout from."""
+    return any(_latest_manifests(recipe))
 
 
 def check_same_base(recipe: Recipe, base: Pretrained | None) -> None:
     """Refuse to resume with other base weights, or with other LoRA or freezing settings.
+
+    Weights that are not downloaded yet are not compared.
 
     Raises:
         CheckpointError: names the first difference.
@@ -86,7 +77,7 @@ def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained
         return f"model.pretrained {record.name!r}, but the recipe has none"
     # A hub revision is immutable, so it needs no download to be verified.
     is_pinned = record.revision is not None and record.revision == base.source.revision
-    if not is_pinned and base.fingerprint != record.fingerprint:
+    if not is_pinned and not base.source.needs_download and base.fingerprint != record.fingerprint:
         return (
             f"the base model {record.name!r} (fingerprint {record.fingerprint}), but {base.name!r} has different "
             f"weights ({base.fingerprint})"

@@ -7,9 +7,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.base_model import base_facts
 
 _VERSIONS = ("moe_fragment", "torch", "transformers", "deepspeed")
+_REVISION_HINT = (
+    " (if it changed on the hub, download the revision that the run began with, and set this field to that "
+    "directory on the cluster without checkpoints)"
+)
 
 
 def joining_facts(recipe: Recipe, data: Mapping[str, str]) -> dict[str, Any]:
@@ -24,9 +27,12 @@ def joining_facts(recipe: Recipe, data: Mapping[str, str]) -> dict[str, Any]:
         else " (clusters with different files need separate domains in data.mixture)"
         for name, domain in recipe.data.domains.items()
     }
+    facts = recipe.facts()
+    if recipe.model.pretrained:
+        facts["recipe model.pretrained"] = "set"  # paths may differ; `agree_on_base` compares the content
+        hints |= dict.fromkeys(("data.tokenizer", "data.chat_template"), _REVISION_HINT)
     return {
-        **recipe.facts(),
+        **facts,
         **{f"version of {name}": version for name, version in versions.items()},
-        **base_facts(recipe),
         **{f"{field}{hints.get(field, '')}": digest for field, digest in data.items()},
     }

@@ -33,6 +33,7 @@ from moe_fragment.train.checkpoint import CheckpointError
 from moe_fragment.train.checkpoint_schedule import CheckpointSchedule
 from moe_fragment.train.copies import Copies
 from moe_fragment.train.facts import joining_facts
+from moe_fragment.train.fleet_base import agree_on_base
 from moe_fragment.train.fleet_data import agree_on_data, open_data, record_data
 from moe_fragment.train.journal import Journal
 from moe_fragment.train.loss import Batch
@@ -101,8 +102,9 @@ class ClusterRun:
         everybody = [own] if world.store is None else self._fabric.gather("peers", own)
         watch.peers = [Peer(**peer) for cluster in everybody for peer in cluster]
         tell("building the model")
+        base = agree_on_base(recipe, self._fabric)
         with self._fabric.busy(recipe.fabric.load_timeout_s, loading=True):
-            self.trained = Trained(recipe, place, self.data, self._fabric)
+            self.trained = Trained(recipe, place, self.data, self._fabric, base)
         if recipe.fabric.emulate or not topology.is_local:
             replicas = [(each.among, sum(each.sizes.values())) for each in self.trained.stepper.sync.domains]
             if warning := slow_sync_warning(recipe.sync, topology, replicas):

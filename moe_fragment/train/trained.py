@@ -19,10 +19,11 @@ from moe_fragment.train.engine import build_engine
 from moe_fragment.train.evaluation import evaluate, evaluation_batch_size
 from moe_fragment.train.filling import AdaptedWeights
 from moe_fragment.train.fleet_data import data_notes
+from moe_fragment.train.generation import generation_config
 from moe_fragment.train.loss import Batch
 from moe_fragment.train.model import draft_model, experts_of, parameter_shapes, place_model, split_groups
 from moe_fragment.train.place import Place
-from moe_fragment.train.pretrained import generation_settings
+from moe_fragment.train.pretrained import Pretrained
 from moe_fragment.train.random_state import seed_everything
 from moe_fragment.train.step import Stepper
 
@@ -35,12 +36,15 @@ class Trained:
         place: of this rank.
         data: its tokenizer and held-out sequences.
         fabric: to the other clusters.
+        base: the result of `agree_on_base`; default that of `open_base`.
     """
 
-    def __init__(self, recipe: Recipe, place: Place, data: ClusterData, fabric: Fabric) -> None:
+    def __init__(
+        self, recipe: Recipe, place: Place, data: ClusterData, fabric: Fabric, base: Pretrained | None = None
+    ) -> None:
         self._recipe, self._place, self._data, self._fabric = recipe, place, data, fabric
         topology, train = recipe.fleet(), recipe.train
-        base = open_base(recipe)
+        base = base or open_base(recipe)
         self.base = None if base is None else record_base(base, recipe.model)
         """See `Manifest.base`."""
         model, weights = draft_model(recipe.model, data.tokenizer, base)
@@ -63,10 +67,8 @@ class Trained:
                 ]
         self.configuration = model.config.to_dict()
         """The model's configuration, as transformers has it."""
-        self.generation = generation_settings(
-            recipe.model.pretrained, self.base.revision if self.base else None
-        )
-        """The file that says how the model likes to generate, if it came with one."""
+        self.generation = None if base is None else generation_config(base, data)
+        """The `generation_config.json` to export, if any."""
         if balance_of(model) is None and not frozen_routers:
             self.notes.append(
                 ("unbalanced", f"nothing keeps the experts of {type(model).__name__} equally busy")

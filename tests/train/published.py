@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
+from huggingface_hub import constants
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
@@ -40,6 +44,20 @@ def publish(path: Path, family: str = "qwen3_moe", dtype: torch.dtype = torch.fl
         stacks = {name: value for name, value in model.state_dict().items() if ".experts." in name}
         edit_tensors(path, {name: value.mT.contiguous() for name, value in stacks.items()})
     return path
+
+
+def offline_hub(home: Path, base: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Path]:
+    """Use a hub cache in `home`. The returned function adds `base` to it as the latest revision of `lab/tiny`."""
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(home / "hub"))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    repository = home / "hub" / "models--lab--tiny"
+    (repository / "refs").mkdir(parents=True)
+
+    def push(revision: str) -> Path:
+        (repository / "refs" / "main").write_text(revision)
+        return shutil.copytree(base, repository / "snapshots" / revision)
+
+    return push
 
 
 def _multimodal_config(family: str) -> Any:

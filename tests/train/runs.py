@@ -144,9 +144,9 @@ def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
     fabric, number = rank.fabric, next(_lives)
     gather = fabric.gather
 
-    def gather_anew(key: str, value: Any, *, kept: bool = False) -> list[Any]:
+    def gather_anew(key: str, value: Any, **options: Any) -> list[Any]:
         """The coordinator remembers some answers: every life of a run needs names of its own."""
-        return gather(f"life {number} {key}", value, kept=kept)
+        return gather(f"life {number} {key}", value, **options)
 
     def meet(*_: Any, adopted: Sequence[str], **__: Any) -> Any:
         """`connect`, where all are there and know the same."""

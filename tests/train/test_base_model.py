@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from huggingface_hub import constants, metadata_load
+from huggingface_hub import metadata_load
 from peft import PeftConfig
 
 from moe_fragment.directory import checkpoint_path, read_manifest, write_manifest
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.base_model import open_base
 from moe_fragment.train.export import export
-from moe_fragment.train.facts import joining_facts
 from moe_fragment.train.model import check_model
 from moe_fragment.train.pretrained import Pretrained
 from tests.train.published import (
@@ -24,6 +22,7 @@ from tests.train.published import (
     finetune,
     finetune_recipe,
     load_plain,
+    offline_hub,
     publish,
     tensors_of,
 )
@@ -110,18 +109,6 @@ def test_resume_requires_the_same_base_and_settings(base: Path, tmp_path: Path) 
         check(tmp_path, base, lora=LORA)
 
 
-def test_joining_clusters_compare_content(base: Path, tmp_path: Path) -> None:
-    def differences() -> list[str]:
-        first, second = (joining_facts(load(finetune_recipe(tmp_path, path)), {}) for path in (base, copy))
-        return [fact for fact in first if first[fact] != second[fact]]
-
-    copy = shutil.copytree(base, tmp_path / "copy")
-    assert differences() == []
-    change_one_expert(copy)
-    edit_config(copy, rms_norm_eps=0.1)
-    assert differences() == ["recipe model.pretrained", "rms_norm_eps in the config.json of model.pretrained"]
-
-
 def test_export_requires_the_same_base(base: Path, tmp_path: Path) -> None:
     def refuse(message: str, **options: Any) -> None:
         with pytest.raises(ConfigError, match=f"{message}.* with --base"):
@@ -151,15 +138,7 @@ def test_checkpoint_without_a_base_record(base: Path, tmp_path: Path) -> None:
 
 
 def test_hub_model_is_pinned(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
-    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    repository = tmp_path / "hub" / "models--lab--tiny"
-    (repository / "refs").mkdir(parents=True)
-
-    def push(revision: str) -> Path:
-        (repository / "refs" / "main").write_text(revision)
-        return shutil.copytree(base, repository / "snapshots" / revision)
-
+    push = offline_hub(tmp_path, base, monkeypatch)
     push("a" * 40)
     finetune(tmp_path, "lab/tiny", lora=LORA)
     change_one_expert(push("b" * 40))
