@@ -13,7 +13,7 @@ from typing import Any
 from moe_fragment.data.batch import Layout
 from moe_fragment.data.domains import ExampleDomain
 from moe_fragment.data.mixture import BOS_MARK, ClusterData
-from moe_fragment.data.tokenizer import bos_prefix
+from moe_fragment.data.tokenizer import bos_prefix, recorded_revisions, run_tokenizer
 from moe_fragment.directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.packing import isolates_examples
@@ -41,6 +41,7 @@ def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterD
         recipe.data,
         names,
         names.index(cluster),
+        tokenizer=run_tokenizer(recipe.data, recorded_revisions(recipe)),
         readers=recipe.data_readers(),
         rates=sampling_rates(recipe) if recipe.train.epochs else None,
         add_bos=add_bos and not _began_without_bos(recipe, cluster),

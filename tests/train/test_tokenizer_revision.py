@@ -1,0 +1,28 @@
+"""A resumed run reads its tokenizer at the recorded revision of the base model."""
+
+import pytest
+
+from moe_fragment.data.tokenizer import byte_tokenizer
+from moe_fragment.train.fleet_data import open_data
+from moe_fragment.train.model import check_model
+from tests.train.published import finetune, finetune_recipe, offline_hub, publish
+from tests.train.runs import load
+
+
+@pytest.mark.parametrize("field", ["tokenizer", "chat_template"])
+def test_hub_tokenizer_is_pinned(tmp_path, monkeypatch, field):
+    push = offline_hub(tmp_path, publish(tmp_path / "base"), monkeypatch)
+    tokenizer = byte_tokenizer()
+    tokenizer.chat_template = "old {{ messages }}"
+    tokenizer.save_pretrained(push("a" * 40))
+    form = finetune_recipe(tmp_path, "lab/tiny")
+    form["data"][field] = "lab/tiny"
+    recipe = load(form)
+    before = open_data(recipe, "ada").facts
+    finetune(tmp_path, "lab/tiny")
+    tokenizer.chat_template = "new {{ messages }}"
+    tokenizer.add_tokens([f"<new{index}>" for index in range(20)])
+    tokenizer.save_pretrained(push("b" * 40))
+    check_model(recipe, recipe.fleet())
+    assert open_data(recipe, "ada").facts == before
+    assert open_data(load(form | {"name": "fresh"}), "ada").facts != before
