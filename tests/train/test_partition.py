@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,10 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.train.stages import StageRange, alone, cut, pieces, run
 from tests.fleet.models import VOCABULARY, build
 
-os.environ.setdefault("LOCAL_RANK", "0")
+
+@pytest.fixture(autouse=True)
+def local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LOCAL_RANK", "0")
 
 
 def config(stages: int, partition: Any) -> dict[str, Any]:
