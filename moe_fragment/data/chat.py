@@ -124,11 +124,9 @@ class ExampleEncoder:
                 tokenizer_kwargs={"split_special_tokens": False, "verbose": False},
             )
             ids, mask = encoded["input_ids"], list(map(bool, encoded["assistant_masks"]))
-            ends = [
-                at for at in range(1, len(ids)) if mask[at - 1] and ids[at] == self._tokenizer.eos_token_id
-            ]
+            ends = [at for at in range(1, len(ids)) if mask[at - 1] and not mask[at]]
             for at in ends:  # markers that exclude the end of the turn would train a model that never stops
-                mask[at] = True
+                mask[at] = self._ends_turn(ids, at)
             return [Example(ids, mask)]
         texts: dict[str, list[_Span]] = {self._render(chat, chat.messages): []}
         for index in reversed(chat.trained):
@@ -140,6 +138,14 @@ class ExampleEncoder:
             texts.setdefault(longer, []).append((start, len(text)))
         examples = [self._tokenize(text, spans) for text, spans in reversed(texts.items()) if spans]
         return examples or [Example([], [])]
+
+    def _ends_turn(self, ids: list[int], at: int) -> bool:
+        """Return whether the token after a marked span is EOS, or a special token that closes an open turn."""
+        decode = self._tokenizer.decode
+        is_closed = decode(ids[max(0, at - 4) : at]).rstrip().endswith(self._special)
+        return ids[at] == self._tokenizer.eos_token_id or (
+            not is_closed and decode([ids[at]]) in self._special
+        )
 
     def _turn_start(self, chat: Conversation, index: int, text: str) -> int:
         """Return where the model's output begins in `text`, the conversation up to and including message `index`."""

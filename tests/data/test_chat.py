@@ -73,6 +73,8 @@ def test_an_empty_answer_is_not_trained_on(row: dict[str, str]) -> None:
 def test_markers_are_extended_to_the_end_of_turn_token() -> None:
     template = MARKED_TEMPLATE.replace("<end>{{ '\\n' }}{% endgeneration %}", "{% endgeneration %}<end>")
     assert render({"messages": turns("Q", "A")}, template)[0].endswith("«A<end>»")
+    other_terminator = template.replace("<end>", "<s>")
+    assert render({"messages": turns("Q", "A")}, other_terminator)[0].endswith("«A<s>»")
 
 
 def test_pretokenized_rows_lose_their_padding() -> None:
