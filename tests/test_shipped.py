@@ -43,7 +43,7 @@ def test_own_files_come_first(tmp_path: Path) -> None:
 
 
 def test_unknown_names_are_told_the_known_ones() -> None:
-    known = r"chain, demo, expert-parallel, many-experts, pipeline"
+    known = r"chain, demo, expert-parallel, finetune, many-experts, pipeline"
     with pytest.raises(ConfigError, match=rf"^dmo: no such file, and no shipped recipe: {known}$"):
         Recipe.load("dmo")
     with pytest.raises(

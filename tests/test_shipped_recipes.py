@@ -19,7 +19,11 @@ TOPOLOGIES = sorted((ROOT / "recipes" / "topologies").glob("*.yaml"))
 DEEPSPEED = sorted((ROOT / "ds_configs").glob("*.json"))
 
 
-@pytest.mark.parametrize("path", RECIPES, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path",
+    [pytest.param(path, marks=[pytest.mark.reference] * (path.stem == "finetune")) for path in RECIPES],
+    ids=lambda path: path.stem,
+)
 def test_shipped_recipe_loads(path: Path) -> None:
     recipe = Recipe.load(path)
     check_model(recipe, recipe.fleet())

@@ -25,7 +25,7 @@ def main() -> None:
             folder(Path(parent))
             for name in wanted:
                 notebook = lab.show(f"{name}.ipynb")
-                notebook.run(timeout_s=400)
+                notebook.run(timeout_s=1800)
                 path = FIGURES / f"notebook-{name}.png"
                 notebook.screenshot(path, view=VIEWS.get(name, -1))
                 pixels = Image.open(path).convert("RGB")
