@@ -14,6 +14,7 @@ import hashlib
 import json
 import os
 import re
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -276,7 +277,7 @@ class RunLock:
         make_directory(directory)
         try:
             self._file = os.open(directory / _LOCK, os.O_RDWR | os.O_CREAT, 0o644)
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock_exclusively(self._file, directory)
         except BlockingIOError:
             holder = os.read(self._file, 32).decode(errors="replace")
             os.close(self._file)
@@ -299,6 +300,28 @@ class RunLock:
     def release(self) -> None:
         """Let another process write."""
         os.close(self._file)
+
+
+def holder_of(run: Path) -> HeldError | None:
+    """Return the process that holds the lock of a directory, without changing the lock file."""
+    with contextlib.suppress(OSError), (run / _LOCK).open("rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return HeldError(run, file.read(32).decode(errors="replace"))
+    return None
+
+
+def _lock_exclusively(file: int, directory: Path) -> None:
+    """Fail at once if a writer holds the lock, but wait briefly for the shared lock of a status check."""
+    deadline_s = time.monotonic() + 5.0
+    while True:
+        try:
+            return fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if holder_of(directory) is not None or time.monotonic() > deadline_s:
+                raise
+        time.sleep(0.01)
 
 
 def last_word(directory: Path) -> str:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from moe_fragment.directory import HeldError, RunLock, last_word, make_directory
+from moe_fragment.directory import holder_of, last_word, make_directory
 from moe_fragment.launch.beside import LaunchError
 from moe_fragment.launch.processes import stop_on_signals
 from moe_fragment.launch.progress import ProgressLine
@@ -29,15 +29,6 @@ STARTED, ENDING, COMPLETE = "started", "ending", "complete"
 _LOOK_S = 0.5
 _JUST_S = 2.0
 _BEGIN_S = 60.0
-
-
-def holder_of(run: Path) -> HeldError | None:
-    """Which launch runs it now."""
-    try:
-        RunLock(run).release()
-    except HeldError as held:
-        return held
-    return None
 
 
 def follow(recipe: Recipe, *, quiet: bool) -> bool:
