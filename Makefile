@@ -90,6 +90,15 @@ test-all: $(WHOLE)
 piece-%: $(WHOLE)
 	$(PYTEST) -n $(WORKERS) --piece $* $(ARGS)
 
+# Exports are also opened in a real transformers 4.
+piece-unit: export TRANSFORMERS_4 := $(abspath $(VENV))/transformers4
+piece-unit: $(VENV)/.ready-transformers4
+
+$(VENV)/.ready-transformers4: $(WHOLE)
+	$(VENV)/bin/python -m pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/transformers4 \
+		'transformers==4.57.6' 'huggingface_hub<1' 'tokenizers==0.22.*'
+	touch $@
+
 # One test at a time: each holds several copies of the reference model in memory.
 piece-reference: $(REFERENCE)
 	$(PYTEST) -n 0 --piece reference $(ARGS)

@@ -14,7 +14,7 @@ from tests.fleet.commands import Command, belonging_to, nobody_outlives, until
 from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.test_launch import losses
 from tests.fleet.test_lost import events, strike, wait_for
-from tests.train.runs import EVERYWHERE, state_of
+from tests.train.runs import EVERYWHERE, losses_of, state_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -57,7 +57,7 @@ def test_killed_run_resumes_exactly(home):
     until(lambda: not belonging_to(home), 10.0, lambda: command.said)
     assert 5 <= saved_steps(home / "killed" / "bob")[-1] < 40
     torch.testing.assert_close(complete(home, killed), complete(home, whole), rtol=0, atol=0)
-    assert losses(home, "killed") == losses(home, "whole")
+    assert losses_of(home, killed) == losses_of(home, whole)
 
 
 def test_rejoining_cluster_receives_only_adapters(home):
