@@ -78,7 +78,8 @@ def main() -> None:
     rows = []
     with tempfile.TemporaryDirectory(prefix="unchanged-") as home:
         with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-            archive.extractall(Path(home, "before"), filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
+            archive.extractall(Path(home, "before"))
         for case in (case for case in CASES if options.only in case):
             rows.append(compared(Path(home, "before"), case, Path(home)))
             fleet.say(f"unchanged: {rows[-1]}")

@@ -35,7 +35,8 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The working directory of whoever trained them, at the moment both were killed."""
     shutil.copytree(HERE / "fleet", tmp_path, dirs_exist_ok=True)
     with tarfile.open(HERE / "runs.tar.xz") as packed:
-        packed.extractall(tmp_path, filter="data")
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
+        packed.extractall(tmp_path)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
