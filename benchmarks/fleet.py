@@ -112,7 +112,7 @@ class Group:
 
     def __init__(self, wiring: Wiring) -> None:
         from moe_fragment.fabric import Coordinator
-        from moe_fragment.train.world import free_port
+        from moe_fragment.runtime.process_group import free_port
 
         os.environ.update(DS_ACCELERATOR=wiring.device, OMP_NUM_THREADS="1")
         # Of a network, the coordinator is in the first cluster.
@@ -231,7 +231,7 @@ def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator:
     torch.set_num_threads(1)
     if wiring.device != "cpu":
         torch.cuda.init()  # `settle` and what is below it ask whether that has been done
-    from moe_fragment.train.world import init_cluster
+    from moe_fragment.runtime.process_group import init_cluster
 
     init_cluster("gloo" if wiring.device == "cpu" else "nccl")
     if not wiring.fabric:

@@ -29,7 +29,7 @@ from moe_fragment.commands.notebooks import notebooks
 from moe_fragment.commands.place import place
 from moe_fragment.commands.plan import plan
 from moe_fragment.commands.profile import profile
-from moe_fragment.heavy import heavy_imports
+from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.shipped import shipped
 
 app = typer.Typer(
@@ -119,8 +119,8 @@ def launch(
     """
     if dry_run:
         with heavy_imports():
-            from moe_fragment.commands.rehearse import print_rehearsal
-            from moe_fragment.train.rehearsal import rehearse
+            from moe_fragment.commands.dry_run import print_rehearsal
+            from moe_fragment.train.preflight.dry_run import rehearse
 
             found = rehearse(recipe, overrides or [])
         if as_json:
@@ -132,7 +132,7 @@ def launch(
         _launch_elsewhere(recipe, overrides or [], ends=stop, as_json=as_json, quiet=quiet)
         return
     if owner is not None:
-        from moe_fragment.launch.owner import end_with
+        from moe_fragment.launch.parent_watch import end_with
 
         end_with(owner)
     with heavy_imports():
@@ -207,7 +207,7 @@ def sweep(
     """
     with heavy_imports():
         from moe_fragment.sweep import Sweep, SweepError, build_table, print_table, run_sweep
-        from moe_fragment.sweep.show import as_json as to_json
+        from moe_fragment.sweep.render import as_json as to_json
 
     loaded = Sweep.load(file, overrides or [])
     failed = [] if table_only else run_sweep(loaded, quiet=quiet)

@@ -1,6 +1,6 @@
 """The script the deepspeed launcher starts: `deepspeed recipes/pretrain.py --recipe recipes/demo.yaml`."""
 
-from moe_fragment.heavy import heavy_imports
+from moe_fragment.import_speedup import heavy_imports
 
 if __name__ == "__main__":
     with heavy_imports():

@@ -10,7 +10,7 @@ from collections.abc import Generator
 import hypothesis
 import pytest
 
-from moe_fragment.heavy import heavy_imports
+from moe_fragment.import_speedup import heavy_imports
 from tests.patience import FACTOR, patient
 from tests.pieces import PIECES, REFERENCE, find_piece, is_listed_slow
 from tests.warm import warm

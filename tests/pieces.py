@@ -21,16 +21,11 @@ EXCEPTIONS = frozenset(
     f"{module}::{name}" for module, names in _TABLE["exceptions"].items() for name in names
 )
 
-
-def _fleet(names: str) -> tuple[str, ...]:
-    return tuple(f"tests/fleet/test_{name}.py" for name in names.split())
-
-
 PREFIXES = {
-    "parity": _fleet("parity exact pipeline local_parallel interleave muon offload weights exchange_every"),
-    "sync": _fleet("apart asynchronous biases_apart budget bytes early shares strategies sync_state"),
-    "recovery": _fleet("campaign chain_lost damaged doors faults heal join lost resume"),
-    "launch": _fleet("across demo detach launch planned profile through written"),
+    "parity": ("tests/fleet/parity/",),
+    "sync": ("tests/fleet/sync/",),
+    "recovery": ("tests/fleet/recovery/",),
+    "launch": ("tests/fleet/launch/",),
     "fleet": ("tests/fleet/",),
     "notebooks": ("tests/notebooks/", "tests/viz/"),
     "unit": ("",),

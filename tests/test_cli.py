@@ -107,7 +107,7 @@ def test_report_writes_a_page(
     )
     assert (code, out.startswith(f"wrote {page} (")) == (0, True)
     page.unlink()
-    monkeypatch.delitem(sys.modules, "moe_fragment.viz.page")
+    monkeypatch.delitem(sys.modules, "moe_fragment.viz.html_report.page")
     monkeypatch.setitem(sys.modules, "jinja2", None)
     code, out, err = main(["report", str(run), "--html", str(page)], monkeypatch, capsys)
     assert (code, out, err) == (

@@ -49,8 +49,8 @@ def test_exceptions_override_slow_entries() -> None:
 @pytest.mark.parametrize(
     ("module", "markers", "piece"),
     [
-        ("tests/fleet/test_parity.py", [], "default"),
-        ("tests/fleet/test_parity.py", ["slow"], "parity"),
+        ("tests/fleet/parity/test_parity.py", [], "default"),
+        ("tests/fleet/parity/test_parity.py", ["slow"], "parity"),
         ("tests/fleet/test_new.py", ["slow"], "fleet"),
         ("tests/new/test_new.py", ["slow"], "unit"),
         ("tests/fleet/test_new.py", ["reference"], "reference"),

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 import yaml
 
-import moe_fragment.train.model  # noqa: F401 (transformers' log goes where standard error is when it is imported)
+import moe_fragment.train.model_builder  # noqa: F401 (transformers' log goes where standard error is when it is imported)
 from moe_fragment import cli
 from moe_fragment.launch import fleet
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
-from moe_fragment.train.accept import accept
+from moe_fragment.train.preflight.validate import accept
 from tests.patience import patient
 from tests.train.runs import ROOT, recipe_for
 

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from moe_fragment.directory import HeldError, RunLock, holder_of, last_word
+from moe_fragment.run_directory import HeldError, RunLock, holder_of, last_word
 
 
 def test_a_status_check_keeps_the_final_status(tmp_path):

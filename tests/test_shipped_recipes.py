@@ -11,7 +11,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.deepspeed import check_deepspeed_config, load_deepspeed_config, offloads
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
-from moe_fragment.train.model import check_model
+from moe_fragment.train.model_builder import check_model
 from tests.train.runs import ROOT
 
 RECIPES = sorted((ROOT / "recipes").glob("*.yaml"))

@@ -16,7 +16,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from moe_fragment.viz import palette
+from moe_fragment.viz.render import palette
 
 HERE = Path(__file__).parent
 DATA = HERE.parents[1] / "notebooks" / "recorded" / "compression"

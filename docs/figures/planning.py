@@ -19,9 +19,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from moe_fragment.planning import Plan, predict
-from moe_fragment.planning.ask import Question
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.planned import Planned
+from moe_fragment.planning.query import Question
+from moe_fragment.planning.search.result import Planned
 from moe_fragment.viz.figures.planning import COLOURS, kind
 
 HERE = Path(__file__).parent

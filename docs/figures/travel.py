@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from moe_fragment.viz.figures.travel import trade
-from moe_fragment.viz.frames_travel import savings
-from moe_fragment.viz.static import png
+from moe_fragment.viz.data.dispatch import savings
+from moe_fragment.viz.figures.dispatch import trade
+from moe_fragment.viz.render.static import png
 
 if __name__ == "__main__":
     here = Path(__file__).parent

@@ -36,7 +36,7 @@ def collect(
     \b
       moe-fragment collect recipe.yaml
     """
-    from moe_fragment.launch.collect import collect as start
+    from moe_fragment.launch.remote.collect import collect as start
     from moe_fragment.settings.recipe import Recipe
     from moe_fragment.units import format_size
 

@@ -50,8 +50,8 @@ def diagnose(
       moe-fragment diagnose runs/demo --replay 230 --how elsewhere
     """
     from moe_fragment import diagnosis
-    from moe_fragment.diagnosis import replayed
-    from moe_fragment.diagnosis.show import print_diagnosis, print_replay
+    from moe_fragment.diagnosis import replay_comparison as replayed
+    from moe_fragment.diagnosis.render import print_diagnosis, print_replay
     from moe_fragment.observe import RunLog
     from moe_fragment.schema import ConfigError
 

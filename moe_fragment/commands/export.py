@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 import typer
 
 from moe_fragment.commands import Json, print_json, run_directories
-from moe_fragment.heavy import heavy_imports
+from moe_fragment.import_speedup import heavy_imports
 
 
 class Dtype(StrEnum):
@@ -60,8 +60,8 @@ def export(
     with heavy_imports():
         import torch
 
-        from moe_fragment.train.export import export as write
-        from moe_fragment.train.export import summary
+        from moe_fragment.export import export as write
+        from moe_fragment.export import summary
 
     dtypes: dict[Dtype, torch.dtype | Literal["auto"]] = {
         Dtype.auto: "auto",

@@ -12,7 +12,7 @@ import typer
 from moe_fragment.commands import Json, Run, print_json
 
 if TYPE_CHECKING:
-    from moe_fragment.planning.placing import CopyCost
+    from moe_fragment.planning.placement import CopyCost
 
 
 def place(
@@ -41,11 +41,11 @@ def place(
       moe-fragment place runs/my-run --write placement.json
       moe-fragment launch my-run placement=placement.json
     """
-    from moe_fragment.planning.placing.show import as_json as to_json
-    from moe_fragment.planning.placing.show import print_proposal
-    from moe_fragment.planning.search.written import new_file
+    from moe_fragment.planning.placement.render import as_json as to_json
+    from moe_fragment.planning.placement.render import print_proposal
+    from moe_fragment.planning.search.recipe_writer import new_file
     from moe_fragment.units import parse_size
-    from moe_fragment.viz.placing import proposal_for
+    from moe_fragment.viz.data.placement import proposal_for
     from moe_fragment.viz.run import Run
 
     target = None if write is None else new_file(write)
@@ -72,10 +72,10 @@ def place(
 
 def _cost(path: Path) -> CopyCost:
     """What a copy of an expert takes in a run of this recipe."""
-    from moe_fragment.heavy import heavy_imports
+    from moe_fragment.import_speedup import heavy_imports
 
     with heavy_imports():
         from moe_fragment.settings.recipe import Recipe
-        from moe_fragment.train.copy_cost import copy_cost
+        from moe_fragment.train.preflight.replica_cost import copy_cost
 
     return copy_cost(Recipe.load(path))

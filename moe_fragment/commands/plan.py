@@ -15,7 +15,7 @@ from moe_fragment.shipped import shipped
 from moe_fragment.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
-    from moe_fragment.planning.ask import Question
+    from moe_fragment.planning.query import Question
     from moe_fragment.planning.shape import ModelShape
     from moe_fragment.settings.recipe import Recipe
 
@@ -185,8 +185,8 @@ def plan(
     """
     if check is not None:
         from moe_fragment.planning import check_file
-        from moe_fragment.planning.check.show import as_json as check_json
-        from moe_fragment.planning.check.show import print_check
+        from moe_fragment.planning.check.render import as_json as check_json
+        from moe_fragment.planning.check.render import print_check
 
         outcomes = check_file(check)
         if as_json:
@@ -194,9 +194,9 @@ def plan(
         else:
             print_check(outcomes)
         return
-    from moe_fragment.planning.ask import Question, trace_of
-    from moe_fragment.planning.search.show import as_json as plan_json
-    from moe_fragment.planning.search.show import print_plan
+    from moe_fragment.planning.query import Question, trace_of
+    from moe_fragment.planning.search.render import as_json as plan_json
+    from moe_fragment.planning.search.render import print_plan
 
     question = Question(
         model=model,
@@ -226,7 +226,7 @@ def plan(
             "needs a RECIPE, or a hub name or directory as --model", param_hint="--write"
         )
     if write is not None:
-        from moe_fragment.planning.search.written import new_file
+        from moe_fragment.planning.search.recipe_writer import new_file
 
         new_file(write)
     found = question.plan(
@@ -239,7 +239,7 @@ def plan(
         offload=offload,
     )
     if write is not None:
-        from moe_fragment.planning.search.written import write_recipe
+        from moe_fragment.planning.search.recipe_writer import write_recipe
 
         if found.best.excess > 1:
             raise ValueError(f"{found.advice[0]}; no recipe was written")
@@ -258,7 +258,7 @@ def plan(
 def _ask_about_recipe(question: Question, path: Path, overrides: list[str]) -> tuple[Question, Recipe]:
     """Load the recipe, apply a pretrained `--model` to it, and complete the question from it."""
     from moe_fragment.settings.recipe import Recipe
-    from moe_fragment.train.planned import job_of, with_pretrained
+    from moe_fragment.train.preflight.planner_inputs import job_of, with_pretrained
 
     recipe = Recipe.load(path, overrides)
     if recipe.model.is_partly_frozen:

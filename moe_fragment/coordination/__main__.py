@@ -9,8 +9,8 @@ from __future__ import annotations
 import sys
 
 from moe_fragment.coordination.coordinator import Coordinator
-from moe_fragment.coordination.lead import Lead, clear_store
-from moe_fragment.coordination.through import is_store
+from moe_fragment.coordination.leader_election import Lead, clear_store
+from moe_fragment.coordination.object_store import is_store
 
 
 def coordinate(clusters: int, place: str, heartbeat_timeout_s: float, host: str) -> None:

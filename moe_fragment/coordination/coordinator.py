@@ -19,10 +19,10 @@ import time
 import uuid
 from collections.abc import Callable
 
-from moe_fragment.coordination.line import HEAD, FleetError, Message, pack, unpack_size, watch_link
-from moe_fragment.coordination.roll import CALL_AGAIN_S, Caller, Question, Roll, Visit
+from moe_fragment.coordination.membership_state import CALL_AGAIN_S, Caller, Question, Roll, Visit
+from moe_fragment.coordination.object_store import Office
+from moe_fragment.coordination.protocol import HEAD, FleetError, Message, pack, unpack_size, watch_link
 from moe_fragment.coordination.secret import StrangerError, fleet_secret, proof
-from moe_fragment.coordination.through import Office
 from moe_fragment.units import format_duration
 
 log = logging.getLogger(__name__)

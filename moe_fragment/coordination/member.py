@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from moe_fragment.coordination.activity import Activity
+from moe_fragment.coordination.connect import DIAL_S, Direct, Way, dial
 from moe_fragment.coordination.coordinator import BEATS
-from moe_fragment.coordination.dial import DIAL_S, Direct, Way, dial
-from moe_fragment.coordination.line import FleetError, Line, Message, watch_link
+from moe_fragment.coordination.protocol import FleetError, Line, Message, watch_link
 from moe_fragment.coordination.secret import fleet_secret, prove
 from moe_fragment.units import format_duration
 

@@ -14,7 +14,7 @@ import socket
 from collections.abc import Generator
 from pathlib import Path
 
-from moe_fragment.coordination.line import FleetError
+from moe_fragment.coordination.protocol import FleetError
 
 SECRET = "MOE_FRAGMENT_SECRET"
 """Environment variable with the secret of the fleet."""

@@ -18,7 +18,7 @@ from typing import Any
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from moe_fragment.directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
 from moe_fragment.schema import ConfigError, read_text
 from moe_fragment.settings.data import BYTES, DataConfig
 from moe_fragment.settings.recipe import Recipe

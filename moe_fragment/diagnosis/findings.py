@@ -14,9 +14,9 @@ from typing import Any
 
 from moe_fragment.diagnosis.anomalies import Anomaly, anomalies, passes
 from moe_fragment.diagnosis.causes import CAUSES, Suspect
-from moe_fragment.diagnosis.delays import delays
+from moe_fragment.diagnosis.detectors import recomputations, suspects
 from moe_fragment.diagnosis.evidence import Evidence, listed
-from moe_fragment.diagnosis.suspects import recomputations, suspects
+from moe_fragment.diagnosis.stragglers import delays
 from moe_fragment.observe import RunLog
 
 _AFTERMATH_STEPS = 12

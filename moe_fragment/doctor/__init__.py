@@ -4,8 +4,8 @@ Every check is a function of a module in `checks`. They run side by side, each w
 cannot tell. Nothing is repaired here, and no other host is looked at but for whether it answers.
 """
 
+from moe_fragment.doctor.cross_host import compare
 from moe_fragment.doctor.diagnosis import Diagnosis, before_start, diagnose
 from moe_fragment.doctor.finding import Finding
-from moe_fragment.doctor.together import compare
 
 __all__ = ["Diagnosis", "Finding", "before_start", "compare", "diagnose"]

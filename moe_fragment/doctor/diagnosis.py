@@ -16,14 +16,14 @@ from typing import Any
 
 import psutil
 
-from moe_fragment.doctor.beside import begin
-from moe_fragment.doctor.examine import by_severity, examine
+from moe_fragment.doctor.background import begin
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import Finding, skipped
-from moe_fragment.doctor.link import LinkTest
+from moe_fragment.doctor.link_comparison import measure
+from moe_fragment.doctor.link_measurement import LinkTest
 from moe_fragment.doctor.probe import Probe
 from moe_fragment.doctor.registry import all_checks, quick_checks
-from moe_fragment.doctor.stated import measure
-from moe_fragment.doctor.subject import Subject
+from moe_fragment.doctor.runner import by_severity, examine
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Host

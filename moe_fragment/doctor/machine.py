@@ -8,7 +8,7 @@ from functools import partial
 
 import psutil
 
-from moe_fragment.doctor.beside import begin
+from moe_fragment.doctor.background import begin
 
 _RESOLVE_S = 3.0
 """Longest wait for the address of a name."""

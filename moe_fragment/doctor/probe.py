@@ -1,4 +1,4 @@
-"""A process that imports what ranks import, and says line by line what it finds: `moe_fragment.train.examine`.
+"""A process that imports what ranks import, and says line by line what it finds: `moe_fragment.train.preflight.probe`.
 
 Checks wait for the topic that they need; what has not been said when time is up is not known.
 """
@@ -39,7 +39,7 @@ class Probe:
         self._ended = False
         of_recipe = [] if recipe is None else [",".join(clusters), str(recipe), *overrides]
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "moe_fragment.train.examine", *of_recipe],
+            [sys.executable, "-m", "moe_fragment.train.preflight.probe", *of_recipe],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -8,8 +8,8 @@ import pkgutil
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import Finding
-from moe_fragment.doctor.subject import Subject
 
 Look = Callable[[Subject], Iterable[Finding]]
 

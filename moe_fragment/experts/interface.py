@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 
+from moe_fragment.experts.dispatcher import ExpertPath
 from moe_fragment.experts.frozen import frozen_experts_forward, has_frozen_weights
-from moe_fragment.experts.meanwhile import use_the_wait
-from moe_fragment.experts.path import ExpertPath
-from moe_fragment.experts.rows import true_at
-from moe_fragment.experts.turns import give_way
+from moe_fragment.experts.interleave import give_way
+from moe_fragment.experts.permutation import true_at
+from moe_fragment.experts.shared_overlap import use_the_wait
 
 IMPLEMENTATION = "cross_cluster"
 LOCAL_IMPLEMENTATION = "grouped_mm"

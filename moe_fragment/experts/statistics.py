@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 import torch
 
-from moe_fragment.experts.rows import occurrences
+from moe_fragment.experts.permutation import occurrences
 from moe_fragment.observe.layout import SAMPLED
 
 _GOLDEN = 0.6180339887

@@ -9,14 +9,14 @@ from typing import Any
 import torch.distributed as dist
 
 from moe_fragment.coordination import FleetError
+from moe_fragment.fabric.async_messages import Mailbox
+from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.fabric import Fabric
 from moe_fragment.fabric.lanes import Lane, LaneLayout
-from moe_fragment.fabric.mail import Mailbox
 from moe_fragment.fabric.membership import Membership, join_fleet, new_life
-from moe_fragment.fabric.meter import ByteMeter
 from moe_fragment.fabric.rails import Rail
-from moe_fragment.planning.streams import streams_between
+from moe_fragment.planning.cost_model.tcp_streams import streams_between
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
 

@@ -24,7 +24,7 @@ import threading
 import time
 from pathlib import Path
 
-from moe_fragment.planning.network import lossy_rate
+from moe_fragment.planning.cost_model.network import lossy_rate
 from moe_fragment.topology import Topology
 
 _SLOT = struct.Struct("d")

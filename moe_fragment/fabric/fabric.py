@@ -24,13 +24,13 @@ import torch
 import torch.distributed as dist
 
 from moe_fragment.codecs import HostCopy
+from moe_fragment.fabric.async_messages import Mailbox
+from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.collectives import all_reduce
-from moe_fragment.fabric.decisions import Decisions
+from moe_fragment.fabric.commit_vote import Decisions
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.lanes import Lane
-from moe_fragment.fabric.mail import Mailbox
 from moe_fragment.fabric.membership import Membership
-from moe_fragment.fabric.meter import ByteMeter
 from moe_fragment.fabric.rails import ExchangeError, Rail
 from moe_fragment.fabric.routes import Halves, Route, RouteTable
 from moe_fragment.fabric.transfer import Transfer

@@ -19,7 +19,7 @@ from itertools import pairwise
 import torch
 
 from moe_fragment.coordination.activity import Activity
-from moe_fragment.coordination.line import hang_up, is_cut
+from moe_fragment.coordination.protocol import hang_up, is_cut
 from moe_fragment.fabric.wire import FAREWELL, FRAME_BYTES, Frame
 
 _FAREWELL_BYTES = 1000

@@ -12,9 +12,9 @@ from typing import Any
 from moe_fragment.coordination import FleetError, Lead, Meeting, Member
 from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.network import address_towards
-from moe_fragment.coordination.through import is_store
-from moe_fragment.fabric.door import Door, MissedError
+from moe_fragment.coordination.object_store import is_store
 from moe_fragment.fabric.link import Link
+from moe_fragment.fabric.listener import Door, MissedError
 from moe_fragment.fabric.nccl import Nccl, NcclLink
 from moe_fragment.settings.fabric import FabricConfig
 

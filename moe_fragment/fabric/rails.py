@@ -22,9 +22,9 @@ from dataclasses import dataclass
 import torch
 
 from moe_fragment.coordination.activity import Activity
+from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.link import Link, LinkError, move
-from moe_fragment.fabric.meter import ByteMeter
 from moe_fragment.fabric.wire import FRAME_BYTES, KINDS, Frame, kind_name
 
 

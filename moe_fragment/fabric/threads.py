@@ -16,7 +16,7 @@ import torch.distributed as dist
 from moe_fragment.coordination import Coordinator, FleetError
 from moe_fragment.fabric.connect import connect
 from moe_fragment.fabric.fabric import Fabric
-from moe_fragment.fabric.verdict import OK
+from moe_fragment.fabric.vote_result import OK
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
 

@@ -4,7 +4,7 @@ A launch lives as long as the run, for days, beside the ranks. So it imports not
 done by processes beside it.
 """
 
-from moe_fragment.launch.beside import LaunchError
 from moe_fragment.launch.fleet import is_complete, launch, place_ranks, result
+from moe_fragment.launch.preflight import LaunchError
 
 __all__ = ["LaunchError", "is_complete", "launch", "place_ranks", "result"]

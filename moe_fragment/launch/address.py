@@ -8,8 +8,8 @@ import contextlib
 import socket
 
 from moe_fragment.coordination.network import address_towards
-from moe_fragment.launch.beside import CoordinatorProcess
-from moe_fragment.launch.ssh import host_of, name_for_ssh
+from moe_fragment.launch.preflight import CoordinatorProcess
+from moe_fragment.launch.remote.ssh import host_of, name_for_ssh
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Topology
 

@@ -10,11 +10,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from moe_fragment.directory import holder_of, last_word, make_directory
-from moe_fragment.launch.beside import LaunchError
+from moe_fragment.launch.monitor import RunView
+from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import stop_on_signals
 from moe_fragment.launch.progress import ProgressLine
-from moe_fragment.launch.view import RunView
+from moe_fragment.run_directory import holder_of, last_word, make_directory
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe

@@ -17,21 +17,12 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.coordination import check_store
-from moe_fragment.directory import (
-    HeldError,
-    RunLock,
-    adopted_by,
-    asked_again,
-    check_cluster_list,
-    is_merged,
-    make_directory,
-    saved_steps,
-)
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.address import coordinator_for
 from moe_fragment.launch.attach import COMPLETE, ENDING, STARTED, follow
-from moe_fragment.launch.beside import LaunchError, accept
 from moe_fragment.launch.hosts import making_visible, visible_gpus
+from moe_fragment.launch.monitor import RunView
+from moe_fragment.launch.preflight import LaunchError, accept
 from moe_fragment.launch.processes import (
     Interruption,
     Launcher,
@@ -41,8 +32,17 @@ from moe_fragment.launch.processes import (
     tethered,
 )
 from moe_fragment.launch.progress import ProgressLine
-from moe_fragment.launch.recovery import Recovery
-from moe_fragment.launch.view import RunView
+from moe_fragment.launch.restart_policy import Recovery
+from moe_fragment.run_directory import (
+    HeldError,
+    RunLock,
+    adopted_by,
+    asked_again,
+    check_cluster_list,
+    is_merged,
+    make_directory,
+    saved_steps,
+)
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import files_changed, total_steps
 from moe_fragment.settings.recipe import Recipe

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from moe_fragment.launch.processes import on_this_machine
-from moe_fragment.launch.slurm import on_nodes
+from moe_fragment.launch.remote.slurm import on_nodes
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster, Host
 from moe_fragment.topology.hostfile import HostfileError, read_hostfile
@@ -57,7 +57,13 @@ def launcher_for(cluster: Cluster, hosts: Sequence[Host]) -> Callable[[], list[s
         devices = _devices(cluster)
         return lambda: on_this_machine(devices)
     moved = cluster.model_copy(update={"hosts": tuple(hosts), "processes": None})
-    return lambda: [sys.executable, "-u", "-m", "moe_fragment.launch.spread", json.dumps(moved.write())]
+    return lambda: [
+        sys.executable,
+        "-u",
+        "-m",
+        "moe_fragment.launch.remote.multinode",
+        json.dumps(moved.write()),
+    ]
 
 
 def visible_gpus() -> list[str]:

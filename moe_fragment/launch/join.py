@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.coordination import FleetError, check_store, fleet_trains, store_trains
-from moe_fragment.coordination.through import is_store
-from moe_fragment.directory import RunLock, asked_again, check_cluster_list, is_merged, saved_steps
+from moe_fragment.coordination.object_store import is_store
 from moe_fragment.doctor import before_start
-from moe_fragment.launch.beside import LaunchError
 from moe_fragment.launch.hosts import hosts_of, launcher_for
-from moe_fragment.launch.notice import AFTER_A_MERGE, NOW, STAY, Notice
+from moe_fragment.launch.monitor import RunView
+from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
+from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import (
     Interruption,
     Launcher,
@@ -31,8 +31,8 @@ from moe_fragment.launch.processes import (
     training,
 )
 from moe_fragment.launch.progress import ProgressLine
-from moe_fragment.launch.recovery import BAD_INPUT, Recovery
-from moe_fragment.launch.view import RunView
+from moe_fragment.launch.restart_policy import BAD_INPUT, Recovery
+from moe_fragment.run_directory import RunLock, asked_again, check_cluster_list, is_merged, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe

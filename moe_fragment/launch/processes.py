@@ -22,8 +22,8 @@ from types import FrameType
 import psutil
 
 from moe_fragment.coordination import SECRET, SECRET_FILE
-from moe_fragment.launch.owner import LAUNCH_PID, is_alive
-from moe_fragment.launch.phases import PHASES, phase_of
+from moe_fragment.launch.parent_watch import LAUNCH_PID, is_alive
+from moe_fragment.launch.startup_phases import PHASES, phase_of
 
 LAUNCHER = (sys.executable, "-u", "-m", "deepspeed.launcher.launch")
 """What the `deepspeed` command starts on every host once it has found out where ranks go, which is known here."""
@@ -188,7 +188,7 @@ def training(recipe: Path, overrides: Sequence[str], cluster: str, coordinator: 
 
 def tethered(recipe: Path, overrides: Sequence[str], cluster: str, coordinator: str) -> list[str]:
     """What holds a cluster of a fleet across machines; see `tether`."""
-    tether = (sys.executable, "-u", "-m", "moe_fragment.launch.tether")
+    tether = (sys.executable, "-u", "-m", "moe_fragment.launch.remote.supervisor")
     return [*tether, str(recipe), cluster, coordinator, *overrides]
 
 

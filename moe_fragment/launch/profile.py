@@ -8,14 +8,14 @@ from typing import Any
 
 from ruamel.yaml import YAML, YAMLError
 
-from moe_fragment.directory import read_profile
 from moe_fragment.launch.fleet import launch
+from moe_fragment.run_directory import read_profile
 from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.shipped import find
 from moe_fragment.topology import Cluster, Link, Topology
 from moe_fragment.topology.link import is_for_all
-from moe_fragment.topology.measured import MeasuredCompute, MeasuredLink, MeasuredRate
+from moe_fragment.topology.measurements import MeasuredCompute, MeasuredLink, MeasuredRate
 
 _TERA = 1e12
 

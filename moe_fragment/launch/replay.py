@@ -1,4 +1,4 @@
-"""Has a run's fleet take one of its steps again, as a run beside it; `train/replaying.py` is the ranks' part."""
+"""Has a run's fleet take one of its steps again, as a run beside it; `train/replay.py` is the ranks' part."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from moe_fragment.directory import saved_steps
 from moe_fragment.launch.fleet import launch
 from moe_fragment.observe import RunLogError
+from moe_fragment.run_directory import saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.recipe import Recipe
 
 if TYPE_CHECKING:
-    from moe_fragment.diagnosis.replayed import How
+    from moe_fragment.diagnosis.replay_comparison import How
     from moe_fragment.observe import RunLog
 
 

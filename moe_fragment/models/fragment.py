@@ -24,19 +24,19 @@ from moe_fragment.experts import (
     LayerPlacement,
     register,
 )
-from moe_fragment.experts.fetching import Fetching, Groups
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
 from moe_fragment.experts.interface import ATTRIBUTE
-from moe_fragment.experts.meanwhile import SHARED_LAST, offer_shared_experts
-from moe_fragment.experts.thrift import Thrift
+from moe_fragment.experts.shared_overlap import SHARED_LAST, offer_shared_experts
+from moe_fragment.experts.token_dropping import Thrift
+from moe_fragment.experts.weight_gather import Fetching, Groups
 from moe_fragment.fabric import Fabric
-from moe_fragment.models.exact_router import use_routers_in_fp32
-from moe_fragment.models.retired import retire
+from moe_fragment.models.fp32_router import use_routers_in_fp32
+from moe_fragment.models.optimizer_guard import retire
 from moe_fragment.models.router import FragmentMoeRouter, routers
 from moe_fragment.models.selection_bias import SelectionBias, selection_biases
 from moe_fragment.observe.layout import SAMPLED
 from moe_fragment.placement import Placement, splits_groups
-from moe_fragment.settings.rows import ROW_LEVELS, RowFormats
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
 TOP_K = ("num_experts_per_tok", "num_experts_per_token", "moe_topk", "moe_k")
 """What families call the number of experts that each token chooses."""
@@ -349,7 +349,7 @@ def fragment(
             `build_engine` does. None keeps all of them on each rank.
         part: the model is a stage of a pipeline and lacks some of the placement's layers.
         rows: how tokens travel to other clusters and back while the model is in training mode, the same on all of them,
-            such as `ROW_LEVELS["half"]` of `moe_fragment.settings.rows`. Otherwise they travel as they are.
+            such as `ROW_LEVELS["half"]` of `moe_fragment.settings.dispatch_quantization`. Otherwise they travel as they are.
 
     Returns:
         the same model, with `model.fragmented` describing what was done.

@@ -26,7 +26,7 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import (
     Qwen3MoeRotaryEmbedding,
 )
 
-from moe_fragment.experts.meanwhile import meanwhile
+from moe_fragment.experts.shared_overlap import meanwhile
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.router import ExactBuffers, FragmentMoeRouter, balance_loss, z_loss
 

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from moe_fragment.models.fragment import ExpertLayer, expert_layers
-from moe_fragment.observe.routed import RoutedText, RoutingError
+from moe_fragment.observe.text_routing import RoutedText, RoutingError
 
 _SUBSCRIPTS = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")
 

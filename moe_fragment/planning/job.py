@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.schema import Count, FieldError, Positive, Section, Share
-from moe_fragment.settings.rows import RowLevel
+from moe_fragment.settings.dispatch_quantization import RowLevel
 from moe_fragment.settings.sections import OptimizerName
 
 

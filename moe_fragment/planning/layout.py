@@ -12,14 +12,14 @@ import math
 from typing import NamedTuple
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.chain import behind
+from moe_fragment.planning.cost_model.model_state import ITEM_BYTES
+from moe_fragment.planning.cost_model.parameters import Parameters, TrainableParameters, count_trainable
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.parameters import Parameters, TrainableParameters, count_trainable
+from moe_fragment.planning.pipeline_partition import behind
 from moe_fragment.planning.shape import ModelShape
-from moe_fragment.planning.state import ITEM_BYTES
 from moe_fragment.schema import FieldError
-from moe_fragment.settings.rows import ROW_LEVELS
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
 IMBALANCE = 1.25
 """Rows of the busiest group of experts (those of one cluster, or of one rank) over the average, in a micro-batch. An

@@ -9,13 +9,13 @@ from types import MappingProxyType
 from typing import Literal, get_args
 
 from moe_fragment.planning.candidate import Candidate, PlannedStrategy
+from moe_fragment.planning.cost_model.memory import USABLE_SHARE
+from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.memory import USABLE_SHARE
-from moe_fragment.planning.parameters import count
 from moe_fragment.planning.search.advice import advice
 from moe_fragment.planning.search.layouts import Layouts
-from moe_fragment.planning.search.planned import Planned
+from moe_fragment.planning.search.result import Planned
 from moe_fragment.planning.search.search import Search
 from moe_fragment.planning.search.variants import unlaunched_formats
 from moe_fragment.schema import FieldError

@@ -12,15 +12,15 @@ from dataclasses import replace
 from pathlib import Path as File
 from typing import Literal, get_args
 
-from moe_fragment.planning import tiers
 from moe_fragment.planning.catalogue import Accelerator, accelerators, find_accelerator, links
 from moe_fragment.planning.catalogue.links import RegionLink, direction
+from moe_fragment.planning.cost_model import network_efficiency as tiers
+from moe_fragment.planning.cost_model.network import lossy_rate, stream_rate
+from moe_fragment.planning.cost_model.tcp_streams import streams_between
 from moe_fragment.planning.fleet import Fleet, Path, Site
-from moe_fragment.planning.network import lossy_rate, stream_rate
-from moe_fragment.planning.streams import streams_between
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster, Link, MeasuredCompute, MeasuredRate, Topology
-from moe_fragment.topology.measured import MeasuredDtype, MeasuredLink
+from moe_fragment.topology.measurements import MeasuredDtype, MeasuredLink
 from moe_fragment.units import format_duration, format_rate, format_size
 
 PRODUCT_SHARE = 0.75

@@ -23,7 +23,7 @@ from moe_fragment.schema import (
     load_yaml,
     parse_yaml,
 )
-from moe_fragment.settings.chain import ChainConfig
+from moe_fragment.settings.cross_cluster_pipeline import ChainConfig
 from moe_fragment.settings.data import BYTES, PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import (
     MEASURED,

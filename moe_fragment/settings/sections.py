@@ -13,8 +13,8 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 from moe_fragment.placement.policies import PolicyName
 from moe_fragment.schema import NAME, Count, Duration, FieldError, Section, Share, Size
 from moe_fragment.settings.data import Weight
+from moe_fragment.settings.dispatch_quantization import RowLevel
 from moe_fragment.settings.model import ModelConfig as ModelConfig
-from moe_fragment.settings.rows import RowLevel
 
 OptimizerName = Literal["adamw", "muon"]
 MUON_MOMENTUM = 0.95

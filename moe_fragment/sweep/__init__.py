@@ -1,8 +1,8 @@
 """Many runs of one recipe, one after another, and one table of what they measured."""
 
 from moe_fragment.sweep.config import Sweep, SweepJob
+from moe_fragment.sweep.render import print_table
 from moe_fragment.sweep.run import SweepError, run_sweep
-from moe_fragment.sweep.show import print_table
 from moe_fragment.sweep.table import SweepTable, build_table
 
 Job, Table = SweepJob, SweepTable

@@ -20,7 +20,7 @@ from pydantic import BaseModel, Field, ValidationError, model_validator
 from moe_fragment.schema import NAME, ConfigError, FieldError, Section, dump_yaml, explain, load_yaml
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.shipped import find
-from moe_fragment.train.model import check_model
+from moe_fragment.train.model_builder import check_model
 
 _SEEDED = ("model.seed", "train.seed", "data.seed")
 _OWN = ("name", "out")

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoint_path
 from moe_fragment.launch import is_complete
 from moe_fragment.observe import STEP_SKIPPED, SYNC_FAILED, RunLog
 from moe_fragment.observe.curves import MERGE, loss_curve, merges
@@ -24,7 +25,6 @@ from moe_fragment.schema import dump_yaml
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.sweep.config import Sweep, SweepJob, resolved
 from moe_fragment.sweep.run import failure
-from moe_fragment.train.checkpoint import Checkpoint, CheckpointError, checkpoint_path
 
 TABLE_FILE = "table.csv"
 CURVES_FILE = "curves.csv"

@@ -1,18 +1,18 @@
 """Sync: keeping the copies of the trunk, and of replicated experts, together."""
 
 from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.sync.all_reduce import GradientSync
+from moe_fragment.sync.async_syncer import Policy
 from moe_fragment.sync.asynchronous import AsynchronousSync
+from moe_fragment.sync.butterfly import MixingSync
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun
-from moe_fragment.sync.gradient import GradientSync
-from moe_fragment.sync.guard import Guard
-from moe_fragment.sync.mixing import MixingSync
-from moe_fragment.sync.outer import OuterSGD
-from moe_fragment.sync.parameter import ParameterSync
+from moe_fragment.sync.diloco import ParameterSync
+from moe_fragment.sync.diloco_state import Rounds
+from moe_fragment.sync.divergence_guard import Guard
+from moe_fragment.sync.outer_optimizer import OuterSGD
+from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
-from moe_fragment.sync.rounds import Rounds
 from moe_fragment.sync.state import checksum
-from moe_fragment.sync.syncer import Policy
-from moe_fragment.sync.vector import RailVector
 
 Run = FlatRun
 """Its name as first released."""

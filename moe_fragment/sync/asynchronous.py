@@ -34,18 +34,18 @@ import torch
 
 from moe_fragment.codecs import Codec, ErrorFeedback
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
+from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.collectives import all_reduce
-from moe_fragment.fabric.mail import Mailbox
-from moe_fragment.sync.feedback import norm_owed, settle
-from moe_fragment.sync.host import SyncerAnswer, SyncerHost, pack_push, unpack_answer
-from moe_fragment.sync.newest import Newest, newest_copies
+from moe_fragment.sync.async_push import Pushed, PushedFragment
+from moe_fragment.sync.async_reconcile import Newest, newest_copies
+from moe_fragment.sync.async_server import SyncerAnswer, SyncerHost, pack_push, unpack_answer
+from moe_fragment.sync.async_server_state import Served
+from moe_fragment.sync.async_syncer import Policy, Push, Syncer
+from moe_fragment.sync.error_feedback import norm_owed, settle
 from moe_fragment.sync.norms import square_norm
-from moe_fragment.sync.pushes import Pushed, PushedFragment
+from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
-from moe_fragment.sync.served import Served
 from moe_fragment.sync.state import Reader, StoredPiece
-from moe_fragment.sync.syncer import Policy, Push, Syncer
-from moe_fragment.sync.vector import RailVector
 
 _ATTEMPTS = 4
 """To begin together, before it is given up."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from moe_fragment.sync.guard import Judgement
+from moe_fragment.sync.divergence_guard import Judgement
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from moe_fragment.sync.vector import RailVector
+from moe_fragment.sync.rail_vector import RailVector
 
 OUTER, VELOCITY = "outer_weight", "outer_velocity"
 """Global copy of the trunk, and outer momentum."""

@@ -2,7 +2,7 @@
 
 from moe_fragment.topology.cluster import Cluster, Host
 from moe_fragment.topology.link import Link
-from moe_fragment.topology.measured import MeasuredCompute, MeasuredLink, MeasuredRate
+from moe_fragment.topology.measurements import MeasuredCompute, MeasuredLink, MeasuredRate
 from moe_fragment.topology.topology import Topology, TopologyError
 
 __all__ = [

@@ -10,11 +10,11 @@ from typing import Annotated, ClassVar
 from pydantic import AfterValidator, Field, model_validator
 
 from moe_fragment.schema import NAME, NAME_RULE, Count, FieldError, NonNegative
-from moe_fragment.topology.form import Form, Written, duration_as, rate_as, size_as
 from moe_fragment.topology.host import Host, NetworkName, check_host_name, check_hosts
 from moe_fragment.topology.link import Network
-from moe_fragment.topology.measured import MeasuredCompute
-from moe_fragment.topology.start import Start
+from moe_fragment.topology.measurements import MeasuredCompute
+from moe_fragment.topology.quantities import Form, Written, duration_as, rate_as, size_as
+from moe_fragment.topology.remote_launch import Start
 from moe_fragment.units import exact_duration, parse_duration
 
 MAX_RANKS = 1_000_000

@@ -9,8 +9,8 @@ from typing import Annotated, Any, Literal
 from pydantic import model_validator
 
 from moe_fragment.schema import FieldError, NonNegative, suggestion
-from moe_fragment.topology.form import Form, duration_as, fraction_as, rate_as, written_names
-from moe_fragment.topology.measured import MeasuredLink
+from moe_fragment.topology.measurements import MeasuredLink
+from moe_fragment.topology.quantities import Form, duration_as, fraction_as, rate_as, written_names
 from moe_fragment.units import fibre_delay, parse_distance, parse_duration, parse_rate
 
 Network = Literal["distance_aware", "ethernet"]

@@ -52,9 +52,9 @@ from pydantic import Field, ValidationError, model_validator
 from moe_fragment.schema import ConfigError, Count, FieldError, Section, explain, load_yaml
 from moe_fragment.shipped import find
 from moe_fragment.topology.cluster import Cluster, Host
-from moe_fragment.topology.form import inside
 from moe_fragment.topology.hostfile import HostfileError, read_hostfile
 from moe_fragment.topology.link import Link, check_pairs, is_for_all, read_entry, read_for_all
+from moe_fragment.topology.quantities import inside
 
 MAX_CLUSTERS = 256
 """The limit for a topology file; the number of links grows with its square."""

@@ -11,11 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.checkpoint.format import BaseRecord, Manifest
+from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
 from moe_fragment.settings.model import ModelConfig
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.checkpoint import BaseRecord, Manifest
-from moe_fragment.train.pretrained import Pretrained
 
 
 def open_base(recipe: Recipe) -> Pretrained | None:

@@ -11,13 +11,13 @@ import traceback
 import warnings
 
 from moe_fragment.fabric import FleetError
-from moe_fragment.heavy import heavy_imports
-from moe_fragment.launch.phases import write_log
+from moe_fragment.fault_tolerance.watchdog import PeerWatch
+from moe_fragment.import_speedup import heavy_imports
+from moe_fragment.launch.startup_phases import write_log
+from moe_fragment.runtime.device import DeviceError, check_device
+from moe_fragment.runtime.process_group import World, WorldError, find_world, init_cluster
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.device import DeviceError, check_device
-from moe_fragment.train.peers import PeerWatch
-from moe_fragment.train.world import World, WorldError, find_world, init_cluster
 
 _DYING_S = 1.0
 """How long a rank may take to be gone after its connections are."""
@@ -93,7 +93,7 @@ def _train(recipe: Recipe, world: World, watch: PeerWatch) -> None:
     with heavy_imports():
         from deepspeed.accelerator import get_accelerator
 
-        from moe_fragment.train.runs import begin_run
+        from moe_fragment.train.trainer import begin_run
 
     logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
     accelerator = get_accelerator()

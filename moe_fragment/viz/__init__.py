@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from moe_fragment.viz.errors import ViewError
-    from moe_fragment.viz.page import write_page
+    from moe_fragment.viz.html_report.page import write_page
     from moe_fragment.viz.run import Run
     from moe_fragment.viz.training import Training
     from moe_fragment.viz.views.compare import CompareView
     from moe_fragment.viz.views.compression import CompressionView
     from moe_fragment.viz.views.diagnosis import DiagnosisView
+    from moe_fragment.viz.views.dispatch import TravelView
     from moe_fragment.viz.views.live import LiveView
-    from moe_fragment.viz.views.placing import PlaceView
+    from moe_fragment.viz.views.placement import PlaceView
     from moe_fragment.viz.views.planning import PlanView
     from moe_fragment.viz.views.sentence import SentenceView
     from moe_fragment.viz.views.traffic import TrafficView
-    from moe_fragment.viz.views.travel import TravelView
 
 __all__ = [
     "CompareView",
@@ -45,15 +45,15 @@ _HOMES = {
     "CompressionView": "moe_fragment.viz.views.compression",
     "DiagnosisView": "moe_fragment.viz.views.diagnosis",
     "LiveView": "moe_fragment.viz.views.live",
-    "PlaceView": "moe_fragment.viz.views.placing",
+    "PlaceView": "moe_fragment.viz.views.placement",
     "PlanView": "moe_fragment.viz.views.planning",
     "Run": "moe_fragment.viz.run",
     "SentenceView": "moe_fragment.viz.views.sentence",
     "TrafficView": "moe_fragment.viz.views.traffic",
     "Training": "moe_fragment.viz.training",
-    "TravelView": "moe_fragment.viz.views.travel",
+    "TravelView": "moe_fragment.viz.views.dispatch",
     "ViewError": "moe_fragment.viz.errors",
-    "write_page": "moe_fragment.viz.page",
+    "write_page": "moe_fragment.viz.html_report.page",
 }
 _EXTRA = ("plotly", "ipywidgets", "anywidget", "matplotlib", "jinja2")
 

@@ -30,11 +30,11 @@ from moe_fragment.settings.files import inline_files
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 from moe_fragment.units import format_duration
+from moe_fragment.viz.data.progress import Followed
+from moe_fragment.viz.data.throughput import now
 from moe_fragment.viz.errors import ViewError, sentences
-from moe_fragment.viz.notices import notice
-from moe_fragment.viz.pace import now
-from moe_fragment.viz.progress import Followed
-from moe_fragment.viz.still import Still
+from moe_fragment.viz.views.notices import notice
+from moe_fragment.viz.views.static_fallback import Still
 
 _LOOK_S = 0.35
 _GRACE_S = 20.0

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from moe_fragment.commands.init import write_starter
 from moe_fragment.schema import ConfigError, Section, load_yaml
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.model import check_model
+from moe_fragment.train.model_builder import check_model
 from tests.train.runs import ROOT
 
 STARTER = ROOT / "recipes" / "starter" / "recipe.yaml"

@@ -11,7 +11,7 @@ import yaml
 from moe_fragment.placement import Placement
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.shipped import shipped
-from tests.planning.placing.test_placing import HALVES, write
+from tests.planning.placement.test_placement import HALVES, write
 from tests.test_cli import main
 
 FLEET = {

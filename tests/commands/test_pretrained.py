@@ -16,10 +16,10 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from moe_fragment import cli
 from moe_fragment.commands.init import DEFAULT_MODEL
 from moe_fragment.data.tokenizer import load_tokenizer
-from moe_fragment.directory import checkpoint_path, saved_steps
+from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.needs import needs
+from moe_fragment.train.preflight.requirements import needs
 from tests.planning.test_command import FLEET
 
 TINY = {

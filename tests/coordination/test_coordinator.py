@@ -11,8 +11,8 @@ import pytest
 
 from moe_fragment.coordination import Coordinator, FleetError, Meeting, Member, fleet_trains
 from moe_fragment.coordination.coordinator import listen
-from moe_fragment.coordination.line import HEAD
-from moe_fragment.coordination.roll import Caller, Question, Roll, Visit
+from moe_fragment.coordination.membership_state import Caller, Question, Roll, Visit
+from moe_fragment.coordination.protocol import HEAD
 from tests.coordination.gateways import NAMES, at_once, member
 from tests.patience import patient
 

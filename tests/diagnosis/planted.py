@@ -155,7 +155,7 @@ def hold_a_push_back(run: Any, _blow: Blow) -> AbstractContextManager[Any]:
 
 def slow_the_disk(run: Any, blow: Blow) -> AbstractContextManager[Any]:
     """For reading, or for writing checkpoints."""
-    from moe_fragment.train import checkpoint
+    from moe_fragment.checkpoint import format as checkpoint
 
     if blow.seed % 4 < 2:
         return mock.patch.object(run.data, "sequences", _after(0.3, run.data.sequences))

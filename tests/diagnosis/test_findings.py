@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.diagnosis import diagnose
-from moe_fragment.diagnosis.show import print_diagnosis
+from moe_fragment.diagnosis.render import print_diagnosis
 from moe_fragment.observe import RunLogError, RunWriter
 from tests.damage import DAMAGES, damage
 from tests.diagnosis.written import NAMES, Change, during, event, written

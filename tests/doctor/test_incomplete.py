@@ -11,11 +11,12 @@ from typer.testing import CliRunner
 
 from moe_fragment.cli import app
 from moe_fragment.coordination import SECRET_FILE
-from moe_fragment.doctor import Finding, examine
+from moe_fragment.doctor import Finding
+from moe_fragment.doctor import runner as examine
 from moe_fragment.doctor.checks.coordinator import secret
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import error
 from moe_fragment.doctor.registry import Check
-from moe_fragment.doctor.subject import Subject
 from tests.doctor.bed import Bed
 from tests.train.runs import load
 

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from moe_fragment.coordination import Coordinator, coordinator
-from moe_fragment.directory import RunLock, checkpoint_path, write_manifest
-from moe_fragment.doctor import subject
+from moe_fragment.doctor import context as subject
 from moe_fragment.doctor.checks import files, limits
+from moe_fragment.run_directory import RunLock, checkpoint_path, write_manifest
 from tests.doctor.bed import Bed
 from tests.patience import patient
 from tests.train.runs import DEEPSPEED, ROOT, load
@@ -169,7 +169,7 @@ def running_already(bed: Bed) -> None:
     "`name`",
 )
 def checkpoint_of_another_run(bed: Bed) -> None:
-    from moe_fragment.train.model import configuration_of
+    from moe_fragment.train.model_builder import configuration_of
 
     model = configuration_of(load(bed.recipe)).to_dict()
     path = checkpoint_path(bed.home / "run" / "ada", 3)

@@ -25,13 +25,13 @@ from torch.utils.backend_registration import _DummyBackendModule, _setup_private
 from torch.utils.checkpoint import checkpoint
 
 from moe_fragment.codecs import staging
+from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.interface import ATTRIBUTE
-from moe_fragment.experts.parallel import ExpertParallel, ParallelPath
-from moe_fragment.experts.thrift import Thrift
+from moe_fragment.experts.token_dropping import Thrift
 from moe_fragment.fabric import OK, Fabric
-from moe_fragment.models.recompute import _contexts
-from moe_fragment.settings.rows import ROW_LEVELS
-from moe_fragment.sync import vector
+from moe_fragment.models.activation_checkpointing import _contexts
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+from moe_fragment.sync import rail_vector as vector
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun
 from tests.experts.test_cross_cluster import fragments
 from tests.fabric.pair import together

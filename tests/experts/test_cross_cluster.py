@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.experts.exchange import Exchange
+from moe_fragment.experts.all_to_all import Exchange
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.fabric import FAILED, OK, Fabric
+from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.fragment import fragment
-from moe_fragment.models.recompute import recompute_layers
 from moe_fragment.placement import Placement
-from moe_fragment.settings.rows import ROW_LEVELS, RowFormats, RowLevel
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats, RowLevel
 from tests.fabric.pair import NAMES, ends_of, fabrics, together
 from tests.fleet.models import LAYERS, VOCABULARY, build
 

@@ -1,11 +1,11 @@
-"""What `benchmarks.gpu` compares, with clusters that are threads on the CPU."""
+"""What `benchmarks.backends.gpu` compares, with clusters that are threads on the CPU."""
 
 from __future__ import annotations
 
 import pytest
 
+from benchmarks.backends.gpu import ROUNDING, SIZES, whole_and_fragments
 from benchmarks.fleet import Rank, Wiring
-from benchmarks.gpu import ROUNDING, SIZES, whole_and_fragments
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.threads import in_threads
 
@@ -14,7 +14,7 @@ from moe_fragment.fabric.threads import in_threads
 def test_fragments_are_told_from_something_else(wrong: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if wrong:  # rows that arrive are not computed
         monkeypatch.setattr(
-            "moe_fragment.experts.path.ExpertPath.token_combine",
+            "moe_fragment.experts.dispatcher.ExpertPath.token_combine",
             lambda path, exchange, sums: exchange.token_combine(0 * sums),
         )
     wiring = Wiring(sizes=(1, 1))

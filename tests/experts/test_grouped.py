@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.experts.deferred import Deferred
+from moe_fragment.experts.delayed_wgrad import Deferred
 from moe_fragment.experts.interface import experts
 from moe_fragment.models.fragment import expert_layers
 from tests.fleet.models import EXPERTS, HIDDEN, build

@@ -10,9 +10,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.experts.thrift import Thrift
+from moe_fragment.experts.token_dropping import Thrift
 from moe_fragment.fabric import OK, Fabric
-from moe_fragment.models.recompute import recompute_layers
+from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.router import routers
 from tests.experts.test_cross_cluster import LAYOUTS, fragments, loss_of, tokens_of
 from tests.fabric.pair import together

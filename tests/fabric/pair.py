@@ -12,11 +12,11 @@ from typing import Any
 import torch
 
 from moe_fragment.coordination import FleetError, Meeting
+from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.fabric import Fabric
 from moe_fragment.fabric.lanes import Lane, LaneLayout
 from moe_fragment.fabric.link import Link
-from moe_fragment.fabric.meter import ByteMeter
 from moe_fragment.fabric.rails import Rail
 from moe_fragment.fabric.wire import Frame
 from moe_fragment.topology import Topology

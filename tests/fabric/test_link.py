@@ -11,7 +11,7 @@ import torch
 
 from moe_fragment.fabric.link import Link, LinkError, move
 from moe_fragment.fabric.wire import Frame
-from moe_fragment.planning.streams import MOST, streams_between
+from moe_fragment.planning.cost_model.tcp_streams import MOST, streams_between
 from moe_fragment.topology import Topology
 from tests.patience import patient
 

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from moe_fragment.coordination import activity
-from moe_fragment.coordination.line import Message
-from moe_fragment.coordination.roll import Caller, Question, Roll, Visit
+from moe_fragment.coordination.membership_state import Caller, Question, Roll, Visit
+from moe_fragment.coordination.protocol import Message
 from moe_fragment.fabric import Fabric, link, nccl, threads
 from moe_fragment.fabric.wire import Frame
 from moe_fragment.settings.fabric import FabricConfig

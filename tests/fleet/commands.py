@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 import psutil
 
-from moe_fragment.train.world import free_port
+from moe_fragment.runtime.process_group import free_port
 from tests.patience import patient
 from tests.train.runs import ROOT
 from tests.warm import warm

@@ -29,9 +29,9 @@ def logits_before_and_after(rank: Rank, scenario: Scenario) -> tuple[torch.Tenso
 def train_in_fp64(rank: Rank, scenario: Scenario) -> tuple[list[float], list[Pieces]]:
     """Case: plain torch in double precision; losses, and this cluster's gradients, whole, by step."""
     from moe_fragment.models.fragment import fragment
+    from moe_fragment.models.loss import micro_batch_losses
     from moe_fragment.sync import CanonicalVector, GradientSync, RailVector, Run
     from moe_fragment.sync.canonical import interval
-    from moe_fragment.train.loss import micro_batch_losses
 
     fabric, place = rank.fabric, rank.place
     model = fragment(scenario.model_of(torch.float64), _placement(rank, scenario), fabric)
@@ -81,7 +81,7 @@ def train_in_fp64(rank: Rank, scenario: Scenario) -> tuple[list[float], list[Pie
 
 def reference_in_fp64(scenario: Scenario) -> tuple[list[float], list[Pieces]]:
     """The same in one process; gradients by parameter name."""
-    from tests.fleet.alone import gradients_of
+    from tests.fleet.single_process import gradients_of
 
     model = scenario.model_of(torch.float64)
     model.set_experts_implementation("batched_mm")

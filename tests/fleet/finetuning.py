@@ -11,7 +11,7 @@ def save_base(path, **config):
     """Write a bf16 Qwen2-MoE checkpoint with shared experts and tied embeddings."""
     from transformers import AutoModelForCausalLM
 
-    from benchmarks.families import small
+    from benchmarks.experts.families import small
     from moe_fragment.data.tokenizer import byte_tokenizer
 
     tokenizer = byte_tokenizer()

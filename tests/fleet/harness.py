@@ -119,7 +119,7 @@ class Fleet:
 
     def __init__(self, sizes: tuple[int, ...], stages: int = 1) -> None:
         from moe_fragment.fabric import Coordinator
-        from moe_fragment.train.world import free_port
+        from moe_fragment.runtime.process_group import free_port
 
         self.sizes = sizes
         self.places = [Place(sizes, c, r) for c, size in enumerate(sizes) for r in range(size)]
@@ -366,7 +366,7 @@ def _join(place: Place, coordinator: str, master_port: int, stages: int) -> Rank
     import torch
 
     from moe_fragment.fabric import FabricConfig, connect
-    from moe_fragment.train.world import init_cluster
+    from moe_fragment.runtime.process_group import init_cluster
 
     torch.set_num_threads(1)
     init_cluster("gloo")

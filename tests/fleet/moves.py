@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.fleet.alone import losses_alone
 from tests.fleet.harness import Fleets
-from tests.fleet.test_resume import assert_same_bits, cut, worst
+from tests.fleet.recovery.test_resume import assert_same_bits, cut, worst
+from tests.fleet.single_process import losses_alone
 from tests.train.runs import losses_of, recipe_for, state_of, train_to
 
 COMPARED, STEPS = 6, 8

@@ -14,9 +14,9 @@ from tests.fleet.harness import Place, Rank
 from tests.fleet.models import build, steer
 
 if TYPE_CHECKING:
-    from moe_fragment.train.cluster_engine import ClusterEngine
-    from moe_fragment.train.loss import Batch
-    from moe_fragment.train.step import Stepper
+    from moe_fragment.backends.deepspeed.engine import ClusterEngine
+    from moe_fragment.models.loss import Batch
+    from moe_fragment.runtime.optimizer_step import Stepper
 
 CONFIGS = Path(__file__).parents[2] / "ds_configs"
 LAYOUTS: dict[str, list[list[int]]] = {
@@ -80,7 +80,7 @@ class Scenario:
 
     def model_of(self, dtype: torch.dtype = torch.float32) -> Any:
         """The whole model at the start."""
-        from moe_fragment.models.recompute import recompute_layers
+        from moe_fragment.models.activation_checkpointing import recompute_layers
 
         model = build(self.model, dtype=dtype, **self.options)
         if self.steered == "starved":
@@ -113,7 +113,7 @@ class Scenario:
 
     def batch(self, step: int, place: Place, micro: int) -> Batch:
         """The micro-batch of a rank; made from its numbers alone."""
-        from moe_fragment.train.loss import IGNORED, Batch
+        from moe_fragment.models.loss import IGNORED, Batch
         from tests.fleet.models import SIGNPOST, VOCABULARY
 
         generator = torch.Generator().manual_seed(
@@ -171,9 +171,9 @@ class History:
 
 def engine_of(rank: Rank, scenario: Scenario, **deepspeed: Any) -> ClusterEngine:
     """A fresh fragmented model in its DeepSpeed engine on this rank."""
+    from moe_fragment.backends.deepspeed.builder import build_engine
     from moe_fragment.placement import Placement
-    from moe_fragment.settings.rows import ROW_LEVELS
-    from moe_fragment.train.engine import build_engine
+    from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
     model = scenario.model_of()
     layout = LAYOUTS[scenario.layout]
@@ -207,8 +207,8 @@ def engine_of(rank: Rank, scenario: Scenario, **deepspeed: Any) -> ClusterEngine
 
 def start(rank: Rank, scenario: Scenario) -> Stepper:
     """The same with its stepper."""
+    from moe_fragment.runtime.optimizer_step import Stepper
     from moe_fragment.sync import SyncConfig
-    from moe_fragment.train.step import Stepper
 
     return Stepper(
         engine_of(rank, scenario),
@@ -252,7 +252,7 @@ def digest(pieces: Pieces) -> str:
 
 def trunk_digest(rank: Rank, stepper: Stepper) -> str:
     """Hash of this cluster's copy of the trunk's master weights."""
-    from moe_fragment.train.zero import is_expert
+    from moe_fragment.backends.deepspeed.zero import is_expert
 
     pieces = canonical(rank, stepper, stepper.shards.masters())
     return digest({name: piece for name, piece in pieces.items() if not is_expert(name)})

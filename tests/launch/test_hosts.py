@@ -19,7 +19,7 @@ HERE = Cluster(name="bob", hosts=(Host(host="three", slots=2),), accelerator="h1
 
 def test_several_hosts_are_told_to_what_reaches_them() -> None:
     command = launcher_for(TWO, hosts_of(TWO, None))()
-    assert command[3] == "moe_fragment.launch.spread"
+    assert command[3] == "moe_fragment.launch.remote.multinode"
     assert Cluster.read(json.loads(command[4])) == TWO
 
 

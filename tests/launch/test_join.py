@@ -17,11 +17,12 @@ import pytest
 import yaml
 
 from moe_fragment.coordination import Coordinator
-from moe_fragment.directory import RunLock
-from moe_fragment.launch import LaunchError, recovery
+from moe_fragment.launch import LaunchError
 from moe_fragment.launch import join as joining
+from moe_fragment.launch import restart_policy as recovery
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import Launcher
+from moe_fragment.run_directory import RunLock
 from moe_fragment.schema import ConfigError
 from tests.launch.test_processes import keep_handlers
 from tests.patience import patient

@@ -13,9 +13,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from moe_fragment.launch.owner import is_alive
-from moe_fragment.launch.phases import PHASES, phase_of
+from moe_fragment.launch.parent_watch import is_alive
 from moe_fragment.launch.processes import Launcher, stop
+from moe_fragment.launch.startup_phases import PHASES, phase_of
 
 LAUNCHER = """
 import subprocess, sys

@@ -1,4 +1,4 @@
-"""What a replay launches, and what it refuses; `tests/fleet/test_diagnose.py` has it run."""
+"""What a replay launches, and what it refuses; `tests/fleet/train/test_diagnose.py` has it run."""
 
 from __future__ import annotations
 

@@ -4,7 +4,8 @@ import os
 
 import pytest
 
-from moe_fragment.launch import fleet, slurm
+from moe_fragment.launch import fleet
+from moe_fragment.launch.remote import slurm
 from moe_fragment.settings.epochs import DataRecord, file_bytes, step_settings, total_steps
 from tests.train.runs import load, recipe_for
 

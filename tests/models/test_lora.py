@@ -9,15 +9,15 @@ from pydantic import ValidationError
 from safetensors.torch import save_file
 from transformers import AutoModelForCausalLM
 
-from benchmarks.families import CLUSTERS, TOPOLOGY, small
+from benchmarks.experts.families import CLUSTERS, TOPOLOGY, small
 from moe_fragment import Topology, fragment, place_experts
+from moe_fragment.backends.deepspeed.materialize import fill
+from moe_fragment.backends.deepspeed.pipeline.layer_costs import measure_costs
 from moe_fragment.fabric.threads import in_threads
 from moe_fragment.models.trainable import has_trainable_routers, select_trainable
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
-from moe_fragment.train.filling import fill
-from moe_fragment.train.layer_costs import measure_costs
-from moe_fragment.train.model import experts_of, outline
+from moe_fragment.train.model_builder import experts_of, outline
 
 
 def select(model, **fields):

@@ -9,11 +9,11 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM
 
-from benchmarks.families import small
+from benchmarks.experts.families import small
 from moe_fragment.data.batch import EXAMPLE_START, NO_LOSS, PADDING, Batch
+from moe_fragment.models.loss import micro_batch_losses
 from moe_fragment.models.packing import PACKABLE, check_packing
 from moe_fragment.schema import ConfigError
-from moe_fragment.train.loss import micro_batch_losses
 
 EXAMPLES = torch.randint(0, 60, (26,), generator=torch.Generator().manual_seed(0)).split([5, 9, 4, 8])
 PACKED, UNPACKED = [[0, 1], [2, 3]], [[0], [1], [2], [3]]

@@ -12,7 +12,7 @@ from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.experts import IMPLEMENTATION
 from moe_fragment.models.fragment import fragment
 from moe_fragment.models.routing import route_text
-from moe_fragment.observe.routed import RoutedText, RoutingError
+from moe_fragment.observe.text_routing import RoutedText, RoutingError
 from moe_fragment.placement import place_experts
 from tests.fabric.pair import fabrics
 from tests.fleet.models import EXPERTS, LAYERS, build

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from benchmarks.families import small
+from benchmarks.experts.families import small
 from moe_fragment.models.fragment import expert_layers
 from moe_fragment.models.selection_bias import selection_biases
-from moe_fragment.train.model import outline
+from moe_fragment.train.model_builder import outline
 
 
 @pytest.mark.parametrize("family", ["ernie4_5_moe", "deepseek_v3"])

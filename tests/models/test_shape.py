@@ -11,8 +11,8 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from moe_fragment.models.shape import shape_of, shape_of_dict
-from moe_fragment.planning.ask import Question
-from moe_fragment.planning.parameters import count
+from moe_fragment.planning.cost_model.parameters import count
+from moe_fragment.planning.query import Question
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Topology
 

@@ -9,7 +9,7 @@ from tests.notebooks.lab import SLOW_TO_BEGIN, Lab
 pytestmark = pytest.mark.browser
 
 SLOW = """
-from moe_fragment.viz.drawing import Drawing
+from moe_fragment.viz.render.widget import Drawing
 Drawing._esm = f"await new Promise((done) => setTimeout(done, 3000)); {Drawing._esm}"
 def spec(title):
     return {"data": [{"y": [1, 2]}], "layout": {"height": 200, "xaxis": {}, "yaxis": {}}, "words": [title, ""]}

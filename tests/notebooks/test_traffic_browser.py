@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from moe_fragment.viz import palette
+from moe_fragment.viz.render import palette
 from tests.notebooks.lab import ROOT, Lab, Notebook
 from tests.patience import patient
 from tests.viz.recorded import Recorded

@@ -6,7 +6,7 @@ import pytest
 
 from moe_fragment.planning.architecture import to_transformers
 from moe_fragment.planning.catalogue import models
-from moe_fragment.planning.parameters import count
+from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.shape import from_transformers
 from moe_fragment.schema import ConfigError
 
@@ -18,7 +18,7 @@ def test_configuration_has_the_shape_it_was_made_of(name: str) -> None:
     """Transformers knows all its fields, and the planner counts as many parameters in it."""
     from moe_fragment.data.tokenizer import byte_tokenizer
     from moe_fragment.settings.recipe import ModelConfig
-    from moe_fragment.train.model import model_configuration
+    from moe_fragment.train.model_builder import model_configuration
 
     shape = models()[name].shape
     family, fields = to_transformers(shape)

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks import collectives
 from benchmarks.fleet import read_rows
+from benchmarks.planning import collectives
 
 
 @pytest.fixture(scope="module")

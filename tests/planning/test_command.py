@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from moe_fragment.planning.ask import Question
+from moe_fragment.planning.query import Question
 
 CLUSTER = {
     "accelerator": "h100",

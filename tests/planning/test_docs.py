@@ -12,12 +12,12 @@ import yaml
 
 from moe_fragment.cli import app
 from moe_fragment.planning import Job, check_file, plan
-from moe_fragment.planning.ask import stale
 from moe_fragment.planning.catalogue import accelerators, topology_links
-from moe_fragment.planning.search.penalty import DATA_PARALLEL, DILOCO
-from moe_fragment.planning.search.show import as_json, row_json
+from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
+from moe_fragment.planning.query import stale
+from moe_fragment.planning.search.loss_penalty import DATA_PARALLEL, DILOCO
+from moe_fragment.planning.search.render import as_json, row_json
 from moe_fragment.planning.sites import MATMUL_SHARE, SHEET_SHARE, fleet_of
-from moe_fragment.planning.wire import bits_per_parameter
 from moe_fragment.topology import Topology
 from tests.planning.search.fleets import fleet, job, site
 from tests.planning.test_command import FLEET, MODEL

@@ -1,4 +1,4 @@
-"""What `benchmarks.goodput` plays and asks: schedules, traces, predictions. No fleet trains here."""
+"""What `benchmarks.fault_tolerance.goodput` plays and asks: schedules, traces, predictions. No fleet trains here."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from benchmarks.fault_fleets import BATCH
-from benchmarks.goodput import by_chance, by_trace, settings
-from benchmarks.goodput_fleet import SAVE_EVERY, Away, counted
-from benchmarks.goodput_predicted import Asked, formula, simulated
+from benchmarks.fault_tolerance.fault_fleets import BATCH
+from benchmarks.fault_tolerance.goodput import by_chance, by_trace, settings
+from benchmarks.fault_tolerance.goodput_fleet import SAVE_EVERY, Away, counted
+from benchmarks.fault_tolerance.goodput_predicted import Asked, formula, simulated
 
 
 def trace(path: Path, *rows: tuple[float, int]) -> Path:

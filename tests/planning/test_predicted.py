@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from benchmarks import predicted
 from benchmarks.fleet import read_rows
-from benchmarks.predicted_runs import fragment_moe, held_experts, periods
-from benchmarks.predicted_settings import (
+from benchmarks.planning import predicted
+from benchmarks.planning.predicted_runs import fragment_moe, held_experts, periods
+from benchmarks.planning.predicted_settings import (
     BUCKETED,
     EXPERTS,
     MODELS,
@@ -29,8 +29,8 @@ from benchmarks.predicted_settings import (
 )
 from moe_fragment import planning
 from moe_fragment.placement import place_experts
-from moe_fragment.planning.parameters import count
-from moe_fragment.planning.wire import wire_bytes
+from moe_fragment.planning.cost_model.parameters import count
+from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
 
 MESSAGES = Messages(1e-3, 5e8)
 

@@ -10,7 +10,7 @@ import pytest
 
 from moe_fragment.fabric import emulation
 from moe_fragment.planning.catalogue import accelerators
-from moe_fragment.planning.network import lossy_rate, stream_rate
+from moe_fragment.planning.cost_model.network import lossy_rate, stream_rate
 from moe_fragment.planning.sites import MATMUL_SHARE, PRODUCT_SHARE, SHEET_SHARE, fleet_of
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Topology

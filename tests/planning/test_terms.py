@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.planning.pace import (
+from moe_fragment.planning.cost_model.throughput import (
     YEAR_S,
     bubble_fraction,
     flops_per_gpu,
@@ -15,7 +15,7 @@ from moe_fragment.planning.pace import (
     rent_usd,
     tokens_per_s,
 )
-from moe_fragment.planning.wire import bits_per_parameter, ratio_to_fp32, wire_bytes
+from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, ratio_to_fp32, wire_bytes
 
 
 @pytest.mark.parametrize(

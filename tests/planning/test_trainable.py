@@ -10,13 +10,13 @@ from transformers import AutoConfig
 
 from moe_fragment.models.shape import shape_of
 from moe_fragment.planning import Job, plan, predict
-from moe_fragment.planning.availability import arrival_s
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.compute import layer_times
-from moe_fragment.planning.local_collectives import local_collectives
-from moe_fragment.planning.memory import Memory, memory
-from moe_fragment.planning.parameters import count, count_trainable, training_flops_per_token
-from moe_fragment.planning.search.planned import planned
+from moe_fragment.planning.cost_model.availability import arrival_s
+from moe_fragment.planning.cost_model.compute import layer_times
+from moe_fragment.planning.cost_model.local_collectives import local_collectives
+from moe_fragment.planning.cost_model.memory import Memory, memory
+from moe_fragment.planning.cost_model.parameters import count, count_trainable, training_flops_per_token
+from moe_fragment.planning.search.result import planned
 from moe_fragment.planning.simulator.traffic import traffic_of
 from moe_fragment.settings.model import ModelConfig
 from tests.planning.search.fleets import fleet, site

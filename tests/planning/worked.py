@@ -10,18 +10,28 @@ from pathlib import Path as File
 from typing import Any
 
 from moe_fragment.planning import Job, Prediction, predict, simulate
-from moe_fragment.planning.all_reduce import hierarchical_time, ring_time, sync_time
-from moe_fragment.planning.availability import everyone_stops, others_go_on
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
-from moe_fragment.planning.compute import layer_times
-from moe_fragment.planning.contention import fair_shares, jitter_at_barrier
-from moe_fragment.planning.fleet import Fleet, Path, Site
-from moe_fragment.planning.local_collectives import local_collectives
-from moe_fragment.planning.memory import Memory, memory
-from moe_fragment.planning.network import gloo_send_time, lossy_rate, nccl_send_time, stream_rate
-from moe_fragment.planning.overlap import WIRE_BITS_PER_BIT, OverlapCase, outer_utilisation, utilisation
-from moe_fragment.planning.pace import (
+from moe_fragment.planning.cost_model.all_reduce import hierarchical_time, ring_time, sync_time
+from moe_fragment.planning.cost_model.availability import everyone_stops, others_go_on
+from moe_fragment.planning.cost_model.compute import layer_times
+from moe_fragment.planning.cost_model.contention import fair_shares, jitter_at_barrier
+from moe_fragment.planning.cost_model.local_collectives import local_collectives
+from moe_fragment.planning.cost_model.memory import Memory, memory
+from moe_fragment.planning.cost_model.network import gloo_send_time, lossy_rate, nccl_send_time, stream_rate
+from moe_fragment.planning.cost_model.network_efficiency import across_rate, node_rate, site_rate
+from moe_fragment.planning.cost_model.overlap import (
+    WIRE_BITS_PER_BIT,
+    OverlapCase,
+    outer_utilisation,
+    utilisation,
+)
+from moe_fragment.planning.cost_model.parameters import (
+    attention_flops_per_token,
+    count,
+    training_flops_per_token,
+)
+from moe_fragment.planning.cost_model.throughput import (
     YEAR_S,
     bubble_fraction,
     flops_per_gpu,
@@ -30,11 +40,10 @@ from moe_fragment.planning.pace import (
     rent_usd,
     tokens_per_s,
 )
-from moe_fragment.planning.parameters import attention_flops_per_token, count, training_flops_per_token
-from moe_fragment.planning.search.penalty import EVERY_EXPONENT, FITTED_EVERY, Penalty, replicas_penalty
-from moe_fragment.planning.search.planned import planned
-from moe_fragment.planning.tiers import across_rate, node_rate, site_rate
-from moe_fragment.planning.wire import wire_bytes
+from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
+from moe_fragment.planning.fleet import Fleet, Path, Site
+from moe_fragment.planning.search.loss_penalty import EVERY_EXPONENT, FITTED_EVERY, Penalty, replicas_penalty
+from moe_fragment.planning.search.result import planned
 
 GBPS = 1e9 / 8
 MIXTRAL = models()["Mixtral-8x7B"].shape

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from moe_fragment import RunLog
-from moe_fragment.train.export import open_checkpoints
+from moe_fragment.export import open_checkpoints
 from tests.fleet.commands import Command, nobody_outlives
 from tests.notebooks.execute import HOME, execute, page
 from tests.train.runs import ROOT

@@ -13,14 +13,14 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
 from moe_fragment.data.mixture import ClusterData
-from moe_fragment.directory import MANIFEST, checkpoint_path
+from moe_fragment.export import export
 from moe_fragment.observe import RunLog, RunLogError
 from moe_fragment.observe.report import report
 from moe_fragment.placement import Placement, PlacementError
+from moe_fragment.run_directory import MANIFEST, checkpoint_path
 from moe_fragment.sweep import Sweep, build_table
-from moe_fragment.train.checkpoint import Checkpoint, CheckpointError
-from moe_fragment.train.export import export
 from moe_fragment.viz import CompareView, CompressionView, LiveView, TrafficView, write_page
 from tests.fleet.commands import Command
 

@@ -9,8 +9,8 @@ import pytest
 
 from moe_fragment.codecs import parse_codec
 from moe_fragment.codecs.stage import STAGES as ENCODERS
+from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, described
 from moe_fragment.planning.search.strategies import PUBLISHED, TRIED
-from moe_fragment.planning.wire import bits_per_parameter, described
 from moe_fragment.settings.codec_stages import STAGES, BlockScaledOptions, FloatOptions
 from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.strategies import PRESETS, STRATEGIES, StrategyName

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import yaml
 
-from moe_fragment.directory import checkpoint_path, write_manifest
+from moe_fragment.checkpoint.format import Manifest
 from moe_fragment.observe import RunWriter
 from moe_fragment.placement import place_experts
+from moe_fragment.run_directory import checkpoint_path, write_manifest
 from moe_fragment.sweep import Job, Sweep
-from moe_fragment.train.checkpoint import Manifest
 from tests.train.runs import recipe_for
 
 TRUNK, EXPERT = 1000, 100

@@ -10,9 +10,9 @@ import pandas as pd
 import pytest
 from rich.console import Console
 
-from moe_fragment.observe.paired import Paired, paired
+from moe_fragment.observe.paired_comparison import Paired, paired
 from moe_fragment.sweep import build_table, print_table
-from moe_fragment.sweep.show import as_json
+from moe_fragment.sweep.render import as_json
 from tests.sweep.sweeps import load, pretend
 
 DOCS = Path(__file__).parents[2] / "docs"

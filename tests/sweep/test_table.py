@@ -11,8 +11,8 @@ import pytest
 from rich.console import Console
 
 from moe_fragment.sweep import Sweep, build_table, print_table
+from moe_fragment.sweep.render import as_json
 from moe_fragment.sweep.run import FAILED
-from moe_fragment.sweep.show import as_json
 from moe_fragment.sweep.table import CURVES_FILE, MERGES_FILE, TABLE_FILE
 from tests.sweep.sweeps import TRUNK, load, pretend
 

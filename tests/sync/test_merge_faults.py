@@ -12,7 +12,7 @@ import torch
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.wire import Frame, kind_name
 from moe_fragment.sync import Guard, OuterSGD, ParameterSync, Rounds
-from moe_fragment.sync.guard import Divergence
+from moe_fragment.sync.divergence_guard import Divergence
 from tests.fabric.pair import ends_of, fabrics, together
 from tests.sync.copies import AVERAGE, SIZES, Copy, read_piece, stored, swallow_trunk, synced
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from moe_fragment.topology import Cluster, Host, Link, Topology, TopologyError
-from moe_fragment.topology.start import Slurm, Start
+from moe_fragment.topology.remote_launch import Slurm, Start
 
 
 def _data() -> dict[str, Any]:

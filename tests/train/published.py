@@ -14,16 +14,16 @@ from huggingface_hub import constants
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
-from benchmarks.families import small
+from benchmarks.experts.families import small
+from moe_fragment.backends.deepspeed.materialize import AdaptedWeights, fill
+from moe_fragment.checkpoint.format import Manifest, save
+from moe_fragment.checkpoint.snapshot import saved_buffers
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.placement import Placement
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.base_model import open_base, record_base
-from moe_fragment.train.checkpoint import Manifest, save
-from moe_fragment.train.filling import AdaptedWeights, fill
-from moe_fragment.train.model import draft_model
-from moe_fragment.train.snapshot import saved_buffers
+from moe_fragment.train.model_builder import draft_model
 from tests.train.runs import load, recipe_for
 
 TOKENS = torch.arange(3, 27).view(1, -1)

@@ -136,10 +136,10 @@ _lives = itertools.count()
 @contextlib.contextmanager
 def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
     """A `ClusterRun` on the test fleet's fabric, which it neither joins nor leaves."""
-    from moe_fragment.train import run as running
-    from moe_fragment.train.peers import Peer
-    from moe_fragment.train.runs import begin_run
-    from moe_fragment.train.world import World
+    from moe_fragment.fault_tolerance.watchdog import Peer
+    from moe_fragment.runtime import manager as running
+    from moe_fragment.runtime.process_group import World
+    from moe_fragment.train.trainer import begin_run
 
     fabric, number = rank.fabric, next(_lives)
     gather = fabric.gather
@@ -237,8 +237,8 @@ def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
 
     Rank 0 notices it at the tokenizer.
     """
+    from moe_fragment.checkpoint import format as checkpoint
     from moe_fragment.data.tokenizer import PreTrainedTokenizerFast
-    from moe_fragment.train import checkpoint
 
     write, written = checkpoint.TensorFile, list[Path]()
 
@@ -261,7 +261,7 @@ def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
 
 def heal_on_a_full_disk(rank: Rank, recipe: dict[str, Any]) -> str:
     """Case: the last cluster is to receive a checkpoint, and its disk is full."""
-    from moe_fragment.train import heal
+    from moe_fragment.fault_tolerance import peer_restore as heal
 
     def no_space(*_: Any) -> None:
         raise OSError(28, "No space left on device")
@@ -272,7 +272,7 @@ def heal_on_a_full_disk(rank: Rank, recipe: dict[str, Any]) -> str:
 
 def moved_halfway(rank: Rank, recipe: dict[str, Any]) -> str:
     """Case: experts move, and the last cluster dies just before its new checkpoint takes the place of the old one."""
-    from moe_fragment.train import heal
+    from moe_fragment.fault_tolerance import peer_restore as heal
 
     def die(*_: Any) -> None:
         raise OSError(5, "Input/output error")
@@ -285,8 +285,8 @@ def moved_halfway(rank: Rank, recipe: dict[str, Any]) -> str:
 
 def restore_weights(rank: Rank, recipe: dict[str, Any]) -> tuple[list[str], bool, int]:
     """Case: kinds of tensors read, whether the weights came back, and how much optimizer state there is."""
-    from moe_fragment.train.checkpoint import Checkpoint, checkpoint_path
-    from moe_fragment.train.state import restore
+    from moe_fragment.checkpoint.canonical_state import restore
+    from moe_fragment.checkpoint.format import Checkpoint, checkpoint_path
 
     kinds: set[str] = set()
     with run_on(rank, recipe) as run:
@@ -394,9 +394,9 @@ def state_of(home: Path, recipe: dict[str, Any], step: int) -> dict[str, torch.T
     Weights and moments by canonical name (the trunk once per cluster), the sync's state, router biases, random states,
     step counts and the data position.
     """
+    from moe_fragment.checkpoint.canonical_state import KINDS
+    from moe_fragment.checkpoint.format import Checkpoint, checkpoint_path
     from moe_fragment.sync.state import FEEDBACK, IN_FLIGHT, LOST, OUTER, VELOCITY
-    from moe_fragment.train.checkpoint import Checkpoint, checkpoint_path
-    from moe_fragment.train.state import KINDS
 
     found: dict[str, torch.Tensor] = {}
     for cluster in recipe["train"]["shares"]:

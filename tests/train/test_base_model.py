@@ -10,12 +10,12 @@ import torch
 from huggingface_hub import metadata_load
 from peft import PeftConfig
 
-from moe_fragment.directory import checkpoint_path, read_manifest, write_manifest
+from moe_fragment.export import export
+from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.run_directory import checkpoint_path, read_manifest, write_manifest
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.base_model import open_base
-from moe_fragment.train.export import export
-from moe_fragment.train.model import check_model
-from moe_fragment.train.pretrained import Pretrained
+from moe_fragment.train.model_builder import check_model
 from tests.train.published import (
     edit_config,
     edit_tensors,

@@ -10,9 +10,9 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
+from moe_fragment.models.loss import IGNORED, Batch
+from moe_fragment.runtime.rank import Place
 from moe_fragment.settings.recipe import Recipe, split_batch
-from moe_fragment.train.loss import IGNORED, Batch
-from moe_fragment.train.place import Place
 from tests.train.runs import recipe_for
 
 FILLER = 7

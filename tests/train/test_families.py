@@ -1,6 +1,6 @@
 """Model types of transformers that differ from each other: spread over clusters like any, or refused with a sentence.
 
-`python -m benchmarks.families` tries them all.
+`python -m benchmarks.experts.families` tries them all.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ import re
 
 import pytest
 
-from benchmarks.families import compare, in_stages, small
+from benchmarks.experts.families import compare, in_stages, small
 from moe_fragment.schema import ConfigError
-from moe_fragment.train.model import outline
+from moe_fragment.train.model_builder import outline
 
 # torchft's, inside its own threads.
 pytestmark = pytest.mark.filterwarnings("ignore:The 'warn' method is deprecated")

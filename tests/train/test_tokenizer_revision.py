@@ -3,8 +3,8 @@
 import pytest
 
 from moe_fragment.data.tokenizer import byte_tokenizer
-from moe_fragment.train.fleet_data import open_data
-from moe_fragment.train.model import check_model
+from moe_fragment.train.data_agreement import open_data
+from moe_fragment.train.model_builder import check_model
 from tests.train.published import finetune, finetune_recipe, offline_hub, publish
 from tests.train.runs import load
 

@@ -10,11 +10,12 @@ import numpy as np
 import pytest
 
 from moe_fragment.observe import RunLog
-from moe_fragment.viz import CompareView, LiveView, TrafficView, palette, write_page
-from moe_fragment.viz.frames import Crossed, history
-from moe_fragment.viz.interactive import spec
-from moe_fragment.viz.pace import now
-from moe_fragment.viz.progress import Followed
+from moe_fragment.viz import CompareView, LiveView, TrafficView, write_page
+from moe_fragment.viz.data.progress import Followed
+from moe_fragment.viz.data.throughput import now
+from moe_fragment.viz.data.traffic import Crossed, history
+from moe_fragment.viz.render import palette
+from moe_fragment.viz.render.interactive import spec
 from tests.viz.recorded import Recorded
 
 Record = Callable[..., Recorded]

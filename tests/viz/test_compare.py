@@ -12,8 +12,8 @@ import pytest
 
 from moe_fragment.observe import RunLog
 from moe_fragment.viz import CompareView, ViewError
-from moe_fragment.viz.frames_compare import AXES, Compared, differences
-from moe_fragment.viz.progress import Followed
+from moe_fragment.viz.data.comparison import AXES, Compared, differences
+from moe_fragment.viz.data.progress import Followed
 from tests.viz.recorded import Recorded
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from moe_fragment.observe import RunLog
 from moe_fragment.viz import Run, TrafficView
-from moe_fragment.viz.frames import Crossed, history
+from moe_fragment.viz.data.traffic import Crossed, history
 from moe_fragment.viz.views import traffic
 from tests.viz.recorded import Recorded
 

@@ -13,7 +13,7 @@ from moe_fragment.diagnosis.evidence import Evidence
 from moe_fragment.observe import RunLog
 from moe_fragment.viz import DiagnosisView, ViewError
 from moe_fragment.viz.figures import diagnosis as figures
-from moe_fragment.viz.interactive import spec
+from moe_fragment.viz.render.interactive import spec
 from tests.diagnosis.test_findings import CASES
 from tests.diagnosis.written import during, event, written
 

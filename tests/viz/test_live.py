@@ -13,8 +13,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from moe_fragment.viz import LiveView, palette
+from moe_fragment.viz import LiveView
 from moe_fragment.viz.charts import Bars, Lines, TableChart
+from moe_fragment.viz.render import palette
 from tests.patience import patient
 from tests.viz.recorded import Recorded
 

@@ -12,7 +12,7 @@ import yaml
 
 from moe_fragment import Recipe
 from moe_fragment.planning import fleet_of, plan
-from moe_fragment.train.model import check_model
+from moe_fragment.train.model_builder import check_model
 from moe_fragment.viz import PlanView, ViewError
 from moe_fragment.viz.charts import Bars, Heatmap, Lines, TableChart, Timeline
 from tests.patience import patient

@@ -7,14 +7,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from moe_fragment.observe.routed import RoutedText, RoutingError
+from moe_fragment.observe.text_routing import RoutedText, RoutingError
 from moe_fragment.placement import Placement, place_experts
 from moe_fragment.viz import SentenceView, ViewError
 from moe_fragment.viz.charts import Tiles
+from moe_fragment.viz.data.token_routes import journeys
 from moe_fragment.viz.figures.sentence import WIDTH, chosen_experts, visits
-from moe_fragment.viz.interactive import spec
-from moe_fragment.viz.journeys import journeys
-from moe_fragment.viz.static import picture
+from moe_fragment.viz.render.interactive import spec
+from moe_fragment.viz.render.static import picture
 from tests.viz.recorded import Recorded
 
 CLUSTERS = ("ada", "bob", "cyd")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from moe_fragment.viz import palette
 from moe_fragment.viz.charts import Axis, Heatmap, TableChart
-from moe_fragment.viz.interactive import spec
-from moe_fragment.viz.static import picture
+from moe_fragment.viz.render import palette
+from moe_fragment.viz.render.interactive import spec
+from moe_fragment.viz.render.static import picture
 
 TABLE = TableChart(
     title="Plans",

@@ -10,12 +10,14 @@ import numpy as np
 import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
-from moe_fragment.viz import TrafficView, ViewError, frames, palette
+from moe_fragment.viz import TrafficView, ViewError
 from moe_fragment.viz.charts import Flow, Map
+from moe_fragment.viz.data import traffic as frames
+from moe_fragment.viz.data.traffic import History
 from moe_fragment.viz.figures import traffic as figures
-from moe_fragment.viz.frames import History
+from moe_fragment.viz.figures.run_traffic import traffic_charts
+from moe_fragment.viz.render import palette
 from moe_fragment.viz.run import Run
-from moe_fragment.viz.traffic import traffic_charts
 from tests.viz.uneven import record_uneven
 
 NAMES = ("ada", "bob", "cyd")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.viz import TravelView, ViewError
-from moe_fragment.viz.interactive import spec
+from moe_fragment.viz.render.interactive import spec
 
 TABLE = """run,seed,experts.rows,experts.link_bytes,status,bytes_per_token,eval_loss
 free,0,exact,,complete,1000,2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 
-from moe_fragment.heavy import heavy_imports
+from moe_fragment.import_speedup import heavy_imports
 
 MODULES = (
     "torch._dynamo",
@@ -14,7 +14,7 @@ MODULES = (
     "peft",
     "pytest",
     "moe_fragment.train.main",
-    "moe_fragment.train.runs",
+    "moe_fragment.train.trainer",
 )
 
 with heavy_imports():

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.heavy import heavy_imports
+from moe_fragment.import_speedup import heavy_imports
 
 PRELOAD = ("moe_fragment.viz", "tests.warm.preload")
 _NETWORK = 0x40000000

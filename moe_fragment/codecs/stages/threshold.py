@@ -9,8 +9,8 @@ import torch
 
 from moe_fragment.codecs.bits import code_dtype, pack, unpack
 from moe_fragment.codecs.blocks import absmax, by_block, inverse
-from moe_fragment.codecs.coordinates import checked
 from moe_fragment.codecs.scratch import Scratch
+from moe_fragment.codecs.sparse_indices import checked
 from moe_fragment.codecs.stage import Sparsifier, stage
 from moe_fragment.settings.codec_stages import ThresholdOptions, block_count, packed_bytes
 

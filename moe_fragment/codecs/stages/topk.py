@@ -6,8 +6,8 @@ import torch
 
 from moe_fragment.codecs.bits import code_dtype, pack, unpack
 from moe_fragment.codecs.blocks import by_block
-from moe_fragment.codecs.coordinates import checked
 from moe_fragment.codecs.scratch import Scratch
+from moe_fragment.codecs.sparse_indices import checked
 from moe_fragment.codecs.stage import Sparsifier, stage
 from moe_fragment.settings.codec_stages import TopKOptions
 

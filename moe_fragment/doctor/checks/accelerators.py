@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import Finding, error, warning
 from moe_fragment.doctor.gpus import VISIBLE, Gpu
 from moe_fragment.doctor.registry import check
-from moe_fragment.doctor.subject import Subject
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.units import format_size
 

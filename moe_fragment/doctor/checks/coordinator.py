@@ -10,10 +10,10 @@ from pathlib import Path
 
 from moe_fragment.coordination import SECRET, SECRET_FILE, FleetError, StrangerError, ask, fleet_secret
 from moe_fragment.doctor.checks.network import listener
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import Finding, error, unknown, warning
 from moe_fragment.doctor.machine import is_own, resolve, split_address
 from moe_fragment.doctor.registry import check
-from moe_fragment.doctor.subject import Subject
 from moe_fragment.units import format_duration
 
 _ANSWER_S = 4.0

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
-from moe_fragment.directory import saved_steps
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import Finding, error, unknown, warning
 from moe_fragment.doctor.registry import check
-from moe_fragment.doctor.subject import Subject
+from moe_fragment.run_directory import saved_steps
 from moe_fragment.units import format_size
 
 _LOOKED_AT, _HURRIED = 1000, 50

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import psutil
 
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import Finding, error, warning
 from moe_fragment.doctor.registry import check
-from moe_fragment.doctor.subject import Subject
 from moe_fragment.units import format_size
 
 SHARED = Path("/dev/shm")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown
 from moe_fragment.doctor.registry import check
-from moe_fragment.doctor.subject import Subject
 
 _CURES = {
     "data.domains": "correct the data, or that field of the recipe",

@@ -10,11 +10,11 @@ from typing import Literal
 import psutil
 
 from moe_fragment.coordination.network import address_in
-from moe_fragment.doctor.beside import at_once
+from moe_fragment.doctor.background import at_once
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import Finding, error, warning
 from moe_fragment.doctor.machine import is_own, resolve
 from moe_fragment.doctor.registry import check
-from moe_fragment.doctor.subject import Subject
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster
 

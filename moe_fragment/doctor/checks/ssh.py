@@ -7,10 +7,10 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 
-from moe_fragment.doctor.beside import at_once
+from moe_fragment.doctor.background import at_once
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import Finding, error
 from moe_fragment.doctor.registry import check
-from moe_fragment.doctor.subject import Subject
 
 _CONNECT_S = 4
 _CURES = {

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator
 from importlib import metadata
 
+from moe_fragment.doctor.context import Subject
 from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown, warning
 from moe_fragment.doctor.registry import check
-from moe_fragment.doctor.subject import Subject
 
 _WATCHED = ("torch", "deepspeed", "transformers", "datasets", "safetensors", "tokenizers")
 """Whose insides ranks use, or whose files they read."""

@@ -15,9 +15,11 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from moe_fragment.planning import all_reduce, network, overlap, pace, wire
 from moe_fragment.planning.catalogue.models import Shape
-from moe_fragment.planning.parameters import count
+from moe_fragment.planning.cost_model import all_reduce, network, overlap
+from moe_fragment.planning.cost_model import throughput as pace
+from moe_fragment.planning.cost_model import wire_bytes as wire
+from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.schema import Count, FieldError, NonNegative, Positive, Section
 
 GBPS = 1e9 / 8

@@ -7,11 +7,11 @@ from typing import Any
 
 from pydantic import model_validator
 
-from moe_fragment.planning import pace
 from moe_fragment.planning.catalogue import Accelerator, accelerators, find_accelerator
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.planning.check.kinds import Inputs, Predictions
-from moe_fragment.planning.parameters import training_flops_per_token
+from moe_fragment.planning.cost_model import throughput as pace
+from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.schema import Count, FieldError, NonNegative, Positive, Share, Whole
 
 

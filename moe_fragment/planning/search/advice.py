@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from moe_fragment.planning.availability import ends
+from moe_fragment.planning.cost_model.availability import ends
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.planned import Planned
+from moe_fragment.planning.search.result import Planned
 from moe_fragment.units import format_duration, format_rate, format_size
 
 _WAITS = {

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.compute import layer_times
+from moe_fragment.planning.cost_model.compute import layer_times
+from moe_fragment.planning.cost_model.local_collectives import local_collectives
+from moe_fragment.planning.cost_model.memory import USABLE_SHARE, Memory, memory
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import (
@@ -24,8 +26,6 @@ from moe_fragment.planning.layout import (
     stages,
     unlike,
 )
-from moe_fragment.planning.local_collectives import local_collectives
-from moe_fragment.planning.memory import USABLE_SHARE, Memory, memory
 
 MOST_MICRO_BATCHES = 1024
 

@@ -10,15 +10,15 @@ from itertools import accumulate, combinations_with_replacement
 
 import numpy as np
 
-from moe_fragment.planning import chain
+from moe_fragment.planning import pipeline_partition as chain
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.dispatch_traffic import at_rest
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.composes import GRADIENT
+from moe_fragment.planning.simulator.compatibility import GRADIENT
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.sync import payloads, work_s
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
-from moe_fragment.planning.trips import at_rest
 
 
 class Screen:

@@ -7,21 +7,21 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
-from moe_fragment.planning.availability import availability
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.compute import token_s
+from moe_fragment.planning.cost_model.availability import availability
+from moe_fragment.planning.cost_model.compute import token_s
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import stage_ranks
-from moe_fragment.planning.search.chains import best_chain
 from moe_fragment.planning.search.layouts import Layouts, family
-from moe_fragment.planning.search.penalty import penalty
-from moe_fragment.planning.search.planned import Planned, planned
+from moe_fragment.planning.search.loss_penalty import penalty
+from moe_fragment.planning.search.pipelines import best_chain
+from moe_fragment.planning.search.result import Planned, planned
 from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.search.shares import line, split
 from moe_fragment.planning.search.variants import REPLICATED, exchanges, strategies
 from moe_fragment.planning.simulator import predict
-from moe_fragment.planning.simulator.composes import can_sum_early
+from moe_fragment.planning.simulator.compatibility import can_sum_early
 from moe_fragment.settings.strategies import ALL_REDUCE
 
 WHOLE = 4

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.wire_bytes import described
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.strategies import TRIED
-from moe_fragment.planning.wire import described
 from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import STRATEGIES
 

@@ -4,7 +4,7 @@ Clocks are vectors over clusters, because ranks of a cluster go alike and cluste
 an exchange of all clusters. Thousands of accelerators cost no more than eight.
 """
 
+from moe_fragment.planning.simulator.failures import Absence, SimulatedRounds, replay, simulate
 from moe_fragment.planning.simulator.predict import Prediction, predict
-from moe_fragment.planning.simulator.rounds import Absence, SimulatedRounds, replay, simulate
 
 __all__ = ["Absence", "Prediction", "SimulatedRounds", "predict", "replay", "simulate"]

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from moe_fragment.planning.contention import fair_shares, jitter_at_barrier
+from moe_fragment.planning.cost_model.contention import fair_shares, jitter_at_barrier
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.simulator.trace import Trace
 

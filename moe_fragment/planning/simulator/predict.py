@@ -9,13 +9,13 @@ from dataclasses import dataclass
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.dispatch_traffic import at_rest
+from moe_fragment.planning.cost_model.memory import Memory
+from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.memory import Memory
-from moe_fragment.planning.parameters import training_flops_per_token
-from moe_fragment.planning.simulator.composes import ASYNCHRONOUS, PARAMETER
+from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, PARAMETER
 from moe_fragment.planning.simulator.step import Simulator, StepState
-from moe_fragment.planning.trips import at_rest
 from moe_fragment.settings.strategies import STRATEGIES
 
 MOST_ROUNDS = 8

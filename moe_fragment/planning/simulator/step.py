@@ -9,15 +9,15 @@ import numpy as np
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.ahead import InOrder, paired
-from moe_fragment.planning.simulator.chain import Chain
-from moe_fragment.planning.simulator.composes import ASYNCHRONOUS, GRADIENT, PARAMETER
-from moe_fragment.planning.simulator.deferred import PutOff, without_weights
-from moe_fragment.planning.simulator.early import lead_s, rest_s
+from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT, PARAMETER
+from moe_fragment.planning.simulator.delayed_wgrad import PutOff, without_weights
 from moe_fragment.planning.simulator.fast import Fast
+from moe_fragment.planning.simulator.forward_backward_overlap import InOrder, paired
 from moe_fragment.planning.simulator.links import Links, Messages, ticks
+from moe_fragment.planning.simulator.overlapped_reduce import lead_s, rest_s
 from moe_fragment.planning.simulator.passes import passes
-from moe_fragment.planning.simulator.plain import Plain
+from moe_fragment.planning.simulator.pipeline import Chain
+from moe_fragment.planning.simulator.reference import Plain
 from moe_fragment.planning.simulator.sync import departures, payloads, pushed, work_s
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of

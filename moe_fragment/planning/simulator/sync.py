@@ -7,9 +7,9 @@ from collections import Counter
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.wire_bytes import FP32_BITS, bits_per_parameter
 from moe_fragment.planning.fleet import Fleet
-from moe_fragment.planning.simulator.composes import ASYNCHRONOUS, GRADIENT
-from moe_fragment.planning.wire import FP32_BITS, bits_per_parameter
+from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT
 from moe_fragment.settings.strategies import STRATEGIES
 
 PUSH_BYTES, ANSWER_BYTES = 40, 8
@@ -18,7 +18,7 @@ PUSH_BYTES, ANSWER_BYTES = 40, 8
 SUM_S, ROUND_S = 6e-9, 19e-9
 """Host seconds per parameter on a gateway, one thread: of a gradient's exact sum (collected, measured, written back),
 and of a round (pseudo-gradient, norms, outer step, merge). Fitted on 8.4 million parameters of two processes without
-links; `benchmarks.predicted` checks them."""
+links; `benchmarks.planning.predicted` checks them."""
 ENCODE_S, DECODE_S = 7e-9, 3e-9
 """Seconds on top of it per parameter that is encoded, its loss measured, and per contribution that is decoded; the
 same."""

@@ -11,10 +11,10 @@ import numpy as np
 
 from moe_fragment.units import format_duration, format_size
 from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, TableChart
+from moe_fragment.viz.data.comparison import Compared, differences
+from moe_fragment.viz.data.sweep import SeededRun
 from moe_fragment.viz.figures.progress import LOSS, TIMES, room
-from moe_fragment.viz.frames_compare import Compared, differences
-from moe_fragment.viz.frames_sweep import SeededRun
-from moe_fragment.viz.palette import PARTS
+from moe_fragment.viz.render.palette import PARTS
 
 _DIFFERENCES = 14
 """Most rows of the table of differences."""

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from moe_fragment.units import format_size
-from moe_fragment.viz import palette
 from moe_fragment.viz.charts import Axis, Line, Lines
+from moe_fragment.viz.data.sweep import SeededRun
 from moe_fragment.viz.figures.comparison import links
-from moe_fragment.viz.frames_sweep import SeededRun
+from moe_fragment.viz.render import palette
 
 LOSS = "held-out loss (nats per token)"
 _MERGED = {

@@ -8,11 +8,11 @@ import pandas as pd
 
 from moe_fragment.diagnosis import Finding
 from moe_fragment.diagnosis.anomalies import loads, starved
+from moe_fragment.diagnosis.detectors import recomputations
 from moe_fragment.diagnosis.evidence import Evidence, span
-from moe_fragment.diagnosis.show import headline, lines
-from moe_fragment.diagnosis.suspects import recomputations
-from moe_fragment.viz import palette
+from moe_fragment.diagnosis.render import headline, lines
 from moe_fragment.viz.charts import Axis, Line, Lines, Span, TableChart, floats
+from moe_fragment.viz.render import palette
 
 _MOST_POINTS, _MOST_LINES = 2000, 6
 _SCALARS = {

@@ -6,10 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from moe_fragment.planning.methods import METHODS, utilisation
-from moe_fragment.planning.search.planned import MODES, Planned
+from moe_fragment.planning.method_comparison import METHODS, utilisation
+from moe_fragment.planning.search.result import MODES, Planned
 from moe_fragment.units import format_duration, format_rate, format_size
-from moe_fragment.viz import palette
 from moe_fragment.viz.charts import (
     Axis,
     Bars,
@@ -21,7 +20,8 @@ from moe_fragment.viz.charts import (
     TableChart,
     Timeline,
 )
-from moe_fragment.viz.frames_planning import RATES, TARGETS, Methods
+from moe_fragment.viz.data.planning import RATES, TARGETS, Methods
+from moe_fragment.viz.render import palette
 
 COLOURS = dict(
     zip(

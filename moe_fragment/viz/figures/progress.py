@@ -13,9 +13,9 @@ import pandas as pd
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED, SYNC_FAILED, SYNC_POISONED, SYNC_REFUSED
 from moe_fragment.observe.tables import links_made
 from moe_fragment.units import format_duration, format_size
-from moe_fragment.viz import palette
 from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, Mark, Span, TableChart
-from moe_fragment.viz.progress import Progress, evaluated, ratio
+from moe_fragment.viz.data.progress import Progress, evaluated, ratio
+from moe_fragment.viz.render import palette
 
 LOSS = "loss (nats per token)"
 _ROUTINE = ("checkpoint", "evaluation", "stages")

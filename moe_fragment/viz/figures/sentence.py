@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from moe_fragment.observe.routed import RoutedText
-from moe_fragment.viz import palette
+from moe_fragment.observe.text_routing import RoutedText
 from moe_fragment.viz.charts import Axis, Floats, Tiles
-from moe_fragment.viz.journeys import Journeys
+from moe_fragment.viz.data.token_routes import Journeys
+from moe_fragment.viz.render import palette
 
 WIDTH = 40
 """Tokens that a chart shows at once."""

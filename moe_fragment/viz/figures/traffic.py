@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 
 from moe_fragment.units import format_rate, format_size
-from moe_fragment.viz import palette
 from moe_fragment.viz.charts import (
     Axis,
     Bars,
@@ -25,8 +24,9 @@ from moe_fragment.viz.charts import (
     Mark,
     ceiling,
 )
-from moe_fragment.viz.frames import History
-from moe_fragment.viz.geometry import circle
+from moe_fragment.viz.data.traffic import History
+from moe_fragment.viz.render import palette
+from moe_fragment.viz.render.geometry import circle
 
 _CURVES = 6
 """Links that have a curve of their own, as many as there are colours; the others share one."""

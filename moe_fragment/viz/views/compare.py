@@ -9,13 +9,13 @@ from typing import Any
 import ipywidgets as widgets
 
 from moe_fragment.observe import RunLogError
-from moe_fragment.viz import palette
 from moe_fragment.viz.charts import Chart
+from moe_fragment.viz.data.comparison import Compared
+from moe_fragment.viz.data.progress import Followed
 from moe_fragment.viz.errors import ViewError, sentences
 from moe_fragment.viz.figures import comparison as figures
-from moe_fragment.viz.frames_compare import Compared
-from moe_fragment.viz.progress import Followed
-from moe_fragment.viz.view import View, take_out
+from moe_fragment.viz.render import palette
+from moe_fragment.viz.views.base import View, take_out
 
 MOST = 8
 """Runs at once, as many as there are colours."""

@@ -10,15 +10,15 @@ import ipywidgets as widgets
 import pandas as pd
 
 from moe_fragment.observe import RunLogError
-from moe_fragment.viz import palette
 from moe_fragment.viz.charts import Chart
-from moe_fragment.viz.encodings import PLAIN
+from moe_fragment.viz.data.codecs import PLAIN
+from moe_fragment.viz.data.sweep import LABELS, Settings, of_run, read_sweep
 from moe_fragment.viz.errors import ViewError, sentences
 from moe_fragment.viz.figures import compression as figures
-from moe_fragment.viz.frames_sweep import LABELS, Settings, of_run, read_sweep
+from moe_fragment.viz.render import palette
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.training import Training
-from moe_fragment.viz.view import View, take_out
+from moe_fragment.viz.views.base import View, take_out
 from moe_fragment.viz.views.new_run import NewRun
 
 MOST = 7

@@ -9,12 +9,12 @@ import ipywidgets as widgets
 
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.diagnosis.evidence import Evidence
-from moe_fragment.diagnosis.show import headline
+from moe_fragment.diagnosis.render import headline
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.errors import ViewError, sentences
 from moe_fragment.viz.figures import diagnosis as figures
 from moe_fragment.viz.run import Run
-from moe_fragment.viz.view import View
+from moe_fragment.viz.views.base import View
 
 ALL = 0
 """Value of the control that stands for all findings."""

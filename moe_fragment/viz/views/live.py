@@ -15,11 +15,11 @@ from moe_fragment.observe import RunLogError
 from moe_fragment.settings.epochs import recorded_steps
 from moe_fragment.units import format_duration
 from moe_fragment.viz.charts import Chart
+from moe_fragment.viz.data.progress import Followed, Progress, has_begun
+from moe_fragment.viz.data.throughput import now
 from moe_fragment.viz.errors import ViewError, sentences
 from moe_fragment.viz.figures import progress as figures
-from moe_fragment.viz.pace import now
-from moe_fragment.viz.progress import Followed, Progress, has_begun
-from moe_fragment.viz.view import View
+from moe_fragment.viz.views.base import View
 
 _SILENT_S = 60.0
 """Time without a step after which a run counts as stopped; ten times that of a step if that is longer."""

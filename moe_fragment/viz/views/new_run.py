@@ -14,9 +14,9 @@ import ipywidgets as widgets
 from moe_fragment.schema import load_yaml
 from moe_fragment.settings import strategies
 from moe_fragment.shipped import find
-from moe_fragment.viz.encodings import PLAIN
+from moe_fragment.viz.data.codecs import PLAIN
+from moe_fragment.viz.data.sweep import LABELS, SeededRun, Settings
 from moe_fragment.viz.errors import ViewError, sentences
-from moe_fragment.viz.frames_sweep import LABELS, SeededRun, Settings
 from moe_fragment.viz.training import Training
 
 _SEEDS = ("model.seed", "data.seed", "train.seed")

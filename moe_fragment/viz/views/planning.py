@@ -17,19 +17,19 @@ from moe_fragment.planning.catalogue import accelerators, find_accelerator, mode
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.planner import PlanObjective, check
 from moe_fragment.planning.search.advice import why
-from moe_fragment.planning.search.planned import Planned
-from moe_fragment.planning.search.written import write_recipe
+from moe_fragment.planning.search.recipe_writer import write_recipe
+from moe_fragment.planning.search.result import Planned
 from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.topology import Topology
 from moe_fragment.units import exact_duration, exact_rate, parse_duration, parse_rate
 from moe_fragment.viz.charts import Bars, Chart
+from moe_fragment.viz.data.fleets import even_fleet, joined, longest_rtt_s, slowest_bytes_per_s
+from moe_fragment.viz.data.planning import Comparison, SearchQuestion, ranked
 from moe_fragment.viz.errors import ViewError, sentences
 from moe_fragment.viz.figures import planning as figures
-from moe_fragment.viz.fleets import even_fleet, joined, longest_rtt_s, slowest_bytes_per_s
-from moe_fragment.viz.frames_planning import Comparison, SearchQuestion, ranked
-from moe_fragment.viz.newest import Newest
-from moe_fragment.viz.static import png
-from moe_fragment.viz.view import View
+from moe_fragment.viz.render.static import png
+from moe_fragment.viz.views.background import Newest
+from moe_fragment.viz.views.base import View
 
 _RATES = [
     f"{number} {unit}" for unit in ("Mbit/s", "Gbit/s") for number in (1, 2, 5, 10, 20, 50, 100, 200, 500)

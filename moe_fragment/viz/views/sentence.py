@@ -8,16 +8,16 @@ from typing import Any
 
 import ipywidgets as widgets
 
-from moe_fragment.observe.routed import RoutedText
+from moe_fragment.observe.text_routing import RoutedText
 from moe_fragment.placement import Placement
 from moe_fragment.topology import Topology
 from moe_fragment.viz.charts import Chart
+from moe_fragment.viz.data.token_routes import journeys
 from moe_fragment.viz.errors import ViewError, sentences
 from moe_fragment.viz.figures import sentence as figures
-from moe_fragment.viz.journeys import journeys
+from moe_fragment.viz.render.static import png
 from moe_fragment.viz.run import Run
-from moe_fragment.viz.static import png
-from moe_fragment.viz.view import View
+from moe_fragment.viz.views.base import View
 
 ALL = -1
 """Value of the layer control that stands for all layers."""

@@ -8,12 +8,12 @@ from typing import Any
 
 import ipywidgets as widgets
 
-from moe_fragment.viz import frames
 from moe_fragment.viz.charts import Chart
+from moe_fragment.viz.data import traffic as frames
 from moe_fragment.viz.errors import sentences
+from moe_fragment.viz.figures.run_traffic import traffic_charts
 from moe_fragment.viz.run import Run
-from moe_fragment.viz.traffic import traffic_charts
-from moe_fragment.viz.view import View
+from moe_fragment.viz.views.base import View
 
 ALL = -1
 """Value of the layer control that stands for all layers."""

@@ -13,8 +13,8 @@ from rich.console import Console
 
 from moe_fragment import cli
 from moe_fragment.planning import check_file
+from moe_fragment.planning.check.render import as_json, print_check
 from moe_fragment.planning.check.run import KINDS
-from moe_fragment.planning.check.show import as_json, print_check
 from moe_fragment.schema import ConfigError
 
 LINK = {"bytes": 134217728, "gbps": 1, "delay_ms": 10}

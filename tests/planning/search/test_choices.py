@@ -11,11 +11,11 @@ import pytest
 from moe_fragment.planning import Plan, plan, predict
 from moe_fragment.planning.search.advice import why
 from moe_fragment.planning.search.layouts import filled
-from moe_fragment.planning.search.written import write_recipe
+from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.planned import job_of
+from moe_fragment.train.preflight.planner_inputs import job_of
 from tests.planning.search.fleets import fleet, job, site
 
 TOKENS = 1e10

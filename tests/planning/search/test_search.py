@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from moe_fragment.planning import Plan, plan
+from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.fleet import Fleet, Path, Site
-from moe_fragment.planning.parameters import training_flops_per_token
 from moe_fragment.planning.search.advice import travels, why
 from moe_fragment.planning.search.layouts import Layouts
+from moe_fragment.planning.search.recipe_writer import write_recipe
+from moe_fragment.planning.search.render import as_json
 from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.search.search import Search, railed
-from moe_fragment.planning.search.show import as_json
 from moe_fragment.planning.search.strategies import PLANNED
-from moe_fragment.planning.search.written import write_recipe
 from moe_fragment.planning.simulator import predict
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.recipe import Recipe

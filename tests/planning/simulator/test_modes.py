@@ -8,9 +8,9 @@ from math import comb
 import pytest
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.compute import layer_times
+from moe_fragment.planning.cost_model.compute import layer_times
+from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
-from moe_fragment.planning.parameters import count
 from moe_fragment.planning.simulator import predict
 from moe_fragment.planning.simulator.links import FRAME_BYTES
 from moe_fragment.planning.simulator.sync import ANSWER_BYTES, DECODE_S, ENCODE_S, PUSH_BYTES, ROUND_S, SUM_S

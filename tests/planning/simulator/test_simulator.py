@@ -10,12 +10,13 @@ import numpy as np
 import pytest
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.compute import layer_times
+from moe_fragment.planning.cost_model.compute import layer_times
+from moe_fragment.planning.cost_model.parameters import count
+from moe_fragment.planning.cost_model.throughput import bubble_fraction
 from moe_fragment.planning.fleet import Fleet, Path, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.pace import bubble_fraction
-from moe_fragment.planning.parameters import count
-from moe_fragment.planning.simulator import Prediction, predict, rounds, simulate
+from moe_fragment.planning.simulator import Prediction, predict, simulate
+from moe_fragment.planning.simulator import failures as rounds
 from moe_fragment.planning.simulator.links import FRAME_BYTES, Links
 from moe_fragment.planning.simulator.passes import program
 from moe_fragment.planning.simulator.step import Simulator

@@ -1,0 +1,171 @@
+"""A pipeline across clusters on really delayed links: its step, bubble and waits against the formula.
+
+Clusters of one rank each are network namespaces, and every packet between them is delayed (needs root). Layers sleep
+until their time is up, forward and twice as long backward, so that three stages do not wait for two cores. The formula
+is `planning.chain.step_s`; it is told the links as they are set, and how long each cluster was busy, since
+embedding, head and engine take their time too. Figures are medians over steps; the first is dropped.
+"""
+
+from __future__ import annotations
+
+import itertools
+import statistics
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from benchmarks import fleet
+from benchmarks.fleet import Rank, Wiring, say
+from benchmarks.relay import Hop, network
+from benchmarks.train.throughput import LEARNING_RATE, Case, batch_of, build_fragmented
+from moe_fragment.planning import pipeline_partition as chain
+
+FORWARD_S = 0.15
+HIDDEN, SEQUENCE = 64, 64
+
+
+@dataclass(frozen=True)
+class Setting:
+    """Layers of each cluster, micro-batches of one sequence, and the links."""
+
+    layers: tuple[int, ...]
+    micro_batches: int
+    mbit_per_s: float
+    rtt_ms: float
+
+    @property
+    def case(self) -> Case:
+        """The model and its batch."""
+        sizes = {
+            "hidden": HIDDEN,
+            "layers": sum(self.layers),
+            "sequence": SEQUENCE,
+            "sequences": self.micro_batches,
+        }
+        return Case(sizes=(1,) * len(self.layers), stage=1, experts=4, top_k=2, **sizes)
+
+    @property
+    def transfer_s(self) -> float:
+        """Of a micro-batch's hidden vectors, in fp32."""
+        return 4 * HIDDEN * SEQUENCE / (self.mbit_per_s * 1e6 / 8)
+
+    def behind(self, *, covered: bool) -> tuple[int, ...]:
+        """With the cover that a run chooses, or without any."""
+        period_s, each_s = 3 * FORWARD_S * max(self.layers), self.transfer_s
+        cover = chain.cover(period_s=period_s, there_s=each_s, back_s=each_s, rtt_s=self.rtt_ms / 1e3)
+        return chain.behind([1] * len(self.layers), [cover * covered] * (len(self.layers) - 1))
+
+
+SETTINGS = (
+    Setting((1, 1), 8, 10, 100),
+    Setting((1, 1), 8, 1, 400),
+    Setting((2, 1), 8, 2, 200),
+    Setting((1, 2), 4, 2, 200),
+    Setting((1, 1, 1), 8, 10, 100),
+    Setting((1, 1, 1), 16, 1, 400),
+    Setting((1, 2, 1), 8, 2, 200),
+)
+
+
+def take_their_time(model: Any) -> None:
+    """Have each decoder layer last `FORWARD_S`, and twice that in backward."""
+    began_s = 0.0
+
+    def begin(*_: Any) -> None:
+        nonlocal began_s
+        began_s = time.monotonic()
+
+    for layer in model.model.layers:
+        layer.register_forward_pre_hook(begin)
+        layer.register_forward_hook(lambda *_: time.sleep(max(0, began_s + FORWARD_S - time.monotonic())))
+        layer.register_full_backward_pre_hook(begin)
+        layer.register_full_backward_hook(
+            lambda *_: time.sleep(max(0, began_s + 2 * FORWARD_S - time.monotonic()))
+        )
+
+
+def run(rank: Rank, setting: Setting, behind: tuple[int, ...], first: int, steps: int) -> dict[str, float]:
+    """Seconds of a step, and of its waits for other clusters."""
+    from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
+    from moe_fragment.fabric import OK
+
+    cut = Cut(tuple(range(len(setting.layers))), setting.layers, behind)
+    build_fragmented(rank, setting.case, micro_batches=setting.micro_batches, chain=cut)
+    stepper = rank.keep["stepper"]
+    take_their_time(stepper.engine.module)
+    reports = [
+        stepper.step(
+            step, batch_of(setting.case, step, 0).parts(setting.micro_batches), learning_rate=LEARNING_RATE
+        )
+        for step in range(first, first + steps + 1)
+    ][1:]
+    assert all(report.outcome == OK for report in reports), reports[-1].reason
+    return {
+        name: statistics.median(getattr(each, name) for each in reports) for name in ("step_s", "wan_wait_s")
+    }
+
+
+def measure(setting: Setting, steps: int) -> dict[str, Any]:
+    """A row of the table."""
+    clusters, rtt_s = len(setting.layers), setting.rtt_ms / 1e3
+    hop = Hop(setting.mbit_per_s * 1e6 / 8, rtt_s / 2)
+    with (
+        network(clusters, dict.fromkeys(itertools.permutations(range(clusters), 2), hop)) as joined,
+        fleet.start(Wiring(sizes=(1,) * clusters, network=joined)) as (group,),
+    ):
+        ranks = group.run(run, setting, setting.behind(covered=True), 0, steps)
+        bare = group.run(run, setting, setting.behind(covered=False), steps + 1, 1)
+    busy_C = [(rank["step_s"] - rank["wan_wait_s"]) / setting.micro_batches for rank in ranks]
+    passes_C = [(busy_s / 3, 2 * busy_s / 3) for busy_s in busy_C]
+    away_s = [2 * setting.transfer_s + rtt_s] * (clusters - 1)
+    # The others hear the first cluster's verdict while its next forward is on its way to them.
+    expected_s = chain.step_s(passes_C, away_s, setting.behind(covered=True), setting.micro_batches)
+    waits_C = [expected_s - setting.micro_batches * sum(own) for own in passes_C]
+    measured_s = statistics.mean(rank["step_s"] for rank in ranks)
+    row = {
+        "layers": " + ".join(map(str, setting.layers)),
+        "micro_batches": setting.micro_batches,
+        "link": f"{setting.mbit_per_s:g} Mbit/s, {setting.rtt_ms:g} ms",
+        "step_s": measured_s,
+        "step": measured_s / expected_s,
+        "bubble": statistics.mean(rank["wan_wait_s"] for rank in ranks) / measured_s,
+        "expected_bubble": statistics.mean(waits_C) / expected_s,
+        "waits": " ".join(
+            f"{rank['wan_wait_s'] / wait_s:.2f}" for rank, wait_s in zip(ranks, waits_C, strict=True)
+        ),
+        "bare": statistics.mean(rank["step_s"] for rank in bare) / measured_s,
+    }
+    say(f"chain: {row}")
+    return row
+
+
+COLUMNS = {
+    "layers": "{layers}",
+    "micro-batches": "{micro_batches}",
+    "links": "{link}",
+    "step, s": "{step_s:.2f}",
+    "**over the formula**": "**{step:.2f}**",
+    "bubble": "{bubble:.3f}",
+    "by the formula": "{expected_bubble:.3f}",
+    "**waits over the formula**": "**{waits}**",
+    "without cover": "{bare:.2f}",
+}
+
+
+def main() -> None:
+    """Command line."""
+    parser = fleet.command_line(
+        "chain",
+        __doc__,
+        """  bubble          part of a step in which a cluster waits, on average
+  waits ...       of each cluster
+  without cover   how many times as long a step takes in plain 1F1B (`chain.cover: 0`)""",
+    )
+    parser.add_argument("--steps", type=int, default=2, help="steps that count (2)")
+    options = parser.parse_args()
+    rows = [measure(setting, options.steps) for setting in SETTINGS]
+    fleet.answer("chain", {"rows": rows}, fleet.table(COLUMNS, rows), as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,124 @@
+"""What it costs the others when a cluster comes back to them, where the trunk is large for the link.
+
+Two clusters train over an emulated link, with gradients summed in every step or with DiLoCo. One is killed and comes
+back: first with its checkpoints, so that it gets the trunk while the other trains on; then without them, so that the
+other waits for it. Seconds say little elsewhere, as both share this machine's cores; what counts is how many of its own
+steps the other lost.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import statistics
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from benchmarks import fleet
+from benchmarks.fault_tolerance.fault_fleets import Run, Setting, running
+from benchmarks.fault_tolerance.fault_kinds import kill_cluster, lose_disk
+from moe_fragment.fault_tolerance.expert_backup import kept_copy
+
+_CONFIG = {
+    "hidden_size": 768,
+    "intermediate_size": 1536,
+    "moe_intermediate_size": 128,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 12,
+    "num_key_value_heads": 12,
+    "head_dim": 64,
+}
+_EVERY = 8
+"""Steps from one checkpoint to the next, and from one merge to the next."""
+_STRATEGIES: dict[str, dict[str, Any]] = {
+    "all-reduce": {},
+    "DiLoCo": {"sync": {"strategy": "diloco", "every": _EVERY}, "experts": {"exchange": "local"}},
+}
+
+
+def setting(bandwidth: str, sections: dict[str, Any]) -> Setting:
+    """The fleet."""
+    recipe = yaml.safe_load((fleet.ROOT / "recipes" / "demo.yaml").read_text())
+    recipe["model"]["config"] |= _CONFIG
+    links = [{"between": list(fleet.NAMES[:2]), "bandwidth": bandwidth, "rtt": "10 ms"}]
+    clusters = [{"name": name, "processes": 1} for name in fleet.NAMES[:2]]
+    return Setting(
+        sizes=(1, 1),
+        disks=False,
+        patience_s=600.0,
+        sections=sections
+        | {
+            "model": recipe["model"],
+            "topology": {"clusters": clusters, "links": links},
+            "fabric": {"emulate": True, "copy_share": 0.5},
+            "train": {"steps": 10**6, "batch": 4, "schedule": "constant", "checkpoint_every": _EVERY},
+        },
+    )
+
+
+def _gaps(rows: list[dict[str, Any]]) -> list[float]:
+    return [later["time"] - earlier["time"] for earlier, later in itertools.pairwise(rows)]
+
+
+def lost_steps(run: Run, *, disk: bool) -> dict[str, Any]:
+    """Kill the second cluster; what the first one loses when it comes back."""
+    first, second = run.setting.names
+    run.until(lambda: run.is_whole(time.time() - 5.0), "both train")
+    begun = run.steps(first)[-1]["step"]
+    run.until(lambda: run.steps(first)[-1]["step"] > begun + 2 * _EVERY, "they have trained for a while")
+    if not disk:
+        run.until(lambda: kept_copy(run.directory / first, second), "the experts are copied")
+    usual_s = statistics.mean(_gaps(run.steps(first)[-2 * _EVERY - 1 :]))
+    killed_s = time.time()
+    for _ in (kill_cluster if disk else lose_disk)(run, second, random.Random(0)):
+        pass
+
+    def reads() -> list[dict[str, Any]]:
+        return [row for row in run.steps(second) if row["time"] > killed_s and row["tokens"]]
+
+    run.until(reads, "it reads data again")
+    whole = reads()[0]["step"]
+    run.until(lambda: run.steps(first)[-1]["step"] >= whole, "the other has taken that step too")
+    joined = [event["step"] for event in run.rows(first, "events") if event["kind"] == "joined"][-1]
+    rows = [row for row in run.steps(first) if joined <= row["step"] <= whole]
+    gaps = _gaps(rows)
+    return {
+        "way": "on the way" if disk else "before it begins",
+        "usual_s": usual_s,
+        "steps": whole - joined,
+        "longest": max(gaps) / usual_s,
+        "lost": sum(gaps) / usual_s - len(gaps),
+    }
+
+
+COLUMNS = {
+    "strategy": "{strategy}",
+    "the trunk comes": "{way}",
+    "a step, s": "{usual_s:.2f}",
+    "steps until all read": "{steps}",
+    "longest step, in steps": "{longest:.1f}",
+    "lost, in steps": "{lost:.1f}",
+}
+
+
+def main() -> None:
+    """Entry point."""
+    parser = fleet.command_line("rejoin", __doc__)
+    parser.add_argument("--bandwidth", default="500 Mbit/s", help="of the link (default 500 Mbit/s)")
+    options = parser.parse_args()
+    rows = []
+    for strategy, sections in _STRATEGIES.items():
+        with (
+            tempfile.TemporaryDirectory(prefix="rejoin-") as home,
+            running(Path(home), setting(options.bandwidth, sections)) as run,
+        ):
+            rows += [{"strategy": strategy, **lost_steps(run, disk=disk)} for disk in (True, False)]
+    fleet.answer("rejoin", {"returns": rows}, fleet.table(COLUMNS, rows), as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

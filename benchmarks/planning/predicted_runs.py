@@ -1,0 +1,366 @@
+"""What `benchmarks.planning.predicted` runs and measures; nothing here knows what was predicted.
+
+Everything goes the ordinary way: engine, `Stepper`, fabric, and what the strategy does after a step.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import statistics
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import psutil
+
+from benchmarks import fleet
+from benchmarks.fleet import Rank, Wiring
+from benchmarks.planning.predicted_settings import EXPERTS, MODELS, Compute, Messages, Setting, Workload
+from benchmarks.relay import Network
+
+LEARNING_RATE = 1e-5
+"""Small: routing stays as even as that of the untrained router."""
+SETTLING = 48
+"""Steps until a budget that follows their length has come to rest."""
+WARM_UP, LEAST_STEPS, LEAST_PERIODS = 4, 12, 3
+NEVER = {"strategy": "local_sgd", "every": 10**6}
+SMALL_BYTES, LARGE_BYTES = 16, 8 * 2**20
+ROUNDS = 30
+TURNS, STEPS_OF_A_TURN = 9, 4
+ATTEMPTS, MOST_OTHERS, PATIENCE_S = 3, 0.08, 300.0
+"""Tries of a measurement, share of the cores that other jobs may take, and how long to wait for them to end."""
+
+
+def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) -> int:
+    """Model, engine and stepper; returns how many parameters the whole model has."""
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    from moe_fragment.backends.deepspeed.builder import build_engine
+    from moe_fragment.checkpoint.progress import Position
+    from moe_fragment.models import FragmentMoeConfig
+    from moe_fragment.models.activation_checkpointing import recompute_layers
+    from moe_fragment.placement import place_experts
+    from moe_fragment.runtime.optimizer_step import Stepper
+    from moe_fragment.runtime.traffic_budget import Budget
+    from moe_fragment.settings.deepspeed import load_deepspeed_config
+    from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+    from moe_fragment.settings.sections import ExpertsConfig
+    from moe_fragment.sync import SyncConfig
+
+    chosen = MODELS[work.model]
+    torch.manual_seed(0)
+    model = AutoModelForCausalLM.from_config(fragment_moe(work.model), dtype=torch.float32)
+    assert isinstance(model.config, FragmentMoeConfig)
+    balance(model)
+    parameters = sum(parameter.numel() for parameter in model.parameters())
+    if work.checkpointing:
+        recompute_layers(model)
+    if work.pauses_s:
+        slow_down(model, work.pauses_s[rank.cluster])
+    engine = build_engine(
+        model,
+        place_experts(
+            rank.topology,
+            num_experts=EXPERTS,
+            layers=range(chosen.layers),
+            policy="manual",
+            table=held_experts(work, rank.topology.names),
+        ),
+        rank.fabric,
+        load_deepspeed_config(fleet.ROOT / "ds_configs/zero1-fp32.json"),
+        rows=ROW_LEVELS[work.rows],
+        turns=work.interleave,
+        ahead=work.ahead,
+        fetches=exchange == "weights",
+        accumulation=work.micro_batches,
+        learning_rate=LEARNING_RATE,
+        betas=(0.9, 0.99),
+        eps=1e-8,
+        weight_decay=0.1,
+    )
+    rank.keep["stepper"] = Stepper(
+        engine,
+        rank.fabric,
+        expected_tokens=sum(work.batches) * chosen.sequence,
+        clip_norm=1.0,
+        sync=SyncConfig.model_validate(sync),
+        exchange_tokens=exchange != "local",
+        defer=work.defer,
+        exchange_every=work.exchange_every,
+    )
+    if work.link_bytes or (work.link_share and rank.wiring.links):
+        limit = ExpertsConfig(
+            link_bytes=work.link_bytes and f"{work.link_bytes} B",
+            link_share=work.link_share,
+            exchange_every=work.exchange_every,
+        )
+        rank.keep["stepper"].budget = Budget(limit, rank.topology, rank.fabric, model.fragmented, Position())
+    model.fragmented.route_locally(exchange == "local")
+    return parameters
+
+
+def balance(model: Any) -> None:
+    """Route every token at random, evenly: the planner knows no other routing, and an untrained router has favourites.
+
+    Megatron-Core does the same for benchmarks (`--moe-router-force-load-balancing`).
+    """
+    import torch
+
+    from moe_fragment.models.router import routers
+
+    def noise(_: Any, inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+        hidden, *others = inputs
+        return hidden + (torch.randn_like(hidden) - hidden).detach(), *others
+
+    for router in routers(model):
+        torch.nn.init.orthogonal_(router.weight)
+        router.register_forward_pre_hook(noise)
+
+
+def fragment_moe(name: str) -> Any:
+    """Configuration of a model."""
+    from moe_fragment.models import FragmentMoeConfig
+
+    shape = MODELS[name].shape()
+    renamed = {
+        "num_layers": "num_hidden_layers",
+        "num_heads": "num_attention_heads",
+        "num_kv_heads": "num_key_value_heads",
+        "top_k": "num_experts_per_tok",
+        "qk_norm": None,
+    }
+    return FragmentMoeConfig(
+        **{renamed.get(key, key): value for key, value in shape.items() if renamed.get(key, key)}
+    )
+
+
+def held_experts(work: Workload, names: tuple[str, ...]) -> dict[str, list[int]]:
+    """Ids by cluster: its own, then those that all hold."""
+    everywhere = list(range(sum(work.pinned), EXPERTS))
+    first, table = 0, {}
+    for name, count in zip(names, work.pinned, strict=True):
+        table[name] = [*range(first, first + count), *everywhere]
+        first += count
+    return table
+
+
+def slow_down(model: Any, pause_s: float) -> None:
+    """Let a model sleep in every decoder layer, twice as long in backward."""
+    for layer in model.model.layers:
+        layer.register_forward_hook(lambda *_: time.sleep(pause_s))
+        layer.register_full_backward_hook(lambda *_: time.sleep(2 * pause_s))
+
+
+def batches_of(rank: Rank, work: Workload, step: int) -> list[Any]:
+    """Micro-batches of random tokens."""
+    import torch
+
+    from benchmarks.planning.predicted_settings import VOCABULARY
+    from moe_fragment.models.loss import Batch
+
+    generator = torch.Generator().manual_seed(1000 * step + rank.place)
+    count = work.batches[rank.cluster] // work.sizes[rank.cluster] // work.micro_batches
+    shape = (work.micro_batches, count, MODELS[work.model].sequence + 1)
+    drawn = torch.randint(0, VOCABULARY, shape, generator=generator)
+    return [Batch.of(sequences, 0) for sequences in drawn]
+
+
+def steps(rank: Rank, work: Workload, first: int, count: int, attempt: int) -> dict[str, Any]:
+    """Some steps: when each ended (monotonic seconds), what it waited for other clusters, bytes by peer and channel.
+
+    Of each `attempt` after the first (0), `count` later.
+    """
+    from moe_fragment.fabric import OK
+
+    stepper = rank.keep["stepper"]
+    rank.fabric.meter.drain()
+    ends, waits = [time.monotonic()], []
+    for step in range(first + attempt * count, first + (attempt + 1) * count):
+        report = stepper.step(step, batches_of(rank, work, step), learning_rate=LEARNING_RATE)
+        if report.outcome != OK:
+            raise RuntimeError(f"step {step}: {report.reason}")
+        rank.fabric.clock.reset()
+        for sync in stepper.sync.after_step(step + 1, report.own_tokens):
+            if sync.outcome != "merged":
+                raise RuntimeError(f"sync of step {step + 1} is {sync.outcome}: {sync.reason}")
+        waits.append(report.wan_wait_s + rank.fabric.clock.reset().exposed_s)
+        ends.append(time.monotonic())
+    stepper.statistics.drain()
+    sent = {key: traffic.sent + traffic.sent_framing for key, traffic in rank.fabric.meter.drain().items()}
+    return {"ends": ends, "sent": sent, "waits": waits}
+
+
+def ping(rank: Rank, rounds: int, attempt: int) -> dict[str, float]:
+    """Median seconds of a small and a large exchange; nothing computes."""
+    import torch
+
+    from moe_fragment.fabric.collectives import all_gather
+
+    fabric, found = rank.fabric, {name: [] for name in ("small", "large")}
+
+    def exchange(name: str, size: int) -> None:
+        started = time.monotonic()
+        if fabric.is_gateway:
+            payload = torch.zeros(size, dtype=torch.uint8)
+            fabric.collective(all_gather, payload, "trunk", fabric.everybody).wait()
+        found[name].append(time.monotonic() - started)
+
+    for step in range(attempt * rounds, (attempt + 1) * rounds):
+        with fabric.meeting(step) as meeting:
+            exchange("small", SMALL_BYTES)
+            exchange("small", SMALL_BYTES)
+            exchange("large", LARGE_BYTES)
+            meeting.decide()
+    fabric.meter.drain()
+    return {name: statistics.median(values) for name, values in found.items()}
+
+
+# -- driving ---------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Timed:
+    """What was found, such as the ranks' answers, and which share of the cores other jobs took meanwhile."""
+
+    answers: Any
+    others: float
+
+
+def undisturbed(group: fleet.Group, case: Any, *arguments: Any) -> Timed:
+    """Run a case while the machine does nothing else; of several attempts the least disturbed.
+
+    Args:
+        group: of ranks.
+        case: as `Group.run` takes it, and told which attempt this is by its last argument.
+        arguments: others.
+    """
+    attempts = []
+    for attempt in range(ATTEMPTS):
+        deadline = time.monotonic() + PATIENCE_S
+        while during(time.sleep, 1.0).others > MOST_OTHERS and time.monotonic() < deadline:
+            pass
+        attempts.append(during(group.run, case, *arguments, attempt))
+        if attempts[-1].others <= MOST_OTHERS:
+            break
+    return min(attempts, key=lambda timed: timed.others)
+
+
+def during(act: Any, *arguments: Any) -> Timed:
+    """Do something, and see what other jobs did meanwhile."""
+    started, busy, own = time.monotonic(), busy_s(), own_s()
+    found = act(*arguments)
+    others = busy_s() - busy - (own_s() - own)
+    return Timed(found, max(0.0, others) / (time.monotonic() - started) / psutil.cpu_count())
+
+
+def busy_s() -> float:
+    """CPU seconds of this machine so far."""
+    times = psutil.cpu_times()
+    return sum(times) - times.idle - times.iowait - times.guest - times.guest_nice
+
+
+def own_s() -> float:
+    """CPU seconds so far of this process and of those it started that are alive: ranks, and the relay."""
+    own = psutil.Process()
+    return sum(sum(process.cpu_times()[:2]) for process in (own, *own.children(recursive=True)))
+
+
+def measure_messages(sizes: tuple[int, ...], network: Network | None = None) -> tuple[Messages, float]:
+    """Time messages between clusters, over a network or as fast as the machine; and others' share of the cores."""
+    with fleet.start(Wiring(sizes=sizes, network=network)) as (group,):
+        timed = undisturbed(group, ping, ROUNDS)
+    answer = timed.answers[0]
+    return Messages(answer["small"], LARGE_BYTES / (answer["large"] - answer["small"])), timed.others
+
+
+def measure_compute(work: Workload, exchange: str) -> tuple[Compute, float]:
+    """Median step of each cluster, all of them busy, apart from waits: links as fast as the machine, never a sync.
+
+    And others' share of the cores.
+    """
+    every = work.exchange_every
+    with fleet.start(Wiring(sizes=work.sizes)) as (group,):
+        group.run(build, work, NEVER, exchange)
+        group.run(steps, work, 0, WARM_UP * every, 0)
+        timed = undisturbed(group, steps, work, WARM_UP * every, counted(every))
+    seconds = iter([computed_s(answer, every) for answer in timed.answers])
+    return Compute(tuple(max(next(seconds) for _ in range(size)) for size in work.sizes)), timed.others
+
+
+def computed_s(answer: Mapping[str, Any], every: int) -> float:
+    """Seconds of a rank's step apart from what it waited for other clusters; the median over periods of `every` steps,
+    since the one in which tokens travel computes longer than those between.
+    """
+    waited = [0.0, *itertools.accumulate(answer["waits"])]
+    busy = [end - wait for end, wait in zip(answer["ends"], waited, strict=True)]
+    return statistics.median(periods(busy, every)) / every
+
+
+def counted(every: int) -> int:
+    """How many steps are measured of what repeats after `every`."""
+    return max(-(-LEAST_STEPS // every), LEAST_PERIODS) * every
+
+
+def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
+    """Seconds and bytes per step of a setting, once its pattern has settled.
+
+    Args:
+        setting: what to run.
+        network: whose links are as the setting says; None emulates them.
+
+    Returns:
+        `step_s`, the median over whole periods; `sent`, bytes per step by source, target and channel; `wan_wait_s`, of
+        the rank that waited longest; `others`, the share of the cores that other jobs took.
+    """
+    work = setting.workload
+    every = math.lcm(work.exchange_every, 1 if setting.sync == NEVER else setting.every)
+    warm_up = -(-(SETTLING if work.link_share else WARM_UP) * work.exchange_every // every) * every
+    count = counted(every)
+    side = bool(setting.sync.get("overlap") or setting.sync.get("early"))
+    wiring = Wiring(sizes=work.sizes, links=setting.links(), network=network, side=side)
+    with fleet.start(wiring) as (group,):
+        group.run(build, work, setting.sync, setting.exchange)
+        group.run(steps, work, 0, warm_up, 0)
+        timed = undisturbed(group, steps, work, warm_up, count)
+    each = zip(*(periods(answer["ends"], every) for answer in timed.answers), strict=True)
+    clusters = [cluster for cluster, size in enumerate(work.sizes) for _ in range(size)]
+    sent: dict[tuple[int, int, str], float] = {}
+    for cluster, answer in zip(clusters, timed.answers, strict=True):
+        for (peer, channel), size in answer["sent"].items():
+            key = cluster, peer, channel
+            sent[key] = sent.get(key, 0.0) + size / count
+    return {
+        "step_s": statistics.median(max(of_ranks) for of_ranks in each) / every,
+        "sent": sent,
+        "wan_wait_s": max(statistics.mean(answer["waits"]) for answer in timed.answers),
+        "others": timed.others,
+    }
+
+
+def measure_in_turns(setting: Setting) -> tuple[Compute, float]:
+    """What `measure_compute` and `measure` find, in turns: the speed of a shared machine drifts within a minute.
+
+    Computing and seconds of a step, for clusters of one rank that never sync, on emulated links.
+    """
+    work = setting.workload
+    every = work.exchange_every
+    count = math.ceil(STEPS_OF_A_TURN / every) * every
+    computed, took = [], []
+    with fleet.start(Wiring(sizes=work.sizes), Wiring(sizes=work.sizes, links=setting.links())) as groups:
+        for group in groups:
+            group.run(build, work, NEVER, setting.exchange)
+            group.run(steps, work, 0, WARM_UP * every, 0)
+        for turn in range(TURNS):
+            fast, slow = (group.run(steps, work, WARM_UP * every, count, turn) for group in groups)
+            computed.append([computed_s(answer, every) for answer in fast])
+            took += map(max, *(periods(answer["ends"], every) for answer in slow))
+    compute = Compute(tuple(map(statistics.median, zip(*computed, strict=True))))
+    return compute, statistics.median(took) / every
+
+
+def periods(ends: list[float], every: int) -> list[float]:
+    """Seconds of each `every` steps."""
+    return [later - earlier for earlier, later in itertools.pairwise(ends[::every])]

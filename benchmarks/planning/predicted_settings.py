@@ -1,0 +1,416 @@
+"""What `benchmarks.planning.predicted` sets up and asks the planner: nothing here runs or measures anything.
+
+A setting is a workload on links under a strategy. What must be measured of this machine is measured once per workload
+(`Compute`, on links as fast as the machine) and once per fleet (`Messages`, while nothing computes), and stands for it
+in every setting.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from benchmarks.fleet import NAMES
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.parameters import training_flops_per_token
+from moe_fragment.planning.fleet import Fleet, Path, Site
+from moe_fragment.planning.job import Job
+from moe_fragment.topology import Topology
+
+VOCABULARY = 2048
+EXPERTS, TOP_K = 8, 2
+RELAYED = (
+    "allreduce",
+    "allreduce, slow",
+    "allreduce int8",
+    "local SGD",
+    "DiLoCo, all replicated",
+    "uneven placement",
+    "wide DiLoCo int8",
+    "wide local SGD, tokens stay",
+)
+"""Settings that are also run on really delayed links."""
+BUCKETED = (
+    "allreduce",
+    "allreduce, slow",
+    "DiLoCo int8",
+    "wide int8, near",
+    "wide DiLoCo int8",
+    "wide local SGD, tokens stay",
+)
+"""Settings of two clusters that are also run with the kernel's token bucket."""
+WIRE = {None: "fp32", "bf16": "bf16", "int8": "int8, fp32 scale per 128"}
+"""A recipe's codec as the planner writes it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Model:
+    """A FragmentMoe model; an expert is as wide as the residual stream."""
+
+    hidden: int
+    layers: int
+    sequence: int
+
+    def shape(self) -> dict[str, Any]:
+        """The model's shape as the planner takes it."""
+        return {
+            "hidden_size": self.hidden,
+            "num_layers": self.layers,
+            "num_heads": self.hidden // 32,
+            "num_kv_heads": self.hidden // 32,
+            "head_dim": 32,
+            "vocab_size": VOCABULARY,
+            "num_experts": EXPERTS,
+            "top_k": TOP_K,
+            "moe_intermediate_size": self.hidden,
+            "qk_norm": "per_head",
+        }
+
+
+MODELS = {
+    "small": Model(hidden=96, layers=2, sequence=128),
+    "wide": Model(hidden=256, layers=4, sequence=256),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """What the ranks compute."""
+
+    model: str
+    sizes: tuple[int, ...] = (1, 1)
+    """Ranks per cluster."""
+    batches: tuple[int, ...] = (4, 4)
+    """Sequences per step of each cluster."""
+    pinned: tuple[int, ...] = (4, 4)
+    """Experts per layer that only this cluster holds; all clusters hold the rest."""
+    micro_batches: int = 1
+    checkpointing: bool = False
+    rows: str = "exact"
+    """As the section `experts` of a recipe has it, like the next six."""
+    link_bytes: int | None = None
+    link_share: float | None = None
+    exchange_every: int = 1
+    interleave: int = 1
+    ahead: bool = False
+    defer: int = 0
+    pauses_s: tuple[float, ...] = ()
+    """Seconds each cluster's ranks sleep per layer and forward, and twice that in backward: a slower accelerator."""
+
+    @property
+    def clusters(self) -> int:
+        """Number of clusters."""
+        return len(self.sizes)
+
+    @property
+    def replicated(self) -> int:
+        """Experts per layer that every cluster holds."""
+        return EXPERTS - sum(self.pinned)
+
+    def tokens(self, cluster: int) -> int:
+        """Tokens per step of one rank of a cluster."""
+        return self.batches[cluster] * MODELS[self.model].sequence // self.sizes[cluster]
+
+    def job(self) -> Job:
+        """The training run as the planner takes it."""
+        model = MODELS[self.model]
+        return Job.model_validate(
+            {
+                "model": model.shape(),
+                "sequence_length": model.sequence,
+                "batch": sum(self.batches),
+                "dtype": "fp32",
+                "activation_checkpointing": self.checkpointing,
+                "rows": self.rows,
+                "link_bytes": self.link_bytes,
+                "link_share": self.link_share,
+            }
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setting:
+    """A workload, its links, its strategy."""
+
+    name: str
+    workload: Workload
+    bandwidth: str
+    rtt: str
+    jitter: str = "0 ms"
+    far: tuple[str, str] | None = None
+    """Bandwidth and round trip of the links to and from the last cluster, where they differ."""
+    sync: Mapping[str, Any] = field(default_factory=dict)
+    """The `sync` section of the recipe; codecs by name."""
+    exchange: str = "tokens"
+
+    @property
+    def every(self) -> int:
+        """Steps after which everything repeats."""
+        return int(self.sync.get("every", 1))
+
+    def links(self) -> tuple[dict[str, Any], ...]:
+        """The links as a topology has them."""
+        names = NAMES[: self.workload.clusters]
+        found = []
+        for a, b in itertools.combinations(names, 2):
+            bandwidth, rtt = self.far if self.far and b == names[-1] else (self.bandwidth, self.rtt)
+            found.append({"between": [a, b], "bandwidth": bandwidth, "rtt": rtt, "jitter": self.jitter})
+        return tuple(found)
+
+    def topology(self) -> Topology:
+        """Clusters and links."""
+        clusters = [
+            {"name": name, "processes": size} for name, size in zip(NAMES, self.workload.sizes, strict=False)
+        ]
+        return Topology.from_dict({"clusters": clusters, "links": list(self.links())})
+
+    def candidate(self) -> Candidate:
+        """The setting's strategy and placement as the planner takes it."""
+        work = self.workload
+        return Candidate(
+            strategy=self.sync.get("strategy", "allreduce"),
+            batches=work.batches,
+            pinned=work.pinned,
+            replicated=work.replicated,
+            every=self.every,
+            fragments=self.sync.get("fragments", 1),
+            overlap=self.sync.get("overlap", 0),
+            codec=WIRE[self.sync.get("codec")],
+            early=self.sync.get("early", False),
+            exchange=self.exchange,  # type: ignore[arg-type]
+            exchange_every=work.exchange_every,
+            interleave=work.interleave,
+            ahead=work.ahead,
+            defer=work.defer,
+            row_codec="fp32",
+            micro_batches=work.micro_batches,
+        )
+
+
+@dataclass(frozen=True)
+class Compute:
+    """Measured of a workload: seconds per step of each cluster's ranks, apart from waits for other clusters."""
+
+    step_s: tuple[float, ...]
+
+
+@dataclass(frozen=True)
+class Messages:
+    """Measured of a fleet's sizes, on links as fast as the machine and nothing computing."""
+
+    message_s: float
+    """Seconds of an exchange of a few bytes."""
+    bytes_per_s: float
+    """Rate of a large exchange."""
+
+
+def fleet_of(setting: Setting, compute: Compute, messages: Messages) -> Fleet:
+    """The fleet of a setting as the planner takes it."""
+    work, topology, job = setting.workload, setting.topology(), setting.workload.job()
+    flops = training_flops_per_token(job.model, job.sequence_length)
+    sites = []
+    for cluster, (name, size) in enumerate(zip(topology.names, work.sizes, strict=True)):
+        per_token = compute.step_s[cluster] / work.tokens(cluster)
+        sites.append(
+            Site(
+                name=name,
+                ranks=size,
+                accelerator="cpu",
+                flops=flops / per_token,
+                flops_source="measured, apart from waits",
+                step_s_per_token=per_token,
+            )
+        )
+    paths = {}
+    for i, j in itertools.permutations(range(work.clusters), 2):
+        link = topology.link(topology.names[i], topology.names[j])
+        paths[i, j] = Path(
+            bytes_per_s=min(link.bandwidth_bytes_per_s, messages.bytes_per_s),
+            one_way_s=link.one_way_s,
+            jitter_s=link.jitter_s,
+            message_s=messages.message_s,
+            source="set, and at most what this machine moves",
+        )
+    return Fleet(sites=tuple(sites), paths=paths, rails=topology.num_rails)
+
+
+SMALL = Workload(model="small")
+WIDE = Workload(model="wide", batches=(2, 2))
+THREE = Workload(model="small", sizes=(1, 1, 1), batches=(4, 4, 4), pinned=(3, 3, 2))
+OUTER = {"learning_rate": 0.4}
+STREAM = {"strategy": "streaming_diloco", "every": 8, "fragments": 2, "outer": OUTER}
+DILOCO = {"strategy": "diloco", "every": 4, "outer": OUTER}
+LOCAL_SGD = {"strategy": "local_sgd", "every": 4}
+
+
+def usual(
+    workload: Workload, exchange: str, *rows: tuple[str, str, str, Mapping[str, Any]]
+) -> tuple[Setting, ...]:
+    """A setting per name, bandwidth, round trip and sync."""
+    return tuple(
+        Setting(name=name, workload=workload, bandwidth=bandwidth, rtt=rtt, sync=sync, exchange=exchange)
+        for name, bandwidth, rtt, sync in rows
+    )
+
+
+SETTINGS = (
+    *usual(
+        SMALL,
+        "tokens",
+        ("allreduce", "100 Mbit/s", "40 ms", {}),
+        ("allreduce, slow", "20 Mbit/s", "10 ms", {}),
+        ("allreduce, far", "5 Gbit/s", "120 ms", {}),
+        ("allreduce int8", "50 Mbit/s", "20 ms", {"codec": "int8"}),
+        ("butterfly", "100 Mbit/s", "20 ms", {"strategy": "butterfly"}),
+        ("local SGD", "100 Mbit/s", "60 ms", LOCAL_SGD),
+        ("DiLoCo int8", "50 Mbit/s", "20 ms", DILOCO | {"codec": "int8"}),
+        ("streaming under tokens", "20 Mbit/s", "20 ms", STREAM | {"overlap": 2}),
+    ),
+    *usual(
+        SMALL,
+        "local",
+        ("local SGD, tokens stay", "20 Mbit/s", "60 ms", LOCAL_SGD),
+        ("streaming, tokens stay", "20 Mbit/s", "40 ms", STREAM | {"overlap": 3}),
+    ),
+    *usual(
+        WIDE,
+        "tokens",
+        ("wide", "5 Gbit/s", "1 ms", {}),
+        ("wide int8, near", "1 Gbit/s", "4 ms", {"codec": "int8"}),
+        ("wide DiLoCo int8", "1 Gbit/s", "4 ms", DILOCO | {"codec": "int8"}),
+        ("wide streaming under tokens", "500 Mbit/s", "4 ms", STREAM | {"overlap": 2}),
+    ),
+    *usual(
+        WIDE,
+        "local",
+        ("wide local SGD, tokens stay", "500 Mbit/s", "50 ms", LOCAL_SGD),
+        ("wide, bf16 gradients, tokens stay", "2 Gbit/s", "10 ms", {"codec": "bf16"}),
+    ),
+    *usual(SMALL, "weights", ("weights travel", "100 Mbit/s", "20 ms", {})),
+    *usual(WIDE, "weights", ("wide, weights travel", "2 Gbit/s", "4 ms", LOCAL_SGD)),
+    *usual(
+        Workload(model="small", batches=(16, 16), micro_batches=4, ahead=True),
+        "tokens",
+        ("ahead", "200 Mbit/s", "4 ms", LOCAL_SGD),
+        ("ahead, slow", "50 Mbit/s", "10 ms", LOCAL_SGD),
+        ("ahead, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
+    ),
+    *usual(
+        replace(WIDE, interleave=2, defer=2),
+        "tokens",
+        ("deferred", "1 Gbit/s", "10 ms", {}),
+        ("deferred, slow", "300 Mbit/s", "10 ms", {}),
+        ("deferred, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
+    ),
+    *usual(
+        Workload(model="wide", batches=(8, 8)),
+        "local",
+        ("late sum, tokens stay", "500 Mbit/s", "10 ms", {}),
+        ("early sum, tokens stay", "500 Mbit/s", "10 ms", {"early": True}),
+        ("early sum, tokens stay, slow", "100 Mbit/s", "50 ms", {"early": True}),
+    ),
+    *usual(
+        Workload(model="wide", batches=(8, 8)),
+        "tokens",
+        ("early sum", "500 Mbit/s", "10 ms", {"early": True}),
+    ),
+    *usual(
+        Workload(model="small", batches=(16, 16), link_share=0.4),
+        "tokens",
+        ("share of a link", "100 Mbit/s", "4 ms", LOCAL_SGD),
+        ("share of a link, far", "50 Mbit/s", "40 ms", LOCAL_SGD),
+    ),
+    Setting(name="allreduce, jitter", workload=SMALL, bandwidth="100 Mbit/s", rtt="30 ms", jitter="10 ms"),
+    Setting(
+        name="three, one far",
+        workload=THREE,
+        bandwidth="200 Mbit/s",
+        rtt="20 ms",
+        far=("50 Mbit/s", "100 ms"),
+    ),
+    Setting(
+        name="DiLoCo, all replicated",
+        workload=Workload(model="small", pinned=(0, 0)),
+        bandwidth="20 Mbit/s",
+        rtt="80 ms",
+        sync=DILOCO,
+        exchange="local",
+    ),
+    Setting(
+        name="three, uneven, local SGD",
+        workload=Workload(model="small", sizes=(1, 1, 1), batches=(4, 4, 4), pinned=(4, 2, 2)),
+        bandwidth="100 Mbit/s",
+        rtt="30 ms",
+        sync=LOCAL_SGD,
+    ),
+    Setting(
+        name="two of two ranks",
+        workload=Workload(model="small", sizes=(2, 2), batches=(8, 8)),
+        bandwidth="50 Mbit/s",
+        rtt="20 ms",
+    ),
+    Setting(
+        name="uneven placement",
+        workload=Workload(model="small", pinned=(6, 2)),
+        bandwidth="50 Mbit/s",
+        rtt="10 ms",
+    ),
+    Setting(
+        name="partly replicated, two micro-batches",
+        workload=Workload(model="small", pinned=(2, 2), micro_batches=2),
+        bandwidth="100 Mbit/s",
+        rtt="20 ms",
+    ),
+    Setting(
+        name="slowed cluster, local SGD",
+        workload=Workload(model="small", pauses_s=(0.0, 0.02)),
+        bandwidth="200 Mbit/s",
+        rtt="20 ms",
+        sync=LOCAL_SGD,
+    ),
+    Setting(
+        name="wide, uneven batches, tokens stay",
+        workload=Workload(model="wide", batches=(1, 3)),
+        bandwidth="500 Mbit/s",
+        rtt="40 ms",
+        sync=LOCAL_SGD,
+        exchange="local",
+    ),
+    Setting(
+        name="wide, all replicated, streaming int8",
+        workload=Workload(model="wide", batches=(2, 2), pinned=(0, 0)),
+        bandwidth="100 Mbit/s",
+        rtt="60 ms",
+        sync=STREAM | {"overlap": 2, "codec": "int8"},
+        exchange="local",
+    ),
+    Setting(
+        name="wide, uneven placement, DiLoCo",
+        workload=Workload(model="wide", batches=(2, 2), pinned=(6, 2)),
+        bandwidth="2 Gbit/s",
+        rtt="2 ms",
+        sync=DILOCO,
+    ),
+    Setting(
+        name="wide, three, all replicated, DiLoCo int8",
+        workload=Workload(model="wide", sizes=(1, 1, 1), batches=(2, 2, 2), pinned=(0, 0, 0)),
+        bandwidth="1 Gbit/s",
+        rtt="30 ms",
+        sync=DILOCO | {"codec": "int8"},
+        exchange="local",
+    ),
+    Setting(
+        name="wide, recomputed",
+        workload=Workload(model="wide", batches=(2, 2), checkpointing=True),
+        bandwidth="5 Gbit/s",
+        rtt="4 ms",
+    ),
+    Setting(
+        name="wide, slowed cluster",
+        workload=Workload(model="wide", batches=(2, 2), pauses_s=(0.0, 0.04)),
+        bandwidth="1 Gbit/s",
+        rtt="4 ms",
+    ),
+)

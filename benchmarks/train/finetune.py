@@ -1,0 +1,174 @@
+"""Tokens per CPU second of `recipes/finetune.yaml`, against TRL's SFTTrainer with peft in one process.
+
+Both sides train the same adapters in fp32 on the same examples in each step, with one thread per process and without
+activation checkpointing. The two clusters have an unlimited link, and their CPU times are added. The first step is a
+warm-up. The sides run one after the other, because they do not fit into memory together.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from huggingface_hub import constants as hub_constants
+
+from benchmarks.fleet import Rank, Wiring, answer, command_line, peak_bytes, say, start, table
+from moe_fragment import Recipe
+from moe_fragment.models.trainable import select_trainable
+from moe_fragment.train.data_agreement import open_data
+from moe_fragment.train.model_builder import configuration_of, outline
+
+COLUMNS = {
+    "trainer": "{trainer}",
+    "tokens per CPU second": "{rate:.1f}",
+    "peak memory of a process, GB": "{peak_gb:.1f}",
+    "loss of the last step": "{loss:.5f}",
+}
+
+
+def reference_model(recipe: Recipe) -> Any:
+    """Load the recipe's model in plain transformers and peft, with the initial LoRA factors of the run."""
+    import peft
+    from transformers import AutoModelForCausalLM
+
+    config = recipe.model
+    model = AutoModelForCausalLM.from_pretrained(config.pretrained, dtype=torch.float32, **config.config)
+    if config.lora is None:
+        select_trainable(model, config)
+        return model
+    adapters = select_trainable(outline(configuration_of(recipe), "eager"), config)
+    state = {}
+    for adapter in adapters.by_weight.values():
+        state |= adapter.to_peft(
+            *(adapters.initial_factor(name, config.seed) for name in (adapter.a, adapter.b))
+        )
+    model = peft.get_peft_model(model, adapters.peft_config)
+    assert not peft.set_peft_model_state_dict(model, state).unexpected_keys
+    return model
+
+
+def rows_in_training_order(recipe: Recipe) -> list[dict[str, Any]]:
+    """Return the rows of the recipe's only JSON Lines file in the order in which the fleet reads them, unpacked."""
+    fleet, (domain,) = recipe.fleet(), recipe.data.domains
+    lines = Path(recipe.data.paths(domain, fleet.names[0])["files"]).read_text().splitlines()
+    clusters = [
+        (open_data(recipe, name), size) for name, size in zip(fleet.names, recipe.batches(fleet), strict=True)
+    ]
+    return [
+        json.loads(lines[data.locate(step * size + row)[1]])
+        for step in range(recipe.train.steps)
+        for data, size in clusters
+        for row in range(size)
+    ]
+
+
+def sft_trainer(recipe: Recipe, rows: Sequence[dict[str, Any]], tokenizer: Any, **options: Any) -> Any:
+    """Build an SFTTrainer that reads `rows` in order, with the recipe's optimizer at a constant learning rate."""
+    from datasets import Dataset
+    from trl import SFTConfig, SFTTrainer
+
+    train = recipe.train
+    arguments = SFTConfig(
+        output_dir=recipe.out,
+        max_steps=train.steps,
+        per_device_train_batch_size=train.batch,
+        train_sampling_strategy="sequential",
+        max_length=recipe.data.sequence_length + 1,
+        pad_to_multiple_of=None,
+        learning_rate=train.learning_rate,
+        lr_scheduler_type="constant",
+        adam_beta1=train.betas[0],
+        adam_beta2=train.betas[1],
+        adam_epsilon=train.eps,
+        weight_decay=train.weight_decay,
+        max_grad_norm=train.clip_norm,
+        activation_checkpointing=False,
+        bf16=False,
+        use_cpu=True,
+        logging_steps=1,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+        **options,
+    )
+    dataset = Dataset.from_list(list(rows))
+    return SFTTrainer(reference_model(recipe), arguments, train_dataset=dataset, processing_class=tokenizer)
+
+
+def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
+    """Train one cluster; return the CPU clock after each step, the tokens of each step, and the last loss."""
+    from moe_fragment.runtime.rank import Place
+    from moe_fragment.train.train_module import Trained
+
+    fleet = recipe.fleet()
+    name, size = fleet.names[rank.cluster], recipe.batches(fleet)[rank.cluster]
+    data = open_data(recipe, name)
+    stepper = Trained(recipe, Place(name, rank.cluster, 0, fleet.sizes), data, rank.fabric).stepper
+    clock_s, tokens = [], []
+    for step in range(recipe.train.steps):
+        batch = data.collate(data.sequences(step * size, size))
+        report = stepper.step(step, [batch], learning_rate=recipe.train.learning_rate)
+        clock_s.append(time.process_time())
+        tokens.append(batch.input_tokens)
+    return {"clock_s": clock_s, "tokens": tokens, "loss": report.loss, "peak": peak_bytes()}
+
+
+def train_trl(recipe: Recipe) -> dict[str, Any]:
+    """The same for TRL, which needs prompt/completion rows to mask the prompt under this chat template."""
+    from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
+
+    clock_s = []
+
+    class Clock(TrainerCallback):
+        def on_step_end(self, *args: Any, **kwargs: Any) -> None:
+            clock_s.append(time.process_time())
+
+    rows = [
+        {"prompt": row["messages"][:-1], "completion": row["messages"][-1:]}
+        for row in rows_in_training_order(recipe)
+    ]
+    trainer = sft_trainer(recipe, rows, AutoTokenizer.from_pretrained(recipe.model.pretrained))
+    trainer.add_callback(Clock())
+    trainer.remove_callback(PrinterCallback)
+    trainer.train()
+    return {"clock_s": clock_s, "loss": trainer.state.log_history[-2]["loss"], "peak": peak_bytes()}
+
+
+def main() -> None:
+    parser = command_line("finetune", __doc__)
+    parser.add_argument("overrides", nargs="*", help="changes to recipes/finetune.yaml")
+    parser.add_argument("--steps", type=int, default=3, help="timed steps")
+    options = parser.parse_args()
+    hub_constants.HF_HUB_DISABLE_TELEMETRY = True  # TRL reports its use by default
+    torch.set_num_threads(1)
+    wiring = Wiring(sizes=(1, 1))
+    with tempfile.TemporaryDirectory() as out:
+        fixed = [f"out={out}", f"topology={json.dumps(wiring.topology().to_dict())}"]
+        recipe = Recipe.load("finetune", [*options.overrides, *fixed]).with_steps(options.steps + 1)
+        say("moe_fragment")
+        with start(wiring) as (group,):
+            clusters = group.run(train_cluster, recipe)
+        say("TRL")
+        sides = {"moe_fragment, two clusters": clusters, "TRL + peft": [train_trl(recipe)]}
+    tokens = sum(sum(cluster["tokens"][1:]) for cluster in clusters)
+    rows = [
+        {
+            "trainer": trainer,
+            "rate": tokens / sum(process["clock_s"][-1] - process["clock_s"][0] for process in processes),
+            "peak_gb": max(process["peak"] for process in processes) / 1e9,
+            "loss": processes[0]["loss"],
+        }
+        for trainer, processes in sides.items()
+    ]
+    ratio = rows[0]["rate"] / rows[1]["rate"]
+    text = f"{table(COLUMNS, rows)}\n\nRatio: {ratio:.2f}"
+    answer("finetune", {"rows": rows, "ratio": ratio}, text, as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

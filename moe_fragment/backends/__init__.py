@@ -1,0 +1,1 @@
+"""Training back ends: forward, backward and the optimizer step inside one cluster."""

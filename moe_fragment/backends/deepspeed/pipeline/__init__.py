@@ -1,0 +1,1 @@
+"""Pipeline parallelism, inside a cluster and across clusters."""

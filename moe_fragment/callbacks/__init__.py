@@ -1,0 +1,1 @@
+"""Logging, evaluation and experiment trackers."""

@@ -1,0 +1,116 @@
+"""Fleet-wide evaluation. Every rank runs the same number of forwards, whatever its share of the held-out data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+import torch
+
+from moe_fragment.backends.deepspeed.engine import ClusterEngine
+from moe_fragment.data.batch import Batch, Layout
+from moe_fragment.data.mixture import HeldOut
+from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
+from moe_fragment.settings.recipe import Recipe
+
+_MAX_BATCH = 8
+_SMALL_LOGITS = 1 << 23
+"""Number of logits (32 MB in fp32) that a forward may have even if training micro-batches have fewer."""
+_PROBE_TOKENS = 64
+
+
+def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: int) -> int:
+    """Return the sequences per forward: no more than in any cluster's training micro-batch, unless they are tiny."""
+    trained = min(
+        math.ceil(batch / (recipe.train.accumulation * max(1, count)))
+        # In a chain, which sizes its own batches, the count of another cluster can be 0.
+        for batch, count in zip(recipe.batches(recipe.fleet()), replicas, strict=True)
+    )
+    return min(_MAX_BATCH, max(1, trained, _SMALL_LOGITS // (recipe.data.sequence_length * vocabulary)))
+
+
+def evaluate(
+    engine: ClusterEngine,
+    fabric: Fabric,
+    sequences: torch.Tensor | Sequence[HeldOut],
+    *,
+    step: int,
+    replicas: Sequence[int],
+    replica: int,
+    filler: int,
+    retries: int,
+    come_together: Callable[[], None] = lambda: None,
+    shares: Sequence[tuple[int, int]] | None = None,
+    recompute: Callable[[Batch], None] | None = None,
+    batch_size: int = _MAX_BATCH,
+    layout: Layout = "padded",
+) -> tuple[float, int]:
+    """Return the mean cross-entropy (nats per token) and the number of tokens; collective over the fleet.
+
+    Args:
+        engine: of this rank.
+        fabric: of this rank.
+        sequences: int64 [n, S + 1] that every cluster has, or the result of `ClusterData.held_out`.
+        step: number for the exchanges.
+        replicas: data-parallel size of each cluster.
+        replica: data-parallel index of this rank in its cluster.
+        filler, layout: see `Batch.of`.
+        retries: how often a failed exchange is tried again.
+        come_together: called before each attempt, for clusters that may be at different steps.
+        shares: first and end of each of this rank's batches, where every cluster runs all sequences.
+        recompute: called on every rank with the same sequence, while tokens can be dispatched.
+        batch_size: sequences per forward, the same on all ranks.
+
+    Raises:
+        FleetError: every attempt failed.
+    """
+    groups = [HeldOut(fabric.everybody, sequences)] if isinstance(sequences, torch.Tensor) else sequences
+    common = [group.sequences for group in groups if group.clusters == fabric.everybody]
+    for _ in range(retries + 1):
+        come_together()
+        sizes = [len(group.sequences) for group in groups]
+        if len(common) < len(groups):  # the number of forwards depends on data that only other clusters have
+            with fabric.meeting(step) as meeting:
+                verdict = meeting.decide(OK, list(map(float, sizes)))
+            if verdict.outcome == FAILED:
+                continue
+            sizes = [int(max(column)) for column in zip(*verdict.values_CV, strict=True)]
+        with fabric.meeting(step) as meeting:
+            engine.fragmented.reach(meeting.present)
+            if shares is None:
+                own, most = _assign(groups, sizes, fabric, replicas, replica)
+                parts = [own[first : first + batch_size] for first in range(0, max(1, most), batch_size)]
+            else:
+                parts = [common[0][first:end] for first, end in shares]
+            batches = [Batch.of(part, filler, layout) for part in parts]
+            sums = torch.tensor(engine.evaluate(batches), dtype=torch.float64)
+            if recompute is not None:
+                synthetic = torch.arange(min(_PROBE_TOKENS, groups[0].sequences.shape[1])) % max(2, filler)
+                recompute(Batch.of(common[0][:1] if common else synthetic[None], filler, layout))
+            verdict = meeting.decide(OK, fabric.cluster_sum(sums).tolist())
+        if verdict.outcome != FAILED:
+            tokens, total = (sum(row[part] for row in verdict.values_CV) for part in (0, 1))
+            return total / tokens if tokens else math.nan, int(tokens)
+    raise FleetError(
+        f"the evaluation after step {step} failed {retries + 1} times in a row: {fabric.cause()}"
+    )
+
+
+def _assign(
+    groups: Sequence[HeldOut], sizes: Sequence[int], fabric: Fabric, replicas: Sequence[int], replica: int
+) -> tuple[torch.Tensor, int]:
+    """Return this rank's sequences, and an upper bound on the number that any rank has.
+
+    Sequences go round-robin to the ranks that have them. Each rank then sees every domain of its cluster, which matters
+    where trunk replicas differ.
+    """
+    own, counts = [groups[0].sequences[:0]], [0] * len(replicas)
+    for group, size in zip(groups, sizes, strict=True):
+        readers = [cluster for cluster in fabric.reading if cluster in group.clusters]
+        ranks = sum(replicas[cluster] for cluster in readers)
+        for cluster in readers:
+            counts[cluster] += math.ceil(size / ranks)
+        if fabric.cluster in readers:
+            rank = sum(replicas[cluster] for cluster in readers if cluster < fabric.cluster) + replica
+            own.append(group.sequences[rank:size:ranks])
+    return torch.cat(own), max(counts)

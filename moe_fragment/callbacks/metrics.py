@@ -1,0 +1,183 @@
+"""What a cluster did in one step: its ranks' counters and clocks brought together for the run log."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import numpy.typing as npt
+import torch
+
+from moe_fragment.experts import ExpertStatistics
+from moe_fragment.fabric import Fabric
+from moe_fragment.observe import CHANNELS
+from moe_fragment.observe.writer import WanBytes
+from moe_fragment.planning.cost_model.throughput import bubble_fraction
+from moe_fragment.runtime.optimizer_step import StepReport
+from moe_fragment.sync import SyncReport
+
+
+@dataclass(frozen=True)
+class Measurements:
+    """Sums over the cluster's ranks; times are means."""
+
+    scalars: dict[str, float]
+    wan_bytes: WanBytes
+    traffic_LC: npt.NDArray
+    load_LE: npt.NDArray
+    chosen_LSK: npt.NDArray | None = None
+    """See `ExpertStatistics`; of all ranks. None for a model that does not say how many experts a token chooses."""
+    seen: torch.Tensor = field(default_factory=lambda: torch.zeros(0))
+    """Sum of what `measure` was given besides."""
+
+    @property
+    def sent_bytes(self) -> int:
+        """Payload bytes this cluster sent."""
+        return sum(both["sent"] for channels in self.wan_bytes.values() for both in channels.values())
+
+
+def remote_fraction(steps: Sequence[Measurements]) -> float:
+    """Part of the (token, expert) pairs of some steps that were computed elsewhere."""
+    remote, local = (sum(step.scalars[name] for step in steps) for name in ("remote_pairs", "local_pairs"))
+    return remote / (remote + local) if remote + local else 0.0
+
+
+def measure(
+    fabric: Fabric,
+    statistics: ExpertStatistics,
+    report: StepReport,
+    syncs: Sequence[SyncReport],
+    names: Sequence[str],
+    codec_loss: tuple[float, ...] = (0.0, 0.0, 0.0, 0.0),
+    *,
+    stages: int = 1,
+    micro_batches: int = 1,
+    exchange_every: int = 1,
+    seen: torch.Tensor | None = None,
+) -> Measurements:
+    """Bring together what was measured in a step and in the syncs after it; collective over the cluster.
+
+    Args:
+        fabric, statistics, report: of this rank.
+        syncs: what was merged after the step.
+        names: of all clusters.
+        codec_loss: of a gradient codec on this rank, see `FleetSync.codec_loss`.
+        stages: of the cluster's pipeline; 1 for none.
+        micro_batches: of a step.
+        exchange_every: steps from one in which tokens travel to the next.
+        seen: more numbers of this rank, summed on the way.
+    """
+    waits = [report.step_s, report.wan_wait_s, report.wan_hidden_s, report.local_wait_s, report.sync_s]
+    pairs = [
+        statistics.local_pairs,
+        statistics.remote_pairs,
+        statistics.dropped_pairs,
+        statistics.remote_rows,
+    ]
+    wan = torch.zeros(len(names), len(CHANNELS), 2, dtype=torch.float64)
+    framing, receiving_C = 0, [0.0] * len(names)
+    for (peer, channel), traffic in fabric.meter.drain().items():
+        framing += traffic.sent_framing
+        receiving_C[peer] += traffic.receiving_s / len(fabric.gateways)
+        if channel in CHANNELS:
+            wan[peer, CHANNELS.index(channel)] = torch.tensor([traffic.sent, traffic.received])
+        else:
+            framing += traffic.sent
+    own = torch.tensor([1.0, *waits, *pairs, framing, *codec_loss], dtype=torch.float64)
+    times_R = _stage_times(fabric, report)
+    parts = [own, wan, statistics.traffic_LC, statistics.load_LE, statistics.chosen_LSK, times_R]
+    seen = torch.zeros(0) if seen is None else seen
+    parts += [torch.tensor(receiving_C), seen]
+    total = fabric.cluster_sum(torch.cat([part.double().reshape(-1) for part in parts]))
+    sums, wan_sum, traffic, load, chosen, times, receiving, seen_sum = total.split(
+        [part.numel() for part in parts]
+    )
+    ranks, step_s, wan_wait_s, hidden_s, local_s, sync_s, *pair_sums, rows, framing_sum = sums[:11].tolist()
+    local_pairs, remote_pairs, dropped_pairs = pair_sums
+    lost, given, owed, changed = sums[11:].tolist()
+    scalars = {
+        "step_s": step_s / ranks,
+        "compute_s": max(0.0, (step_s - wan_wait_s - local_s) / ranks),
+        "local_wait_s": local_s / ranks,
+        "wan_wait_s": wan_wait_s / ranks,
+        "wan_hidden_s": hidden_s / ranks,
+        "sync_s": sync_s / ranks,
+        "remote_rows": rows,
+        "local_pairs": local_pairs,
+        "remote_pairs": remote_pairs,
+        "dropped_pairs": dropped_pairs,
+        "rows_without_dedup": remote_pairs,
+        "framing_bytes": framing_sum,
+        **{f"link_{peer}_s": took for peer, took in enumerate(receiving.tolist()) if peer != fabric.cluster},
+        **({"exchange_every": exchange_every} if exchange_every > 1 else {}),
+        **({"codec_error": math.sqrt(lost / given)} if given else {}),
+        **({"error_feedback_norm": math.sqrt(owed / changed)} if changed else {}),
+        **_of_stages(times.view(times_R.shape), stages, micro_batches),
+        **_of_merges([sync for sync in syncs if sync.outcome in ("merged", "refused") and not sync.experts]),
+    }
+    counted = wan_sum.view(wan.shape).long().tolist()
+    wan_bytes: WanBytes = {
+        peer: {
+            channel: {"sent": counted[index][number][0], "received": counted[index][number][1]}
+            for number, channel in enumerate(CHANNELS)
+        }
+        for index, peer in enumerate(names)
+        if index != fabric.cluster
+    }
+    return Measurements(
+        scalars,
+        wan_bytes,
+        traffic.view(statistics.traffic_LC.shape).long().numpy(),
+        load.view(statistics.load_LE.shape).long().numpy(),
+        chosen.view(statistics.chosen_LSK.shape).long().numpy() if chosen.numel() else None,
+        seen_sum.view(seen.shape),
+    )
+
+
+def _stage_times(fabric: Fabric, report: StepReport) -> torch.Tensor:
+    """[R, 3]: busy, WAN wait and end of each rank's part of the pipeline; what is not this rank's is 0."""
+    times_R = torch.zeros(fabric.local_ranks, 3, dtype=torch.float64)
+    if report.stage is not None:
+        own = [report.stage.busy_s, report.wan_wait_s, report.stage.until_s]
+        times_R[fabric.local_rank] = torch.tensor(own, dtype=torch.float64)
+    return times_R
+
+
+def _of_stages(times_R: torch.Tensor, stages: int, micro_batches: int) -> dict[str, float]:
+    """Bubble of a step, and what each stage waited; nothing without a pipeline.
+
+    All ranks begin together. What a stage does not compute, or wait for tokens, until the last of them has run its last
+    backward, it is idle.
+    """
+    if stages == 1:
+        return {}
+    busy_S, wan_S = (times_R[:, column].view(stages, -1).mean(1) for column in (0, 1))
+    until_s = float(times_R[:, 2].max())
+    return {
+        "bubble": 1 - float(busy_S.mean()) / until_s if until_s else 0.0,
+        "bubble_expected": bubble_fraction(stages, micro_batches),
+        **{f"stage_{stage}_idle_s": until_s - float(busy) for stage, busy in enumerate(busy_S)},
+        **{f"stage_{stage}_wan_wait_s": float(wan) for stage, wan in enumerate(wan_S)},
+    }
+
+
+def _of_merges(syncs: Sequence[SyncReport]) -> dict[str, float]:
+    """Means over the trunk's merges of a step; nothing if there was none."""
+    if not syncs:
+        return {}
+    fields = {
+        "codec_error": "codec_error",
+        "error_feedback_norm": "error_feedback_norm",
+        "trunk_change": "change",
+        "trunk_behind": "behind",
+    }
+    found = {
+        name: [value for sync in syncs if (value := getattr(sync, attribute)) is not None]
+        for name, attribute in fields.items()
+    }
+    return {
+        "trunk_distance": sum(sync.distance for sync in syncs) / len(syncs),
+        "trunk_cosine": sum(sync.cosine for sync in syncs) / len(syncs),
+        **{name: sum(values) / len(values) for name, values in found.items() if values},
+    }

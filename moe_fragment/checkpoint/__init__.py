@@ -1,0 +1,1 @@
+"""Sharded checkpoints that can be loaded with any number of ranks."""

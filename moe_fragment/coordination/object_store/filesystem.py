@@ -1,0 +1,72 @@
+"""A directory that all clusters reach, such as one on NFS."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from moe_fragment.coordination.object_store.store import StoreError
+
+_NO_LINKS = (errno.EPERM, errno.ENOTSUP)
+
+
+class SharedDirectory:
+    """See `Store`. A file gets its name when it is whole; a link can be made once only, on NFS too.
+
+    Args:
+        path: of the directory, which is made if it is not there.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = Path(path).expanduser().absolute()
+
+    def names(self, folder: str) -> list[str]:
+        with contextlib.suppress(FileNotFoundError):
+            return [name for name in os.listdir(self._path / folder) if not name.startswith(".")]
+        return []
+
+    def read(self, name: str) -> bytes | None:
+        with contextlib.suppress(FileNotFoundError):
+            return (self._path / name).read_bytes()
+        return None
+
+    def write(self, name: str, data: bytes | bytearray) -> None:
+        os.replace(self._written(name, data), self._path / name)
+
+    def create(self, name: str, data: bytes | bytearray) -> bool:
+        written = self._written(name, data)
+        try:
+            os.link(written, self._path / name)
+        except FileExistsError:
+            return False
+        except OSError as error:
+            if error.errno in _NO_LINKS:
+                raise StoreError(f"{self._path} is on a file system without hard links") from None
+            raise
+        finally:
+            written.unlink()
+        return True
+
+    def _written(self, name: str, data: bytes | bytearray) -> Path:
+        """A file beside the place that it is for."""
+        path = self._path / name
+        partial = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            partial.write_bytes(data)
+        except OSError:
+            with contextlib.suppress(OSError):
+                partial.unlink()
+            raise
+        return partial
+
+    def remove(self, names: Sequence[str]) -> None:
+        for name in names:
+            (self._path / name).unlink(missing_ok=True)
+
+    def clear(self, folder: str) -> None:
+        shutil.rmtree(self._path / folder, ignore_errors=True)

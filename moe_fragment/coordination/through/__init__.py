@@ -1,7 +1,0 @@
-"""Connections through a store that all clusters reach, a bucket or a directory, where none of them may listen."""
-
-from moe_fragment.coordination.through.depot import Depot
-from moe_fragment.coordination.through.office import Office
-from moe_fragment.coordination.through.store import StoreError, is_store, open_store
-
-__all__ = ["Depot", "Office", "StoreError", "is_store", "open_store"]

@@ -1,0 +1,102 @@
+"""Exports the checkpoints of all clusters as one model for plain `transformers`, or as an adapter for plain `peft`.
+
+Whatever the base model had and training did not change (files, tensors, config keys) reaches an exported model, or
+`Exported.left_out` names it. At most one layer is in memory at a time.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+
+from moe_fragment.checkpoint.consolidate import JoinedModel
+from moe_fragment.checkpoint.format import CheckpointError
+from moe_fragment.export.adapter import write_adapter
+from moe_fragment.export.base import find_base
+from moe_fragment.export.card import write_model_card
+from moe_fragment.export.checkpoints import open_checkpoints, whole_state
+from moe_fragment.export.files import copy_base_files, copy_run_files
+from moe_fragment.export.finetuned import FineTunedModel, write_finetuned
+from moe_fragment.export.result import Exported
+from moe_fragment.export.standalone import write_standalone
+from moe_fragment.observe.expert_age import stale_expert_warnings
+
+__all__ = ["Exported", "export", "open_checkpoints", "summary", "whole_state"]
+
+
+def export(
+    run: str | Path,
+    out: str | Path,
+    *,
+    step: int | None = None,
+    dtype: torch.dtype | Literal["auto"] = torch.float32,
+    adapter: bool = False,
+    base: str | Path | None = None,
+) -> Exported:
+    """Write the model of a run with its tokenizer and a model card. LoRA adapters are merged by default.
+
+    Args:
+        run: the run directory, with one directory per cluster.
+        out: the directory to write; it must be empty or absent.
+        step: the checkpoint; default the latest that all clusters have.
+        dtype: of the written weights. "auto" keeps the base model's, and is fp32 without a base or for an adapter.
+        adapter: write only the LoRA adapter, in peft's format.
+        base: directory or hub name of the base model, if it has moved since training.
+
+    Raises:
+        ConfigError: a checkpoint is missing or damaged, trunk replicas differ, the base model is unavailable or
+            different, or `out` is not empty. A failed export leaves no files behind.
+    """
+    run, out = Path(run), Path(out)
+    if dtype not in ("auto", torch.float64, torch.float32, torch.float16, torch.bfloat16):
+        raise CheckpointError(f"dtype: expected 'auto' or a dtype such as torch.bfloat16, got {dtype!r}")
+    cast = dtype if isinstance(dtype, torch.dtype) else None
+    checkpoints = open_checkpoints(run, step)
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+        raise CheckpointError(f"{out}: is not empty; choose another directory")
+    first, joined = next(iter(checkpoints.values())), JoinedModel(checkpoints)
+    manifest, cluster_directory = first.manifest, first.path.parent.parent
+    if adapter and (manifest.base is None or manifest.base.lora is None):
+        raise CheckpointError(f"{run}: was trained without model.lora and has no adapter; omit --adapter")
+    pretrained, left_out = find_base(manifest, base)
+    with _remove_on_failure(out):
+        copy_run_files(cluster_directory, out)
+        if pretrained is None:
+            exported = write_standalone(joined, first, out, cast)
+        elif adapter:
+            exported = write_adapter(FineTunedModel(pretrained, joined, first), out, cast)
+        else:
+            left_out += copy_base_files(pretrained.source, out)
+            exported = write_finetuned(FineTunedModel(pretrained, joined, first), out, cast)
+        exported.left_out.extend(left_out)
+        exported.warnings.extend(stale_expert_warnings(run, manifest.step))
+        write_model_card(exported, manifest, pretrained, cluster_directory)
+    return exported
+
+
+def summary(exported: Exported) -> dict[str, Any]:
+    """What `export --json` prints."""
+    return {**asdict(exported), "path": str(exported.path)}
+
+
+@contextmanager
+def _remove_on_failure(out: Path) -> Iterator[None]:
+    existed = out.exists()
+    out.mkdir(parents=True, exist_ok=True)
+    try:
+        yield
+    except BaseException:
+        for path in out.iterdir():
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        if not existed:
+            out.rmdir()
+        raise

@@ -1,0 +1,111 @@
+"""Writes the model card of an export. Cards get published, so they omit data paths and cluster addresses."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import yaml
+from huggingface_hub import metadata_load
+
+from moe_fragment import __version__
+from moe_fragment.checkpoint.format import Manifest
+from moe_fragment.export.files import BASE_CARD
+from moe_fragment.export.result import Exported
+from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.schema import ConfigError, load_yaml
+
+_INHERITED = ("license", "license_name", "license_link", "language", "pipeline_tag")
+_RECIPE_FIELDS = {
+    "train": ("batch", "epochs", "optimizer", "learning_rate", "schedule", "warmup_steps", "weight_decay"),
+    "data": ("sequence_length",),
+    "sync": ("strategy",),
+    "experts": ("exchange",),
+}
+
+
+def write_model_card(
+    exported: Exported, manifest: Manifest, base: Pretrained | None, cluster_directory: Path
+) -> None:
+    """Write `README.md` with hub metadata, a usage example, the training settings and what was left out."""
+    title = re.sub(r"[^\w.-]+", " ", exported.path.resolve().name)
+    kind = "A LoRA adapter for a" if exported.adapter else "A"
+    blocks = [
+        f"---\n{_yaml(_metadata(exported, manifest, base))}\n---",
+        f"# {title}",
+        f"{kind} mixture-of-experts model, trained with moe_fragment {__version__}.",
+    ]
+    if (exported.path / BASE_CARD).exists():
+        blocks.append(f"The base model's card is in [{BASE_CARD}]({BASE_CARD}).")
+    sections = {
+        "Usage": _usage(exported, base),
+        "Training": _yaml(_training(manifest, cluster_directory)),
+        "Left out": "\n".join(exported.left_out),
+        "Warnings": "\n".join(exported.warnings),
+    }
+    # Unlike a fenced code block, an indented one cannot be ended by its content.
+    blocks += [f"## {name}\n\n{textwrap.indent(text, '    ')}" for name, text in sections.items() if text]
+    (exported.path / "README.md").write_text("\n\n".join(blocks) + "\n", encoding="utf-8", errors="replace")
+
+
+def _metadata(exported: Exported, manifest: Manifest, base: Pretrained | None) -> dict[str, Any]:
+    metadata: dict[str, Any] = {
+        "library_name": "peft" if exported.adapter else "transformers",
+        "pipeline_tag": "text-generation",
+        "tags": ["moe", "moe_fragment"],
+    }
+    if manifest.base and manifest.base.revision:  # the hub rejects a path here
+        metadata["base_model"] = manifest.base.name
+        metadata["base_model_relation"] = "adapter" if exported.adapter else "finetune"
+    with suppress(OSError, ValueError, yaml.YAMLError):
+        if base is not None and (card := base.source.find("README.md")):
+            metadata |= {
+                key: value for key, value in (metadata_load(card) or {}).items() if key in _INHERITED
+            }
+    return metadata
+
+
+def _usage(exported: Exported, base: Pretrained | None) -> str:
+    loader = "AutoModelForImageTextToText" if base and base.is_multimodal else "AutoModelForCausalLM"
+    lines = ["import moe_fragment"] if exported.needs_moe_fragment else []
+    lines += ["from peft import PeftConfig, PeftModel"] if exported.adapter else []
+    lines += [
+        f"from transformers import {loader}, AutoTokenizer",
+        "",
+        'path = "."  # this directory, or its name on the hub',
+        "tokenizer = AutoTokenizer.from_pretrained(path)",
+    ]
+    if exported.adapter:
+        lines += [
+            "config = PeftConfig.from_pretrained(path)",
+            f"base = {loader}.from_pretrained(config.base_model_name_or_path, revision=config.revision)",
+            "model = PeftModel.from_pretrained(base, path)",
+        ]
+    else:
+        lines.append(f"model = {loader}.from_pretrained(path)")
+    return "\n".join(lines)
+
+
+def _training(manifest: Manifest, cluster_directory: Path) -> dict[str, Any]:
+    settings: dict[str, Any] = {"steps": manifest.step, "clusters": len(manifest.placement.clusters)}
+    if record := manifest.base:
+        settings |= {
+            "base model": record.name if record.revision else Path(record.name).name,
+            "base revision": record.revision,
+            "base fingerprint": record.fingerprint,
+            "model.config": record.overrides or None,
+            "model.lora": record.lora,
+            "model.freeze": record.freeze or None,
+        }
+    with suppress(ConfigError):  # checkpoints can be exported without the recipe
+        recipe = load_yaml(cluster_directory / "recipe.yaml")
+        for section, fields in _RECIPE_FIELDS.items():
+            settings |= {f"{section}.{field}": (recipe.get(section) or {}).get(field) for field in fields}
+    return {name: value for name, value in settings.items() if value is not None}
+
+
+def _yaml(content: dict[str, Any]) -> str:
+    return str(yaml.safe_dump(content, sort_keys=False, allow_unicode=True)).strip()

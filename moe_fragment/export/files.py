@@ -1,0 +1,105 @@
+"""Copies the files that accompany the weights: tokenizer, generation settings, processors, licenses, code."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from huggingface_hub import list_repo_files
+
+from moe_fragment.data.tokenizer import export_tokenizer, load_tokenizer, tokenizer_fingerprint
+from moe_fragment.models.pretrained.loading import GENERATION
+from moe_fragment.models.pretrained.source import Source
+from moe_fragment.schema import ConfigError
+
+BASE_CARD = "README.base.md"
+_TOKENIZER_CONFIG = "tokenizer_config.json"
+_WEIGHTS = re.compile(
+    r"(?s).*\.(safetensors|bin|pt|pth|ckpt|distcp|gguf|h5|msgpack|npz|onnx|onnx_data|tflite)(\.index\.json)?"
+)
+_ABOUT_WEIGHTS = re.compile(r"(adapter|hf_quant|quant|quantize|quantization)_config\.json|.*\.sig")
+_TOKENIZER = re.compile(
+    r"(tokenizer|vocab|merges|added_tokens|special_tokens_map|chat_template|additional_chat_templates|tekken).*|.*\.model"
+)
+
+
+def copy_run_files(cluster_directory: Path, out: Path) -> None:
+    """Copy the tokenizer and the generation settings that the run saved."""
+    if (cluster_directory / "tokenizer").is_dir():
+        export_tokenizer(cluster_directory / "tokenizer", out)
+    if (cluster_directory / GENERATION).is_file():
+        shutil.copyfile(cluster_directory / GENERATION, out / GENERATION)
+
+
+def copy_base_files(source: Source, out: Path) -> list[str]:
+    """Add the base model's files to those of `copy_run_files`, and return what is left out."""
+    left_out = []
+    names = set(_list_files(source.directory, source.directory, out.resolve()))
+    if source.revision is not None:
+        try:
+            names |= set(list_repo_files(source.name, revision=source.revision))
+        except Exception as error:  # the client has no common base class for being offline
+            left_out.append(
+                f"any files that are not in the hub cache; listing them failed ({type(error).__name__})"
+            )
+    names -= {"config.json", *(path.name for path in source.weight_files())}
+    names = {name for name in names if not re.fullmatch(r"[^/]*\.(safetensors|bin)\.index\.json", name)}
+
+    # A folder with weights is another copy of the model, such as `original/` or `checkpoint-500/`.
+    top = {name: "".join(name.partition("/")[:2]) for name in names}
+    if stale := {top[name] for name in names if _WEIGHTS.fullmatch(name) or _ABOUT_WEIGHTS.fullmatch(name)}:
+        left_out.append(f"files that hold or describe other weights: {', '.join(sorted(stale))}")
+    paths = {name: source.find(name) for name in sorted(names) if top[name] not in stale}
+    tokenizer = [name for name in paths if _TOKENIZER.fullmatch(name)]
+    if tokenizer and (out / _TOKENIZER_CONFIG).exists() and not _same_tokenizer(source.directory, out):
+        left_out.append(f"the base's tokenizer, because training used another one: {', '.join(tokenizer)}")
+        paths = {name: path for name, path in paths.items() if name not in tokenizer}
+    if (out / GENERATION).exists():
+        paths.pop(GENERATION, None)
+    for name, path in paths.items():
+        if path is None:
+            left_out.append(f"{name}, which cannot be read")
+            continue
+        target = out / _card_name(name)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(path, target)
+    if paths.get(_TOKENIZER_CONFIG):
+        _convert_tokenizer_config(out / _TOKENIZER_CONFIG)
+    return left_out
+
+
+def _list_files(directory: Path, root: Path, out: Path) -> Iterator[str]:
+    """Relative paths of all files, without the export itself and hidden folders such as `.git`."""
+    for path in directory.iterdir():
+        if not path.is_dir() or path.is_symlink():
+            yield path.relative_to(root).as_posix()
+        elif path != out and not path.name.startswith((".", "__pycache__")):
+            yield from _list_files(path, root, out)
+
+
+def _card_name(name: str) -> str:
+    """Make room for the new model card. A base that is itself an export has the card of its own base, too."""
+    return re.sub(r"^README((\.base)*\.md)$", r"README.base\1", name)
+
+
+def _same_tokenizer(*directories: Path) -> bool:
+    try:
+        tokenizers = [load_tokenizer(str(directory)) for directory in directories]
+    except ConfigError:
+        return False
+    first, second = ((tokenizer_fingerprint(each), each.chat_template) for each in tokenizers)
+    return first == second
+
+
+def _convert_tokenizer_config(path: Path) -> None:
+    """Rewrite the file only if transformers 4 could not read it."""
+    with TemporaryDirectory() as source, TemporaryDirectory() as target:
+        shutil.copy(path, source)
+        export_tokenizer(Path(source), Path(target))
+        converted = Path(target, path.name).read_bytes()
+    if json.loads(converted) != json.loads(path.read_bytes()):
+        path.write_bytes(converted)

@@ -1,0 +1,127 @@
+"""Exports a fine-tuned model as a copy of its base in which the trained tensors are replaced.
+
+Keys, layouts and `config.json` stay as published, so the export loads wherever the base does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import deepcopy
+from pathlib import Path
+
+import torch
+from transformers import AutoModelForCausalLM
+
+from moe_fragment.checkpoint.consolidate import JoinedModel
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.export.checkpoints import check_tensors
+from moe_fragment.export.model_files import StateDict, stays_in_fp32, write_config, write_weights
+from moe_fragment.export.result import Exported
+from moe_fragment.models.configuration import FragmentMoeConfig
+from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.models.trainable import select_trainable
+from moe_fragment.settings.model import ModelConfig
+
+
+class FineTunedModel:
+    """A base model together with the tensors that a run has trained.
+
+    Raises:
+        CheckpointError: the checkpoints lack a trainable tensor, or have one that the model does not.
+    """
+
+    def __init__(self, base: Pretrained, joined: JoinedModel, checkpoint: Checkpoint) -> None:
+        self.base, self.joined, self._step = base, joined, checkpoint.manifest.step
+        self.weights = base.open_weights()
+        record = checkpoint.manifest.base
+        settings = {"lora": record.lora, "freeze": record.freeze} if record else {}
+        with torch.device("meta"):
+            model = AutoModelForCausalLM.from_config(deepcopy(base.config))
+        self.adapters = select_trainable(
+            model, ModelConfig.model_validate({"pretrained": base.name, **settings})
+        )
+        self._adapted = self.adapters.by_weight if self.adapters else {}
+        trainable = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
+        check_tensors(model, joined.outline, trainable, checkpoint.path)
+        self._trained = {
+            alias: name for name in joined.outline for alias in self.weights.tied.get(name, [name])
+        }
+        for name in joined.outline.keys() - trainable:
+            # Buffers are always checkpointed. If training only rounded one, the base has the better values.
+            saved, original = joined.read(name), self.weights.read(name)
+            if original is not None and torch.equal(saved, original.to(saved.dtype)):
+                del self._trained[name]
+
+    def is_changed(self, name: str) -> bool:
+        """Whether training changed this parameter or buffer of the base model."""
+        return name in self._trained or name in self._adapted
+
+    def read(self, name: str) -> torch.Tensor:
+        """A parameter or buffer after training, with its adapter merged."""
+        if name in self._trained:
+            return self.joined.read(self._trained[name])
+        weight = self.weights.read(name)
+        assert weight is not None, name
+        if (adapter := self._adapted.get(name)) is None:
+            return weight
+        return adapter.merge(weight, self.joined.read(adapter.a), self.joined.read(adapter.b))
+
+    def describe(self, out: Path, *, adapter: bool = False) -> Exported:
+        """The result of exporting this model to `out`."""
+        architecture = type(self.weights.model).__name__
+        if self.base.is_multimodal:
+            architecture = (self.base.config_json.get("architectures") or [architecture])[0]
+        why = "the base is a FragmentMoe model" if isinstance(self.base.config, FragmentMoeConfig) else ""
+        return Exported(out, self._step, architecture, bool(why), why, adapter)
+
+
+def write_finetuned(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -> Exported:
+    """Write weights and configuration. Without `dtype`, each tensor keeps the dtype that it has in the base."""
+    base, weights = model.base, model.weights
+    changed = [group for group in weights.groups if any(map(model.is_changed, group.names))]
+    replaced = {key for group in changed for key in group.keys}
+    cut = {key for key in base.tensors if base.is_cut(key)}
+    copied = [key for key in base.tensors if key not in replaced and key not in cut]
+    names = {key: group.target for group in weights.groups for key in group.keys}
+
+    def dtype_of(key: str) -> torch.dtype:
+        stored = base.tensors[key].dtype
+        if dtype is None or not stored.is_floating_point:
+            return stored
+        return torch.float32 if stays_in_fp32(weights.model, names.get(key, key)) else dtype
+
+    outlines = {
+        key: torch.empty(base.tensors[key].shape, dtype=dtype_of(key), device="meta") for key in copied
+    }
+    state = weights.model.state_dict()
+    for group in changed:
+        for key, outline in weights.to_stored(group, {name: state[name] for name in group.names}).items():
+            outlines[key] = torch.empty(outline.shape, dtype=dtype_of(group.keys[0]), device="meta")
+
+    def parts() -> Iterator[StateDict]:
+        for group in changed:
+            yield weights.to_stored(group, {name: model.read(name) for name in group.names})
+        for key in copied:
+            yield {key: base.tensors[key].read()}
+
+    write_weights(outlines, parts(), out)
+    content = dict(base.config_json)
+    if getattr(base.config, "tie_word_embeddings", False) and not weights.tied:
+        content["tie_word_embeddings"] = (
+            False  # the base stores two different matrices, and training used both
+        )
+    write_config(content, dtype or base.dtype, out)
+    exported = model.describe(out)
+    if cut:
+        exported.left_out.append(
+            f"{len(cut)} tensors of the layers that model.config.num_hidden_layers removed, such as {min(cut)}"
+        )
+    if base.quantization:
+        exported.left_out.append(
+            f"quantization_config ({base.quantization['quant_method']}) and its scales; all weights are dequantized"
+        )
+    if dtype is not None and dtype.itemsize > base.dtype.itemsize:
+        exported.warnings.append(
+            f"the export is in {dtype} and the base in {base.dtype}; --dtype auto keeps the smaller dtype"
+        )
+    return exported

@@ -1,0 +1,56 @@
+"""Exports a model from its checkpoints alone, as after training from scratch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from moe_fragment.checkpoint.consolidate import JoinedModel
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.export.checkpoints import check_tensors
+from moe_fragment.export.model_files import StateDict, by_layer, save_by_layer, stays_in_fp32, write_config
+from moe_fragment.export.result import Exported
+from moe_fragment.models.configuration import FragmentMoeConfig
+from moe_fragment.models.pretrained.config import remove_mtp_layers
+from moe_fragment.models.pretrained.loading import GENERATION
+from moe_fragment.models.transformers_equivalent import stock_equivalent
+
+
+def write_standalone(
+    joined: JoinedModel, checkpoint: Checkpoint, out: Path, dtype: torch.dtype | None
+) -> Exported:
+    """Write weights and configuration; FragmentMoe becomes its stock equivalent where one exists."""
+    manifest = checkpoint.manifest
+    if dtype is None:
+        dtype = getattr(torch, manifest.base.dtype) if manifest.base else torch.float32
+    config = AutoConfig.for_model(**manifest.model)
+    why = ""
+    convert: Callable[[StateDict], StateDict] = dict
+    if isinstance(config, FragmentMoeConfig):
+        try:
+            config, convert = stock_equivalent(config)
+        except ValueError as error:
+            why = str(error)
+    with torch.device("meta"):
+        model = AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+    required = model.state_dict().keys() - model.all_tied_weights_keys.keys()
+    check_tensors(model, convert(joined.outline), required, checkpoint.path)
+    for name, tensor in (*model.named_parameters(), *model.named_buffers()):
+        if tensor.is_floating_point() and not stays_in_fp32(model, name):
+            tensor.data = tensor.data.to(dtype)
+    layers = by_layer(joined.outline)
+
+    def read(keys: Sequence[str]) -> StateDict:
+        return convert({name: joined.read(name) for key in keys for name in layers.get(key, ())})
+
+    save_by_layer(model, read, out)
+    if not (out / GENERATION).exists():
+        model.generation_config.save_pretrained(out)
+    architecture = type(model).__name__
+    content = model.config.to_diff_dict() | {"architectures": [architecture]}
+    remove_mtp_layers(content)
+    write_config(content, dtype, out)
+    return Exported(out, manifest.step, architecture, bool(why), why)

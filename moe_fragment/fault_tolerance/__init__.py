@@ -1,0 +1,1 @@
+"""Resuming a run, rejoining a running fleet, and failover of experts."""

@@ -1,0 +1,87 @@
+"""Makes a start atomic: every cluster accepts the state it has loaded, or all keep their original checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from moe_fragment.checkpoint.retention import keep_only, put_back
+from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.run_directory import saved_steps
+from moe_fragment.schema import ConfigError
+
+
+def try_on_cluster(fabric: Fabric, function: Callable[..., None], *arguments: Any) -> Exception | None:
+    """Call a function on every rank of the cluster, and return the error if any rank refuses."""
+    try:
+        fabric.everyone(function, *arguments)
+    except (ConfigError, FleetError) as error:
+        return error
+    return None
+
+
+def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, Any]) -> Exception | None:
+    """Return the reason to refuse the start, on all clusters or on none; collective over the fleet.
+
+    Args:
+        fabric: of this rank.
+        key: the name of this vote.
+        error: this cluster's reason to refuse, if it has one.
+        state: values that must be equal on all clusters.
+
+    Raises:
+        FleetError: the vote did not complete. Other clusters may have accepted, so nothing may be rolled back.
+    """
+    votes = fabric.gather(key, [str(error) if error else None, state])
+    if error is not None:
+        return error
+    names = [fabric.names[cluster] for cluster in fabric.present]
+    for name, (reason, theirs) in zip(names, votes, strict=True):
+        if reason is not None:
+            return FleetError(f"cluster {name} cannot begin: {reason}")
+        if differences := [what for what, value in theirs.items() if value != votes[0][1][what]]:
+            return FleetError(
+                f"clusters {names[0]} and {name} begin with different weights (in their "
+                f"{differences[0]}); compare model.pretrained, or the run directories they resume from"
+            )
+    return None
+
+
+class CheckpointTransaction:
+    """Tracks a checkpoint that is rebuilt during a start. Create it before anything is written.
+
+    Args:
+        fabric: of this rank.
+        directory: the cluster's run directory.
+        step: the step of the rebuilt checkpoint.
+        receives: whether this cluster's checkpoint is rebuilt.
+    """
+
+    def __init__(self, fabric: Fabric, directory: Path, step: int, *, receives: bool) -> None:
+        self._fabric, self._directory, self._step = fabric, directory, step
+        self._writes = receives and fabric.local_rank == 0
+        self._original_steps = saved_steps(directory)
+
+    def commit(self) -> None:
+        """Delete the checkpoint that was replaced."""
+        if self._writes:
+            keep_only(self._directory, saved_steps(self._directory))
+
+    def discard_initial_weights(self) -> None:
+        """Delete the step-0 checkpoint that a cluster without any checkpoint wrote as input to a failed rebuild."""
+        if self._writes and not self._original_steps and saved_steps(self._directory) == [0]:
+            keep_only(self._directory, [])
+
+    def roll_back(self) -> None:
+        """Restore the original checkpoints; collective over the fleet.
+
+        The order is the reverse of `Healing`'s, so that the next start can recover from an interruption.
+        """
+        replaced = self._step in self._original_steps
+        if self._writes and not replaced:
+            keep_only(self._directory, self._original_steps)
+        self._fabric.gather("rollback", None)
+        if self._writes and replaced:
+            put_back(self._directory, self._step)
+        self._fabric.gather("completed rollback", None)  # a launch ends all clusters as soon as one exits

@@ -1,0 +1,1 @@
+"""Launching clusters on other hosts through ssh or Slurm."""

@@ -1,0 +1,222 @@
+"""Opens a pretrained model: its configuration with the recipe's overrides, and its weights.
+
+Transformers initializes missing tensors randomly and logs a warning. Here a missing tensor means a damaged or partly
+copied checkpoint, which is refused.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import AutoModelForCausalLM
+from transformers.utils import cached_file
+
+import moe_fragment.models.register  # noqa: F401 (registers the model type)
+from moe_fragment.backends.deepspeed.materialize import fill
+from moe_fragment.models.pretrained.config import Json, apply_overrides, parse_config, text_section
+from moe_fragment.models.pretrained.multimodal import text_config, text_key
+from moe_fragment.models.pretrained.quantized import check_quantization, dequantize
+from moe_fragment.models.pretrained.source import Source
+from moe_fragment.models.pretrained.tensors import FileTensor, LazyTensor, fingerprint, open_tensors
+from moe_fragment.models.pretrained.weight_mapping import StoredWeights
+from moe_fragment.schema import ConfigError
+
+GENERATION = "generation_config.json"
+
+
+class Pretrained:
+    """A pretrained model. Construction reads only `config.json`.
+
+    Args:
+        name: directory or hub name.
+        overrides: the recipe's `model.config`.
+        revision: hub commit; default the latest.
+        legacy_layout: build the parameters of release 0.1, to resume its runs. It trained multimodal models whole,
+            and untied weights that are stored under both names.
+
+    Raises:
+        ConfigError: here and in every method, if the model cannot be read or an override is invalid.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        overrides: Mapping[str, Any] | None = None,
+        *,
+        revision: str | None = None,
+        legacy_layout: bool = False,
+    ) -> None:
+        self.name, self.overrides, self.legacy_layout = name, dict(overrides or {}), legacy_layout
+        with self._loading():
+            self.source = Source.locate(name, revision)
+            content = self.source.read_config()
+            inner = text_section(content).pop("quantization_config", None)
+            self.quantization: Json = content.pop("quantization_config", None) or inner or {}
+            if self.quantization:
+                check_quantization(self.quantization)
+            self.is_multimodal = not legacy_layout and text_section(content) is not content
+            self._original = self._parse(content)
+        try:
+            self.config_json = apply_overrides(content, self.overrides)
+            """The whole `config.json`, with overrides and without quantization."""
+            self.config = self._parse(self.config_json)
+            """The transformers configuration of the model that is trained."""
+            if self.overrides:
+                self._check_shapes_are_kept()
+        except ConfigError:
+            raise
+        except Exception as error:  # each family validates its fields in its own way
+            raise ConfigError(f"model.config: {' '.join(str(error).split())}") from None
+
+    @cached_property
+    def tensors(self) -> dict[str, LazyTensor]:
+        """All tensors of the checkpoint by key, dequantized."""
+        with self._loading():
+            return dequantize(self._stored, self.quantization, self.dtype)
+
+    @cached_property
+    def dtype(self) -> torch.dtype:
+        """The dtype of most unquantized weights; `config.json` often omits or misstates it."""
+        elements = Counter({torch.bfloat16: 0})
+        for key, tensor in self._stored.items():
+            if tensor.dtype.is_floating_point and tensor.dtype.itemsize > 1 and "_scale" not in key:
+                elements[tensor.dtype] += math.prod(tensor.shape)
+        return elements.most_common(1)[0][0]
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """Identifies the weights, wherever they are stored."""
+        with self._loading():
+            return fingerprint(self._stored)
+
+    def is_cut(self, key: str) -> bool:
+        """Whether an override of `num_hidden_layers` removes this tensor."""
+        kept = self.overrides.get("num_hidden_layers")
+        if kept is None or kept == self._original.get_text_config(decoder=True).num_hidden_layers:
+            return False
+        layer = re.match(r"(?:\w+\.)?layers\.(\d+)\.", text_key(key))
+        return bool(re.match(r"(model\.)?mtp", key) or (layer and int(layer[1]) >= kept))
+
+    def open_weights(self, attention: str = "eager") -> StoredWeights:
+        """Build the model on the meta device, and check that the files have each of its tensors."""
+        tensors = {key: tensor for key, tensor in self.tensors.items() if not self.is_cut(key)}
+        with self._loading():
+            try:
+                weights = StoredWeights(
+                    tensors,
+                    deepcopy(self.config),
+                    attention=attention,
+                    multimodal=self.is_multimodal,
+                    tie_copies=not self.legacy_layout,
+                )
+            except RuntimeError:  # the experts cannot be stacked
+                self._check_experts()
+                raise
+        weights.model.config.name_or_path = self.name
+        for name, found, expected in sorted(weights.found["mismatched_keys"]):
+            raise self._error(f"has {name} of shape {list(found)}, expected {list(expected)}")
+        if missing := sorted(weights.found["missing_keys"]):
+            more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+            kind = type(weights.model).__name__
+            raise self._error(f"lacks {missing[0]}{more}; is it a complete checkpoint of a {kind}?")
+        return weights
+
+    @cached_property
+    def _stored(self) -> dict[str, FileTensor]:
+        with self._loading():
+            return open_tensors(self.source.weight_files())
+
+    def _parse(self, content: Json) -> Any:
+        config = parse_config(content)
+        config = text_config(config) if self.is_multimodal else config
+        config.name_or_path = self.name
+        return config
+
+    def _check_shapes_are_kept(self) -> None:
+        before, after = _shapes(self._original), _shapes(self.config)
+        for name in before | after:
+            if before.get(name) != after.get(name) and not self.is_cut(name):
+                raise ConfigError(
+                    f"model.config: overriding {', '.join(self.overrides)} changes {name} from "
+                    f"{before.get(name, 'absent')} to {after.get(name, 'absent')}; with model.pretrained, remove "
+                    "the fields that change tensor shapes"
+                )
+
+    def _check_experts(self) -> None:
+        """Name the expert that lacks a tensor, or whose tensor has an unusual shape."""
+        shapes: dict[tuple[str, str], dict[int, list[int]]] = defaultdict(dict)
+        experts: dict[str, set[int]] = defaultdict(set)
+        for key, tensor in self.tensors.items():
+            if parts := re.fullmatch(r"(.*\.experts)\.(\d+)\.(.*)", key):
+                shapes[parts[1], parts[3]][int(parts[2])] = list(tensor.shape)
+                experts[parts[1]].add(int(parts[2]))
+        for (prefix, suffix), found in sorted(shapes.items()):
+            usual = max(found.values(), key=list(found.values()).count)
+            for expert in sorted(experts[prefix]):
+                key = f"{prefix}.{expert}.{suffix}"
+                if expert not in found:
+                    raise self._error(f"lacks {key}, which its other experts have")
+                if found[expert] != usual:
+                    raise self._error(
+                        f"has {key} of shape {found[expert]}, its other experts of shape {usual}"
+                    )
+
+    def _error(self, problem: str) -> ConfigError:
+        return ConfigError(f"model.pretrained: {self.name!r} {problem}")
+
+    @contextmanager
+    def _loading(self) -> Iterator[None]:
+        try:
+            yield
+        except ConfigError:
+            raise
+        except Exception as error:  # the readers raise many exception types for a damaged file
+            reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+            raise self._error(f"cannot be loaded ({reason})") from None
+
+
+def _shapes(config: Any) -> dict[str, list[int]]:
+    with torch.device("meta"):
+        model = AutoModelForCausalLM.from_config(deepcopy(config), attn_implementation="eager")
+    return {name: list(tensor.shape) for name, tensor in model.state_dict().items()}
+
+
+def load_configuration(pretrained: str) -> Any:
+    """The transformers configuration of a directory or hub name; see `Pretrained.config`."""
+    return Pretrained(pretrained).config
+
+
+def open_weights(pretrained: str, *, attention: str) -> tuple[Any, StoredWeights]:
+    """The model of a directory or hub name on the meta device, and the reader of its weights."""
+    weights = Pretrained(pretrained).open_weights(attention)
+    return weights.model, weights
+
+
+def load_weights(pretrained: str, *, attention: str, overrides: Mapping[str, Any] | None = None) -> Any:
+    """The whole model of a directory or hub name, in fp32 on the CPU."""
+    weights = Pretrained(pretrained, overrides).open_weights(attention)
+    fill(weights.model, weights, device=torch.device("cpu"), dtype=torch.float32)
+    return weights.model
+
+
+def generation_settings(pretrained: str | None, revision: str | None = None) -> bytes | None:
+    """A pretrained model's unmodified `generation_config.json`, with its stop tokens and sampling settings."""
+    if pretrained is None:
+        return None
+    path = cached_file(
+        pretrained,
+        GENERATION,
+        revision=revision,
+        _raise_exceptions_for_missing_entries=False,
+        _raise_exceptions_for_connection_errors=False,
+    )
+    return Path(path).read_bytes() if path else None

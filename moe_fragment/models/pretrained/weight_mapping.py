@@ -1,0 +1,232 @@
+"""Maps between the tensors in a pretrained model's files and its parameters, one parameter at a time.
+
+Most families store one tensor per expert and projection, while transformers stacks and fuses them in memory. Its own
+conversions are applied here, to the requested experts only. Missing tensors are detected from the file headers.
+A *key* identifies a tensor in the files, a *name* a parameter or buffer of the model.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from transformers import AutoModelForCausalLM
+from transformers.conversion_mapping import get_model_conversion_mapping
+from transformers.core_model_loading import (
+    WeightConverter,
+    WeightRenaming,
+    dot_natural_key,
+    rename_source_key,
+    revert_weight_conversion,
+)
+from transformers.utils import logging
+
+from moe_fragment.models.meta_init import Drawing
+from moe_fragment.models.pretrained.multimodal import text_key
+from moe_fragment.models.pretrained.tensors import FileTensor, LazyTensor
+
+_EXPERT = re.compile(r"\.experts\.(\d+)\.")
+
+
+class _Header:
+    """Stands in for a stored tensor, so that transformers loads only its shape."""
+
+    def __init__(self, shape: Sequence[int]) -> None:
+        self.shape = tuple(shape)
+
+    def __getitem__(self, _: Any) -> _Header:
+        return self
+
+    def to(self, *, device: Any = None, dtype: torch.dtype | None = None) -> torch.Tensor:
+        """A meta tensor of this shape."""
+        return torch.empty(self.shape, dtype=dtype, device="meta")
+
+
+@dataclass(frozen=True)
+class TensorGroup:
+    """Stored tensors that are converted together, and the parameters that result."""
+
+    target: str
+    """The name under which transformers collects the tensors."""
+    keys: list[str]
+    names: list[str]
+    is_verbatim: bool
+    """Whether one tensor becomes one parameter without a conversion."""
+
+
+class StoredWeights:
+    """The weights of a pretrained model.
+
+    `model` is on the meta device, except for buffers that no file has. `found` is the loading report of transformers.
+    Tensors that the model does not use, such as a vision tower, are in none of the `groups`.
+
+    Args:
+        tensors: the checkpoint's tensors by key.
+        configuration: the model's transformers configuration.
+        attention: the attention implementation.
+        multimodal: whether the model is the text model of a multimodal checkpoint.
+        tie_copies: keep weights tied if the files have equal copies under both names.
+
+    Raises:
+        RuntimeError: the experts of a layer cannot be stacked.
+    """
+
+    def __init__(
+        self,
+        tensors: Mapping[str, LazyTensor],
+        configuration: Any,
+        *,
+        attention: str,
+        multimodal: bool,
+        tie_copies: bool,
+    ) -> None:
+        self._tensors = tensors
+        self._text_keys = {key: text_key(key) if multimodal else key for key in tensors}
+        with torch.device("meta"):
+            outline = AutoModelForCausalLM.from_config(configuration)
+        # Qwen3-VL-MoE stores its stacks of experts transposed.
+        flipped = {name: value.mT.shape for name, value in outline.named_parameters() if value.ndim == 3}
+        self._transposed = {
+            key
+            for key, tensor in tensors.items()
+            if multimodal
+            and flipped.get(self._text_keys[key]) == tensor.shape
+            and tensor.shape[1] != tensor.shape[2]
+        }
+        headers = {self._text_keys[key]: _Header(self._meta_tensor(key).shape) for key in tensors}
+        by_name = {self._text_keys[key]: tensor for key, tensor in tensors.items()}
+        for name, source in outline.all_tied_weights_keys.items():
+            # Transformers cannot compare meta tensors, and would untie the two.
+            if (
+                tie_copies
+                and {name, source} <= by_name.keys()
+                and _are_copies(by_name[name], by_name[source])
+            ):
+                del headers[name]
+        with Drawing(draws=False), _silence_transformers():  # missing tensors are reported, not initialized
+            self.model, self.found = type(outline).from_pretrained(
+                None,
+                config=configuration,
+                state_dict=headers,
+                dtype=torch.float32,
+                attn_implementation=attention,
+                ignore_mismatched_sizes=True,
+                use_kernels=False,  # kernels are chosen for a device, and this model is on none
+                output_loading_info=True,
+            )
+        self._state: Mapping[str, torch.Tensor] = self.model.state_dict()
+        conversions = get_model_conversion_mapping(self.model)
+        self._renamings = [one for one in conversions if isinstance(one, WeightRenaming)]
+        self._converters = [one for one in conversions if isinstance(one, WeightConverter)]
+        self.groups = list(self._find_groups())
+        self._sources = {name: (name, group) for group in self.groups for name in group.names}
+        tied: dict[int, list[str]] = defaultdict(list)
+        for name, parameter in self.model.named_parameters(remove_duplicate=False):
+            tied[id(parameter)].append(name)
+        self.tied = {name: names for names in tied.values() if len(names) > 1 for name in names}
+        """All names of each tied parameter; the files may use any of them."""
+        for name, names in self.tied.items():
+            for other in filter(self._sources.__contains__, names):
+                self._sources.setdefault(name, self._sources[other])
+
+    def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
+        """A parameter or buffer in the model's layout, or these experts of a stack; None if no file has it."""
+        if name not in self._sources:
+            return None
+        name, group = self._sources[name]
+        keys, outline = group.keys, self._state[name]
+        if rows is None:
+            return self._convert(group.target, keys, self._tensor)[name].contiguous()
+        if group.is_verbatim or not len(rows):
+            stack = torch.empty(len(rows), *outline.shape[1:], dtype=outline.dtype)
+            for position, expert in enumerate(rows):
+                stack[position] = self._tensor(keys[0], outline.dtype, expert)
+            return stack
+        held: Sequence[int] = range(len(outline))
+        experts = {key: int(found[1]) for key in keys if (found := _EXPERT.search(key))}
+        if len(experts) == len(keys):  # one tensor per expert
+            held = sorted(rows)
+            keys = [key for key in keys if experts[key] in held]
+        values = self._convert(group.target, keys, self._tensor)[name]
+        return values if list(held) == list(rows) else values[[held.index(row) for row in rows]]
+
+    def to_stored(self, group: TensorGroup, values: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """The inverse of `read`: convert a group's parameters to the keys and layout of the files."""
+        if group.is_verbatim:
+            stored = {group.keys[0]: values[group.target]}
+        else:
+            keys = {self._text_keys[key]: key for key in group.keys}
+            stored = {
+                keys.get(key, key): value
+                for key, value in revert_weight_conversion(self.model, values).items()
+            }
+        return {key: self._orient(key, value) for key, value in stored.items()}
+
+    def _find_groups(self) -> Iterator[TensorGroup]:
+        by_target: dict[str, list[str]] = defaultdict(list)
+        for key in sorted(self._tensors, key=dot_natural_key):
+            by_target[self._target(key)[0]].append(key)
+        for target, keys in by_target.items():
+            if target in self._state:
+                names = list(self._convert(target, keys, self._meta_tensor))
+                yield TensorGroup(target, keys, names, self._target(keys[0])[1] is None)
+
+    def _orient(self, key: str, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.mT if key in self._transposed else tensor
+
+    def _tensor(self, key: str, dtype: torch.dtype, index: int | None = None) -> torch.Tensor:
+        return self._orient(key, self._tensors[key].read(index)).to(dtype)
+
+    def _meta_tensor(self, key: str, dtype: torch.dtype | None = None) -> torch.Tensor:
+        return self._orient(key, torch.empty(self._tensors[key].shape, dtype=dtype, device="meta"))
+
+    def _target(self, key: str) -> tuple[str, str | None]:
+        """The first parameter that a stored tensor goes into, and the converter pattern that matched."""
+        key, prefix = self._text_keys[key], self.model.base_model_prefix
+        target, pattern = rename_source_key(key, self._renamings, self._converters, prefix, self._state)
+        if target not in self._state and key in self._state:
+            return rename_source_key(key, [], [], prefix, self._state)
+        return target, pattern
+
+    def _convert(
+        self, target: str, keys: Sequence[str], read: Callable[[str, torch.dtype], torch.Tensor]
+    ) -> dict[str, torch.Tensor]:
+        """Convert stored tensors to parameters, by name."""
+        conversion: Any = None
+        for key in keys:
+            _, pattern = self._target(key)
+            if conversion is None and pattern is None:
+                conversion = WeightRenaming(key, target)
+            elif conversion is None:
+                conversion = deepcopy(next(c for c in self._converters if pattern in c.source_patterns))
+            conversion.add_tensor(target, key, pattern or key, partial(read, key, self._state[target].dtype))
+        made = conversion.convert(target, model=self.model, config=self.model.config)
+        return {name: value[0] if isinstance(value, list) else value for name, value in made.items()}
+
+
+def _are_copies(first: LazyTensor, second: LazyTensor) -> bool:
+    """Compare a sample of rows; whole embeddings take gigabytes."""
+    if not (isinstance(first, FileTensor) and isinstance(second, FileTensor)) or first.shape != second.shape:
+        return False
+    rows = range(0, first.shape[0], max(1, first.shape[0] // 256))
+    return all(torch.equal(first.read(row), second.read(row)) for row in rows)
+
+
+@contextmanager
+def _silence_transformers() -> Iterator[None]:
+    """Hide the progress bar and the report of a load that reads no weights."""
+    verbosity = logging.get_verbosity()
+    logging.set_verbosity_error()
+    hook = logging.set_tqdm_hook(lambda factory, args, kwargs: factory(*args, **kwargs | {"disable": True}))
+    try:
+        yield
+    finally:
+        logging.set_tqdm_hook(hook)
+        logging.set_verbosity(verbosity)

@@ -1,0 +1,1 @@
+"""Closed-form estimates of compute time, memory and communication."""

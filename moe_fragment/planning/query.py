@@ -1,0 +1,252 @@
+"""A question to the planner as a command line asks it: names, files and numbers, made a job and a fleet."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, get_args
+
+from pydantic import ValidationError
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn
+
+from moe_fragment.planning.catalogue.models import find_model, models
+from moe_fragment.planning.cost_model.dispatch_traffic import in_bytes
+from moe_fragment.planning.job import Job
+from moe_fragment.planning.model_config import read_model_config, resolve_pretrained
+from moe_fragment.planning.planner import Plan, PlanObjective, plan
+from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.strategies import PLANNED
+from moe_fragment.planning.shape import EXACT, ModelShape, from_transformers
+from moe_fragment.planning.simulator.step import Simulator
+from moe_fragment.planning.simulator.trace import Trace
+from moe_fragment.planning.sites import fleet_of, without_arithmetic
+from moe_fragment.schema import ConfigError, explain
+from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
+from moe_fragment.topology import Topology
+
+_FRESH_DAYS = 180
+"""After which a measurement is called old."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Question:
+    """What is planned for; fields that are None come from a recipe, or have to be given."""
+
+    model: str | None = None
+    """A name of the catalogue, a hub name, a model directory, or the path of a ``config.json``."""
+    topology: Path | None = None
+    sequence_length: int | None = None
+    batch: int | None = None
+    tokens: float | None = None
+    budget_usd: float | None = None
+    deadline_s: float | None = None
+    dtype: str | None = None
+    """That of a job, or ``fp8``."""
+    rows: str | None = None
+    link_bytes: float | None = None
+    streams: int | None = None
+    mfu: float | None = None
+    own_accelerators: Path | None = None
+    own_links: Path | None = None
+    own_models: Path | None = None
+    describe: Callable[[Mapping[str, Any]], ModelShape | None] = lambda config: None
+    """Counts the model that a transformers configuration builds, which takes torch; None if it does not know it."""
+    pretrained: str | None = None
+    """The weights that `model` names, if training starts from them; see `with_weights`."""
+    job: Job | None = None
+    """What a recipe trains."""
+    fleet: Topology | None = None
+    """The fleet of a recipe."""
+    emulated: bool = False
+
+    def over(self, job: Job, fleet: Topology, *, emulated: bool) -> Question:
+        """The question about a recipe's job and fleet, with what was given besides on top."""
+        return replace(self, job=job, fleet=fleet, emulated=emulated and self.topology is None)
+
+    def with_weights(self) -> Question:
+        """Set `pretrained` if `model` is a directory or a hub name, even one that the catalogue knows."""
+        if self.model is None or not _names_weights(self.model) or self.model in models(self.own_models):
+            return self
+        return replace(self, pretrained=resolve_pretrained(self.model))
+
+    def plan(
+        self,
+        *,
+        objective: PlanObjective,
+        strategies: Sequence[str] = (),
+        exchange: Sequence[str] = (),
+        launchable: bool = False,
+        together: bool = False,
+        recompute: bool | None = None,
+        offload: bool | None = None,
+    ) -> Plan:
+        """Answer it; shows progress on standard error if that is a terminal.
+
+        Raises:
+            ConfigError: something is missing or wrong; names the option, file and field.
+            FieldError: see `planner.plan`.
+        """
+        if "outputs" in exchange:
+            raise ConfigError(f"--exchange: {NO_OUTPUTS}")
+        for option, given, known in (
+            ("--strategy", strategies, PLANNED),
+            ("--exchange", exchange, get_args(ExchangeMode)),
+        ):
+            for name in given:
+                if name not in known:
+                    raise ConfigError(f"{option}: expected one of {', '.join(known)}, got {name!r}")
+        notes = list[str]()
+        job = self._job(notes)
+        topology, left_out = self.whole(), dict[str, str]()
+        lacking = without_arithmetic(topology, job.dtype, self.own_accelerators)
+        able = [name for name in topology.names if name not in lacking]
+        if able and not together:
+            topology = topology.only(able)
+            left_out = {name: f"{device} has no {job.dtype} arithmetic" for name, device in lacking.items()}
+        fleet, of_fleet = fleet_of(
+            topology,
+            dtype=job.dtype,
+            streams=self.streams,
+            emulated=self.emulated,
+            model=self.model,
+            mfu=self.mfu,
+            own_accelerators=self.own_accelerators,
+            own_links=self.own_links,
+        )
+        with _progress() as progress:
+            return plan(
+                job,
+                fleet,
+                notes=(*notes, *of_fleet, *stale(topology, datetime.date.today())),
+                left_out=left_out,
+                objective=objective,
+                strategies=strategies,  # type: ignore[arg-type]
+                exchange=exchange,  # type: ignore[arg-type]
+                launchable=launchable,
+                together=together,
+                recompute=recompute,
+                offload=offload,
+                progress=progress,
+            )
+
+    def whole(self) -> Topology:
+        """The topology with all its clusters, those included that cannot compute in the number format.
+
+        Raises:
+            ConfigError: there is no topology, or it is not valid.
+        """
+        if self.topology is not None:
+            return Topology.load(self.topology)
+        if self.fleet is None:
+            raise ConfigError("--topology: required without a recipe")
+        return self.fleet
+
+    def _job(self, notes: list[str]) -> Job:
+        given: dict[str, Any] = {"activation_checkpointing": False}  # as recipes have it
+        if self.job is not None:
+            given = self.job.model_dump()
+        if self.model is not None and not (
+            self.job and self.pretrained
+        ):  # else the job has that model already
+            if self.job and self.job.model.trainable:
+                raise ConfigError(
+                    f"--model: the recipe's LoRA or frozen parameters need pretrained weights, got {self.model!r}; "
+                    "give a hub name or a model directory"
+                )
+            given["model"] = self._model(self.model, notes)
+        for field in (
+            "sequence_length",
+            "batch",
+            "tokens",
+            "budget_usd",
+            "deadline_s",
+            "dtype",
+            "rows",
+            "link_bytes",
+        ):
+            if (value := getattr(self, field)) is not None:
+                given[field] = value
+        if self.dtype == "fp8":
+            given |= {"dtype": "bf16", "fp8": True}
+        for field in ("model", "sequence_length", "batch"):
+            if given.get(field) is None:
+                raise ConfigError(f"--{field.replace('_', '-')}: required without a recipe")
+        if self.tokens is None and (self.batch is not None or self.sequence_length is not None):
+            given["tokens"] = None  # a recipe's steps are not those of another batch
+        try:
+            return Job(**given)
+        except ValidationError as error:
+            raise ConfigError(explain(error, "plan")) from None
+
+    def _model(self, text: str, notes: list[str]) -> Any:
+        is_path = text.lower().endswith(".json") or ("/" in text and os.path.isdir(os.path.expanduser(text)))
+        if not is_path and self.pretrained is None:
+            known = models(self.own_models)
+            try:
+                name = find_model(known, text)
+            except ValueError as error:
+                if not _names_weights(text):
+                    raise ConfigError(
+                        f"--model: {error}; a hub name (OWNER/NAME), a model directory or a config.json also works"
+                    ) from None
+            else:
+                notes.append(f"{name}: shape of the catalogue ({known[name].as_of})")
+                return known[name].shape
+        config = read_model_config(text)
+        if config.get("model_type") in EXACT:
+            with contextlib.suppress(ConfigError):
+                return from_transformers(config)
+        try:
+            shape = self.describe(config)
+            if shape is None:
+                notes.append(f"{text}: counted from what the configuration says, not in the model itself")
+                if isinstance(config.get("text_config"), dict):
+                    config = config["text_config"]
+                return from_transformers(config) if "num_hidden_layers" in config else config
+        except ConfigError as error:
+            raise ConfigError(f"{text}: {error}") from None
+        return shape
+
+
+def _names_weights(model: str) -> bool:
+    return os.path.isdir(os.path.expanduser(model)) or ("/" in model and not model.lower().endswith(".json"))
+
+
+def stale(topology: Topology, today: datetime.date) -> Iterator[str]:
+    """A sentence on each measurement that is so old that the fleet may have changed."""
+    found = [(each.name, each.measured) for each in topology.clusters]
+    links = [(f"{each.source} to {each.target}", each.measured) for each in topology.links]
+    for name, measured in (*found, *links):
+        days = (today - datetime.date.fromisoformat(measured.as_of)).days if measured else 0
+        if days > _FRESH_DAYS:
+            yield f"{name} was measured {days} days ago; `moe-fragment profile` measures it anew"
+
+
+def trace_of(row: Planned, path: Path) -> None:
+    """Write what happens in one round of a row, at most four steps, as a trace that ui.perfetto.dev opens."""
+    trace = Trace(row.clusters)
+    simulator = Simulator(
+        in_bytes(row.job, row.fleet, row.prediction.step_s), row.fleet, row.candidate, trace
+    )
+    for index in range(min(row.candidate.every, 4)):
+        simulator.step(index)
+    trace.write(path)
+
+
+@contextlib.contextmanager
+def _progress() -> Iterator[Any]:
+    """A bar on standard error, or nothing where nobody looks."""
+    console = Console(stderr=True)
+    if not sys.stderr.isatty():
+        yield lambda part, done: None
+        return
+    columns = TextColumn("{task.description}"), BarColumn()
+    with Progress(*columns, console=console, transient=True) as bar:
+        task = bar.add_task("planning", total=1.0)
+        yield lambda part, done: bar.update(task, description=part, completed=done)

@@ -1,0 +1,303 @@
+"""A recipe that trains as a row of a plan says: one that was planned for, changed; or a new one."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from moe_fragment.planning.architecture import to_transformers
+from moe_fragment.planning.layout import part_of
+from moe_fragment.planning.search.advice import why
+from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.variants import CODECS
+from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
+from moe_fragment.settings.data import PATH_FIELDS, DataConfig
+from moe_fragment.settings.deepspeed import is_bf16, offloads
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
+from moe_fragment.topology import Topology
+
+_DEEPSPEED = {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}}
+"""DeepSpeed configuration of a new recipe, before the row's ZeRO stage and stages."""
+_STEPS = 10_000
+"""Steps of a new recipe if nobody said how many tokens it trains on."""
+
+
+def new_file(path: Path) -> Path:
+    """`path` with the home directory for `~`, if a file can be made there; ask before a search that takes minutes.
+
+    Raises:
+        ConfigError: there is one already, or no such directory.
+    """
+    path = path.expanduser()
+    if path.exists():
+        raise ConfigError(f"{path}: exists already, expected the name of a new file")
+    if not path.parent.is_dir():
+        raise ConfigError(f"{path}: cannot be written, {path.parent} is no directory")
+    return path
+
+
+def write_recipe(
+    row: Planned,
+    topology: Topology,
+    path: Path,
+    recipe: Recipe | None = None,
+    *,
+    pretrained: str | None = None,
+) -> Path:
+    """Write the recipe that trains as `row` says: its clusters, placement, sync, batches and layout.
+
+    Everything else stays as in `recipe`, under the name `NAME-planned`; clusters that the plan leaves out leave the
+    topology and the data mixture. A new recipe reads the built-in corpus. Periodic checkpoints are always on.
+
+    Args:
+        row: that `launch` can run.
+        topology: of all clusters that were planned for.
+        path: of the new file; see `new_file`.
+        recipe: what was planned for; None for a new one, called as the file.
+        pretrained: hub name or directory that a new recipe starts from; None for random weights.
+
+    Returns:
+        where it is.
+
+    Raises:
+        ConfigError: there is such a file, it cannot be written, `launch` cannot run the row, or the recipe would not be
+            valid. Nothing is written.
+    """
+    path = new_file(path)
+    data = _new(row, topology, path.stem, pretrained) if recipe is None else _changed(row, topology, recipe)
+    written = Recipe.from_dict(copy.deepcopy(data), where=str(path))
+    _check_placement(written, row)
+    try:
+        with path.open("x", encoding="utf-8") as file:
+            file.write(_heading(row) + dump_yaml(data))
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be written ({error.strerror})") from None
+    return path
+
+
+def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]:
+    names = row.clusters
+    data: dict[str, Any] = parse_yaml(recipe.dump())
+    data["name"] = f"{recipe.name}-planned"
+    written_for = names[0] if names[0] in recipe.fleet().names else recipe.fleet().names[0]
+    decided = _sections(row, topology, recipe.deepspeed_config(written_for, row.job.model.hidden_size))
+    for section in ("placement", "sync", "chain"):
+        data.pop(section, None)
+    if data["train"].get("checkpoint_every") == 0:
+        del data["train"]["checkpoint_every"]  # the default saves by elapsed time
+    data |= decided | {"train": data["train"] | decided["train"]}
+    data.setdefault("model", {})["activation_checkpointing"] = row.candidate.recomputes(row.job)
+    if recipe.experts.home_bias and data["experts"].get("exchange") == "tokens":
+        data["experts"]["home_bias"] = recipe.experts.home_bias
+    for field in ("min_clusters", "min_clusters_to_start"):
+        if required := getattr(recipe.fabric, field):
+            requires_all = required == len(recipe.fleet().names)
+            data["fabric"][field] = len(names) if requires_all else min(required, len(names))
+    if "chain" in data:  # which waits for whoever is lost, and goes back to one checkpoint
+        for field in ("min_clusters", "stale_experts"):
+            data.get("fabric", {}).pop(field, None)
+    elif row.min_clusters > 1:
+        data["fabric"] = {**data.get("fabric", {}), "min_clusters": row.min_clusters}
+    if not topology.only(names).is_local:
+        data.get("fabric", {}).pop("emulate", None)
+    if row.job.sequence_length != recipe.data.sequence_length:
+        data.setdefault("data", {})["sequence_length"] = row.job.sequence_length
+    mixture = data.get("data", {}).get("mixture")
+    if mixture:
+        left = {name: weights for name, weights in mixture.items() if name in names}
+        served = {domain for weights in left.values() for domain, weight in weights.items() if weight}
+        lost = {domain for weights in mixture.values() for domain in weights} - served
+        data["data"]["mixture"] = {} if lost and len(left) == len(names) else left
+    _keep_data_at_its_sites(data, recipe, names)
+    return data
+
+
+def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tuple[str, ...]) -> None:
+    """Remove the data paths of clusters that the plan leaves out.
+
+    Raises:
+        ConfigError: the plan would make a site read a dataset that only other sites read in the recipe.
+    """
+    fleet, section = recipe.fleet(), data.get("data", {})
+    before, users = recipe.data_readers(), DataConfig(**section).users(clusters)
+    for name, domain in section.get("domains", {}).items():
+        readers = clusters if "chain" in data else users[name]
+        by_cluster = [field for field in PATH_FIELDS if isinstance(domain.get(field), dict)]
+        for reader in readers:
+            is_other_site = not fleet.is_local and reader in fleet.names and "files" in domain
+            if reader not in before[name] and (by_cluster or is_other_site):
+                raise ConfigError(
+                    f"data.domains.{name}: is on {' and '.join(before[name])}, but the best plan reads it on {reader}; "
+                    "plan with --together and a --strategy other than pipeline, or give that cluster the data"
+                )
+        for field in by_cluster:
+            domain[field] = {reader: domain[field][reader] for reader in readers}
+
+
+def _new(row: Planned, topology: Topology, name: str, pretrained: str | None) -> dict[str, Any]:
+    job = row.job
+    model: dict[str, Any] = {"pretrained": pretrained}
+    if pretrained is None:
+        family, fields = to_transformers(job.model)
+        model = {"architecture": family, "config": fields}
+    elif not job.model.num_experts:
+        raise ConfigError(
+            f"--model: {pretrained!r} has no routed experts, so launch cannot train it; omit --write"
+        )
+    decided = _sections(row, topology, _DEEPSPEED)
+    steps = _STEPS if job.tokens is None else max(1, round(job.tokens / job.tokens_per_step))
+    return {
+        "name": re.sub(r"[^A-Za-z0-9_.-]", "", name).lstrip("_.-") or "planned",
+        "model": {**model, "activation_checkpointing": row.candidate.recomputes(job)},
+        "data": {"sequence_length": job.sequence_length},
+        **decided,
+        **({"fabric": {"min_clusters": row.min_clusters}} if row.min_clusters > 1 else {}),
+        "train": {"steps": steps, "optimizer": job.optimizer, **decided["train"]},
+    }
+
+
+def _check_placement(recipe: Recipe, row: Planned) -> None:
+    """Refuse a placement that the model does not fit.
+
+    Raises:
+        ConfigError: one sentence.
+    """
+    model = row.job.model
+    if not model.num_experts or recipe.chain is not None:
+        return
+    layers = range(model.dense_layers, model.num_layers)
+    recipe.place(recipe.fleet(), num_experts=model.num_experts, layers=layers, top_k=model.top_k)
+
+
+def _heading(row: Planned) -> str:
+    """The first lines of the file, which say what it is."""
+    return f"# Written by `moe-fragment plan`: {row.name}, {row.placement}.\n# {why(row)}.\n"
+
+
+def _sections(row: Planned, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:
+    """`topology`, `placement` and `sync` or `chain`, `experts`, `deepspeed`, and of `train` who takes what.
+
+    Args:
+        row: that `launch` can run.
+        topology: of all clusters; those that the row leaves out leave it.
+        deepspeed: configuration whose ZeRO stage and stages are replaced.
+
+    Raises:
+        ConfigError: `launch` cannot run the row.
+    """
+    if row.obstacles:
+        raise ConfigError(
+            f"launch cannot run {row.name}: it does not train with {' or '.join(row.obstacles)}"
+        )
+    if row.too_full:
+        raise ConfigError(f"{row.name} does not fit the memory of {', '.join(row.too_full)}")
+    c, names = row.candidate, row.clusters
+    if c.strategy == "pipeline":
+        layers = {name: part_of(row.job.model, c, at)[1] for at, name in enumerate(names)}
+        chain = {"layers": layers, "rows": row.job.rows, "cover": c.cover}
+        across = {"chain": chain, "experts": {"local_parallel": c.local_parallel}}
+        saves = {"checkpoint_every": row.job.checkpoint_every}
+    else:
+        across, saves = {"placement": _placement(row), "experts": _experts(row), "sync": _sync(row)}, {}
+    return {
+        "topology": _topology(topology, row),
+        **across,
+        "train": {
+            "batch": sum(c.batches),
+            "shares": dict(zip(names, c.batches, strict=True)),
+            "accumulation": c.micro_batches,
+            **saves,
+        },
+        "deepspeed": {"config": _deepspeed(deepspeed, row)},
+    }
+
+
+def _topology(topology: Topology, row: Planned) -> dict[str, Any]:
+    form = topology.only(row.clusters).to_dict()
+    form["rails"] = min(row.fleet.rails, min(site.ranks for site in row.fleet.sites))
+    for cluster in form["clusters"]:
+        # A measured step is otherwise taken to be the written recipe's.
+        if "step_s_per_token" in cluster.get("measured", {}):
+            cluster["measured"].setdefault("step_recomputed", row.job.activation_checkpointing)
+    return form
+
+
+def _experts(row: Planned) -> dict[str, Any]:
+    c = row.candidate
+    exchange = "tokens" if len(row.clusters) == 1 else c.exchange
+    found: dict[str, Any] = {"exchange": exchange}
+    if c.exchange_every > 1:
+        found["exchange_every"] = c.exchange_every
+    if c.interleave > 1:
+        found["interleave"] = c.interleave
+    if c.ahead:
+        found["ahead"] = True
+    if c.defer:
+        found["defer"] = c.defer
+    if exchange == "tokens":
+        if row.job.link_bytes:
+            found["link_bytes"] = f"{row.job.link_bytes:.0f} B"
+        elif row.job.link_share:
+            found["link_share"] = row.job.link_share
+        if row.job.rows != "exact":
+            found["rows"] = row.job.rows
+    return found | {"local_parallel": c.local_parallel}
+
+
+def _placement(row: Planned) -> dict[str, Any]:
+    c = row.candidate
+    if len(row.clusters) == 1:
+        return {"policy": "even"}
+    if not any(c.pinned):
+        return {"policy": "replicated"}
+    everywhere = list(range(sum(c.pinned), sum(c.pinned) + c.replicated))
+    table, first = {}, 0
+    for name, count in zip(row.clusters, c.pinned, strict=True):
+        table[name] = (
+            [*_range(first, first + count), *_range(everywhere[0], everywhere[-1] + 1)]
+            if everywhere
+            else (_range(first, first + count))
+        )
+        first += count
+    return {"policy": "manual", "table": table}
+
+
+def _range(first: int, end: int) -> list[str]:
+    return [f"{first}-{end - 1}"] if end > first else []
+
+
+def _sync(row: Planned) -> dict[str, Any]:
+    c = row.candidate
+    if len(row.clusters) == 1:
+        return {"strategy": ALL_REDUCE}
+    values = {"every": c.every, "fragments": c.fragments, "overlap": c.overlap, "codec": CODECS[c.codec]}
+    assert c.strategy != "pipeline", "a chain has no sync"
+    known = STRATEGIES[c.strategy].options
+    given = {field: value for field, value in values.items() if field in known and value is not None}
+    return {"strategy": c.strategy, **given, **({"early": True} if c.early else {})}
+
+
+def _deepspeed(config: Mapping[str, Any], row: Planned) -> dict[str, Any]:
+    """The configuration with the plan's precision, ZeRO stage, offloading and stages."""
+    c = row.candidate
+    found = copy.deepcopy(dict(config))
+    if is_bf16(found) != (row.job.dtype == "bf16"):
+        found["bf16"] = {"enabled": row.job.dtype == "bf16"}
+        found.setdefault("data_types", {"grad_accum_dtype": "fp32"})
+    zero = {**found.get("zero_optimization", {}), "stage": c.zero}
+    zero.pop("compute_grad_norm", None)
+    if not c.offload:
+        zero.pop("offload_optimizer", None)
+    elif not offloads(found):
+        zero["offload_optimizer"] = {"device": "cpu", "pin_memory": True}
+    found["zero_optimization"] = zero
+    found.pop("pipeline", None)
+    if c.stages > 1:
+        found["pipeline"] = {"stages": c.stages}
+    if found.get("bf16", {}).get("enabled") and c.zero == 3:
+        found["communication_data_type"] = "fp32"
+    return found

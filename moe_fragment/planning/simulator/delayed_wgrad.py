@@ -1,0 +1,55 @@
+"""A step whose experts put off the gradients of their weights (`experts.defer`).
+
+Its micro-batches are simulated without that work, which then goes into their waits: all but those of the first forward,
+when there is none of it yet. Of the rest as much as may wait is left for the trunk's sum; more makes them longer.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.simulator.links import Links
+from moe_fragment.planning.simulator.passes import Pass, Work, passes
+from moe_fragment.planning.simulator.reference import Plain
+from moe_fragment.planning.simulator.traffic import LayerTraffic
+
+DEFERRED_SHARE = 0.45
+"""Of the time that counts as experts' backward of parameters, the products themselves: a step's time is shared out by
+arithmetic, and has much else in it. Measured on a processor, with the model of `benchmarks.experts.slow_links`."""
+_NOTHING = Pass(before=Work(), layers=0, exchanges=(), tail=Work(), after=Work())
+
+
+def without_weights(traffic: LayerTraffic) -> LayerTraffic:
+    """What is left in the micro-batches."""
+    kept = np.array([[1.0], [1.0], [1 - DEFERRED_SHARE]])
+    return replace(
+        traffic,
+        own_rows_s=traffic.own_rows_s * kept,
+        guest_rows_s=traffic.guest_rows_s * kept,
+        home_rows_s=traffic.home_rows_s * kept,
+    )
+
+
+class PutOff:
+    """What is not, in a step with or without `exchanges`."""
+
+    def __init__(self, traffic: LayerTraffic, candidate: Candidate, fleet: Fleet, *, exchanges: bool) -> None:
+        rows_s = traffic.own_rows_s + traffic.guest_rows_s if exchanges else traffic.home_rows_s
+        layer_s = DEFERRED_SHARE * rows_s[2]
+        self._all_s = candidate.micro_batches * traffic.layers[0][1] * layer_s
+        self._most_s = candidate.defer * layer_s
+        links = Links(fleet, None)
+        (stage,) = passes(without_weights(traffic), candidate, links, exchanges=exchanges)
+        first_s = Plain([{**stage, "B": _NOTHING}], 1, links, traffic.hop_s).run(np.zeros_like(layer_s))
+        forward_s, backward_s = stage["F"].compute_s, stage["B"].compute_s
+        self._unfilled_s = first_s - forward_s + candidate.micro_batches * (forward_s + backward_s)
+
+    def split(self, took_s: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """[C] seconds of it in the waits of micro-batches that took so long, on top of them, and after them."""
+        filled_s = np.clip(took_s - self._unfilled_s, 0.0, self._all_s)
+        left_s = np.minimum(self._all_s - filled_s, self._most_s)
+        return filled_s, self._all_s - filled_s - left_s, left_s

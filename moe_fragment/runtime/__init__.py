@@ -1,0 +1,1 @@
+"""The public training API: `FleetManager` and the distributed optimizer step."""

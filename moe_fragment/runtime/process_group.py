@@ -1,0 +1,272 @@
+"""Which cluster this process belongs to, and the intra-cluster world it must join.
+
+Two ways to be started by the deepspeed launcher: one launcher per cluster (`--cluster NAME`), then its environment is
+the cluster's world already; or one launcher for the whole fleet, then this process's place in the launcher's world says
+which cluster it is in, and the environment is rewritten to that cluster's own world before DeepSpeed looks at it.
+
+Inside a cluster nobody has to prove anything: torch's store, gloo and NCCL talk to whoever calls. They listen on
+loopback when all ranks of the cluster are on one host, and else at the address that its other hosts call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import socket
+import time
+from collections.abc import Mapping, MutableMapping
+from dataclasses import dataclass
+from datetime import timedelta
+
+import torch.distributed as dist
+
+from moe_fragment.coordination import SECRET, SECRET_FILE, Coordinator, FleetError, clear_store
+from moe_fragment.coordination.coordinator import listen
+from moe_fragment.coordination.network import address_in, address_towards, interface_of
+from moe_fragment.coordination.object_store import is_store
+from moe_fragment.launch.processes import free_port
+from moe_fragment.topology import Cluster, Topology
+
+_LEAVE_S = 30.0
+_LOOPBACK = "127.0.0.1"
+_LOOPBACK_INTERFACE = "lo"
+_INTERFACE = "GLOO_SOCKET_IFNAME"
+
+
+class WorldError(ValueError):
+    """The launcher's environment does not fit the topology."""
+
+
+@dataclass
+class World:
+    """This process's place: cluster name, rank in the cluster, its size, and the coordinator's address.
+
+    Under one launcher also the launcher-wide store, the number of ranks in it, whether this process hosts it, and the
+    coordinator if it hosts that. `address` is where other clusters come in, if the topology names a network for that.
+    """
+
+    cluster: str
+    local_rank: int
+    size: int
+    coordinator: str
+    store: dist.TCPStore | None = None
+    ranks: int = 0
+    hosts: bool = False
+    hosted: Coordinator | None = None
+    address: str = ""
+
+    def leave(self) -> None:
+        """End of a run: whoever hosts something waits until all the others are done with it."""
+        if self.store is None:
+            return
+        self.store.add("left", 1)
+        if self.hosts:
+            with contextlib.suppress(dist.DistError):
+                deadline = time.monotonic() + _LEAVE_S
+                while (left := self.store.add("left", 0)) < self.ranks and time.monotonic() < deadline:
+                    time.sleep(0.05)
+                if left == self.ranks and is_store(self.coordinator):
+                    clear_store(self.coordinator)
+        if self.hosted is not None:
+            self.hosted.close()
+
+
+def find_world(
+    topology: Topology,
+    *,
+    cluster: str | None,
+    coordinator: str | None,
+    heartbeat_timeout_s: float,
+    environment: MutableMapping[str, str] = os.environ,
+) -> World:
+    """Read the launcher's environment; under one launcher for the fleet, rewrite it to this cluster's world.
+
+    Args:
+        topology: the fleet.
+        cluster: from the command line; None when one launcher runs the fleet.
+        coordinator: address from the command line, or the run's folder in a store; default the topology's.
+        heartbeat_timeout_s: for a coordinator started here.
+        environment: read and changed.
+
+    Raises:
+        WorldError: not started by a launcher, a wrong number of ranks, or no coordinator known.
+    """
+    missing = [
+        name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in environment
+    ]
+    if missing:
+        raise WorldError(
+            f"{', '.join(missing)} not set; start this script with the deepspeed launcher or use `moe-fragment launch`"
+        )
+    rank, size = int(environment["RANK"]), int(environment["WORLD_SIZE"])
+    address = coordinator or topology.coordinator
+    if cluster is not None:
+        index = topology.index(cluster)
+        if size != topology.sizes[index]:
+            raise WorldError(
+                f"cluster {cluster} was started with {size} ranks, the topology gives it {topology.sizes[index]}"
+            )
+        if address is None:
+            raise WorldError(
+                f"cluster {cluster} does not know where the coordinator is; give --coordinator host:port or set "
+                f"topology.coordinator (start one with `moe-fragment coordinator`)"
+            )
+        own = topology.clusters[index]
+        _use_network(own, environment)
+        return World(cluster, rank, size, address, address=address_in(own, "outer_network"))
+    if size != topology.world_size:
+        raise WorldError(
+            f"one launcher was started with {size} ranks, the topology has {topology.world_size} "
+            f"({' + '.join(map(str, topology.sizes))}); for one cluster of it give --cluster NAME"
+        )
+    return _split_world(topology, rank, address, heartbeat_timeout_s, environment)
+
+
+def _split_world(
+    topology: Topology,
+    rank: int,
+    address: str | None,
+    heartbeat_timeout_s: float,
+    environment: MutableMapping[str, str],
+) -> World:
+    first = 0
+    index = 0
+    while rank >= first + topology.sizes[index]:
+        first += topology.sizes[index]
+        index += 1
+    name, local_rank = topology.names[index], rank - first
+    hosted = None
+    alone = _is_on_one_host(environment)
+    host, port = _LOOPBACK if alone else environment["MASTER_ADDR"], int(environment["MASTER_PORT"])
+    if rank == 0:
+        store = host_store(host, port)
+    else:
+        store = dist.TCPStore(
+            host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=120)
+        )
+    _check_launcher(store, rank, port)
+    if not environment.get(SECRET_FILE):  # ranks of one launcher share its secret, or get one
+        store.compare_set("secret", "", environment.get(SECRET) or secrets.token_hex(16))
+        environment[SECRET] = store.get("secret").decode()
+    if address is None:
+        if rank == 0:
+            hosted = Coordinator(len(topology.names), host=host, heartbeat_timeout_s=heartbeat_timeout_s)
+            store.set("coordinator", hosted.address)
+        address = store.get("coordinator").decode()
+    elif is_store(address):  # a folder for this start alone, which may have a secret of its own
+        store.compare_set("coordinator", "", f"{address}/{secrets.token_hex(8)}")
+        address = store.get("coordinator").decode()
+    here = topology.sizes[index]
+    if not alone:
+        store.set(f"host/{rank}", socket.gethostname())
+        hosts = store.multi_get([f"host/{other}" for other in range(first, first + here)])
+        here = hosts.count(socket.gethostname().encode())
+    if local_rank == 0:
+        own_address = address_in(topology.clusters[index], "inner_network") or address_towards(host)
+        store.set(f"rendezvous/{name}", f"{own_address}:{free_port()}")
+    master, _, master_port = store.get(f"rendezvous/{name}").decode().rpartition(":")
+    environment.update(
+        RANK=str(local_rank),
+        WORLD_SIZE=str(topology.sizes[index]),
+        LOCAL_SIZE=str(here),
+        MASTER_ADDR=master,
+        MASTER_PORT=master_port,
+    )
+    _use_network(topology.clusters[index], environment)
+    return World(
+        name,
+        local_rank,
+        topology.sizes[index],
+        address,
+        store,
+        topology.world_size,
+        rank == 0,
+        hosted,
+        address=address_in(topology.clusters[index], "outer_network"),
+    )
+
+
+def _is_on_one_host(environment: Mapping[str, str]) -> bool:
+    """Whether all ranks of a launcher's world are certain to be."""
+    return environment["WORLD_SIZE"] == environment.get("LOCAL_SIZE", "1")
+
+
+def _check_launcher(store: dist.TCPStore, rank: int, port: int) -> None:
+    """Refuse the store of another run: that the port is taken only rank 0 notices, and the others must not join there.
+
+    Ranks of one launcher on one host are children of one process.
+    """
+    host, launcher = socket.gethostname(), os.getppid()
+    if rank == 0:
+        store.set("launcher", f"{host} {launcher}")
+    try:
+        their_host, _, theirs = store.get("launcher").decode().rpartition(" ")
+    except dist.DistError:
+        their_host, theirs = host, "none"
+    if their_host == host and theirs != str(launcher):
+        raise WorldError(
+            f"port {port} belongs to another run; give the deepspeed launcher another --master_port"
+        )
+
+
+def host_store(host: str, port: int) -> dist.TCPStore:
+    """A store that listens where other processes find `host` on this machine, and nowhere else.
+
+    Whoever opens another one on this port in this process, as torch does for its default group, gets the same.
+
+    Raises:
+        WorldError: the port is taken.
+    """
+    try:
+        listener = listen(host, port)
+    except FleetError as error:
+        raise WorldError(
+            f"port {port} of {host} is taken, perhaps by another run; give the deepspeed launcher another "
+            f"--master_port ({error})"
+        ) from None
+    return dist.TCPStore(
+        host,
+        port,
+        is_master=True,
+        wait_for_workers=False,
+        multi_tenant=True,
+        master_listen_fd=listener.detach(),
+        use_libuv=True,
+    )
+
+
+def _use_network(own: Cluster, environment: MutableMapping[str, str]) -> None:
+    """Have gloo and NCCL listen where the other hosts of a cluster reach this one.
+
+    NCCL finds networks by itself, and may use several, unless the topology names one. gloo would take that of the
+    host's own name, which often is loopback.
+
+    Raises:
+        ConfigError: this host is not in the network that the topology names.
+    """
+    if _is_on_one_host(environment):
+        return  # see `init_cluster`
+    if address := address_in(own, "inner_network"):
+        environment["NCCL_SOCKET_IFNAME"] = f"={interface_of(address)}"
+    elif environment.get(_INTERFACE):
+        return
+    with contextlib.suppress(OSError):  # who cannot be reached is named when ranks meet
+        environment[_INTERFACE] = interface_of(address or address_towards(environment["MASTER_ADDR"]))
+
+
+def init_cluster(backend: str) -> None:
+    """Join the cluster's own process group through DeepSpeed; nothing is compiled for it.
+
+    On CPUs DeepSpeed would first compile shared-memory collectives, which only its inference uses.
+    """
+    import deepspeed
+
+    if _is_on_one_host(os.environ):
+        # Every group that anybody makes from now on looks here for its interface.
+        os.environ.update({_INTERFACE: _LOOPBACK_INTERFACE, "MASTER_ADDR": _LOOPBACK})
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={_LOOPBACK_INTERFACE}")
+    if os.environ["RANK"] == "0" and not os.environ.get("TORCHELASTIC_USE_AGENT_STORE"):  # torchrun has one
+        _kept_until_torch_has_it = host_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    deepspeed.init_distributed(dist_backend=backend, auto_mpi_discovery=False, verbose=False)

@@ -1,0 +1,98 @@
+"""Agreeing with the other clusters on the base model.
+
+This happens after connecting, so that a cluster that downloads weights can report progress to those that wait. The
+coordinator keeps both exchanges for clusters that join later.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.base_model import check_same_base, has_checkpoint, open_base
+
+log = logging.getLogger(__name__)
+
+_Report = Mapping[str, Any]
+
+
+def agree_on_base(recipe: Recipe, fabric: Fabric) -> Pretrained | None:
+    """Open and download the run's revision of `model.pretrained`, if any; collective over the fleet.
+
+    Raises:
+        ConfigError: the model cannot be loaded, or does not match the run's checkpoints.
+        FleetError: another cluster has different weights or a different configuration.
+    """
+    if not recipe.model.pretrained:
+        return None
+    with fabric.busy(recipe.fabric.load_timeout_s, loading=True):
+        is_recorded, base = has_checkpoint(recipe), open_base(recipe)
+        assert base is not None
+        own = {**_describe(base, fabric), "is_recorded": is_recorded}
+        reports = fabric.gather("base revision", own, kept=True)
+        if not is_recorded:
+            recorded = [report for report in reports if report["is_recorded"]]
+            base = _reopen(base, recorded + (reports if fabric.comes_late else []))
+        own = {**_describe(base, fabric), "content": _content(base)}
+        check_same_base(recipe, base)
+        # A late cluster may finish its download first. It must not make the others wait for absent clusters.
+        among = [report["cluster"] for report in reports]
+        fabric.everyone(_compare, own, fabric.gather("base model", own, kept=True, among=among))
+    return base
+
+
+def _describe(base: Pretrained, fabric: Fabric) -> dict[str, Any]:
+    return {
+        "cluster": fabric.names[fabric.cluster],
+        "name": base.source.name,
+        "revision": base.source.revision,
+        "legacy_layout": base.legacy_layout,
+    }
+
+
+def _reopen(base: Pretrained, reports: Sequence[_Report]) -> Pretrained:
+    """Open the model with the revision and the layout that other clusters report."""
+    if not reports:
+        return base
+    revisions = (report["revision"] for report in reports if report["name"] == base.source.name)
+    revision, legacy_layout = next(revisions, base.source.revision), reports[0]["legacy_layout"]
+    try:
+        return Pretrained(base.name, base.overrides, revision=revision, legacy_layout=legacy_layout)
+    except ConfigError as error:  # an offline site may have the same weights under another revision
+        log.warning("revision %s is unavailable, trying %s: %s", revision, base.source.revision, error)
+    return Pretrained(base.name, base.overrides, revision=base.source.revision, legacy_layout=legacy_layout)
+
+
+def _content(base: Pretrained) -> dict[str, str]:
+    """What must be equal on all clusters, by its name in an error. Downloads a hub model."""
+    return {
+        "the weights": f"fingerprint {base.fingerprint}",
+        **{
+            f"{key} in the config.json": json.dumps(value, sort_keys=True, default=str)
+            for key, value in base.config.to_dict().items()
+            if key != "_name_or_path"
+        },
+    }
+
+
+def _compare(own: _Report, reports: Sequence[_Report]) -> None:
+    # A rejoining cluster also receives its own earlier report; prefer naming another cluster.
+    for other in sorted(reports, key=lambda report: report["cluster"] == own["cluster"]):
+        for key in own["content"] | other["content"]:
+            ours, theirs = own["content"].get(key), other["content"].get(key)
+            if ours != theirs:
+                raise FleetError(
+                    f"clusters {own['cluster']} and {other['cluster']} differ in {key} of model.pretrained: "
+                    f"{ours} ({_origin(own)}) against {theirs} ({_origin(other)}); set model.pretrained to a copy "
+                    "of the same model on both"
+                )
+
+
+def _origin(report: _Report) -> str:
+    return f"{report['name']} at revision {report['revision']}" if report["revision"] else str(report["name"])

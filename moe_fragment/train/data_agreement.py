@@ -1,0 +1,148 @@
+"""Opening a cluster's data, and agreeing with the other clusters on what no cluster knows alone.
+
+Clusters exchange a hash and a sequence count per domain, never its contents. The coordinator keeps that exchange, so a
+cluster that joins later derives the same number of steps.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from moe_fragment.data.batch import Layout
+from moe_fragment.data.domains import ExampleDomain
+from moe_fragment.data.mixture import BOS_MARK, ClusterData
+from moe_fragment.data.tokenizer import bos_prefix, recorded_revisions, run_tokenizer
+from moe_fragment.fabric import Fabric
+from moe_fragment.models.packing import isolates_examples
+from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.epochs import (
+    DataRecord,
+    DomainRecord,
+    file_bytes,
+    sampling_rates,
+    step_settings,
+    steps_for_epochs,
+)
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.model_builder import configuration_of
+
+
+def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterData:
+    """Open the domains that a cluster reads. A run that began without BOS tokens continues without them."""
+    layout: Layout = "padded"
+    if isolates_examples(configuration_of(recipe)):
+        # FlashAttention separates examples only in a batch of one row, and skips the masked blocks.
+        layout = "flat" if recipe.model.attention.startswith("flash") else "auto"
+    names = recipe.fleet().names
+    return ClusterData(
+        recipe.data,
+        names,
+        names.index(cluster),
+        tokenizer=run_tokenizer(recipe.data, recorded_revisions(recipe)),
+        readers=recipe.data_readers(),
+        rates=sampling_rates(recipe) if recipe.train.epochs else None,
+        add_bos=add_bos and not _began_without_bos(recipe, cluster),
+        layout=layout,
+    )
+
+
+def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Recipe, ClusterData]:
+    """Compare data with the other clusters and derive `train.steps`; collective over the fleet.
+
+    Raises:
+        ConfigError: two copies of a domain differ, or `train.epochs` needs the size of an absent cluster's data.
+    """
+    if data.is_site_local or bos_prefix(data.tokenizer):
+        earlier = DataRecord.read(recipe.run_directory / data.cluster).domains
+        own = {
+            "cluster": data.cluster,
+            "add_bos": data.add_bos,
+            "default_template": data.uses_default_template,
+            "domains": {name: record.model_dump() for name, record in data.records.items()},
+            "earlier": {name: record.model_dump() for name, record in earlier.items()},
+        }
+        reports = fabric.gather("data", own, kept=True)
+        _compare_copies([*reports, own])
+        if data.add_bos and not all(report["add_bos"] for report in reports):
+            data = open_data(recipe, data.cluster, add_bos=False)  # this cluster has lost its checkpoints
+        if any(report["default_template"] for report in reports):
+            data.use_default_template()
+        data.records |= {
+            name: DomainRecord(**record)
+            for source in ("earlier", "domains")
+            for report in reports
+            for name, record in report[source].items()
+            if name in data.domains
+        }
+    if not recipe.train.epochs:
+        return recipe, data
+    for name, readers in data.readers.items():
+        if name not in data.records:
+            raise ConfigError(
+                f"train.epochs: the size of data.domains.{name} is unknown, because {' and '.join(readers)} did not "
+                "join; start all clusters together once, or set train.steps"
+            )
+    sizes = {name: record.sequences for name, record in data.records.items()}
+    return recipe.with_steps(steps_for_epochs(recipe, sizes)), data
+
+
+def record_data(recipe: Recipe, data: ClusterData) -> None:
+    """Save the result of `agree_on_data` for the launcher, and for later starts at which a cluster is absent."""
+    if recipe.train.epochs or data.is_site_local:
+        record = DataRecord(domains=data.records, steps=recipe.train.steps, settings=step_settings(recipe))
+        if recipe.train.epochs:
+            record.file_bytes = file_bytes(recipe, data.cluster)
+        record.write(recipe.run_directory / data.cluster)
+
+
+def data_notes(recipe: Recipe, data: ClusterData) -> list[tuple[str, str]]:
+    """Return the events that describe the data at the start of a run, as kind and message."""
+    notes = [
+        f"dataset {name}: {domain.summary()}"
+        for name, domain in data.opened.items()
+        if isinstance(domain, ExampleDomain)
+    ]
+    if data.uses_default_template:
+        notes.append(
+            "the tokenizer has no chat template, so a plain one is used and exported; see data.chat_template"
+        )
+    if recipe.train.epochs:
+        passes = ", ".join(
+            f"{name} {float(recipe.train.steps * sum(rates.values()) / data.records[name].sequences):.2f}"
+            for name, rates in sampling_rates(recipe).items()
+        )
+        notes.append(
+            f"train.epochs: {recipe.train.epochs:g} takes {recipe.train.steps:,} steps (passes: {passes})"
+        )
+    return [("data", note) for note in notes]
+
+
+def _compare_copies(reports: Sequence[Mapping[str, Any]]) -> None:
+    first: dict[str, tuple[str, str]] = {}
+    for report in reports:
+        for name, record in report["domains"].items():
+            cluster, fingerprint = first.setdefault(name, (report["cluster"], record["fingerprint"]))
+            if fingerprint == record["fingerprint"]:
+                continue
+            if cluster == report["cluster"]:
+                raise ConfigError(
+                    f"data.domains.{name}: changed on cluster {cluster} since the fleet started; restore the files, "
+                    "or restart all clusters"
+                )
+            raise ConfigError(
+                f"data.domains.{name}: differs between clusters {cluster} and {report['cluster']}; copy the same "
+                "files to both, or give each a domain of its own in data.mixture"
+            )
+
+
+def _began_without_bos(recipe: Recipe, cluster: str) -> bool:
+    replay = recipe.train.replay
+    directory = recipe.run_directory.with_name(replay.of if replay else recipe.name) / cluster
+    for step in reversed(saved_steps(directory)):
+        with contextlib.suppress(CheckpointError):  # resuming skips a damaged checkpoint too
+            manifest, _ = read_manifest(checkpoint_path(directory, step))
+            return not str(manifest.get("data")).startswith(BOS_MARK)
+    return False

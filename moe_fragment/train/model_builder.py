@@ -1,0 +1,253 @@
+"""The model of a run: built from a transformers configuration, the same on every cluster, or loaded."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import nn
+from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokenizerBase
+
+import moe_fragment.models.register  # noqa: F401 (makes the model type known)
+from moe_fragment.backends.deepspeed.materialize import Weights
+from moe_fragment.backends.deepspeed.pipeline.stages import pieces
+from moe_fragment.backends.deepspeed.zero import expert_name
+from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
+from moe_fragment.models.activation_checkpointing import recompute_layers
+from moe_fragment.models.fragment import ExpertLayer, placeable_layers
+from moe_fragment.models.load_balancing import check_balance
+from moe_fragment.models.meta_init import Drawing, DrawnWeights
+from moe_fragment.models.packing import check_packing
+from moe_fragment.models.pretrained.config import check_fields
+from moe_fragment.models.pretrained.loading import Pretrained, load_weights
+from moe_fragment.models.router import routers
+from moe_fragment.models.trainable import select_trainable
+from moe_fragment.placement import Placement, splits_groups
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.recipe import ModelConfig, Recipe
+from moe_fragment.topology import Topology
+from moe_fragment.train.base_model import check_same_base, open_base
+
+
+def configuration_of(recipe: Recipe) -> Any:
+    """The transformers configuration of a recipe's model, new or pretrained.
+
+    Raises:
+        ConfigError: see `model_configuration` and `Pretrained`.
+    """
+    if (base := open_base(recipe)) is not None:
+        return base.config
+    return model_configuration(recipe.model, load_tokenizer(recipe.data.tokenizer))
+
+
+def model_configuration(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
+    """The transformers configuration of a new model.
+
+    Raises:
+        ConfigError: unknown model type or field, or a value the architecture refuses.
+    """
+    tokens = {
+        "vocab_size": len(tokenizer),
+        "bos_token_id": tokenizer.bos_token_id,
+        "eos_token_id": tokenizer.eos_token_id,
+        "pad_token_id": tokenizer.pad_token_id,
+    }
+    if config.architecture not in CONFIG_MAPPING:
+        raise ConfigError(f"model.architecture: {config.architecture!r} is not a model type of transformers")
+    family = CONFIG_MAPPING[config.architecture]
+    check_fields(family, config.config)
+    try:
+        return family(**{**tokens, **deepcopy(config.config)})
+    except Exception as error:  # whatever a family's own checks raise
+        raise ConfigError(f"model.config: {str(error).strip().splitlines()[-1].strip()}") from None
+
+
+def build_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
+    """The whole model with all its experts, in fp32, on the CPU; for a rank, `draft_model` does without the whole.
+
+    Args:
+        config: the `model` section.
+        tokenizer: gives vocabulary size and special tokens to a new model.
+
+    Raises:
+        ConfigError: see `model_configuration` and `load_weights`.
+    """
+    if config.pretrained:
+        model = load_weights(config.pretrained, attention=config.attention, overrides=config.config)
+    else:
+        torch.manual_seed(config.seed)
+        model = _new_model(config, tokenizer)
+    if config.activation_checkpointing:
+        recompute_layers(model)
+    return model
+
+
+def draft_model(
+    config: ModelConfig, tokenizer: PreTrainedTokenizerBase, base: Pretrained | None = None
+) -> tuple[Any, Weights | None]:
+    """What `build_model` builds, its large tensors on the meta device, and where their values are; None if it has them.
+
+    Args:
+        config, tokenizer: see there.
+        base: the result of `open_base`; default the latest revision of `config.pretrained`.
+
+    Raises:
+        ConfigError: see there.
+    """
+    weights: Weights | None
+    if config.pretrained:
+        stored = (base or Pretrained(config.pretrained, config.config)).open_weights(config.attention)
+        model, weights = stored.model, stored
+    else:
+        torch.manual_seed(config.seed)
+        with Drawing() as drawing:
+            model = _new_model(config, tokenizer)
+        weights = DrawnWeights(model, drawing)
+    if config.activation_checkpointing:
+        recompute_layers(model)
+    return model, weights
+
+
+def _new_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
+    return AutoModelForCausalLM.from_config(
+        model_configuration(config, tokenizer), dtype=torch.float32, attn_implementation=config.attention
+    )
+
+
+def experts_of(model: Any) -> dict[str, Any]:
+    """`num_experts` of each MoE layer of a whole model, and which `layers` these are.
+
+    Raises:
+        ConfigError: it has no experts that can be placed.
+    """
+    layers = _layers(model)
+    return {"num_experts": layers[0].module.num_experts, "layers": [layer.index for layer in layers]}
+
+
+def place_model(model: Any, recipe: Recipe, topology: Topology) -> Placement:
+    """Which cluster holds which expert of the model.
+
+    Raises:
+        ConfigError: the model has no experts that can be placed, or the placement does not fit.
+    """
+    own_routers = routers(model)
+    return recipe.place(topology, **experts_of(model), top_k=own_routers[0].top_k if own_routers else None)
+
+
+def split_groups(model: Any, placement: Placement) -> str | None:
+    """What there is to say where tokens go to the experts of a few groups only, but clusters hold parts of groups."""
+    config = model.config.get_text_config(decoder=True)
+    groups, chosen = (getattr(config, field, None) or 1 for field in ("n_group", "topk_group"))
+    if chosen == groups or placement.num_experts % groups:
+        return None
+    for held in placement.layers.values():
+        for cluster, experts in zip(placement.clusters, held, strict=True):
+            if splits_groups(experts, placement.num_experts, groups):
+                return (
+                    f"tokens choose experts from {chosen} of {groups} groups (model.config.topk_group), but cluster "
+                    f"{cluster} holds only a part of one: they travel to more clusters than if it held whole groups"
+                )
+    return None
+
+
+def _layers(model: Any) -> tuple[ExpertLayer, ...]:
+    try:
+        return placeable_layers(model)
+    except ValueError as error:
+        raise ConfigError(f"model.architecture: {error}") from None
+
+
+def outline(configuration: Any, attention: str) -> Any:
+    """The model that a transformers configuration describes, without memory for its weights.
+
+    Raises:
+        ConfigError: transformers cannot build it as a causal language model, or not with this attention.
+    """
+
+    def build(attention: str) -> Any:
+        with torch.device("meta"):
+            return AutoModelForCausalLM.from_config(configuration, attn_implementation=attention)
+
+    try:
+        return build(attention)
+    except Exception as error:  # whatever a family's own code raises
+        reason = str(error).strip().partition("\n")[0].partition(". ")[0].removesuffix(".")
+    try:
+        plain = build("eager")
+    except Exception:
+        raise ConfigError(
+            f"model.architecture: transformers cannot build {configuration.model_type} as a causal language model: "
+            f"{reason}"
+        ) from None
+    _layers(plain)  # no attention helps a model that cannot be spread
+    raise ConfigError(f"model.attention: {attention}: {reason}; use eager")
+
+
+def check_model(recipe: Recipe, topology: Topology) -> None:
+    """Validate the model and its placement before any rank starts, without allocating weights.
+
+    The weight files of a hub model are checked only if they are already downloaded.
+
+    Raises:
+        ConfigError: the model cannot be built or loaded, or does not fit the tokenizer, the fleet or the run's
+            checkpoints.
+    """
+    base = open_base(recipe)
+    check_same_base(recipe, base)
+    revision = recorded_revisions(recipe).get(recipe.data.tokenizer)
+    tokenizer = load_tokenizer(recipe.data.tokenizer, revision=revision)
+    configuration = model_configuration(recipe.model, tokenizer) if base is None else base.config
+    vocabulary = configuration.get_text_config(decoder=True).vocab_size
+    if len(tokenizer) > vocabulary:
+        raise ConfigError(
+            f"data.tokenizer: has {len(tokenizer)} tokens, but the model's vocabulary only {vocabulary}"
+        )
+    model = outline(configuration, recipe.model.attention)
+    if recipe.chain is not None:
+        _check_chain(model, recipe, topology)
+    elif recipe.stages > 1:
+        from moe_fragment.backends.deepspeed.pipeline.partition import partition
+
+        for name in topology.names:
+            partition(model, recipe.deepspeed_config(name))
+    place_model(model, recipe, topology)
+    check_balance(model, recipe)
+    if recipe.data.packing:
+        check_packing(configuration)
+    if recipe.experts.home_bias and not routers(model):
+        raise ConfigError(
+            f"experts.home_bias: only the routers of moe_fragment take it, not those of {type(model).__name__}"
+        )
+    select_trainable(model, recipe.model)
+    if base is not None and not base.source.needs_download:
+        base.open_weights()
+
+
+def _check_chain(model: Any, recipe: Recipe, topology: Topology) -> None:
+    layers = len(pieces(model, "chain")) - 3
+    if recipe.given_layers is not None and (given := sum(recipe.given_layers.values())) != layers:
+        raise ConfigError(f"chain.layers: expected the model's {layers} decoder layers in all, got {given}")
+    if (stages := sum(map(recipe.stages_of, topology.names))) > layers:
+        raise ConfigError(
+            f"chain: expected a decoder layer for each of the clusters' {stages} stages, the model has {layers}"
+        )
+
+
+def parameter_shapes(model: Any) -> dict[str, list[int]]:
+    """Shape of every canonical parameter of a fragmented model, or of this rank's stage of it."""
+    shapes: dict[str, list[int]] = {}
+    fragmented = model.fragmented
+    for name, parameter in nn.Module.named_parameters(model):
+        if fragmented.expert_ids(name) is None:
+            shapes[name] = list(_shape(parameter))
+    for name, layer, parameter in fragmented.stacked():
+        for expert in fragmented.placement.experts_of(layer.index, fragmented.cluster):
+            shapes[expert_name(name, expert)] = list(_shape(parameter)[1:])
+    return shapes
+
+
+def _shape(parameter: Any) -> torch.Size:
+    """The shape, also of what ZeRO-3 has partitioned."""
+    found: torch.Size = getattr(parameter, "ds_shape", parameter.shape)
+    return found

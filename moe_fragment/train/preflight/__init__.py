@@ -1,0 +1,1 @@
+"""Validation, estimates and profiling of a recipe before training starts."""

@@ -1,0 +1,71 @@
+"""What a recipe asks of the planner."""
+
+from __future__ import annotations
+
+from pydantic import ValidationError
+
+from moe_fragment.planning.job import Job
+from moe_fragment.schema import ConfigError, explain, parse_yaml
+from moe_fragment.settings.deepspeed import is_bf16
+from moe_fragment.settings.deepspeed_auto import resolve_config
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.topology import Topology
+
+
+def with_pretrained(recipe: Recipe, pretrained: str) -> Recipe:
+    """Return the recipe with another base model and that model's tokenizer. LoRA and freezing settings are kept."""
+    if recipe.model.pretrained == pretrained:
+        return recipe
+    written = parse_yaml(recipe.dump())
+    kept = {
+        key: value for key, value in written.get("model", {}).items() if key not in ("architecture", "config")
+    }
+    written["model"] = kept | {"pretrained": pretrained}
+    written.get("data", {}).pop("tokenizer", None)
+    return Recipe.from_dict(written, where=recipe.name)
+
+
+def job_of(recipe: Recipe, topology: Topology | None = None) -> Job:
+    """What a recipe trains, for the planner.
+
+    Args:
+        recipe: the run.
+        topology: the fleet that decides `bf16.enabled: auto`. Default: the recipe's.
+
+    Raises:
+        ConfigError: a model that cannot be, or whose layers the planner cannot describe.
+    """
+    from moe_fragment.data.preview import preview
+    from moe_fragment.models.shape import shape_of
+    from moe_fragment.train.model_builder import configuration_of
+
+    configuration = configuration_of(recipe)
+    deepspeed = resolve_config(
+        recipe.deepspeed, recipe.fleet().names[0], lambda: topology or recipe.fleet()
+    ).config
+    train, length = recipe.train, recipe.data.sequence_length
+    steps = train.steps or preview(recipe, ())["steps"]  # None if epochs depend on data at other sites
+    saves = {"checkpoint_every": train.checkpoint_every} if train.checkpoint_every else {}
+    try:
+        return Job(
+            **saves,
+            model=shape_of(configuration, recipe.model),
+            sequence_length=length,
+            batch=train.batch,
+            tokens=float(steps * train.batch * length) if steps else None,
+            dtype="bf16" if is_bf16(deepspeed) else "fp32",
+            optimizer=train.optimizer,
+            activation_checkpointing=recipe.model.activation_checkpointing,
+            groups=(
+                getattr(configuration, "n_group", None) or 1,
+                getattr(configuration, "topk_group", None) or 1,
+            ),
+            rows=(recipe.chain or recipe.experts).rows,
+            link_bytes=recipe.experts.link_bytes and float(recipe.experts.link_bytes),
+            link_share=recipe.experts.link_share,
+            ahead=recipe.experts.ahead,
+            defer=recipe.experts.defer,
+            early=recipe.sync.early,
+        )
+    except ValidationError as error:
+        raise ConfigError(explain(error, recipe.name)) from None

@@ -1,0 +1,46 @@
+"""What one more copy of an expert takes in a run, as the planner predicts it."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from moe_fragment.planning.cost_model.model_state import own, partitioned
+from moe_fragment.planning.cost_model.parameters import count
+from moe_fragment.planning.placement import CopyCost
+from moe_fragment.planning.simulator.sync import payloads
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.preflight.dry_run import candidate_of
+from moe_fragment.train.preflight.planner_inputs import job_of
+
+
+def copy_cost(recipe: Recipe) -> CopyCost:
+    """Memory and traffic of copies.
+
+    Raises:
+        ConfigError: the planner cannot describe the model, or the run cannot keep copies equal.
+    """
+    if recipe.sync.only_mixes:
+        raise ConfigError(
+            f"{recipe.name}: sync.rounds: one round per sync does not work with copies of experts; leave out --copies"
+        )
+    job, topology = job_of(recipe), recipe.fleet()
+    candidate, parameters = candidate_of(recipe, job), count(job.model).one_expert
+    memory_bytes, turned = [], float(job.optimizer == "muon")
+    for name, ranks in zip(topology.names, topology.sizes, strict=True):
+        if recipe.local_shares(topology, name) is not None:
+            state = own(parameters, job.dtype, turned=turned)
+        else:
+            state = partitioned(parameters, job.dtype, candidate.zero, ranks // recipe.stages, turned=turned)
+        memory_bytes.append(state.weights + state.gradients + state.masters + state.moments)
+
+    def sync_bytes(copies: int) -> float:
+        if copies < 2:
+            return 0.0
+        links = 1 - np.eye(copies)
+        sent = sum(
+            float((links * payload).sum()) for payload in payloads(candidate, 4.0 * parameters, copies)
+        )
+        return sent / candidate.every
+
+    return CopyCost(memory_bytes=memory_bytes, sync_bytes=sync_bytes)

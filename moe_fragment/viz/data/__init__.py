@@ -1,0 +1,1 @@
+"""Arrays and tables for figures, computed from run logs and plans."""

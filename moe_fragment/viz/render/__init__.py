@@ -1,0 +1,1 @@
+"""Rendering of charts with plotly and matplotlib."""

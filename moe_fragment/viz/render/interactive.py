@@ -1,0 +1,383 @@
+"""Charts as plotly figures; needs the `notebooks` extra.
+
+A figure is a specification, plain dicts in plotly's words, which `drawing` shows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from moe_fragment.viz.charts import (
+    Axis,
+    Bars,
+    Chart,
+    Floats,
+    Flow,
+    Heatmap,
+    Line,
+    Lines,
+    Map,
+    TableChart,
+    Tiles,
+    Timeline,
+)
+from moe_fragment.viz.render import palette
+from moe_fragment.viz.render.labels import NUMBERS, cells, corners, table_lines
+from moe_fragment.viz.render.network import draw_flow, draw_map
+from moe_fragment.viz.render.plotly_specs import SCALE, Spec, faint, literal, nothing, plain
+from moe_fragment.viz.render.tiles import draw_tiles
+
+HEIGHT = 340
+"""Height of a figure, pixels, unless a view says otherwise."""
+_LETTERS = 150
+"""Letters of a table's text that fit into the width of a view."""
+_LAYOUT: Spec = {
+    "font": {"size": 12, "color": palette.INK},
+    "margin": {"l": 60, "r": 20, "t": 12, "b": 46},
+    "hoverlabel": {"align": "left"},
+    "legend": {  # above, where nothing else grows: below, labels and title of an axis do when there is less room
+        "orientation": "h",
+        "yanchor": "bottom",
+        "y": 1.01,
+        "x": 0,
+        "font": {"size": 11},
+        "traceorder": "normal",
+    },
+}
+_GRID: Spec = {
+    "gridcolor": palette.GRID,
+    "zeroline": False,
+    "linecolor": palette.GREY,
+    "ticklabeloverflow": "allow",  # or plotly.js measures every label; `automargin` makes room for them
+}
+
+
+def spec(chart: Chart, height: int = HEIGHT) -> Spec:
+    """Specification of a chart's figure; the same names of traces and the same keys for the same kind of chart."""
+    layout = {**_LAYOUT, "height": height, "annotations": [], "shapes": []}
+    drawn: Spec = {"data": [], "layout": layout, "words": [chart.title, chart.caption]}
+    _DRAW[type(chart)](chart, drawn["data"], layout)
+    seen: Counter[str] = Counter()
+    # Or plotly.js takes the second for the first when that is gone, hidden or not.
+    for trace in drawn["data"]:
+        trace["uid"] = f"{trace['name']}{seen[trace['name']]}".encode().hex()
+        seen[trace["name"]] += 1
+    return drawn
+
+
+def _axis(axis: Axis) -> Spec:
+    found: Spec = {
+        **_GRID,
+        "title": {"text": axis.label, "standoff": 6},
+        "type": "log" if axis.log else "linear",
+        "nticks": 6 if axis.log else 0,  # or every digit between two powers of ten has its label
+        "automargin": True,
+    }
+    if axis.ticks:
+        every = max(1, math.ceil(len(axis.ticks) / 16))
+        found |= {
+            "tickvals": list(range(0, len(axis.ticks), every)),
+            "ticktext": list(axis.ticks[::every]),
+            "range": [-0.5, len(axis.ticks) - 0.5],
+        }
+    if axis.span is not None and axis.log:
+        found["range"] = [float(np.log10(end)) for end in axis.span]
+    elif axis.span is not None:  # not `range`: a reader's zoom would end when it changes
+        found["autorangeoptions"] = {"minallowed": axis.span[0], "maxallowed": axis.span[1]}
+    return found
+
+
+def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
+    named = chart.legend and len(chart.lines) > 1
+    layout |= {"xaxis": _axis(chart.x), "yaxis": _axis(chart.y), "showlegend": named}
+    if not any(len(line.x) for line in chart.lines):
+        nothing(layout, chart.empty)
+        for side in ("xaxis", "yaxis"):
+            layout[side]["showticklabels"] = False  # of numbers that stand for nothing
+    for line in chart.lines:
+        style: Spec = {"stackgroup": "all"} if chart.stacked else {}
+        if line.band is not None and line.points:
+            below, above = (plain(np.abs(end - line.y)) for end in line.band)
+            style["error_y"] = {"array": above, "arrayminus": below, "color": line.colour, "width": 0}
+        elif line.band is not None:
+            data.append(_band(line, *line.band))
+        if line.texts:
+            style |= {"text": list(line.texts), "hovertemplate": "%{text}<extra></extra>"}
+        if line.keys:
+            style["customdata"] = list(line.keys)
+        data.append(
+            {
+                "type": "scatter",
+                "x": line.x,
+                "y": line.y,
+                "name": line.label,
+                "legendgroup": line.label,
+                "mode": "markers" if line.points else "lines",
+                "line": {"color": line.colour, "width": 2, "dash": "dash" if line.predicted else "solid"},
+                "marker": {
+                    "color": list(line.colours) or line.colour,
+                    "size": 8,
+                    "symbol": "circle-open" if line.predicted else "circle",
+                },
+                **style,
+            }
+        )
+    _marks(chart, data, layout)
+
+
+def _band(line: Line, low: Floats, high: Floats) -> Spec:
+    return {
+        "type": "scatter",
+        "x": np.concatenate([line.x, line.x[::-1]]),
+        "y": np.concatenate([high, low[::-1]]),
+        "fill": "toself",
+        "fillcolor": faint(line.colour, 0.18),
+        "line": {"width": 0},
+        "hoverinfo": "skip",
+        "showlegend": False,
+        "legendgroup": line.label,
+        "name": f"{line.label} (band)",
+        "mode": "lines",
+    }
+
+
+def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
+    """Shaded ground, dotted uprights, and at the foot of each that has words a point that carries them."""
+    upright = {"xref": "x", "yref": "paper", "y0": 0, "y1": 1}
+    layout["shapes"] = [
+        {
+            **upright,
+            "type": "rect",
+            "layer": "below",
+            "x0": span.start,
+            "x1": span.end,
+            "fillcolor": faint(span.colour, palette.SHADED),
+            "line": {"width": 0},
+        }
+        for span in chart.spans
+    ]
+    layout["shapes"] += [
+        {
+            **upright,
+            "type": "line",
+            "x0": mark.x,
+            "x1": mark.x,
+            "line": {"color": mark.colour, "width": 1.5, "dash": "dot"},
+        }
+        for mark in chart.marks
+    ]
+    told = [mark for mark in chart.marks if mark.label]
+    data.append(
+        {
+            "type": "scatter",
+            "x": [mark.x for mark in told],
+            "y": [_foot(chart)] * len(told),
+            "mode": "markers",
+            "marker": {
+                "symbol": "triangle-up",
+                "size": 9,
+                "color": [mark.colour for mark in told],
+            },
+            "text": [mark.label for mark in told],
+            "hovertemplate": "%{text}<extra></extra>",
+            "showlegend": False,
+            "name": "marks",
+        }
+    )
+
+
+def _foot(chart: Lines) -> float:
+    if chart.y.span is not None:
+        return chart.y.span[0]
+    lowest = [float(np.nanmin(line.y)) for line in chart.lines if len(line.y) and np.isfinite(line.y).any()]
+    return min(lowest, default=0.0)
+
+
+def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
+    rows, columns = chart.values.shape
+    bare = {"showgrid": False, "zeroline": False}
+    layout |= {
+        "xaxis": {**_axis(chart.x), **bare},
+        "yaxis": {**_axis(chart.y), **bare, "range": [rows - 0.5, -0.5]},
+        "showlegend": bool(chart.owner_names),
+    }
+    if not np.isfinite(chart.values).any():
+        nothing(layout, chart.empty)
+    numbered = chart.values.size <= NUMBERS
+    value = f"%{{{'customdata' if chart.log else 'z'}:{'.1%' if chart.shares else ',.4g'}}}"
+    data.append(
+        {
+            "type": "heatmap",
+            "name": chart.unit,
+            "z": chart.shown,
+            "colorscale": SCALE,
+            "zmin": 0.0,
+            "zmax": chart.most,
+            "showscale": not chart.texts,  # which say more than a scale
+            "colorbar": {
+                "title": {"text": chart.unit, "side": "right"},
+                "thickness": 12,
+                "tickformat": ".0%" if chart.shares else "",
+                "tickprefix": "10^" if chart.log else "",
+            },
+            "customdata": chart.values if chart.log else [],
+            "xgap": 1 if columns <= 32 else 0,
+            "ygap": 1 if rows <= 32 else 0,
+            "text": cells(chart) if numbered else [],
+            "texttemplate": "%{text}" if numbered else "",
+            "textfont": {"size": 11} if chart.texts else {},
+            "hovertemplate": f"{chart.y.label} %{{y}}, {chart.x.label} %{{x}}: {value} {chart.unit}<extra></extra>",
+        }
+    )
+    for owner, name in enumerate(chart.owner_names):
+        x, y = corners(chart, owner)
+        data.append(
+            {
+                "type": "scatter",
+                "x": x,
+                "y": y,
+                "mode": "markers",
+                "name": name,
+                "hoverinfo": "skip",
+                "marker": {
+                    "symbol": "square",
+                    "size": 7 if columns <= 64 else 4,
+                    "color": palette.cluster(owner),
+                    "line": {"width": 1, "color": palette.PAPER},
+                },
+            }
+        )
+
+
+def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
+    along, across = ("y", "x") if chart.upright else ("x", "y")
+    ends = [-0.5, len(chart.names) - 0.5]
+    names: Spec = {
+        **_GRID,
+        "type": "category",
+        "title": {"text": chart.name, "standoff": 6},
+        "automargin": True,
+        "categoryorder": "array",
+        "categoryarray": list(chart.names),
+        "range": ends if chart.upright else ends[::-1],
+    }
+    layout |= {"barmode": "stack", f"{along}axis": _axis(chart.x), f"{across}axis": names, "showlegend": True}
+    if not chart.names:
+        nothing(layout, chart.empty)
+    for label, lengths, colour in chart.parts:
+        there = [name for name, length in zip(chart.names, lengths, strict=False) if length]
+        data.append(
+            {
+                "type": "bar",
+                along: lengths[lengths != 0],  # a part without length would be a line
+                across: there,
+                "customdata": there,
+                "name": label,
+                "orientation": "v" if chart.upright else "h",
+                "marker": _fill(colour, predicted=chart.predicted),
+            }
+        )
+    if chart.texts:
+        data.append(
+            {
+                "type": "scatter",
+                along: np.sum([lengths for _, lengths, _ in chart.parts], axis=0),
+                across: list(chart.names),
+                "mode": "text",
+                "name": "texts",
+                "text": [f" {text}" for text in chart.texts],
+                "textposition": "top center" if chart.upright else "middle right",
+                "showlegend": False,
+                "hoverinfo": "skip",
+                "cliponaxis": False,
+            }
+        )
+
+
+def _fill(colour: str, *, predicted: bool) -> Spec:
+    """How a bar is filled: solid if measured, hatched if predicted."""
+    return {
+        "color": colour,
+        "pattern": {"shape": "/", "fgcolor": colour, "bgcolor": palette.PAPER}
+        if predicted
+        else {"shape": ""},
+        "line": {"width": 0.5, "color": colour if predicted else palette.PAPER},
+    }
+
+
+def _timeline(chart: Timeline, data: list[Spec], layout: Spec) -> None:
+    layout |= {
+        "barmode": "overlay",
+        "xaxis": _axis(chart.x),
+        "yaxis": {
+            "type": "category",
+            "categoryorder": "array",
+            "categoryarray": list(chart.lanes[::-1]),
+            "automargin": True,
+        },
+        "showlegend": True,
+    }
+    if not chart.intervals:
+        nothing(layout, chart.empty)
+    for label, colour in dict.fromkeys((one.label, one.colour) for one in chart.intervals):
+        those = [one for one in chart.intervals if (one.label, one.colour) == (label, colour)]
+        data.append(
+            {
+                "type": "bar",
+                "y": [chart.lanes[one.lane] for one in those],
+                "x": [one.end_s - one.start_s for one in those],
+                "base": [one.start_s for one in those],
+                "width": [0.16 if one.thin else 0.6 for one in those],
+                "offset": [-0.44 if one.thin else -0.25 for one in those],
+                "orientation": "h",
+                "name": label,
+                "marker": _fill(colour, predicted=chart.predicted),
+                "hovertemplate": f"{label}: %{{base:.4g}} to %{{x:.4g}} s<extra></extra>",
+            }
+        )
+
+
+def _table(chart: TableChart, data: list[Spec], layout: Spec) -> None:
+    layout["margin"] = {**layout["margin"], "l": 8, "r": 8, "b": 8}
+    layout["height"] = min(1.5 * layout["height"], 70 + 24 * table_lines(chart, _LETTERS))
+    if not chart.rows:
+        nothing(layout, chart.empty)
+        return
+    fills = [palette.CHOSEN if row == chart.chosen else palette.PAPER for row in range(len(chart.rows))]
+    data.append(
+        {
+            "type": "table",
+            "name": "table",
+            "columnwidth": list(chart.widths),
+            "header": {
+                "values": [f"<b>{literal(heading)}</b>" for heading in chart.headings],
+                "align": "left",
+                "fill": {"color": palette.SHADE},
+                "line": {"color": palette.GRID},
+            },
+            "cells": {
+                "values": [[*map(literal, column)] for column in zip(*chart.rows, strict=True)],
+                "align": "left",
+                "height": 24,
+                "fill": {"color": [fills]},
+                "line": {"color": palette.GRID},
+            },
+        }
+    )
+
+
+_DRAW: dict[type[Any], Callable[[Any, list[Spec], Spec], None]] = {
+    Lines: _lines,
+    Heatmap: _heatmap,
+    Bars: _bars,
+    Map: draw_map,
+    Flow: draw_flow,
+    Timeline: _timeline,
+    TableChart: _table,
+    Tiles: draw_tiles,
+}

@@ -1,0 +1,155 @@
+"""Rows in fewer bits: how many bytes, how large an error, and what must come through whatever the format."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from moe_fragment.codecs import VectorLayout
+from moe_fragment.codecs.dispatch_quantization import rotate
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormat
+
+CPU = torch.device("cpu")
+FORMATS = {
+    f"{level}, {kind}": getattr(formats, kind)
+    for level, formats in ROW_LEVELS.items()
+    for kind in ("copied", "summed")
+}
+ROUNDED = {name: form for name, form in FORMATS.items() if form.block is not None}
+DTYPES = (torch.float32, torch.bfloat16, torch.float64)
+
+
+def through(form: RowFormat, rows: torch.Tensor) -> torch.Tensor:
+    """What arrives of rows."""
+    layout = VectorLayout(form, rows.shape[1], rows.dtype)
+    packed = layout.start(rows).wait()
+    assert packed.shape == (len(rows), layout.row_bytes)
+    (arrived,) = layout.unpack(packed, CPU)
+    assert (arrived.shape, arrived.dtype) == (rows.shape, rows.dtype)
+    return arrived
+
+
+def error(form: RowFormat, rows: torch.Tensor, where: slice | torch.Tensor = slice(None)) -> float:
+    """Of some channels, relative to them."""
+    lost = through(form, rows) - rows
+    return float(lost[:, where].norm() / rows[:, where].norm())
+
+
+@pytest.mark.parametrize(
+    ("level", "kind", "gaussian", "outliers", "ordinary"),
+    [
+        ("exact", "copied", 0, 0, 0),
+        ("safe", "copied", 0.0075, 0.023, 0.050),
+        ("safe", "summed", 0.0018, 0.0018, 0.0018),
+        ("half", "summed", 0.0075, 0.006, 0.012),
+        ("deep", "copied", 0.110, 0.085, 0.190),
+        ("deep", "summed", 0.0075, 0.006, 0.012),
+    ],
+)
+def test_errors_are_as_small_as_said(
+    level: str, kind: str, gaussian: float, outliers: float, ordinary: float
+) -> None:
+    """Of Gaussian rows; of the same where one channel in a hundred is 20 times larger; and of the others there."""
+    form = FORMATS[f"{level}, {kind}"]
+    generator = torch.Generator().manual_seed(0)
+    rows = torch.randn(256, 2048, generator=generator)
+    large = torch.rand(2048, generator=generator) < 0.01
+    skewed = torch.where(large, 20 * rows, rows)
+    assert 0.8 * gaussian <= error(form, rows) <= gaussian
+    assert 0.8 * outliers <= error(form, skewed) <= outliers
+    assert error(form, skewed, ~large) <= ordinary
+
+
+@settings(deadline=None, max_examples=80, derandomize=True)
+@given(
+    form=st.sampled_from(list(FORMATS.values())),
+    dtype=st.sampled_from(DTYPES),
+    width=st.integers(1, 400),
+    count=st.integers(0, 4),
+    order=st.integers(-30, 30),
+    seed=st.integers(0, 99),
+)
+def test_any_row_arrives(
+    form: RowFormat, dtype: torch.dtype, width: int, count: int, order: int, seed: int
+) -> None:
+    """As many bytes as planned, a row the same in any company, zeros as zeros, the rest within its format's step."""
+    rows = 10.0**order * torch.randn(count + 1, width, generator=torch.Generator().manual_seed(seed))
+    rows[0] = 0.0
+    rows[:, : width // 2] *= torch.arange(count + 1).view(-1, 1) % 2  # blocks of zeros
+    rows = rows.to(dtype)
+    arrived = through(form, rows)
+    assert VectorLayout(form, width, dtype).row_bytes == form.row_bytes(width, dtype.itemsize)
+    assert not arrived[0].any()
+    for row, found in zip(rows, arrived, strict=True):
+        if not form.rotated:  # a matrix product of another size may end in another bit
+            assert torch.equal(through(form, row[None]), found[None])
+        lost, largest = (found - row).double().norm(), float(row.abs().max())
+        step = 2**-8 if form.block is None else 2**0.125 / (2 ** (form.bits or 0) - 2)
+        spread = math.sqrt(width) * (math.sqrt(min(width, 128)) if form.rotated else 1)
+        assert lost <= 1.01 * (step + 2**-8 * (dtype == torch.bfloat16)) * spread * largest
+
+
+@pytest.mark.parametrize("poison", [math.nan, math.inf, -math.inf])
+@pytest.mark.parametrize("name", FORMATS)
+def test_what_is_not_finite_stays_so(name: str, poison: float) -> None:
+    """The step's verdict must see it, wherever it looks; the other rows do not."""
+    rows = torch.randn(3, 300, generator=torch.Generator().manual_seed(0))
+    clean = through(FORMATS[name], rows)
+    rows[1, 170] = poison
+    arrived = through(FORMATS[name], rows)
+    if name in ROUNDED:
+        assert not arrived[1].isfinite().any()
+    assert not arrived[1, 170].isfinite()
+    assert torch.equal(arrived[::2], clean[::2])
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_rows_of_a_failed_exchange_are_zeros(name: str) -> None:
+    layout = VectorLayout(FORMATS[name], 200, torch.float32, (2, torch.float32))
+    rows, weights = layout.unpack(torch.zeros(3, layout.row_bytes, dtype=torch.uint8), CPU)
+    assert not rows.any()
+    assert not weights.any()
+
+
+@pytest.mark.parametrize("name", ROUNDED)
+def test_other_columns_are_exact(name: str) -> None:
+    ids, weights = torch.arange(-1, 5).view(2, 3).to(torch.int16), torch.rand(2, 3)
+    layout = VectorLayout(FORMATS[name], 33, torch.bfloat16, (3, torch.int16), (3, torch.float32))
+    packed = layout.start(torch.randn(2, 33).bfloat16(), ids, weights).wait()
+    _, *beside = layout.unpack(packed, CPU)
+    assert torch.equal(beside[0], ids)
+    assert torch.equal(beside[1], weights)
+    assert torch.equal(layout.beside(packed, 0), ids)
+
+
+@pytest.mark.parametrize("width", [1, 2, 100, 128, 300, 2880])
+def test_a_rotation_can_be_turned_back(width: int) -> None:
+    rows = torch.randn(5, width, generator=torch.Generator().manual_seed(width))
+    there = rotate(rows)
+    torch.testing.assert_close(there.norm(dim=1), rows.norm(dim=1))
+    torch.testing.assert_close(rotate(there, back=True), rows, rtol=1e-5, atol=1e-5)
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_autocast_changes_nothing(name: str) -> None:
+    rows = torch.randn(4, 200, generator=torch.Generator().manual_seed(0))
+    expected = through(FORMATS[name], rows)
+    with torch.autocast("cpu", torch.bfloat16):
+        assert torch.equal(through(FORMATS[name], rows), expected)
+
+
+def test_many_rows_are_worked_on_in_parts() -> None:
+    """In host memory; each as if it were alone."""
+    rows, form = torch.randn(900, 300, generator=torch.Generator().manual_seed(0)), FORMATS["half, copied"]
+    assert torch.equal(through(form, rows), torch.cat([through(form, part) for part in rows.split(7)]))
+
+
+def test_vectors_that_autograd_expanded() -> None:
+    """The gradient of a sum has stride 0."""
+    ones = torch.ones(()).expand(3, 200)
+    for form in FORMATS.values():
+        assert torch.equal(through(form, ones), through(form, ones.clone()))

@@ -1,0 +1,84 @@
+"""Two doctors measure the way between their hosts, here over loopback."""
+
+from __future__ import annotations
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from moe_fragment.doctor import link_measurement as link
+from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.link_comparison import measure
+from moe_fragment.launch.processes import free_port
+from tests.doctor.bed import Bed
+from tests.patience import patient
+from tests.train.runs import load
+
+ENDS = ("ada", "bob")
+
+
+@pytest.fixture(autouse=True)
+def brief(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link, "_SEND_S", 0.5)
+
+
+def both(bed: Bed, **stated: Any) -> list[Any]:
+    """What ada, who listens, and bob, who calls, say of a link that the topology states so."""
+    bed.recipe["topology"]["links"] = [
+        {"between": [*ENDS], "bandwidth": "1 Mbit/s", "rtt": "20 ms", **stated}
+    ]
+    listening, calling = (Subject(load(bed.recipe), clusters=[name]) for name in ENDS)
+    address = f"127.0.0.1:{free_port()}"
+    with ThreadPoolExecutor(2) as threads:
+        first = threads.submit(measure, listening, at=address, to=None, wait_s=patient(20.0))
+        second = threads.submit(measure, calling, at=None, to=address, wait_s=0.0)
+        return [first.result(), second.result()]
+
+
+def test_both_ends_know_the_link(bed: Bed) -> None:
+    (ada, of_ada), (bob, of_bob) = both(bed)
+    assert (of_ada, of_bob) == ([], [])
+    assert (ada.cluster, bob.cluster) == ("bob", "ada")
+    assert ada.there_bytes_per_s == bob.back_bytes_per_s > 1e6
+    assert bob.there_bytes_per_s == ada.back_bytes_per_s > 1e6
+    assert 0 < ada.rtt_s == bob.rtt_s < patient(0.02)
+
+
+def test_a_link_slower_than_stated_is_found(bed: Bed) -> None:
+    for way, found in both(bed, bandwidth="900 Tbit/s"):
+        assert way is not None
+        assert [finding.severity for finding in found] == ["warning", "warning"]
+        assert "the topology states 900 Tbit/s" in found[0].sentence
+        assert "correct `bandwidth`" in found[0].cure
+
+
+def test_strangers_measure_nothing(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The listener waits on for somebody who knows the secret."""
+    address, answers = f"127.0.0.1:{free_port()}", iter(["ours", "theirs"])
+    monkeypatch.setattr(link, "fleet_secret", lambda: next(answers))
+    subject = Subject(load(bed.recipe), clusters=["ada"])
+    with ThreadPoolExecutor(1) as threads:
+        listening = threads.submit(measure, subject, at=address, to=None, wait_s=2.0)
+        while not listening.running():
+            pass
+        way, (found,) = measure(subject, at=None, to=address, wait_s=0.0)
+        assert way is None
+        assert (found.severity, "secret" in found.sentence) == ("error", True)
+        way, (found,) = listening.result()
+        assert (way, found.severity) == (None, "unknown")
+        assert f"--call {address}" in found.cure
+
+
+def test_what_cannot_be_called_or_listened_at(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link, "_CALL_S", 0.2)
+    subject = Subject(load(bed.recipe), clusters=["ada"])
+    address = f"127.0.0.1:{free_port()}"
+    _, (found,) = measure(subject, at=None, to=address, wait_s=0.0)
+    assert (found.severity, f"--listen {address}" in found.cure) == ("error", True)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        _, (found,) = measure(subject, at=f"127.0.0.1:{taken.getsockname()[1]}", to=None, wait_s=0.0)
+    assert (found.severity, found.cure) == ("error", "listen on another one")
+    _, (found,) = measure(subject, at="203.0.113.7:4000", to=None, wait_s=0.0)
+    assert "name an address of this host" in found.cure

@@ -1,0 +1,67 @@
+"""Forwards that take turns with the backward before them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+import pytest
+import torch
+
+from moe_fragment.experts.forward_backward_overlap import Ahead
+from moe_fragment.experts.interleave import give_way
+
+
+def order_of(runs, fails=""):
+    """Three micro-batches that wait twice each way."""
+    done = []
+
+    def work(name):
+        if name == fails:
+            raise MemoryError(name)
+        done.append(name)
+
+    def forward(index):
+        for part in "abc":
+            assert torch.is_grad_enabled()
+            work(f"F{index}{part}")
+            if part != "c":
+                give_way()
+        return index
+
+    @torch.no_grad()
+    def backward(index, found):
+        assert found == index
+        for part in "cba":
+            give_way()  # as a recompute does
+            work(f"B{index}{part}")
+            if part != "a":
+                runs.let_forward_go_on()
+
+    runs.run([partial(forward, index) for index in range(3)], backward)
+    return " ".join(done)
+
+
+@pytest.mark.parametrize("fails", ["F0a", "F0b", "F1a", "F1b", "B0c", "B1b", "B2a"])
+def test_the_order_is_fixed_also_after_an_error_of_either(fails):
+    with closing(Ahead(torch.device("cpu"))) as runs:
+        with pytest.raises(MemoryError, match=fails):
+            order_of(runs, fails)
+        assert order_of(runs) == "F0a F0b F0c F1a B0c F1b B0b F1c B0a F2a B1c F2b B1b F2c B1a B2c B2b B2a"
+
+
+@pytest.mark.parametrize("fails", ["F0b", "F0c", "F1a", "F1b", "F1c", "F2a", "B0c", "B1a"])
+@pytest.mark.parametrize(
+    ("lead", "pauses", "order"),
+    [
+        (1, 2, "F0a F0b F1a F0c B0c F1b B0b B0a F2a F1c B1c F2b B1b B1a F2c B2c B2b B2a"),
+        (2, 2, "F0a F0b F1a F1b F0c B0c B0b B0a F2a F2b F1c B1c B1b B1a F2c B2c B2b B2a"),
+        (1, 9, "F0a F0b F0c F1a B0c F1b B0b F1c B0a F2a B1c F2b B1b F2c B1a B2c B2b B2a"),
+    ],
+)
+def test_a_forward_begins_in_the_last_pause_of_the_one_before(lead, pauses, order, fails):
+    """But never inside a backward, which DeepSpeed would take for ended. Fetched experts make no pauses."""
+    with closing(Ahead(torch.device("cpu"), lead=lead, pauses=pauses)) as runs:
+        with pytest.raises(MemoryError, match=fails):
+            order_of(runs, fails)
+        assert order_of(runs) == order

@@ -1,0 +1,203 @@
+"""Tokens that travel in fewer bits: gradients are those of one process that rounds as they are rounded on their way."""
+
+from __future__ import annotations
+
+from math import comb
+from typing import Any
+
+import pytest
+import torch
+
+from moe_fragment.checkpoint.progress import Position
+from moe_fragment.codecs import RowLayout, VectorLayout
+from moe_fragment.experts.all_to_all import Exchange
+from moe_fragment.fabric import OK, Fabric
+from moe_fragment.models.fragment import fragment
+from moe_fragment.placement import Placement
+from moe_fragment.runtime.traffic_budget import Budget
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats, RowLevel
+from moe_fragment.settings.sections import ExpertsConfig
+from tests.experts.test_cross_cluster import LAYOUTS, fragments
+from tests.fabric.pair import NAMES, fabrics, together
+from tests.fleet.harness import topology_of
+from tests.fleet.models import HIDDEN, build
+
+CPU = torch.device("cpu")
+TOKENS, TOP_K = 24, 3
+
+
+class Carried(torch.autograd.Function):
+    """What becomes of vectors in one format, and of their gradient in another."""
+
+    @staticmethod
+    def forward(ctx: Any, rows: torch.Tensor, there: VectorLayout, back: VectorLayout) -> torch.Tensor:
+        ctx.back = back
+        return there.unpack(there.start(rows).wait(), CPU)[0]
+
+    @staticmethod
+    def backward(ctx: Any, gradient: torch.Tensor) -> Any:
+        return ctx.back.unpack(ctx.back.start(gradient).wait(), CPU)[0], None, None
+
+
+def batch_of(cluster: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Tokens, their experts, routing weights, and the gradient of what comes out."""
+    generator = torch.Generator().manual_seed(cluster)
+    weights, ids = torch.rand(TOKENS, 8, generator=generator).topk(TOP_K)
+    hidden = torch.randn(TOKENS, HIDDEN, generator=generator)
+    return (
+        hidden.requires_grad_(),
+        ids,
+        weights.requires_grad_(),
+        torch.randn(hidden.shape, generator=generator),
+    )
+
+
+def in_one_process(module: Any, cluster: int, formats: RowFormats) -> list[torch.Tensor]:
+    """Output and gradients of a cluster's tokens, where the whole layer is at hand."""
+    hidden, ids, weights, gradient = batch_of(cluster)
+    copied, summed = (VectorLayout(form, HIDDEN, torch.float32) for form in (formats.copied, formats.summed))
+    total = torch.zeros(TOKENS, HIDDEN)
+    for owner, experts in enumerate(LAYOUTS["scattered"]):
+        held = weights * torch.isin(ids, torch.tensor(experts))
+        if owner == cluster:
+            total = total + module(hidden, ids, held)
+        else:
+            total = total + Carried.apply(
+                module(Carried.apply(hidden, copied, summed), ids, held), summed, copied
+            )
+    total.backward(gradient)
+    assert hidden.grad is not None
+    assert weights.grad is not None
+    return [total.detach(), hidden.grad, weights.grad]
+
+
+def apart(one: torch.Tensor, other: torch.Tensor) -> float:
+    return float((one - other).norm() / other.norm())
+
+
+@pytest.mark.parametrize("level", ROW_LEVELS)
+def test_gradients_are_those_of_one_process_that_rounds_too(level: RowLevel) -> None:
+    clusters, models = fragments("qwen3", "scattered", rows=ROW_LEVELS[level])
+
+    def work(fabric: Fabric) -> list[torch.Tensor]:
+        fabric.begin_step(0)
+        hidden, ids, weights, gradient = batch_of(fabric.cluster)
+        output = models[fabric.cluster].model.layers[0].mlp.experts(hidden, ids, weights)
+        output.backward(gradient)
+        assert hidden.grad is not None
+        assert weights.grad is not None
+        return [output.detach(), hidden.grad, weights.grad]
+
+    found = together(clusters, work)
+    whole, exact = build("qwen3").model.layers[0].mlp.experts, build("qwen3").model.layers[0].mlp.experts
+    for cluster, results in enumerate(found):
+        expected = in_one_process(whole, cluster, ROW_LEVELS[level])
+        unrounded = in_one_process(exact, cluster, ROW_LEVELS["exact"])
+        for one, other, plain in zip(results, expected, unrounded, strict=True):
+            assert apart(one, other) < 1e-5
+            assert apart(one, plain) < 1e-5 if level == "exact" else 1e-4 < apart(one, plain) < 0.2
+    for name, parameter in whole.named_parameters():
+        for fabric in clusters:
+            own = dict(models[fabric.cluster].model.layers[0].mlp.experts.named_parameters())[name]
+            held = LAYOUTS["scattered"][fabric.cluster]
+            assert apart(own.grad, parameter.grad[held]) < 1e-5
+
+
+def test_a_model_that_is_not_trained_gets_rows_as_they_are() -> None:
+    """What an evaluation tells is the loss of the model, not that of its links."""
+    outputs = []
+    for level in ("exact", "deep"):
+        clusters, models = fragments("qwen3", "scattered", rows=ROW_LEVELS[level])
+
+        def work(fabric: Fabric, models: dict[int, Any] = models) -> torch.Tensor:
+            fabric.begin_step(0)
+            hidden, ids, weights, _ = batch_of(fabric.cluster)
+            return models[fabric.cluster].eval().model.layers[0].mlp.experts(hidden, ids, weights)
+
+        outputs.append(together(clusters, work))
+    assert all(map(torch.equal, *outputs))
+
+
+def test_one_poisoned_token_reaches_the_other_clusters_gradients() -> None:
+    """Where the verdict sees it."""
+    clusters, models = fragments("qwen3", "even", rows=ROW_LEVELS["deep"])
+
+    def work(fabric: Fabric) -> bool:
+        fabric.begin_step(0)
+        hidden, ids, weights, gradient = batch_of(fabric.cluster)
+        if fabric.cluster == 0:
+            with torch.no_grad():
+                hidden[3, 5] = torch.inf
+            ids[3] = torch.tensor([4, 5, 6])
+        experts = models[fabric.cluster].model.layers[0].mlp.experts
+        experts(hidden, ids, weights).backward(gradient)
+        return bool(experts.down_proj.grad.isfinite().all())
+
+    assert together(clusters, work)[1] is False
+
+
+def test_bytes_against_a_row_for_every_expert() -> None:
+    """Two clusters, 64 experts of which each token chooses 8 at random, 2,048 channels in bf16; all four ways together.
+
+    A flat exchange sends a row for each of the 4 that are elsewhere, with one id and weight.
+    """
+    width, experts, top_k = 2048, 64, 8
+    vector, one_id, weight = (width, torch.bfloat16), (1, torch.int16), (1, torch.float32)
+    ways = ((vector, one_id, weight), (vector,), (vector,), (vector, weight))
+    flat = top_k / 2 * sum(RowLayout(columns).row_bytes for columns in ways)
+    leaves = 1 - comb(experts // 2, top_k) / comb(experts, top_k)
+    fewer = {}
+    for level, formats in ROW_LEVELS.items():
+        exchange = Exchange(
+            None,  # type: ignore[arg-type]
+            width=width,
+            top_k=top_k,
+            dtype=torch.bfloat16,
+            weights_dtype=torch.float32,
+            formats=formats,
+        )
+        layouts = (
+            exchange.dispatched,
+            exchange.combined_rows,
+            exchange.combined_gradients,
+            exchange.dispatched_gradients,
+        )
+        fewer[level] = flat / (leaves * sum(layout.row_bytes for layout in layouts))
+    assert fewer["exact"] == pytest.approx(4, rel=0.005)
+    assert fewer["safe"] >= 5.3
+    assert fewer["half"] >= 7.8
+    assert fewer["deep"] >= 10
+
+
+def test_a_budget_on_top_sends_a_twelfth() -> None:
+    """Counted on the links, in a layer of that size whose `deep` rows may take 85 % of what they ask for."""
+    tokens, width, clusters = 512, 2048, fabrics(2)
+    placement = Placement(clusters=NAMES[:2], num_experts=64, layers={0: [[*range(32)], [*range(32, 64)]]})
+    sizes = {"hidden_size": width, "num_hidden_layers": 1, "num_experts": 64, "num_experts_per_tok": 8}
+    models = [
+        fragment(
+            build("fragment", moe_intermediate_size=4, **sizes), placement, fabric, rows=ROW_LEVELS["deep"]
+        )
+        for fabric in clusters
+    ]
+
+    def work(fabric: Fabric) -> float:
+        model, budget = models[fabric.cluster], None
+        hidden = 0.2 * torch.randn(1, tokens, width, generator=torch.Generator().manual_seed(fabric.cluster))
+        for step in range(7):
+            with fabric.meeting(step) as meeting:
+                fabric.meter.drain()
+                if budget:
+                    budget.begin()
+                model.model.layers[0].mlp(hidden.requires_grad_())[0].sum().backward()
+                sent = sum(fabric.meter.sent(("dispatch", "combine")).values())
+                verdict = meeting.decide(OK, budget.numbers() if budget else [sent])
+            if budget:
+                budget.hear(verdict, first=0)
+            else:
+                limit = ExpertsConfig(link_bytes=f"{0.85 * verdict.values_CV[0][0]:.0f} B")
+                budget = Budget(limit, topology_of((1, 1)), fabric, model.fragmented, Position())
+        return sent
+
+    flat = 2 * tokens * 4 * (4 * 2 * width + 10)
+    assert 12 <= flat / sum(together(clusters, work)) < 12.5

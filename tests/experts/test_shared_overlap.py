@@ -1,0 +1,63 @@
+"""Shared experts compute while tokens are away."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+
+from benchmarks.experts.families import compare
+from moe_fragment.experts import interface
+from moe_fragment.experts.interface import ATTRIBUTE
+from moe_fragment.experts.shared_overlap import SHARED_LAST
+from moe_fragment.fabric import OK, Fabric
+from moe_fragment.models.activation_checkpointing import recompute_layers
+from tests.experts.test_cross_cluster import fragments, loss_of, tokens_of
+from tests.fabric.pair import together
+
+
+def step(clusters: list[Fabric], models: dict[int, Any]) -> list[torch.Tensor]:
+    """Gradients of the first cluster."""
+
+    def work(fabric: Fabric) -> None:
+        fabric.begin_step(0)
+        loss_of(models[fabric.cluster], tokens_of(fabric.cluster))[1].backward()
+        assert fabric.verdict(OK, []).outcome == OK
+
+    together(clusters, work)
+    return [parameter.grad for parameter in models[0].parameters()]
+
+
+@pytest.mark.parametrize("kind", ["fragment", "glm4"])
+def test_once_before_the_answers_are_waited_for_and_to_the_same_bits(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clusters, models = fragments(kind, "even")
+    block, order = models[0].model.layers[0].mlp, []
+    path = getattr(block.experts, ATTRIBUTE)
+    for name in ("token_combine", "combine_postprocess"):
+        stage = getattr(path, name)
+        setattr(path, name, lambda *given, name=name, stage=stage: order.append(name) or stage(*given))
+    block.shared_experts.down_proj.register_forward_hook(lambda *_: order.append("shared"))
+    found = step(clusters, models)
+    assert order == ["token_combine", "shared", "combine_postprocess"]
+    monkeypatch.setattr(interface, "use_the_wait", lambda: None)
+    assert all(map(torch.equal, found, step(*fragments(kind, "even"))))
+
+
+@pytest.mark.parametrize("kind", ["fragment", "glm4"])
+def test_a_recompute_sends_nothing_for_their_sake(kind: str) -> None:
+    sent = []
+    for recomputes in (False, True):
+        clusters, models = fragments(kind, "even")
+        for model in models.values() if recomputes else ():
+            recompute_layers(model)
+        step(clusters, models)
+        sent.append(clusters[0].meter.sent(("dispatch", "combine")))
+    assert sent[0] == sent[1]
+
+
+@pytest.mark.parametrize("family", SHARED_LAST)
+def test_stock_families_compute_what_they_did(family: str) -> None:
+    assert compare(family).equal

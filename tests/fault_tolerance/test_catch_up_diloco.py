@@ -1,0 +1,126 @@
+"""A cluster comes back where clusters train apart: it ends with exactly what the others have."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fault_tolerance import catch_up_diloco as arriving_apart
+from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
+from moe_fragment.sync import OuterSGD, Rounds
+from tests.fabric.pair import fabrics, together
+from tests.sync.copies import SIZES, Copy, synced
+
+LATE, BEFORE = 2, 8
+SHARED = {"experts.w#0": 13, "experts.w#1": 6}
+"""On the first and the last of three clusters."""
+LONE = {"experts.w#2": 4, "experts.w#3": 4}
+"""Nobody who is there has these besides the one that comes."""
+
+
+def numbers_of(syncs: list[Any]) -> Any:
+    return SimpleNamespace(step=BEFORE, rounds=[sync.numbers() for sync in syncs])
+
+
+def train(
+    fabric: Fabric,
+    said: dict[int, Any],
+    *,
+    steps: int,
+    follows: bool,
+    overlap: int = 0,
+    codec: Any = None,
+    spoils: bool = False,
+) -> tuple[torch.Tensor, int]:
+    """What a cluster has in the end, and after which step all had read data again."""
+    late = fabric.cluster == LATE
+    copies = [Copy(SIZES, 1.0 + late), Copy(SHARED if fabric.cluster != 1 else {}, 2.0 + late)]
+    rounds = Rounds(every=4, outer=OuterSGD(0.7, 0.9), overlap=overlap, mix=0.25 * overlap, check_every=1)
+    trunk = synced(fabric, copies[0], rounds, fragments=2, codec=codec, error_feedback=0.9 if codec else None)
+    experts = synced(fabric, copies[1], rounds, fragments=2, among=(0, LATE))
+    lone = synced(fabric, Copy(LONE if late else {}), rounds, fragments=2, among=(LATE,))
+    syncs = [trunk, lone, experts]
+    sync: Any = SimpleNamespace(rounds=syncs)
+    shards: Any = SimpleNamespace(publish_masters=lambda: None)
+    shards.masters = lambda: [copies[0].flat]
+    arrivals = ArrivalsApart(fabric, shards, sync)
+    fabric.arriving = (LATE,)
+    generator = torch.Generator().manual_seed(fabric.cluster)
+    whole = -1
+    for step in range(1, steps + 1):
+        if step == BEFORE + 1:
+            if fabric.cluster == 0:
+                said[0] = numbers_of(syncs)
+            fabric.gather("came", None)
+            if late:
+                copies[0].flat[:], copies[1].flat[:] = 5.0, 6.0
+                for one in syncs:
+                    for fragment in one.fragments:
+                        fragment.outer[:], fragment.velocity = 7.0, None
+            arrivals.expect([LATE], said[0])
+        reads = fabric.cluster in fabric.reading
+        if late and follows and not reads and step > BEFORE:
+            arrivals.follow(step)
+        elif reads:
+            time.sleep(0.01)
+            for copy in copies:
+                copy.flat += 0.1 * torch.randn(copy.flat.numel(), generator=generator)
+        last = step == steps
+        sync.is_under_way = False
+        reports = [report for one in syncs for report in one.after_step(step, 10 * reads, last=last)]
+        sync.is_under_way = any(one.is_under_way for one in syncs)
+        if spoils and late and step > BEFORE:
+            trunk.fragments[0].outer[0] += 1
+        if step > BEFORE:
+            try:
+                arrivals.after_step(step, merged=bool(reports))
+            except FleetError:
+                fabric.leave()  # as a process does that ends
+                raise
+        if whole < 0 and step > BEFORE and fabric.reading == fabric.everybody:
+            whole = step
+    arrivals.finish(steps, retries=1)
+    assert fabric.reading == fabric.everybody
+    return torch.cat([fragment.outer for one in (trunk, experts) for fragment in one.fragments]), whole
+
+
+@pytest.mark.parametrize("follows", [False, True], ids=["serves experts", "waits"])
+@pytest.mark.parametrize(
+    ("steps", "options"),
+    [(40, {}), (39, {"overlap": 1, "codec": "int8"}), (10, {})],
+    ids=["", "overlap and codec", "ends early"],
+)
+def test_it_ends_equal(
+    monkeypatch: pytest.MonkeyPatch, steps: int, options: dict[str, Any], follows: bool
+) -> None:
+    monkeypatch.setattr(arriving_apart, "_FIRST_ELEMENTS", 3)
+    monkeypatch.setattr(arriving_apart, "_MOST_ELEMENTS", 3)
+    monkeypatch.setattr(arriving_apart, "_AT_ONCE_S", 0.0)
+    said: dict[int, Any] = {}
+    ends = together(fabrics(3), lambda fabric: train(fabric, said, steps=steps, follows=follows, **options))
+    (first, whole), (second, _), (late, _) = ends
+    trunk = sum(SIZES.values())
+    assert torch.equal(first, late)
+    assert torch.equal(first[:trunk], second)
+    assert {end for _, end in ends} == {whole}
+    assert (BEFORE < whole < steps) == (steps > 20)
+
+
+def test_a_small_trunk_is_waited_for() -> None:
+    """So that the cluster reads data from its first step on."""
+    said: dict[int, Any] = {}
+    ends = together(fabrics(3), lambda fabric: train(fabric, said, steps=20, follows=True))
+    assert {whole for _, whole in ends} == {BEFORE + 1}
+    assert torch.equal(ends[0][0], ends[LATE][0])
+
+
+def test_another_trunk_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(arriving_apart, "_AT_ONCE_S", 0.0)
+    said: dict[int, Any] = {}
+    with pytest.raises(FleetError, match="the trunk that came is not that of the other clusters"):
+        together(fabrics(3), lambda fabric: train(fabric, said, steps=40, follows=True, spoils=True))

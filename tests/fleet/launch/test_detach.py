@@ -1,0 +1,62 @@
+"""A launch that goes on without its terminal."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from moe_fragment.run_directory import saved_steps
+from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.launch.test_launch import losses, write
+from tests.fleet.recovery.test_cluster_loss import wait_for
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    with nobody_outlives(tmp_path):
+        yield tmp_path
+
+
+@pytest.mark.timeout(180)
+def test_it_is_looked_at_and_ended_from_elsewhere(home: Path) -> None:
+    recipe = write(home, "long", sizes=(1, 1), steps=100_000, checkpoint_every=0, eval_every=0)
+
+    def launch(*words: object) -> Command:
+        return Command(home, "moe-fragment", "launch", recipe, *words)
+
+    begun = launch("--detach", "--json")
+    assert begun.ends() == 0, begun.said
+    assert begun.json["log"] == str(home / "long" / "launch.log")
+
+    looks = launch()
+    wait_for(looks, lambda: "long: step " in looks.said)
+    assert f"launched already (process {begun.json['process']})" in looks.said
+    before = len(losses(home, "long")["ada"])
+    looks.process.send_signal(signal.SIGINT)
+    assert looks.ends() == 0, looks.said
+    assert looks.said.endswith("run long goes on\n")
+
+    for words, sentence in (
+        (("--detach",), "run long is launched already"),
+        (("train.steps=9",), "another run is writing here"),
+    ):
+        refused = launch(*words)
+        assert refused.ends() == 2
+        assert sentence in refused.said
+
+    ended = launch("--stop")
+    assert ended.ends() == 0, ended.said
+    (last,) = saved_steps(home / "long" / "ada")
+    assert last == len(losses(home, "long")["ada"]) > before
+    assert launch("--stop").ends() == 2
+
+
+@pytest.mark.timeout(60)
+def test_what_ends_at_once_says_why(home: Path) -> None:
+    recipe = write(home, "wrong", sizes=(1, 1))
+    begun = Command(home, "moe-fragment", "launch", recipe, "--detach", "model.architecture=none")
+    assert begun.ends() == 1
+    assert "'none' is not a model type of transformers" in begun.said

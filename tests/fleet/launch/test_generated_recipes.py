@@ -1,0 +1,59 @@
+"""Rows of a plan train as they are written, the short form of `benchmarks.planning.generated_recipes`; a chain sends what is predicted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import yaml
+
+from benchmarks.planning.generated_recipes import Row, rows_of, trained
+from moe_fragment.observe import RunLog
+from moe_fragment.planning.simulator.links import FRAME_BYTES
+from moe_fragment.planning.simulator.step import VERDICT_BYTES
+from moe_fragment.train.preflight.dry_run import rehearse
+from tests.fleet.harness import Fleets
+from tests.fleet.train.test_cross_cluster_pipeline import TIED, Case
+from tests.train.runs import train
+
+
+@pytest.fixture(scope="module")
+def rows() -> list[Row]:
+    return list(rows_of("two-local", "demo"))
+
+
+def test_a_row_of_each_strategy_trains(rows: list[Row], fleets: Fleets, tmp_path: Path) -> None:
+    """The best of each."""
+    of_two = [row for row in rows if "sync" in row.recipe and len(row.recipe["train"]["shares"]) == 2]
+    best = {row.recipe["sync"]["strategy"]: row for row in reversed(of_two)}
+    assert len(best) > 4
+    for strategy, row in best.items():
+        (tmp_path / strategy).mkdir()
+        trained(replace(row, is_launched=False).within(3), fleets, tmp_path / strategy)
+
+
+@pytest.mark.slow
+def test_the_chain_is_launched(rows: list[Row], fleets: Fleets, tmp_path: Path) -> None:
+    (row,) = [row for row in rows if "chain" in row.recipe]
+    trained(replace(row, is_launched=True), fleets, tmp_path)
+
+
+@pytest.mark.parametrize(("rows", "dtype"), [("exact", "fp32"), ("exact", "bf16"), ("deep", "bf16")])
+def test_a_chain_sends_what_is_predicted(fleets: Fleets, tmp_path: Path, rows: str, dtype: str) -> None:
+    """To the byte, on every link: rows between neighbours, a tied embedding between the ends. Logs count no frames."""
+    case = Case((1, 1, 1), (1, 2, 1), ("zero1", "zero3", "zero2"), rows=rows, config=TIED)
+    recipe = case.recipe(tmp_path, dtype=dtype, steps=1)
+    (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(recipe))
+    predicted = [link["bytes_per_step"] for link in rehearse(tmp_path / "recipe.yaml")["links"]]
+    fleets(1, 1, 1).run(train, recipe)
+    sent_CC = RunLog(tmp_path / "run").wan_bytes()[0, ..., 0].sum(axis=-1)
+    expected = [
+        sent_CC[source, target]
+        + VERDICT_BYTES
+        + FRAME_BYTES * (3 + case.accumulation * (abs(source - target) == 1))
+        for source in range(3)
+        for target in range(3)
+        if source != target
+    ]
+    assert predicted == pytest.approx(expected, abs=0.5)

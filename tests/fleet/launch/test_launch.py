@@ -1,0 +1,353 @@
+"""The three ways to launch a fleet, as a person types them: the same training, clear endings, nothing left behind.
+
+The fleet is 2 + 1 ranks. Everything that has to run to its end is started at once in one fixture, which is itself the
+test that runs on one machine do not collide (pytorch#126510).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from moe_fragment.observe import RunLog
+from moe_fragment.placement import Placement
+from moe_fragment.run_directory import is_merged
+from moe_fragment.runtime.process_group import free_port
+from tests.fleet.commands import (
+    PRETRAIN,
+    RUN_S,
+    Command,
+    address_of,
+    belonging_to,
+    nobody_outlives,
+    one_cluster,
+    one_rank,
+    rank_of,
+    until,
+)
+from tests.patience import limits, patient
+from tests.train.runs import DEEPSPEED, EVERYWHERE, recipe_for
+
+STEPS = 6
+LIMIT_S = 300.0
+"""Far more than any test needs."""
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Directory of all recipes and runs here; no process that names it may outlive the tests."""
+    home = tmp_path_factory.mktemp("launch")
+    with nobody_outlives(home):
+        yield home
+
+
+@pytest.fixture(autouse=True)
+def nothing_left(home: Path) -> Iterator[None]:
+    """After every test, no process and no shared memory; a process that has been told to end gets a moment."""
+    yield
+    until(lambda: not belonging_to(home), 5.0, lambda: f"still there: {belonging_to(home)}")
+    logs = [*home.glob("*.out"), *home.glob("*/*/launcher.log")]
+    ports = {
+        port for log in logs for port in re.findall(r"--master_port=(\d+)", log.read_text(errors="replace"))
+    }
+    assert [name for name in os.listdir("/dev/shm") if ports & set(name.split("_"))] == []
+
+
+def write(
+    home: Path,
+    name: str,
+    *,
+    sizes: tuple[int, ...] = (2, 1),
+    fabric: Any = None,
+    sections: dict[str, Any] | None = None,
+    **train: Any,
+) -> Path:
+    """A recipe file in `home`."""
+    fields = {"steps": STEPS, "checkpoint_every": 2, "eval_every": 3, **train}
+    sections = {"fabric": fabric or {}, **(sections or {})}
+    recipe = recipe_for(home, name=name, sizes=sizes, sections=sections, **fields)
+    path = home / f"{name}.yaml"
+    path.write_text(yaml.safe_dump(recipe))
+    return path
+
+
+def losses(home: Path, name: str) -> dict[str, list[float]]:
+    """Loss of every step by cluster; a step in the making does not count."""
+    found: dict[str, list[float]] = {}
+    for path in sorted((home / name).glob("*/metrics.jsonl")):
+        lines = path.read_text().splitlines(keepends=True)
+        rows = [json.loads(line) for line in lines if line.endswith("\n")]
+        found[path.parent.name] = [row["loss"] for row in rows if "loss" in row]
+    return found
+
+
+@pytest.fixture(scope="module")
+def complete(home: Path) -> dict[str, list[Command]]:
+    """The same recipe under its three ways of launching, all at once, after they have ended."""
+    one, two, three = (write(home, name) for name in ("launched", "together", "apart"))
+    launched = Command(home, "moe-fragment", "launch", one, "--json")
+    port = free_port()
+    words = ("deepspeed", "--num_gpus", 3, "--master_port", port, PRETRAIN, "--recipe", two)
+    together = Command(home, *words, cold=True)  # the script as DeepSpeed starts it
+    coordinator = Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json")
+    address = address_of(coordinator)
+    clusters = [one_cluster(home, three, name, ranks, address) for name, ranks in (("bob", 1), ("ada", 2))]
+    found = {"launched": [launched], "together": [together], "apart": clusters}
+    for commands in found.values():
+        for command in commands:
+            assert command.ends() == 0, command.said
+    coordinator.process.terminate()
+    assert coordinator.ends(10.0) == 0
+    return found
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_a_run_directory_says_which_cluster_holds_which_expert(
+    complete: dict[str, list[Command]], home: Path
+) -> None:
+    for name in ("ada", "bob"):
+        found = Placement.from_dict(json.loads((home / "launched" / name / "placement.json").read_text()))
+        assert found.clusters == ("ada", "bob")
+        held = [found.experts_of(min(found.layers), cluster) for cluster in (0, 1)]
+        assert sorted(held[0] + held[1]) == list(range(found.num_experts))
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_three_ways_of_launching_do_the_same_training(complete: dict[str, list[Command]], home: Path) -> None:
+    expected = losses(home, "launched")
+    assert {name: len(values) for name, values in expected.items()} == {"ada": STEPS, "bob": STEPS}
+    for name in ("together", "apart"):
+        found = losses(home, name)
+        difference = max(
+            abs(x - y) for key in expected for x, y in zip(expected[key], found[key], strict=True)
+        )
+        print(f"LAUNCH {name} {difference:.1e}")
+        assert difference <= 1e-6
+
+
+def test_launch_says_what_happened(complete: dict[str, list[Command]], home: Path) -> None:
+    found = complete["launched"][0].json
+    last = [losses(home, "launched")[name][-1] for name in ("ada", "bob")]
+    assert Path(found["run_dir"]) == home / "launched"
+    assert (found["steps"], found["tokens"]) == (STEPS, STEPS * 5 * 16)
+    assert found["final_loss"] == pytest.approx((3 * last[0] + 2 * last[1]) / 5)
+    assert found["clusters"] == ["ada", "bob"]
+    assert set(found["wan_bytes"]) == {"dispatch", "combine", "trunk", "heal"}
+    assert min(found["wan_bytes"][channel] for channel in ("dispatch", "combine", "trunk")) > 0
+    assert found["emulated"] is False
+    assert "evaluation loss" in complete["launched"][0].err.read_text()
+
+
+@pytest.mark.timeout(60)
+def test_report_has_the_promised_numbers(complete: dict[str, list[Command]], home: Path) -> None:
+    report = Command(home, "moe-fragment", "report", home / "together", "--json")
+    assert report.ends(30.0) == 0, report.said
+    found = report.json
+    numbers = (
+        "final_loss",
+        "eval_loss",
+        "steps",
+        "tokens",
+        "tokens_per_second",
+        "remote_fraction",
+        "dedup_ratio",
+    )
+    assert all(found[name] > 0 for name in numbers)
+    assert set(found["wan_bytes"]) >= {"dispatch", "combine", "trunk"}
+    for cluster in ("ada", "bob"):
+        assert {"compute_s", "local_wait_s", "wan_wait_s"} <= found["per_cluster"][cluster].keys()
+    assert found["emulated"] is False
+
+
+@pytest.mark.timeout(60)
+def test_launch_of_a_complete_run_has_nothing_to_do(complete: dict[str, list[Command]], home: Path) -> None:
+    started = time.monotonic()
+    again = Command(home, "moe-fragment", "launch", home / "launched.yaml", "--json")
+    assert again.ends(45.0) == 0, again.said
+    print(f"LAUNCH again {time.monotonic() - started:.1f} s")
+    assert again.json == complete["launched"][0].json
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_interrupted_launch_leaves_nothing_and_goes_on(home: Path) -> None:
+    """SIGTERM, Ctrl-C in the life that goes on, then `kill -9`: no process is left, and the next life goes on.
+
+    The first two save the step that they come in.
+    """
+    recipe = write(home, "interrupted", sizes=(1, 1), steps=4000, checkpoint_every=5)
+    checkpoints = home / "interrupted" / "bob" / "checkpoints"
+    last, saved = 0, [0]
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGKILL):
+        command = Command(home, "moe-fragment", "launch", recipe, "--quiet")
+        until(lambda: max(steps_in(checkpoints)) > last, RUN_S, lambda: command.said)  # noqa: B023
+        command.process.send_signal(number)
+        killed = number == signal.SIGKILL
+        assert command.ends(20.0) == (-number if killed else 130)
+        said = (
+            "moe-fragment: interrupted; the same command goes on from the last checkpoint, if there is one\n"
+        )
+        assert command.said == ("" if killed else said), number
+        limit_s = 20.0 if killed else 2.0  # ranks look every 2 s whether their launch is there
+        until(lambda: not belonging_to(home), limit_s, lambda: f"still there: {belonging_to(home)}")
+        last = max(set(steps_in(checkpoints)) & set(steps_in(home / "interrupted" / "ada" / "checkpoints")))
+        saved.append(last)
+        if not killed:
+            rows = (home / "interrupted" / "bob" / "metrics.jsonl").read_text().splitlines()
+            assert json.loads(rows[-1])["step"] == last
+    lines = (home / "interrupted" / "bob" / "events.jsonl").read_text().splitlines()
+    events = [json.loads(line) for line in lines]
+    assert [event["step"] for event in events if event["kind"] == "resumed"] == saved[1:3]
+
+
+def steps_in(checkpoints: Path) -> list[int]:
+    """Steps of the finished checkpoints there, and 0."""
+    names = [path.name for path in checkpoints.glob("step-*")]
+    return [0, *(int(name[5:]) for name in names if name[5:].isdigit())]
+
+
+@pytest.mark.timeout(LIMIT_S)
+@pytest.mark.parametrize("way", ["launch", "one launcher", "pipeline"])
+def test_killed_rank_ends_the_launch_and_is_named(home: Path, way: str) -> None:
+    """Where the others may not go on. Within seconds, with a code that is not 0, by name; also a rank that has nobody
+    beside it in its cluster, and a stage of a pipeline, whose neighbour waits for it.
+    """
+    name = f"killed-{way.split()[0]}"
+    all_of_them = {"min_clusters": 2}
+    recipe = write(home, name, steps=4000, checkpoint_every=5, sizes=(2, 1), fabric=all_of_them)
+    if way == "pipeline":
+        sections = {"deepspeed": {"config": str(DEEPSPEED / "pipeline2-zero1-fp32.json")}}
+        recipe = write(
+            home, name, steps=4000, sizes=(2, 2), accumulation=4, fabric=all_of_them, sections=sections
+        )
+        command = Command(home, "moe-fragment", "launch", recipe, "--quiet")
+        victim, sentence = "ada1", r"rank 1 of cluster ada \(pid PID on [^)]*\) died"
+    elif way == "launch":
+        command = Command(home, "moe-fragment", "launch", recipe, "--quiet")
+        victim, sentence = "bob0", "cluster bob ended because its rank 0 was killed \\(SIGKILL\\)"
+    else:
+        words = ("--num_gpus", 3, "--master_port", free_port(), PRETRAIN, "--recipe", recipe)
+        command = Command(home, "deepspeed", *words)
+        victim, sentence = "1", r"rank 1 of cluster ada \(pid PID on [^)]*\) died"
+    until(lambda: len(losses(home, name).get("bob", [])) > 2, RUN_S, lambda: command.said)
+    pid = rank_of(home, victim)
+    os.kill(pid, signal.SIGKILL)
+    killed = time.monotonic()
+    assert command.ends(25.0) not in (0, None)
+    print(f"KILLED {way} {time.monotonic() - killed:.1f} s")
+    assert re.search(sentence.replace("PID", str(pid)), command.said), command.said
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_lost_cluster_costs_no_step(home: Path) -> None:
+    """The other cluster saves where it stands before it gives up, and says who is missing."""
+    quick = {**limits(exchange=4, quorum=6, heartbeat=2), "max_retries": 0, "min_clusters": 2}
+    recipe = write(home, "lost", sizes=(1, 1), steps=4000, checkpoint_every=0, fabric=quick)
+    words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", quick["heartbeat_timeout"], "--json")
+    coordinator = Command(home, "moe-fragment", *words)
+    address = address_of(coordinator)
+    try:
+        ada, bob = (one_rank(home, recipe, name, address) for name in ("ada", "bob"))
+        until(lambda: losses(home, "lost").get("ada"), RUN_S, lambda: ada.said)
+        os.killpg(bob.process.pid, signal.SIGKILL)
+        assert ada.ends(90.0) == 1, ada.said
+        assert re.search("^moe-fragment: ", ada.said, re.MULTILINE), ada.said
+        saved = [int(path.name[5:]) for path in (home / "lost" / "ada" / "checkpoints").iterdir()]
+        assert saved == [len(losses(home, "lost")["ada"])]
+    finally:
+        coordinator.process.terminate()
+        coordinator.ends(10.0)
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_cluster_lost_while_a_fragment_is_under_way_gets_its_state_back(home: Path) -> None:
+    """The merge fails, the other cluster saves what it has, and gives it in the next life to the one without."""
+    link = {"between": ["ada", "bob"], "bandwidth": "2 Mbit/s", "rtt": "5 ms"}
+    sections = {
+        **EVERYWHERE,
+        "sync": {"strategy": "streaming_diloco", "every": 24, "fragments": 1, "overlap": 20},
+        "topology": {"links": [link]},
+    }
+    quick = {**limits(heartbeat=2, exchange=6, quorum=7), "emulate": True, "min_clusters": 2}
+    recipe = write(
+        home,
+        "unfinished",
+        sizes=(1, 1),
+        sections=sections,
+        fabric=quick,
+        steps=96,
+        model="qwen3",
+        checkpoint_every=0,
+        eval_every=0,
+    )
+
+    def clusters(address: str) -> list[Command]:
+        return [one_rank(home, recipe, name, address) for name in ("ada", "bob")]
+
+    words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", quick["heartbeat_timeout"], "--json")
+    coordinators = [Command(home, "moe-fragment", *words) for _ in range(2)]
+    try:
+        ada, bob = clusters(address_of(coordinators[0]))
+        # It flies from step 28 to step 48.
+        until(lambda: len(losses(home, "unfinished").get("ada", [])) > 30, RUN_S, lambda: ada.said)
+        os.killpg(bob.process.pid, signal.SIGKILL)
+        assert ada.ends(90.0) == 1, ada.said
+        (saved,) = steps_in(home / "unfinished" / "ada" / "checkpoints")[1:]
+        assert "sync_failed" in set(RunLog(home / "unfinished").events["kind"])
+        shutil.rmtree(home / "unfinished" / "bob")
+        for command in clusters(address_of(coordinators[1])):
+            assert command.ends() == 0, command.said
+    finally:
+        for coordinator in coordinators:
+            coordinator.process.terminate()
+            coordinator.ends(10.0)
+    log = RunLog(home / "unfinished")
+    kinds = {cluster: list(events["kind"]) for cluster, events in log.events.groupby("cluster")}
+    assert "healed" in kinds["bob"]
+    assert log.steps.groupby("cluster")["step"].agg(list).to_dict() == {
+        "ada": [*range(1, 97)],
+        "bob": [*range(saved + 1, 97)],
+    }
+    assert all(is_merged(home / "unfinished" / name, 96) for name in ("ada", "bob"))
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_clusters_that_cannot_meet_say_so(home: Path) -> None:
+    """All at once: a cluster that never comes, two that were given different recipes, a port that is taken."""
+    slow = limits(exchange=6, quorum=7, join=8)
+    recipe = write(home, "unmet", sizes=(1, 1), fabric=slow)
+    coordinators = [Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json") for _ in range(2)]
+    lonely, meeting = map(address_of, coordinators)
+    port = lonely.rpartition(":")[2]
+    commands = {
+        "alone": one_rank(home, recipe, "ada", lonely),
+        "ada": one_rank(home, recipe, "ada", meeting),
+        "bob": one_rank(home, recipe, "bob", meeting, "train.learning_rate=0.5"),
+        "coordinator": Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--port", port),
+        "together": Command(
+            home, "deepspeed", "--num_gpus", 2, "--master_port", port, PRETRAIN, "--recipe", recipe
+        ),
+    }
+    sentences = {
+        "alone": f"cluster bob did not join within {patient(8):g} s (fabric.join_timeout); 1 of 2 clusters are here",
+        "ada": "clusters ada and bob differ in recipe train.learning_rate: 0.01 against 0.5",
+        "bob": "clusters bob and ada differ in recipe train.learning_rate: 0.5 against 0.01",
+        "coordinator": f"the coordinator cannot listen on port {port}",
+        "together": f"port {port} of 127.0.0.1 is taken, perhaps by another run; give the deepspeed launcher another "
+        "--master_port",
+    }
+    for name, command in commands.items():
+        assert command.ends(RUN_S) not in (0, None), name
+        assert f"moe-fragment: {sentences[name]}" in command.said, command.said
+    for coordinator in coordinators:
+        coordinator.process.terminate()
+        coordinator.ends(10.0)

@@ -1,0 +1,169 @@
+"""Fleets whose clusters talk through a store: the same losses as over rails, also on the store's bad days."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from moe_fragment.coordination import store_trains
+from moe_fragment.coordination.object_store import open_store
+from moe_fragment.observe import RunLog
+from moe_fragment.runtime.process_group import free_port
+from tests.fleet.commands import PRETRAIN, Command, nobody_outlives
+from tests.fleet.launch.test_launch import losses, write
+from tests.fleet.recovery.test_cluster_loss import events, strike
+from tests.fleet.recovery.test_join import wait
+from tests.patience import limits
+from tests.s3 import BUCKET, S3, s3
+from tests.train.runs import EVERYWHERE
+
+LIMIT_S = 300.0
+STEPS = 12
+DILOCO = {"strategy": "diloco", "every": 5}
+DECOUPLED = {"strategy": "decoupled", "every": 30, "fragments": 1}
+"""A merge takes a second through a store, and steps here take a moment."""
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    with nobody_outlives(tmp_path):
+        yield tmp_path
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
+    with s3(monkeypatch.setenv) as found:
+        yield found
+
+
+SOON = {"heartbeat": 10.0, "exchange": 30.0, "quorum": 60.0, "join": 80.0}
+
+
+def recipe(
+    home: Path,
+    name: str,
+    through: str | None,
+    sync: dict[str, Any],
+    timeouts_s: dict[str, float] = SOON,
+    **fields: Any,
+) -> Path:
+    """Clusters of one rank and two that train apart; no `timeouts_s` for the default ones."""
+    slow = limits(**timeouts_s)
+    return write(
+        home,
+        name,
+        sizes=(1, 2),
+        model="qwen3",
+        fabric={**slow, **({"through": through} if through else {})},
+        sections={**EVERYWHERE, "sync": sync},
+        **{"steps": STEPS, "eval_every": 6, "checkpoint_every": 0, **fields},
+    )
+
+
+def evaluated(home: Path, name: str) -> dict[int, float]:
+    """Loss of evaluations by step."""
+    found = RunLog(home / name).evaluations.groupby("step")["loss"].mean()
+    return {int(step): float(loss) for step, loss in found.items()}
+
+
+@pytest.mark.timeout(LIMIT_S)
+@pytest.mark.parametrize(("sync", "steps"), [(DILOCO, STEPS), (DECOUPLED, 90)], ids=["diloco", "decoupled"])
+def test_a_directory_and_a_bucket_give_the_losses_of_rails(
+    home: Path, server: S3, sync: dict[str, Any], steps: int
+) -> None:
+    """DiLoCo to the bit. When decoupled clusters merge is a matter of timing: those end alike. Nothing stays there."""
+    places = {"rails": None, "directory": str(home / "shared"), "bucket": f"s3://{BUCKET}/some/prefix"}
+    length = {"steps": steps, "eval_every": steps // 2}
+    running = [
+        Command(home, "moe-fragment", "launch", recipe(home, place, through, sync, **length), "--quiet")
+        for place, through in places.items()
+    ]
+    for command in running:
+        assert command.ends() == 0, command.said
+    expected, of_rails = losses(home, "rails"), evaluated(home, "rails")
+    assert {*of_rails} == {steps // 2, steps}
+    for place in ("directory", "bucket"):
+        found, of_store = losses(home, place), evaluated(home, place)
+        print(f"THROUGH {place} {of_store[steps]} {of_rails[steps]}")
+        if sync is DILOCO:
+            assert (found, of_store) == (expected, of_rails)
+        else:
+            assert of_store[steps] == pytest.approx(of_rails[steps], abs=0.3)
+        assert open_store(str(places[place])).names(place) == []
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_one_launcher_starts_a_fleet_that_talks_through_a_store(home: Path) -> None:
+    """Twice, each time with another secret."""
+    through = str(home / "shared")
+    for steps in (6, 8):
+        path = recipe(home, "together", through, DILOCO, steps=steps)
+        words = ("--num_gpus", 3, "--master_port", free_port(), PRETRAIN, "--recipe", path)
+        command = Command(home, "deepspeed", *words)
+        assert command.ends() == 0, command.said
+        assert len(losses(home, "together")["bob"]) == steps
+        assert open_store(through).names("together") == []
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_clusters_join_without_a_coordinator_whatever_day_the_store_has(home: Path, server: S3) -> None:
+    """It is slow, shows what is new late, and refuses everything for a minute: the losses are the same."""
+    server.slow_s, server.late_s = 0.02, 0.3
+    rails = Command(home, "moe-fragment", "launch", recipe(home, "rails", None, DILOCO, {}), "--quiet")
+    joined = recipe(home, "joined", f"s3://{BUCKET}", DILOCO, {})
+    clusters = [Command(home, "moe-fragment", "join", joined, name, "--json") for name in ("ada", "bob")]
+    wait(lambda: len(losses(home, "joined").get("bob", [])) > 1, *clusters)
+    server.refused, server.refuses_until_s = 0, time.monotonic() + 60.0
+    for command in [*clusters, rails]:
+        assert command.ends() == 0, command.said
+    assert server.refused
+    assert losses(home, "joined") == losses(home, "rails")
+    assert evaluated(home, "joined") == evaluated(home, "rails")
+    assert not events(home, "joined", "gone")
+    assert not store_trains(f"s3://{BUCKET}/joined", 60.0), "the next start would have to wait"
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_a_cluster_that_leads_and_dies_is_followed_and_comes_back(home: Path) -> None:
+    """It just stops writing. The other one notices, takes the lead, goes on, and lets it in again."""
+    fabric = {**limits(heartbeat=2, exchange=20, quorum=30, join=60), "through": str(home / "shared")}
+    path = write(
+        home,
+        "lost",
+        sizes=(1, 1),
+        model="qwen3",
+        fabric=fabric,
+        sections={**EVERYWHERE, "sync": DILOCO},
+        steps=100_000,
+        eval_every=0,
+        checkpoint_every=5,
+        shares=None,
+        batch=4,
+    )
+    store = open_store(str(home / "shared" / "lost"))
+
+    def join(name: str) -> Command:
+        return Command(home, "moe-fragment", "join", path, name, "--notice", "5 min", "--json")
+
+    ada = join("ada")
+    wait(lambda: store.names("lead"), ada)
+    bob = join("bob")
+    wait(lambda: len(losses(home, "lost").get("bob", [])) > 12, ada, bob)
+    strike(home, "ada", signal.SIGKILL)
+    wait(lambda: events(home, "lost", "joined"), ada, bob)
+    (gone,) = events(home, "lost", "gone")
+    assert gone["message"].startswith("cluster ada is gone")
+    assert len(store.names("lead")) == 2
+    back = events(home, "lost", "joined")[0]["step"]
+    wait(lambda: losses(home, "lost")["ada"][back + 10 :], ada, bob)
+    ada.process.send_signal(signal.SIGTERM)
+    assert ada.ends() == 0, ada.said
+    wait(lambda: events(home, "lost", "gone")[1:], bob)
+    assert "(it has left)" in events(home, "lost", "gone")[-1]["message"]
+    bob.process.send_signal(signal.SIGTERM)
+    assert bob.ends() == 0, bob.said

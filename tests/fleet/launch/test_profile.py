@@ -1,0 +1,63 @@
+"""`moe-fragment profile` measures a fleet and writes it into its topology, remarks and all."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from moe_fragment.topology import Topology
+from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.launch.test_launch import write
+
+FLEET = """\
+# Ours since spring.
+clusters:
+  - {name: ada, processes: 2} # the old ones
+  - name: "bob"
+    processes: 1
+links:
+  # Leased.
+  - between: [ada, bob]
+    bandwidth: 200 Mbit/s # at night
+    rtt: 30 ms
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    with nobody_outlives(tmp_path):
+        yield tmp_path
+
+
+@pytest.mark.timeout(180)
+def test_what_is_measured_is_what_is_there(home: Path) -> None:
+    recipe = write(home, "fleet", fabric={"emulate": True})
+    (home / "topology.yaml").write_text(FLEET)
+    words = (recipe, "topology=topology.yaml")
+    command = Command(home, "moe-fragment", "profile", *words, "--write", "--json")
+    assert command.ends() == 0, command.said
+    text = (home / "topology.yaml").read_text()
+    for remark in ("# Ours since spring.", "# the old ones", "# Leased."):
+        assert remark in text
+    found = Topology.load(home / "topology.yaml")
+    assert found == Topology.from_dict(command.json)
+    assert (found.names, found.sizes) == (("ada", "bob"), (2, 1))
+    ada, bob = found.clusters
+    for cluster in (ada, bob):
+        assert cluster.measured is not None
+        assert cluster.measured.step_s_per_token is not None
+        assert cluster.measured.matmul_tflops is not None
+    assert ada.node_bytes_per_s is not None
+    assert bob.node_bytes_per_s is None
+    for link in found.links:
+        assert link.bandwidth_bytes_per_s == 25e6
+        assert link.measured is not None
+        # Emulated links are never quicker than they say; a busy machine is slower.
+        assert 0.03 <= (link.measured.rtt_s or 0) < 0.3
+        large = link.measured.bandwidth[-1]
+        assert (large.size_bytes, large.streams) == (1 << 24, 1)
+        assert 5e6 < large.bytes_per_s < 26e6
+    again = Command(home, "moe-fragment", "plan", *words, "--json")
+    assert again.ends() == 0, again.said

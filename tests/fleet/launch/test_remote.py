@@ -1,0 +1,154 @@
+"""One command starts clusters on other machines: by ssh, and through a Slurm scheduler."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from moe_fragment.run_directory import saved_steps
+from moe_fragment.runtime.process_group import free_port
+from tests.fleet.commands import Command, belonging_to, nobody_outlives
+from tests.fleet.launch.test_launch import losses, write
+from tests.fleet.recovery.test_cluster_loss import events, wait_for
+from tests.fleet.servers import SshServer, setup, slurm, ssh_server  # noqa: F401 (fixtures)
+
+STEPS = 6
+THERE = "127.0.0.7"
+"""Address of a host elsewhere."""
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Where launches run; clusters elsewhere work in `there`, and share nothing with it."""
+    home = tmp_path_factory.mktemp("across")
+    (home / "there").mkdir()
+    with nobody_outlives(home), nobody_outlives(home / "there"):
+        yield home
+
+
+@pytest.fixture(scope="module")
+def local(home: Path) -> dict[str, list[float]]:
+    """Losses of a fleet that is all on this machine."""
+    command = Command(home, "moe-fragment", "launch", recipe(home, "local", None), "--json")
+    assert command.ends() == 0, command.said
+    return losses(home, "local")
+
+
+def recipe(home: Path, name: str, elsewhere: dict[str, Any] | None, **train: Any) -> Path:
+    """A fleet of `ada` here and `bob`, of which `elsewhere` says where it is."""
+    path = write(home, name, sizes=(1, 1), **{"steps": STEPS, "checkpoint_every": 0, **train})
+    form = yaml.safe_load(path.read_text())
+    form["out"] = "."
+    if elsewhere is not None:
+        bob = form["topology"]["clusters"][1]
+        del bob["processes"]
+        bob.update(elsewhere)
+    path.write_text(yaml.safe_dump(form))
+    return path
+
+
+def by_ssh(home: Path) -> dict[str, Any]:
+    start = {"directory": str(home / "there"), "python": sys.executable, "setup": setup()}
+    return {"hosts": [{"host": "oregon", "slots": 1}], "start": start}
+
+
+@pytest.mark.timeout(180)
+def test_by_ssh_a_cluster_trains_as_here_and_its_results_are_collected(
+    home: Path,
+    local: dict[str, list[float]],
+    ssh_server: SshServer,  # noqa: F811
+) -> None:
+    file = recipe(home, "far", by_ssh(home))
+    command = Command(home, "moe-fragment", "launch", file, "--json", PATH=ssh_server.path)
+    assert command.ends() == 0, command.said
+    assert losses(home, "far") == local == losses(home / "there", "far") | {"ada": local["ada"]}
+    assert not saved_steps(home / "far" / "bob")
+
+    sent = []
+    for _ in range(2):
+        command = Command(home, "moe-fragment", "collect", file, "--json", PATH=ssh_server.path)
+        assert command.ends() == 0, command.said
+        assert (command.json["step"], command.json["clusters"]) == (STEPS, ["bob"])
+        sent.append(command.json["bytes"])
+        ours, theirs = (
+            {path.name: path.read_bytes() for path in (top / "far" / "bob" / "checkpoints").rglob("*.*")}
+            for top in (home, home / "there")
+        )
+        assert ours == theirs
+    assert sent[1] < 10_000 < sent[0], "what is here is not sent again"
+
+
+@pytest.mark.timeout(180)
+def test_a_connection_that_breaks_is_a_lost_cluster(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
+    """The other goes on, and it comes back, also with the coordinator there; Ctrl-C has both save the same step."""
+    file = recipe(home, "dropped", {**by_ssh(home), "address": THERE}, steps=100_000, eval_every=0)
+    form = yaml.safe_load(file.read_text())
+    form["topology"]["coordinator"] = f"{THERE}:{free_port()}"
+    file.write_text(yaml.safe_dump(form))
+    command = Command(home, "moe-fragment", "launch", file, PATH=ssh_server.path)
+    wait_for(command, lambda: len(losses(home, "dropped").get("bob", [])) > 3)
+    ssh_server.hang_up()
+    wait_for(command, lambda: events(home, "dropped", "joined"))
+    before = len(losses(home, "dropped")["bob"])
+    wait_for(command, lambda: len(losses(home, "dropped")["bob"]) > before + 2)
+    command.process.send_signal(signal.SIGINT)
+    assert command.ends() == 130, command.said
+    assert "cluster bob is started again in 1 s: the connection to oregon is gone" in command.said
+    assert "the coordinator ended with code 1: the connection to oregon is gone" in command.said
+    last = saved_steps(home / "dropped" / "ada")[-1]  # one before it, if bob had not saved when it came back
+    assert saved_steps(home / "there" / "dropped" / "bob")[-1] == last
+    assert not belonging_to(home / "there")
+
+
+@pytest.mark.timeout(180)
+def test_by_ssh_a_cluster_of_two_hosts_trains_as_one_of_two_ranks_here(
+    home: Path,
+    local: dict[str, list[float]],
+    ssh_server: SshServer,  # noqa: F811
+) -> None:
+    """Its first host starts the ranks on both."""
+    bob = by_ssh(home)
+    bob["hosts"] = [{"host": name, "slots": 1} for name in ("oregon-1", "oregon-2")]
+    bob["start"]["setup"] += f"; export PATH={ssh_server.path}"
+    file = recipe(home, "two", {**bob, "inner_network": "lo"})
+    command = Command(home, "moe-fragment", "launch", file, "--json", PATH=ssh_server.path)
+    assert command.ends() == 0, command.said
+    assert losses(home, "two")["bob"] == pytest.approx(local["bob"], rel=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_slurm_runs_a_cluster_on_nodes_with_separate_process_ids(
+    home: Path,
+    local: dict[str, list[float]],
+    slurm: tuple[str, ...],  # noqa: F811
+) -> None:
+    """Processes start cold, because warm ones would be forked outside their node's PID namespace."""
+    start = {
+        "slurm": {"nodes": 2, "options": ["--partition=all"]},
+        "setup": f"{setup()}; unset TESTS_WARM_SERVER",
+    }
+    file = recipe(home, "queued", {"processes": 2, "start": start})
+    command = Command(home, *slurm, "moe-fragment", "launch", file, "--json")
+    assert command.ends() == 0, command.said
+    assert losses(home, "queued")["bob"] == pytest.approx(local["bob"], rel=1e-4)
+
+
+@pytest.mark.timeout(180)
+def test_slurm_resubmits_a_preempted_cluster(home: Path, slurm: tuple[str, ...]) -> None:  # noqa: F811
+    start = {"slurm": {}, "setup": setup()}
+    file = recipe(home, "again", {"processes": 1, "start": start}, steps=100_000, eval_every=0)
+    command = Command(home, *slurm, "moe-fragment", "launch", file)
+    wait_for(command, lambda: len(losses(home, "again").get("bob", [])) > 50)  # whoever runs it has seen that
+    away = Command(home, *slurm, "scancel", "--batch", "--signal=TERM", "--name=again-bob")
+    assert away.ends() == 0, away.said
+    wait_for(command, lambda: events(home, "again", "joined"))
+    command.process.send_signal(signal.SIGINT)
+    assert command.ends() == 130, command.said
+    assert events(home, "again", "left")

@@ -1,0 +1,302 @@
+"""A cluster is lost while a fleet trains: the others go on, and it comes back while they do."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.run_directory import checkpoint_path, saved_steps
+from tests.damage import DAMAGES, damage
+from tests.fleet.commands import RUN_S, Command, belonging_to, nobody_outlives, until
+from tests.fleet.launch.test_launch import losses, write
+from tests.patience import limits
+
+LIMIT_S = 300.0
+FILES = ("schema.json", "wan.bin", "recipe.yaml", "load.bin", "topology.yaml", "placement.json")
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    with nobody_outlives(tmp_path):
+        yield tmp_path
+
+
+def events(home: Path, name: str, kind: str) -> list[dict[str, Any]]:
+    """Events of a kind in the logs of all clusters."""
+    lines = [line for path in (home / name).glob("*/events.jsonl") for line in path.read_text().splitlines()]
+    return [event for event in map(json.loads, lines) if event["kind"] == kind]
+
+
+def wait_for(command: Command, ready: Callable[[], Any]) -> None:
+    """Until it is so, while the command runs."""
+    until(lambda: command.process.poll() is not None or ready(), RUN_S, lambda: command.said)
+    assert command.process.poll() is None, command.said
+
+
+def strike(home: Path, cluster: str, how: signal.Signals) -> None:
+    """Send a signal to the first rank of a cluster."""
+    (rank,) = (
+        process.pid
+        for process in belonging_to(home)
+        if process.info["name"] == f"{cluster}0"
+        or {"--local_rank=0", cluster} <= set(process.info["cmdline"])
+    )
+    os.kill(rank, how)
+
+
+@pytest.mark.timeout(LIMIT_S)
+@pytest.mark.parametrize(
+    ("sizes", "lost", "how", "sync", "keeper"),
+    [
+        ((1, 1, 1), "ada", signal.SIGKILL, {}, "bob"),
+        ((2, 1), "ada", signal.SIGKILL, {}, ""),
+        (
+            (2, 1),
+            "bob",
+            signal.SIGSTOP,
+            {"strategy": "streaming_diloco", "every": 6, "fragments": 3, "overlap": 1},
+            "",
+        ),
+        ((1, 1, 1), "ada", signal.SIGKILL, {"strategy": "diloco", "every": 10}, ""),
+        ((1, 1), "ada", signal.SIGKILL, {"strategy": "diloco", "every": 5}, ""),
+    ],
+    ids=[
+        "killed, and its disk lost",
+        "killed, where tokens travel in every third step and the trunk leaves early",
+        "frozen, and back in the middle of a cycle of fragments",
+        "killed, where tokens stay",
+        "killed, where each follows its own load with its selection biases",
+    ],
+)
+def test_the_others_go_on_and_it_comes_back(
+    home: Path, sizes: tuple[int, ...], lost: str, how: signal.Signals, sync: dict[str, Any], keeper: str
+) -> None:
+    """Nothing that was committed is lost, trunks are equal to the bit again, and everybody knows who has read what.
+
+    With a `keeper` the lost cluster has no checkpoints any more, and gets its experts from a copy; other files of its
+    directory are damaged. Without one it has them from the checkpoint before the last, which is damaged; and where
+    trunks are always equal, the other one reads its share of the data too until it has the whole trunk. torchft#206:
+    all merge the same fragments, whenever one comes back.
+    """
+    keeps = not keeper and not sync
+    stay = sync.get("strategy") == "diloco"
+    biased = stay and len(sizes) == 2  # a third has no experts, which only a stock router does without
+    experts = {"exchange": "local"} if stay else {"exchange_every": 3} if keeps else {}
+    recipe = write(
+        home,
+        "lost",
+        sizes=sizes,
+        steps=100_000,
+        checkpoint_every=5,
+        eval_every=0,
+        shares=None,
+        batch=6,
+        keep_batch=keeps,
+        optimizer="muon" if keeps else "adamw",
+        fabric={**limits(heartbeat=2), "copy_share": float(bool(keeper))},
+        sections={"sync": sync or {"early": keeps}, "experts": experts},
+        **({"model": "qwen3"} if stay and not biased else {}),
+    )
+    # A launch sees whether its processes stand still, and warm ones are not quite its own.
+    command = Command(home, "moe-fragment", "launch", recipe, "--quiet", cold=how == signal.SIGSTOP)
+    wait = partial(wait_for, command)
+    wait(lambda: len(losses(home, "lost").get(lost, [])) > 12)
+    if keeper:
+        wait(lambda: kept_copy(home / "lost" / keeper, lost))
+    strike(home, lost, how)
+    newest = checkpoint_path(home / "lost" / lost, saved_steps(home / "lost" / lost)[-1])
+    if not keeper:
+        damage(newest / "rank-00000.safetensors", "noise")
+    else:
+        shutil.rmtree(home / "lost" / lost / "checkpoints")
+        for name, change in zip(FILES, DAMAGES, strict=False):
+            damage(home / "lost" / lost / name, change)
+    wait(lambda: events(home, "lost", "joined"))
+    back = events(home, "lost", "joined")[0]["step"]
+    directories = sorted(path for path in (home / "lost").iterdir() if path.is_dir())
+
+    def common() -> list[int]:
+        return sorted(set.intersection(*(set(saved_steps(path)) for path in directories)))
+
+    wait(lambda: common() and common()[-1] > back)
+    command.process.send_signal(signal.SIGTERM)
+    assert command.ends(30.0) == 130
+
+    # Of clusters that train apart and are told to end, one may have left before the others look for it.
+    others = [
+        event
+        for event in events(home, "lost", "gone")
+        if f"cluster {lost} is gone" in event["message"] and "it has left" not in event["message"]
+    ]
+    assert len(others) == len(sizes) - 1
+    (healed,) = events(home, "lost", "healed")
+    assert healed["fields"]["experts_step"] % 5 == 0 < healed["fields"]["experts_step"]
+    log = (home / "lost" / lost / "launcher.log").read_text()
+    assert keeper or f"{newest}/rank-00000.safetensors: damaged" in log
+    assert (f"of which cluster {keeper} had a copy" in healed["message"]) == bool(keeper)
+    saved = [Checkpoint(checkpoint_path(path, common()[-1])) for path in directories]
+    read = [checkpoint.manifest.consumed_by for checkpoint in saved]
+    assert all(one == read[0] for one in read)
+    assert {
+        path.name: checkpoint.manifest.consumed for path, checkpoint in zip(directories, saved, strict=True)
+    } == read[0]
+    if keeps:
+        lines = (home / "lost" / "bob" / "metrics.jsonl").read_text().splitlines()
+        rows = [row for row in map(json.loads, lines) if "loss" in row]
+        usual = rows[0]["tokens"]
+        alone = {row["tokens"] for row in rows if row.get("absent")}
+        assert (alone, rows[-1]["tokens"]) == ({3 * usual}, usual)
+    if biased:  # the checkpoint of the stop may lie between two merges
+        step = max(step for step in common() if step > back and step % sync["every"] == 0)
+        merged = [Checkpoint(checkpoint_path(path, step)) for path in directories]
+        biases = [[each.extra(f"buffer|{name}|0") for name in each.names("buffer")] for each in merged]
+        assert [one.any() and torch.equal(one, other) for one, other in zip(*biases, strict=True)] == [
+            True
+        ] * 2
+    kind = "outer_weight" if sync else "weight"
+    trunk = [name for name in saved[0].names(kind) if "#" not in name]
+    assert len(trunk) > 10
+    for name in trunk:
+        size = saved[0].manifest.sizes[name]
+        first, *rest = (checkpoint.read(kind, name, 0, size) for checkpoint in saved)
+        assert all(torch.equal(first, other) for other in rest), name
+
+
+@pytest.mark.timeout(LIMIT_S)
+@pytest.mark.parametrize(
+    ("lost", "how", "sync"),
+    [
+        (
+            "ada",
+            signal.SIGKILL,
+            {"strategy": "decoupled", "every": 6, "fragments": 2, "quorum": 2, "codec": "int8"},
+        ),
+        ("cyd", signal.SIGSTOP, {"strategy": "parameter_server", "every": 4, "staleness": 2}),
+    ],
+    ids=["syncer killed", "another with experts of its own frozen"],
+)
+def test_asynchronous_clusters_go_on_and_it_comes_back(
+    home: Path, lost: str, how: signal.Signals, sync: dict[str, Any]
+) -> None:
+    """Whichever it is; it reads its data from where the others have learnt of it. All are equal at the end of the run,
+    which is stopped and started again before.
+    """
+    recipe = write(
+        home,
+        "lost",
+        sizes=(1, 1, 1),
+        steps=100_000,
+        checkpoint_every=10,
+        eval_every=50,
+        shares=None,
+        batch=6,
+        model="qwen3",
+        fabric=limits(heartbeat=2),
+        sections={
+            "sync": sync,
+            "experts": {"exchange": "local"},
+            "placement": {"policy": "replicated" if lost == "ada" else "even", "table": None},
+        },
+    )
+    command = Command(home, "moe-fragment", "launch", recipe, "--quiet", cold=how == signal.SIGSTOP)
+    wait = partial(wait_for, command)
+
+    def taken(cluster: str) -> int:
+        return len(losses(home, "lost").get(cluster, []))
+
+    wait(lambda: taken(lost) > 20)
+    strike(home, lost, how)
+    wait(lambda: len(events(home, "lost", "gone")) == 2)
+    done = taken(lost)
+    wait(lambda: len(events(home, "lost", "joined")) == 2)
+    before = {cluster: taken(cluster) for cluster in ("ada", "bob", "cyd")}
+    wait(lambda: all(taken(cluster) > steps + 20 for cluster, steps in before.items()))
+    command.process.send_signal(signal.SIGTERM)
+    assert command.ends(30.0) == 130
+    (back,) = events(home, "lost", "healed")
+    assert back["step"] > min(event["step"] for event in events(home, "lost", "gone"))
+    own = home / "lost" / lost
+    newest = Checkpoint(checkpoint_path(own, saved_steps(own)[-1])).manifest
+    assert 0 < newest.consumed - 2 * (newest.step - back["step"]) <= 2 * done
+    directories = sorted(path for path in (home / "lost").iterdir() if path.is_dir())
+    last = max(saved_steps(path)[-1] for path in directories) + 5
+    command = Command(home, "moe-fragment", "launch", recipe, "--quiet", f"train.steps={last}")
+    assert command.ends() == 0, command.said
+    saved = [Checkpoint(checkpoint_path(path, last)) for path in directories]
+    shared = set.intersection(*(set(checkpoint.manifest.sizes) for checkpoint in saved))
+    assert "model.norm.weight" in shared
+    for name in shared:
+        size = saved[0].manifest.sizes[name]
+        first, *rest = (checkpoint.read("weight", name, 0, size) for checkpoint in saved)
+        assert all(torch.equal(first, other) for other in rest), name
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_the_others_take_over_its_experts(home: Path) -> None:
+    """It does not come back in time: they start again without waiting for it, and hold what it alone had."""
+    recipe = write(
+        home,
+        "lost",
+        sizes=(1, 1, 1),
+        steps=100_000,
+        checkpoint_every=5,
+        eval_every=0,
+        shares=None,
+        batch=6,
+        fabric={**limits(heartbeat=2), "adopt_after": "1 s"},
+    )
+    command = Command(home, "moe-fragment", "launch", recipe, cold=True)  # a warm one would be back at once
+    wait = partial(wait_for, command)
+    wait(lambda: len(losses(home, "lost").get("bob", [])) > 12)
+    strike(home, "bob", signal.SIGKILL)
+    wait(lambda: len(events(home, "lost", "stopped")) == 2)
+    again = events(home, "lost", "stopped")[0]["step"]
+    runs = home / "lost"
+    wait(lambda: min(saved_steps(runs / name)[-1] for name in ("ada", "cyd")) > again + 5)
+    command.process.send_signal(signal.SIGTERM)
+    assert command.ends(30.0) == 130
+    assert "the others take over the experts of cluster bob; all clusters start again" in command.said
+    held = [Checkpoint(checkpoint_path(runs / name, saved_steps(runs / name)[-1])) for name in ("ada", "cyd")]
+    placement = held[0].manifest.placement
+    assert not placement.is_needed(1)
+    for checkpoint in held:
+        assert checkpoint.manifest.step > again
+        assert set(checkpoint.manifest.sizes) == set(checkpoint.names("weight"))
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_all_go_back_for_experts_that_are_too_old(home: Path) -> None:
+    """If the recipe says how old they may be."""
+    recipe = write(
+        home,
+        "lost",
+        sizes=(1, 1),
+        steps=100_000,
+        checkpoint_every=5,
+        eval_every=0,
+        fabric={**limits(heartbeat=2), "stale_experts": 10},
+    )
+    command = Command(home, "moe-fragment", "launch", recipe)
+    wait = partial(wait_for, command)
+    wait(lambda: len(losses(home, "lost").get("bob", [])) > 12)
+    strike(home, "bob", signal.SIGKILL)
+    wait(lambda: events(home, "lost", "went_back"))
+    wait(lambda: "all clusters start again" in command.said)
+    back = events(home, "lost", "went_back")[0]
+    assert "the experts that cluster bob alone has are" in back["message"]
+    runs = home / "lost"
+    wait(lambda: set(saved_steps(runs / "ada")) & set(saved_steps(runs / "bob")) - {back["step"]})
+    command.process.send_signal(signal.SIGTERM)
+    assert command.ends(30.0) == 130
+    assert not events(home, "lost", "healed")[1:]

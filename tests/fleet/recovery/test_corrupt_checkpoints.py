@@ -1,0 +1,49 @@
+"""Files of a run are damaged between two of its lives: it goes on from what is whole, and all else is as before."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from moe_fragment.observe import RunLog
+from tests.damage import DAMAGES, damage, ran
+from tests.fleet.harness import Fleets
+from tests.fleet.recovery.test_resume import assert_same_bits, cut
+from tests.train.runs import recipe_for, state_of, train
+
+FILES = (
+    "ada/checkpoints/step-00000004/manifest.json",
+    "bob/checkpoints/step-00000003/rank-00000.safetensors",
+    "ada/schema.json",
+    "ada/metrics.jsonl",
+    "ada/events.jsonl",
+    "ada/wan.bin",
+    "ada/recipe.yaml",
+    "ada/topology.yaml",
+    "ada/placement.json",
+)
+SHIFTS = (0, 4, 7)
+"""Between the damage of one file and that of the next; each file by itself has every kind in tests of its reader."""
+
+
+@pytest.mark.timeout(240)
+def test_whatever_becomes_of_the_files_of_a_run(fleets: Fleets, tmp_path: Path) -> None:
+    recipe = recipe_for(tmp_path, name="whole", steps=4, checkpoint_every=1, keep_checkpoints=4)
+    fleet = fleets(2, 1)
+    fleet.run(train, recipe)
+    expected = state_of(tmp_path, recipe, 4)
+    kinds = [how for how in DAMAGES if how != "directory"]
+    for shift in SHIFTS:
+        life = cut(tmp_path, recipe, 4, f"damaged-{shift}")
+        for number, file in enumerate(FILES):
+            damage(tmp_path / life["name"] / file, kinds[(number + shift) % len(kinds)])
+        for cached in (tmp_path / "cache").glob("*.npy"):
+            damage(cached, kinds[shift])
+        assert fleet.run(train, life) == [[2, 2], [2]]
+        assert_same_bits(state_of(tmp_path, life, 4), expected)
+        log = RunLog(tmp_path / life["name"])
+        (said, _) = log.events.query("kind == 'went_back'")["message"]
+        assert all(f"{life['name']}/{file}: " in said for file in FILES[:2])
+        assert log.summary()["last_step"] == 4
+    assert not ran(tmp_path)

@@ -1,0 +1,204 @@
+"""Refused starts, time-based checkpoints, failing merges and lost disks must not lose work silently."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+import yaml
+
+from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.launch import launch
+from moe_fragment.launch.join import join
+from moe_fragment.observe import print_report, report
+from moe_fragment.observe.expert_age import stale_expert_warnings
+from moe_fragment.run_directory import (
+    check_cluster_list,
+    checkpoint_path,
+    read_manifest,
+    saved_steps,
+    write_manifest,
+)
+from moe_fragment.schema import ConfigError
+from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.finetuning import finetune_recipe, save_base
+from tests.fleet.harness import Fleets, Rank
+from tests.fleet.recovery.test_cluster_loss import events, strike, wait_for
+from tests.fleet.train.test_cross_cluster_pipeline import Case
+from tests.patience import limits
+from tests.train.runs import EVERYWHERE, recipe_for, refused, run_on, train
+
+CHAIN = Case((1, 1), (1, 1), ("zero1",) * 2, accumulation=2)
+DILOCO = {**EVERYWHERE, "sync": {"strategy": "diloco", "every": 2}}
+
+
+def contents(run: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in run.rglob("*") if path.is_file() and path.name != ".lock"}
+
+
+def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None:
+    fleet, recipe, run = fleets(2, 1), recipe_for(tmp_path, steps=2), tmp_path / "run"
+    fleet.run(train, recipe)
+    before = contents(run)
+
+    three = recipe_for(tmp_path, sizes=(2, 1, 1), shares={"ada": 1, "bob": 1, "cyd": 1}, sections=EVERYWHERE)
+    path = tmp_path / "three.yaml"
+    path.write_text(yaml.safe_dump(three))
+    for start in (partial(launch, path, []), partial(join, path, "cyd", coordinator="127.0.0.1:1")):
+        with pytest.raises(ConfigError, match="has the clusters ada, bob, but the recipe adds cyd"):
+            start()
+    assert not (run / "cyd").exists()
+
+    moved = {**recipe, "placement": {"policy": "manual", "table": {"ada": [1, 3], "bob": [0, 2, 4, 5]}}}
+    for cause, change in {
+        "train.steps": {"train": {**recipe["train"], "steps": 1}},
+        "sync.strategy": {"sync": DILOCO["sync"]},
+    }.items():
+        assert all(cause in error for ranks in fleet.run(refused, moved | change) for error in ranks)
+        assert contents(run) == before
+
+    blocked = run / "bob" / "topology.yaml"  # only one cluster refuses
+    blocked.unlink()
+    blocked.mkdir()
+    assert all(str(blocked) in error for ranks in fleet.run(refused, moved) for error in ranks)
+    blocked.rmdir()
+    blocked.write_bytes(before[blocked])
+    assert contents(run) == before
+    assert fleet.run(train, recipe) == [[2, 2], [2]]
+    assert report(run)["steps"] == 2
+
+    for schema in run.glob("*/schema.json"):
+        schema.unlink()
+    for names, message in (
+        ("ada", "removes bob"),
+        ("bob ada", "reorders"),
+        ("x y", "adds y and removes ada"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            check_cluster_list(run, names.split())
+
+
+def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:
+    """Case: a step takes 20 s by the first cluster's clock, and 8 s by the second's."""
+    from moe_fragment.checkpoint.schedule import CheckpointSchedule
+
+    with run_on(rank, recipe) as run:
+        step_s = (20.0, 8.0)[rank.place.cluster]
+        run._checkpoints = CheckpointSchedule(
+            run._recipe.train, rank.fabric, lambda: run.position.step * step_s
+        )
+        record = run._checkpoints.record_save
+        run._checkpoints.record_save = lambda _: record(0.0)
+        run.train()
+
+
+@pytest.mark.parametrize(
+    ("sync", "expected"),
+    [
+        ({}, [3, 6, 7]),
+        (DILOCO["sync"], [4, 7]),
+        ({"strategy": "streaming_diloco", "every": 4, "fragments": 2, "overlap": 1}, [3, 6, 7]),
+        (None, [0, 3, 6, 7]),
+    ],
+    ids=["all-reduce", "diloco", "streaming", "chain"],
+)
+def test_clusters_save_the_same_steps_by_default(
+    fleets: Fleets, tmp_path: Path, sync: dict[str, Any] | None, expected: list[int]
+) -> None:
+    make: Any = (
+        CHAIN.recipe
+        if sync is None
+        else partial(recipe_for, sizes=(1, 1), sections={**EVERYWHERE, "sync": sync})
+    )
+    recipe = make(tmp_path, steps=7, keep_checkpoints=9)
+    recipe["train"].pop("checkpoint_every", None)
+    fleets(1, 1).run(train_with_skewed_clocks, recipe)
+    assert [saved_steps(tmp_path / "run" / name) for name in ("ada", "bob")] == [expected] * 2
+
+
+def test_asynchronous_clusters_resume_from_the_newest_checkpoint(fleets: Fleets, tmp_path: Path) -> None:
+    sections = {**EVERYWHERE, "sync": {"strategy": "decoupled", "every": 2, "fragments": 2}}
+    recipe = recipe_for(
+        tmp_path, sizes=(1, 1), sections=sections, steps=5, checkpoint_every=None, keep_checkpoints=9
+    )
+    fleets(1, 1).run(train_with_skewed_clocks, recipe)
+    for name, expected in (("ada", [2, 4, 5]), ("bob", [3, 5])):
+        assert saved_steps(tmp_path / "run" / name) == expected
+        shutil.rmtree(checkpoint_path(tmp_path / "run" / name, 5))
+    assert fleets(1, 1).run(train, recipe) == [[4], [4]]
+
+
+def test_untrained_experts_are_reported(
+    fleets: Fleets, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The run ended without bob, which had never saved."""
+    recipe, run = recipe_for(tmp_path, sizes=(1, 1), steps=2), tmp_path / "run"
+    fleets(1, 1).run(train, recipe)
+    assert report(run)["warnings"] == []
+    shutil.rmtree(run / "bob" / "checkpoints")
+    last = checkpoint_path(run / "ada", 2)
+    write_manifest(last, read_manifest(last)[0] | {"absent": ["bob"]})
+    fleets(1, 1).run(train, recipe)
+    assert report(run)["warnings"] == stale_expert_warnings(run, 2)
+    print_report(report(run))
+    assert "Warning: Cluster bob holds untrained experts" in capsys.readouterr().out
+
+
+def test_frozen_experts_cause_no_warning_and_no_rollback(fleets: Fleets, tmp_path: Path) -> None:
+    base, run = save_base(tmp_path / "base"), tmp_path / "run"
+    recipe = finetune_recipe(tmp_path, base, sizes=(1, 1), model={"freeze": ["experts"]})
+    recipe["train"] |= {"steps": 2, "checkpoint_every": 1}
+    fleets(1, 1).run(train, recipe)
+    shutil.rmtree(checkpoint_path(run / "bob", 2))
+    last = checkpoint_path(run / "ada", 2)
+    write_manifest(last, read_manifest(last)[0] | {"absent": ["bob"]})
+    assert fleets(1, 1).run(train, recipe) == [[2], [2]]
+    assert stale_expert_warnings(run, 2) == []
+
+
+def train_with_failing_merges(rank: Rank, recipe: dict[str, Any]) -> str:
+    """Case: no pseudo-gradient arrives."""
+    send = rank.fabric.collective
+
+    def lose(*arguments: Any, **options: Any) -> Any:
+        result = send(*arguments, **options).wait()[1]
+        return SimpleNamespace(wait=lambda: (False, result))
+
+    with mock.patch.object(rank.fabric, "collective", lose):
+        return refused(rank, recipe)
+
+
+def test_a_run_saves_and_stops_when_merges_keep_failing(fleets: Fleets, tmp_path: Path) -> None:
+    recipe = recipe_for(tmp_path, sizes=(1, 1), model="qwen3", sections=DILOCO, steps=7)
+    for (error,) in fleets(1, 1).run(train_with_failing_merges, recipe):
+        assert "a merge failed 4 times in a row (fabric.max_retries), last after step 5" in error
+    assert fleets(1, 1).run(train, recipe) == [[5], [5]]
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("chain", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_deleted_run_directory_is_restored_from_the_peer(tmp_path: Path, chain: bool) -> None:
+    make: Any = CHAIN.recipe if chain else partial(recipe_for, sizes=(1, 1))
+    recipe, run = make(tmp_path, steps=100_000, checkpoint_interval="1 s"), tmp_path / "run"
+    recipe["fabric"] = {**limits(heartbeat=2), "copy_share": 1.0}
+    path = tmp_path / "recipe.yaml"
+    path.write_text(yaml.safe_dump(recipe))
+    with nobody_outlives(tmp_path):
+        command = Command(tmp_path, "moe-fragment", "launch", path)
+        wait_for(command, lambda: (copy := kept_copy(run / "ada", "bob")) and copy.manifest.step)
+        strike(tmp_path, "bob", signal.SIGKILL)
+        (run / "bob").rename(tmp_path / "deleted")
+        wait_for(command, lambda: events(tmp_path, "run", "healed"))
+        (healed,) = events(tmp_path, "run", "healed")
+        wait_for(command, lambda: max(saved_steps(run / "bob")) > healed["step"])
+        command.process.send_signal(signal.SIGTERM)
+        assert command.ends() == 130, command.said
+    assert "of which cluster ada had a copy" in healed["message"]
+    assert healed["fields"]["experts_step"] > 0
+    assert report(run)["last_step"] > healed["step"]

@@ -1,0 +1,51 @@
+"""Things happen to a fleet at moments that a seed draws, and nothing that counted is lost.
+
+The short version of `python -m benchmarks.fault_tolerance.faults`, which has more kinds of faults, and more fleets.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from benchmarks.fault_tolerance.fault_checks import counting
+from benchmarks.fault_tolerance.fault_fleets import SETTINGS
+from benchmarks.fault_tolerance.faults import put_to_the_test
+from tests.patience import patient
+
+KINDS = ("a rank killed", "a cluster killed, its disk lost", "a rank frozen", "a rank paused")
+FLEET, SEED, FAULTS = "2 + 1 ranks, DiLoCo", 1, 3
+
+
+def test_what_counts_of_a_cluster_that_was_lost() -> None:
+    """Merges come after steps 5, 10 and 15; bob is lost after 7 and back from 13 on, and the merge after 15 fails."""
+    logs: dict[tuple[str, str], list[dict[str, Any]]] = {
+        ("ada", "metrics"): [
+            {"step": step, "absent": ["bob"] if 7 < step < 13 else []} for step in range(1, 18)
+        ],
+        ("bob", "metrics"): [{"step": step} for step in (*range(1, 9), *range(13, 18))],
+        ("ada", "events"): [
+            {"kind": "joined", "step": 12, "message": "cluster bob is here from step 13 on"},
+            {"kind": "sync_failed", "step": 15},
+        ],
+    }
+    run: Any = SimpleNamespace(
+        setting=SETTINGS[FLEET],
+        rows=lambda cluster, log: logs.get((cluster, log), []),
+        steps=lambda cluster: logs[cluster, "metrics"],
+    )
+    assert counting(run, "bob", 17) == [1, 2, 3, 4, 5, 13, 14, 15, 16, 17]
+    assert counting(run, "ada", 17) == [*range(1, 18)]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_nothing_that_counted_is_lost() -> None:
+    setting = replace(SETTINGS[FLEET], disks=False, heartbeat_s=patient(3.0), patience_s=patient(60.0))
+    rows, wrong = put_to_the_test(setting, FAULTS, 1.0, str(SEED), KINDS)
+    struck = "; ".join(f"{row['fault']} ({row['cluster']}, {row['moment'] or 'at any time'})" for row in rows)
+    assert not wrong, f"seed {SEED}: {struck}: " + "\n".join(wrong)
+    assert len(rows) == FAULTS

@@ -1,0 +1,142 @@
+"""Clusters that are started apart by `moe-fragment join`: one leaves when it is told to, and comes back."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.observe import STEP_DISCARDED
+from moe_fragment.run_directory import checkpoint_path, saved_steps
+from tests.fleet.commands import RUN_S, Command, address_of, belonging_to, nobody_outlives, until
+from tests.fleet.launch.test_launch import losses, write
+from tests.fleet.recovery.test_cluster_loss import events
+from tests.patience import limits
+
+LIMIT_S = 300.0
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    with nobody_outlives(tmp_path):
+        yield tmp_path
+
+
+def join(home: Path, recipe: Path, name: str, address: str, *changes: object) -> Command:
+    """A cluster that has all the time it needs when it is told to leave."""
+    words = ("--coordinator", address, "--notice", "10 min", "--json")
+    return Command(home, "moe-fragment", "join", recipe, name, *words, *changes)
+
+
+def wait(ready: Callable[[], Any], *running: Command) -> None:
+    """Until it is so, while these go on."""
+
+    def ended() -> bool:
+        return any(command.process.poll() is not None for command in running)
+
+    until(lambda: ended() or ready(), RUN_S, lambda: "\n".join(command.said for command in running))
+    assert not ended(), "\n".join(command.said for command in running)
+
+
+def ranks(home: Path) -> set[str]:
+    """Names of what works there."""
+    return {process.info["name"] for process in belonging_to(home)}
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_a_cluster_leaves_when_told_and_comes_back(home: Path) -> None:
+    """It saves the step that SIGTERM comes in, and the other loses none. In the end both have seen the end."""
+    recipe = write(
+        home, "joined", sizes=(1, 2), steps=100_000, checkpoint_every=0, eval_every=0, shares=None, batch=6
+    )
+    coordinator = Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json")
+    address = address_of(coordinator)
+
+    def steps(name: str) -> int:
+        return len(losses(home, "joined").get(name, []))
+
+    def leaves(command: Command, name: str) -> int:
+        command.process.send_signal(signal.SIGTERM)
+        assert command.ends() == 0, command.said
+        last = saved_steps(home / "joined" / name)[-1]
+        assert (command.json["step"], command.json["complete"]) == (last, False)
+        assert [event["step"] for event in events(home, "joined", "left") if event["step"] == last]
+        return last
+
+    ada, bob = (join(home, recipe, name, address) for name in ("ada", "bob"))
+    wait(lambda: steps("bob") > 3, ada, bob)
+    left = leaves(bob, "bob")
+    wait(lambda: steps("ada") > left + 3, ada)
+    (gone,) = events(home, "joined", "gone")
+    assert (gone["step"], gone["message"]) == (
+        left,
+        "cluster bob is gone (it has left); the others go on without it",
+    )
+    assert not events(home, "joined", STEP_DISCARDED)
+
+    bob = join(home, recipe, "bob", address)
+    wait(lambda: events(home, "joined", "joined"), ada, bob)
+    before = steps("bob")
+    wait(lambda: steps("bob") > before + 1, ada, bob)
+    last = leaves(ada, "ada")
+    wait(lambda: events(home, "joined", "gone")[1:], bob)
+    bob.process.send_signal(signal.SIGTERM)
+    assert bob.ends() == 0, bob.said
+
+    last = saved_steps(home / "joined" / "bob")[-1] + 3
+    for command in [join(home, recipe, name, address, f"train.steps={last}") for name in ("ada", "bob")]:
+        assert command.ends() == 0, command.said
+        assert (command.json["step"], command.json["complete"]) == (last, True)
+    coordinator.process.terminate()
+    assert coordinator.ends(10.0) == 0
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_a_lost_cluster_is_started_without(home: Path) -> None:
+    """Its machine is gone, disk and all: the other starts again by itself with its experts, from the copy that it has.
+    Another machine that comes later gets all that it needs.
+    """
+    slow = limits(heartbeat=2, exchange=3, quorum=4, join=5)
+    recipe = write(
+        home,
+        "without",
+        sizes=(1, 1),
+        steps=100_000,
+        checkpoint_every=5,
+        eval_every=0,
+        fabric={**slow, "copy_share": 1.0, "adopt_after": "1 s"},
+    )
+    words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", slow["heartbeat_timeout"], "--json")
+    coordinator = Command(home, "moe-fragment", *words)
+    address, runs = address_of(coordinator), home / "without"
+    patiently = "fabric.join_timeout=10 min"
+    ada, bob = (join(home, recipe, name, address, patiently) for name in ("ada", "bob"))
+    wait(lambda: kept_copy(runs / "ada", "bob"), ada, bob)
+    bob.process.kill()
+    until(lambda: "bob0" not in ranks(home), 20.0, lambda: f"still there: {ranks(home)}")
+    shutil.rmtree(runs / "bob")
+    copy = kept_copy(runs / "ada", "bob")
+    assert copy is not None
+
+    wait(lambda: events(home, "without", "stopped"), ada)
+    began = events(home, "without", "stopped")[0]["step"]
+    wait(lambda: saved_steps(runs / "ada")[-1] > began + 5, ada)
+    held = Checkpoint(checkpoint_path(runs / "ada", saved_steps(runs / "ada")[-1])).manifest
+    assert set(copy.manifest.sizes) < set(held.sizes)
+    assert held.absent == ["bob"]
+    (healed,) = events(home, "without", "healed")
+    assert f"those of bob are of step {copy.manifest.step}" in healed["message"]
+
+    bob = join(home, recipe, "bob", address, patiently)
+    wait(lambda: events(home, "without", "joined"), ada, bob)
+    for command in (bob, ada):
+        command.process.send_signal(signal.SIGTERM)
+        assert command.ends() == 0, command.said
+    coordinator.process.terminate()
+    assert coordinator.ends(10.0) == 0

@@ -1,0 +1,110 @@
+"""What a fleet on one machine listens on: loopback only, and whoever calls there disturbs nobody."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import re
+import signal
+import socket
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import yaml
+
+from moe_fragment.runtime.process_group import free_port
+from tests.fleet.commands import (
+    PRETRAIN,
+    RUN_S,
+    Command,
+    belonging_to,
+    nobody_outlives,
+    rank_of,
+    until,
+)
+from tests.patience import limits
+from tests.train.runs import losses_of, recipe_for
+
+STEPS = 40
+STRANGERS = (b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", random.Random(7).randbytes(4096), b"", b"")
+"""What they say at every door; they stay until the run is complete."""
+
+
+def write(home: Path, name: str) -> dict[str, Any]:
+    """A recipe in a directory of its own."""
+    (home / name).mkdir()
+    slow = limits(heartbeat=60, exchange=80, quorum=100, join=120)  # ranks are held for a while
+    recipe = recipe_for(home / name, sections={"fabric": slow}, steps=STEPS, checkpoint_every=0, eval_every=0)
+    (home / name / "recipe.yaml").write_text(yaml.safe_dump(recipe))
+    return recipe
+
+
+def hold(home: Path, command: Command, rank: str) -> psutil.Process:
+    """Stop a rank in the middle of the training, so that nobody gets further."""
+    log = home / "run" / "bob" / "metrics.jsonl"
+    until(lambda: log.exists() and log.read_text().count("\n") > 1, RUN_S, lambda: command.said)
+    held = psutil.Process(rank_of(home, rank))
+    held.suspend()
+    assert log.read_text().count("\n") < STEPS
+    return held
+
+
+def doors(home: Path) -> dict[tuple[str, int], psutil.Process]:
+    """Where processes of a fleet listen, and which does; all on loopback."""
+    found = {
+        (connection.laddr.ip, connection.laddr.port): process
+        for process in belonging_to(home)
+        for connection in process.net_connections("tcp")
+        if connection.status == psutil.CONN_LISTEN
+    }
+    assert {host for host, _ in found} <= {"127.0.0.1", "::1"}, found
+    return found
+
+
+def another_interface() -> str:
+    """A network interface that is not loopback; empty if this machine has none."""
+    for name, addresses in psutil.net_if_addrs().items():
+        if any(one.family == socket.AF_INET and not one.address.startswith("127.") for one in addresses):
+            return name
+    return ""
+
+
+@pytest.mark.timeout(300)
+def test_strangers_and_a_dead_coordinator_change_no_loss(tmp_path: Path) -> None:
+    """Under `launch`; the same training under one launcher is left alone. An interface that the environment names for
+    fleets of several machines changes nothing here.
+    """
+    recipes = {name: write(tmp_path, name) for name in ("together", "launched")}
+    together, launched = (tmp_path / name for name in recipes)
+    interface = {"GLOO_SOCKET_IFNAME": another_interface()}
+    with nobody_outlives(together), nobody_outlives(launched), contextlib.ExitStack() as strangers:
+        words = ("deepspeed", "--num_gpus", 3, "--master_port", free_port(), PRETRAIN)
+        calm = Command(together, *words, "--recipe", "recipe.yaml", **interface)
+        disturbed = Command(launched, "moe-fragment", "launch", "recipe.yaml", **interface)
+        held = hold(together, calm, "2")
+        assert len(doors(together)) > 3
+        held.resume()
+
+        held = hold(launched, disturbed, "bob0")
+        found = doors(launched)
+        log = launched / "run" / "ada" / "launcher.log"
+        (port,) = re.findall(r"--coordinator localhost:(\d+)", log.read_text().splitlines()[0])
+        for door in found:
+            for said in STRANGERS:
+                stranger = strangers.enter_context(socket.create_connection(door))
+                with contextlib.suppress(ConnectionError):  # some hang up at once
+                    stranger.sendall(said)
+        (coordinator,) = [process for (_, number), process in found.items() if number == int(port)]
+        os.kill(coordinator.pid, signal.SIGKILL)
+        happened = "the coordinator ended with code -9; it is started again"
+        until(lambda: happened in log.read_text(), 30.0, lambda: disturbed.said)
+        held.resume()
+        for command in (calm, disturbed):
+            assert command.ends() == 0, command.said
+    assert happened in disturbed.said
+    losses = [losses_of(tmp_path / name, recipe) for name, recipe in recipes.items()]
+    assert len(losses[0]) == 2 * STEPS
+    assert losses[0] == losses[1]

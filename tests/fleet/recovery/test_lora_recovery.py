@@ -1,0 +1,86 @@
+"""LoRA runs under the launcher: a kill and resume, a kill and rejoin, and the object-store transport."""
+
+import contextlib
+import signal
+
+import psutil
+import pytest
+import torch
+import yaml
+
+from moe_fragment.observe import RunLog
+from moe_fragment.run_directory import saved_steps
+from tests.fleet.commands import Command, belonging_to, nobody_outlives, until
+from tests.fleet.finetuning import finetune_recipe, save_base
+from tests.fleet.launch.test_launch import losses
+from tests.fleet.recovery.test_cluster_loss import events, strike, wait_for
+from tests.train.runs import EVERYWHERE, losses_of, state_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+
+@pytest.fixture
+def home(tmp_path):
+    save_base(tmp_path / "base", hidden_size=128, moe_intermediate_size=128)
+    with nobody_outlives(tmp_path):
+        yield tmp_path
+
+
+def recipe_of(home, name, **options):
+    return finetune_recipe(home, home / "base", name=name, sizes=(1, 1), **options)
+
+
+def launch(home, recipe):
+    path = home / f"{recipe['name']}.yaml"
+    path.write_text(yaml.safe_dump(recipe))
+    return Command(home, "moe-fragment", "launch", path, "--quiet")
+
+
+def complete(home, recipe):
+    command = launch(home, recipe)
+    assert command.ends() == 0, command.said
+    return state_of(home, recipe, recipe["train"]["steps"])
+
+
+def test_killed_run_resumes_exactly(home):
+    whole, killed = (recipe_of(home, name, steps=40, checkpoint_every=5) for name in ("whole", "killed"))
+    command = launch(home, killed)
+    wait_for(command, lambda: len(losses(home, "killed").get("bob", [])) > 6)
+    processes = belonging_to(home)
+    for sent in (
+        signal.SIGSTOP,
+        signal.SIGKILL,
+    ):  # stop all first, so that none reacts to the death of another
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(sent)
+    until(lambda: not belonging_to(home), 10.0, lambda: command.said)
+    assert 5 <= saved_steps(home / "killed" / "bob")[-1] < 40
+    torch.testing.assert_close(complete(home, killed), complete(home, whole), rtol=0, atol=0)
+    assert losses_of(home, killed) == losses_of(home, whole)
+
+
+def test_rejoining_cluster_receives_only_adapters(home):
+    recipe = recipe_of(home, "run", steps=100_000, checkpoint_every=5, keep_checkpoints=3)
+    command = launch(home, recipe)
+    wait_for(command, lambda: len(losses(home, "run").get("bob", [])) > 6)
+    strike(home, "bob", signal.SIGKILL)
+    wait_for(command, lambda: events(home, "run", "joined"))
+    rejoined = events(home, "run", "joined")[0]["step"]
+    wait_for(command, lambda: saved_steps(home / "run" / "bob")[-1] > rejoined)
+    command.process.terminate()
+    assert command.ends(30.0) == 130, command.said
+    step = saved_steps(home / "run" / "bob")[-1]
+    state = state_of(home, recipe, step)
+    trunk = [key.removeprefix("bob ") for key in state if key.startswith("bob weight") and "#" not in key]
+    assert all(torch.equal(state[f"ada {key}"], state[f"bob {key}"]) for key in trunk)
+    required = 12 * sum(state[f"ada {key}"].numel() for key in trunk)  # fp32 weight and two moments
+    sent = RunLog(home / "run").wan.query("cluster == 'ada' and channel == 'heal'")["sent_bytes"].sum()
+    assert sent == pytest.approx(required, rel=0.05)
+
+
+def test_object_store_gives_the_result_of_direct_links(home):
+    sections = {**EVERYWHERE, "sync": {"strategy": "diloco", "every": 2}}
+    direct = recipe_of(home, "direct", sections=sections)
+    stored = recipe_of(home, "stored", sections={**sections, "fabric": {"through": str(home / "store")}})
+    torch.testing.assert_close(complete(home, stored), complete(home, direct), rtol=0, atol=0)

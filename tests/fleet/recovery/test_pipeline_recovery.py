@@ -1,0 +1,152 @@
+"""A cluster of a chain is lost: the others wait for it and go back with it, or share out its layers."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.export import export
+from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.run_directory import adopted_by, checkpoint_path, saved_steps
+from tests.fleet.commands import Command, address_of, nobody_outlives, one_rank
+from tests.fleet.launch.test_launch import losses
+from tests.fleet.recovery.test_cluster_loss import LIMIT_S, events, strike, wait_for
+from tests.fleet.single_process import losses_alone
+from tests.fleet.train.test_cross_cluster_pipeline import TIED, Case, fleet_losses
+from tests.patience import limits
+from tests.train.runs import losses_of
+
+CASE = Case((1, 1, 1), (2, 1, 1), ("zero1",) * 3, config=TIED, accumulation=2)
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    with nobody_outlives(tmp_path):
+        yield tmp_path
+
+
+def written(home: Path, case: Case = CASE, every: int = 5, **fabric: Any) -> tuple[dict[str, Any], Path]:
+    recipe = case.recipe(home, steps=100_000, schedule="constant", learning_rate=1e-3, checkpoint_every=every)
+    recipe["fabric"] = {**limits(heartbeat=2), "copy_share": 1.0, **fabric}
+    path = home / "chain.yaml"
+    path.write_text(yaml.safe_dump(recipe))
+    return recipe, path
+
+
+def assert_losses_of_one_process(home: Path, recipe: dict[str, Any], steps: int) -> None:
+    """No step is missing or there twice, and each had its own sequences. Copies have moments in bf16."""
+    short = {**recipe, "train": {**recipe["train"], "steps": steps}}
+    found = fleet_losses(losses_of(home, recipe), short)
+    assert found == pytest.approx(fleet_losses(losses_alone(short), short), abs=5e-3)
+
+
+def coordinator_for(home: Path, recipe: dict[str, Any]) -> Command:
+    clusters, silence = len(recipe["topology"]["clusters"]), recipe["fabric"]["heartbeat_timeout"]
+    return Command(
+        home, "moe-fragment", "coordinator", "--clusters", clusters, "--heartbeat-timeout", silence, "--json"
+    )
+
+
+def newest(home: Path, cluster: str) -> int:
+    return max(saved_steps(home / "run" / cluster), default=0)
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_the_others_wait_and_go_back_with_it(home: Path) -> None:
+    """First to its own checkpoint; then, when it has lost its disk too, to the copy that another one keeps."""
+    recipe, path = written(home)
+    command = Command(home, "moe-fragment", "launch", path)
+    wait = partial(wait_for, command)
+    wait(lambda: len(losses(home, "run").get("bob", [])) > 6)
+    strike(home, "bob", signal.SIGKILL)
+    saved = newest(home, "bob")
+    wait(lambda: len(events(home, "run", "joined")) == 3)
+    assert {event["step"] for event in events(home, "run", "joined")} == {saved}
+    wait(lambda: (copy := kept_copy(home / "run" / "ada", "cyd")) and copy.manifest.step > saved)
+    strike(home, "cyd", signal.SIGKILL)
+    shutil.rmtree(home / "run" / "cyd" / "checkpoints")
+    wait(lambda: events(home, "run", "healed"))
+    (healed,) = events(home, "run", "healed")
+    wait(lambda: newest(home, "cyd") > healed["step"])
+    command.process.send_signal(signal.SIGTERM)
+    assert command.ends(30.0) == 130
+    assert (
+        f"its own layers are of step {healed['step']}, of which cluster ada had a copy" in healed["message"]
+    )
+    assert "cluster bob is gone" in command.said
+    assert "cluster ada is started again" not in command.said
+    assert_losses_of_one_process(home, recipe, healed["step"] + 5)
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None:
+    recipe, path = written(home, adopt_after="1 s")
+    coordinator = coordinator_for(home, recipe)
+    address = address_of(coordinator)
+    join = partial(Command, home, "moe-fragment", "join", "--coordinator", address, path)
+    ada, cyd, bob = join("ada"), join("cyd"), one_rank(home, path, "bob", address)
+    wait = partial(wait_for, ada)
+    wait(lambda: (copy := kept_copy(home / "run" / "ada", "bob")) and copy.manifest.step)
+    bob.process.kill()
+    bob.ends()
+    lost = newest(home, "bob")
+
+    def held() -> dict[str, int]:
+        return Checkpoint(checkpoint_path(home / "run" / "ada", newest(home, "ada"))).manifest.chain
+
+    wait(lambda: "the others take over the layers of cluster bob" in ada.said)
+    wait(
+        lambda: [event for event in events(home, "run", "healed") if newest(home, "cyd") > event["step"] + 5]
+    )
+    assert held().keys() == {"ada", "cyd"}
+    assert sum(held().values()) == 4
+    assert export(home / "run", home / "without").step > lost
+
+    bob = join("bob")
+    wait(lambda: "cluster bob has come, and is to have layers" in ada.said)
+    back = newest(home, "ada")
+    wait(lambda: newest(home, "bob") > back)
+    assert held() == recipe["chain"]["layers"]
+    assert not adopted_by(home / "run" / "ada")
+    for commands in ((ada, bob, cyd), (coordinator,)):
+        for command in commands:
+            command.process.send_signal(signal.SIGTERM)
+        for command in commands:
+            assert command.ends(60.0) == 0, command.said
+    assert_losses_of_one_process(home, recipe, back + 1)
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_one_that_is_told_to_leave_costs_no_step_and_one_that_never_saved_all(home: Path) -> None:
+    """Before the first checkpoint that is due they go back to the beginning, moments too."""
+    recipe, path = written(home, Case((1, 1), (1, 1), ("zero1",) * 2, accumulation=2), every=0, copy_share=0)
+    coordinator = coordinator_for(home, recipe)
+    join = partial(Command, home, "moe-fragment", "join", "--coordinator", address_of(coordinator), path)
+    ada, bob = join("ada"), join("bob")
+    wait = partial(wait_for, ada)
+    wait(lambda: len(losses(home, "run").get("bob", [])) > 3)
+    strike(home, "bob", signal.SIGKILL)
+    wait(lambda: len(events(home, "run", "joined")) == 2)
+    assert {event["step"] for event in events(home, "run", "joined")} == {0}
+    logged = len(losses(home, "run")["bob"])
+    wait(lambda: len(losses(home, "run")["bob"]) > logged + 3)
+    bob.process.send_signal(signal.SIGTERM)
+    assert bob.ends(60.0) == 0, bob.said
+    left, bob = newest(home, "bob"), join("bob")
+    wait(lambda: len(events(home, "run", "joined")) == 4)
+    assert {event["step"] for event in events(home, "run", "joined")} == {0, left}
+    assert f"the chain that stood at step {left} is whole" in {
+        event["message"] for event in events(home, "run", "joined")
+    }
+    for command in (ada, bob, coordinator):
+        command.process.send_signal(signal.SIGTERM)
+        assert command.ends(60.0) == 0, command.said
+    assert_losses_of_one_process(home, recipe, left)

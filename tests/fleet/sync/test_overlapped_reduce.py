@@ -1,0 +1,147 @@
+"""`sync.early`: the upper layers' gradients leave during the last backward, and the step is the same."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from moe_fragment.fabric import OK
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.recipe import Recipe
+from tests.fleet.faults import Drop, Poison, Unheard
+from tests.fleet.harness import Fleets, Rank
+from tests.fleet.parity.test_parity import check_same_as_one_process
+from tests.fleet.recovery.test_faults import check_as_if_not, trails_of
+from tests.fleet.recovery.test_resume import assert_same_bits, cut
+from tests.fleet.training import Pieces, Scenario, canonical, start
+from tests.train.runs import recipe_for, state_of, train
+
+EARLY = {"early": True}
+CASES = {
+    "two rails, a rank without data, and all that fills waits": Scenario(
+        sizes=(2, 2),
+        model="fragment",
+        share="idle",
+        accumulation=2,
+        interleave=2,
+        ahead=True,
+        defer=2,
+        sync={**EARLY, "strategy": "butterfly"},
+        steps=3,
+    ),
+    "ZeRO-2, recomputed, tied, tokens that stay in some steps": Scenario(
+        sizes=(2, 1),
+        model="fragment",
+        options={"tie_word_embeddings": True},
+        zero="zero2-fp32",
+        accumulation=2,
+        checkpointing=True,
+        exchange_every=2,
+        sync=EARLY,
+        steps=4,
+    ),
+    "three clusters": Scenario(sizes=(1, 1, 1), layout="thirds", sync=EARLY, steps=3),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+    check_same_as_one_process(fleets, CASES[name], f"early: {name}")
+
+
+def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]], Pieces]:
+    """Case: what a step with small parts does in which order, the parameters of each part, and Adam's first moments."""
+    with mock.patch("moe_fragment.backends.deepspeed.overlapped_reduce.EARLY_LEAST_ELEMENTS", 1):
+        stepper = start(rank, scenario)
+    order: list[str] = []
+
+    def noted(method: str, as_what: str) -> mock._patch:
+        original = getattr(rank.fabric, method)
+        return mock.patch.object(
+            rank.fabric, method, lambda *given: order.append(as_what) or original(*given)
+        )
+
+    first_attention = stepper.engine.module.model.layers[0].self_attn
+    first_attention.q_proj.weight.register_hook(lambda _: order.append("first layer"))
+    with noted("reverse", "rows"), noted("beside", "part"), noted("collective", "rest"):
+        report = stepper.step(rank.next_step(), scenario.batches(0, rank.place), learning_rate=1e-3)
+    assert report.outcome == OK
+    shards = stepper.shards
+    moments = canonical(rank, stepper, shards.mean_gradients())
+    stepper.engine.destroy()
+    return order, [[*part.vector.vector.sizes] for part in stepper.sync.early], moments
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        Scenario(accumulation=2, interleave=3, ahead=True),
+        Scenario(accumulation=2, exchange="weights"),
+        Scenario(accumulation=2, exchange="local"),
+    ],
+    ids=lambda scenario: scenario.exchange,
+)
+def test_parts_leave_after_the_last_rows_and_before_the_backward_ends(
+    fleets: Fleets, scenario: Scenario
+) -> None:
+    (order, parts, moments), *_ = fleets(1, 1).run(order_of, replace(scenario, sync=EARLY))[0]
+    assert len(parts) > 1
+    assert "lm_head.weight" in parts[0]
+    assert not [name for part in parts for name in part if ".layers.0." in name or "embed" in name]
+    assert order.count("part") == len(parts)
+    assert order[-len(parts) - 2 :] == ["part"] * len(parts) + ["first layer", "rest"]
+    assert ("rows" in order) == (scenario.exchange != "local")
+    (_, none, plain), *_ = fleets(1, 1).run(order_of, scenario)[0]
+    assert not none
+    for name, moment in plain.items():
+        assert (moments[name] - moment).norm() <= 1e-6 * moment.norm(), name
+
+
+@pytest.mark.parametrize("exchange", ["tokens", "local"])
+def test_either_rail_that_breaks_discards_the_step(fleets: Fleets, exchange: str) -> None:
+    """In both exchanges of the early sum, and before and beside it; nobody waits for a time-out."""
+    scenario = Scenario(sizes=(2, 1), zero="zero2-fp32", exchange=exchange, sync=EARLY)
+    beside = [Drop(0, side=True), Drop(1, cluster=1, side=True)]
+    trail = check_as_if_not(
+        fleets, scenario, [*beside, Drop(0), Drop(8 if exchange == "tokens" else 1, cluster=1)]
+    )
+    assert all("exchange" in reason for reason in trail.reasons[:8:2]), trail.reasons
+
+
+def test_a_verdict_that_one_has_heard_and_a_gradient_that_is_no_number(fleets: Fleets) -> None:
+    """Who has heard it begins the next step's sum alone; and nothing of a step that was given up stays in the sums."""
+    scenario = Scenario(sizes=(2, 1), exchange="local", sync=EARLY)
+    broken = trails_of(fleets, scenario, ((0, Unheard(cluster=1)), (1, None), (2, Poison()), (3, None)))
+    assert broken.committed() == trails_of(fleets, scenario, ((0, None), (1, None), (3, None))).committed()
+    assert len(broken.outcomes) == 5
+
+
+def test_resumes_to_the_bit_with_what_a_codec_owes(fleets: Fleets, tmp_path: Path) -> None:
+    sections = {"sync": {**EARLY, "codec": "int4", "error_feedback": 0.9}}
+    recipe = recipe_for(tmp_path, zero="zero1-bf16", sections=sections, steps=3, checkpoint_every=2)
+    fleets(2, 1).run(train, recipe)
+    again = cut(tmp_path, recipe, 2, "again")
+    fleets(2, 1).run(train, again)
+    whole = state_of(tmp_path, recipe, 3)
+    assert whole["ada error_feedback lm_head.weight"].any()
+    assert_same_bits(whole, state_of(tmp_path, again, 3))
+
+
+@pytest.mark.parametrize(
+    ("zero", "sync", "said"),
+    [
+        ("zero3-fp32", {}, "ZeRO-3 or a pipeline"),
+        ("pipeline2-zero1-fp32", {}, "ZeRO-3 or a pipeline"),
+        ("zero1-fp32", {"strategy": "diloco"}, "no effect with strategy diloco"),
+        ("zero1-fp32", {"strategy": "butterfly", "every": 4}, "no effect unless gradients are summed"),
+    ],
+)
+def test_refused(tmp_path: Path, zero: str, sync: dict, said: str) -> None:
+    recipe = recipe_for(tmp_path, sizes=(2, 2), zero=zero, sections={"sync": EARLY | sync}, accumulation=2)
+    (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
+    with pytest.raises(ConfigError, match=f"sync.early: .*{said}"):
+        Recipe.load(tmp_path / "recipe.yaml")

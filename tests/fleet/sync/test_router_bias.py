@@ -1,0 +1,134 @@
+"""Selection biases of clusters that train apart: each follows its own load, and they are merged with the trunk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+
+from moe_fragment.fabric import FAILED, OK
+from moe_fragment.placement import place_experts
+from tests.fleet.harness import Fleets, Rank
+from tests.fleet.recovery.test_resume import assert_same_bits, cut
+from tests.fleet.training import router_bias
+from tests.train.runs import EVERYWHERE, TINY, recipe_for, run_on, state_of, train
+
+RATE = 0.01
+STOCK = {
+    "architecture": "glm4_moe",
+    "config": {**TINY, "n_routed_experts": 6, "moe_intermediate_size": 24, "first_k_dense_replace": 0},
+    "router_bias_update_rate": RATE,
+}
+del STOCK["config"]["router_aux_loss_coef"]
+SOME_EVERYWHERE = {"ada": [0, 1, 4, 5], "bob": [2, 3, 4, 5]}
+DILOCO = {"strategy": "diloco", "every": 3}
+
+
+def apart(home: Path, sync: dict[str, Any], **more: Any) -> dict[str, Any]:
+    return recipe_for(home, sections={**EVERYWHERE, "sync": sync}, **more)
+
+
+def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any]:
+    """Case: the first step's load, and the biases after it and around each merge, of which the first `fails` fail."""
+    seen: dict[str, Any] = {"merges": []}
+    with run_on(rank, recipe) as run:
+        stepper = run.trained.stepper
+        model, merge, move, verdict = (
+            stepper.engine.module,
+            stepper.balance.merge,
+            stepper.balance.move,
+            rank.fabric.verdict,
+        )
+
+        def moved(load_LE: torch.Tensor) -> None:
+            move(load_LE)
+            seen.setdefault("first", (load_LE.clone(), router_bias(model)))
+
+        def merged(step: int) -> bool:
+            before_LE = router_bias(model)
+            outcome = FAILED if rank.place.cluster and len(seen["merges"]) < fails else OK
+            with mock.patch.object(rank.fabric, "verdict", lambda _, values: verdict(outcome, values)):
+                went_well = merge(step)
+            seen["merges"].append((step, before_LE, router_bias(model)))
+            return went_well
+
+        with (
+            mock.patch.object(stepper.balance, "merge", merged),
+            mock.patch.object(stepper.balance, "move", moved),
+        ):
+            run.train()
+    return seen
+
+
+@pytest.mark.parametrize("stock", [False, True], ids=["FragmentMoe", "stock"])
+@pytest.mark.parametrize("table", [None, SOME_EVERYWHERE], ids=["replicated", "some pinned"])
+def test_each_follows_its_load_and_holders_are_averaged(
+    fleets: Fleets, tmp_path: Path, stock: bool, table: dict[str, list[int]] | None
+) -> None:
+    recipe = apart(tmp_path, DILOCO, steps=7)
+    if stock:
+        recipe["model"] = STOCK
+    if table:
+        recipe["placement"] = {"policy": "manual", "table": table}
+    (ada, again), (bob,) = fleets(2, 1).run(watched, recipe)
+    for seen, sequences in ((ada, 3), (bob, 2)):
+        load_LE, bias_LE = seen["first"]
+        if table is None:
+            assert load_LE.sum(1).tolist() == [sequences * 16 * 2] * 2
+            step_LE = RATE * torch.sign(load_LE.mean(1, keepdim=True) - load_LE).float()
+            torch.testing.assert_close(bias_LE, step_LE - step_LE.mean(1, keepdim=True))
+    placement = place_experts(["ada", "bob"], num_experts=6, layers=2, **recipe["placement"])
+    ranks_CE = torch.zeros(2, 6)
+    for cluster, ranks in enumerate((2, 1)):
+        ranks_CE[cluster, list(placement.experts_of(0, cluster))] = ranks
+    assert [step for step, *_ in ada["merges"]] == [3, 6, 7]
+    for one, same, other in zip(ada["merges"], again["merges"], bob["merges"], strict=True):
+        assert not torch.equal(one[1], other[1])
+        torch.testing.assert_close(one[2], (ranks_CE[0] * one[1] + ranks_CE[1] * other[1]) / ranks_CE.sum(0))
+        assert torch.equal(one[2], same[2])
+        assert torch.equal(one[2], other[2])
+
+
+def test_a_merge_that_fails_changes_nothing_and_the_last_is_tried_again(
+    fleets: Fleets, tmp_path: Path
+) -> None:
+    (ada, _), (bob,) = fleets(2, 1).run(watched, apart(tmp_path, DILOCO, steps=4), 2)
+    for seen in (ada, bob):
+        changed = [(step, not torch.equal(before, after)) for step, before, after in seen["merges"]]
+        assert changed == [(3, False), (4, False), (4, True)]
+    assert torch.equal(ada["merges"][-1][2], bob["merges"][-1][2])
+
+
+@pytest.mark.parametrize(
+    "sync",
+    [
+        {"strategy": "streaming_diloco", "every": 4, "fragments": 2, "overlap": 1},
+        {"strategy": "decoupled", "every": 4, "fragments": 2},
+    ],
+    ids=lambda sync: sync["strategy"],
+)
+@pytest.mark.parametrize("zero", ["zero1-fp32", "pipeline2-zero1-fp32"])
+def test_all_save_the_same_biases_at_the_end(
+    fleets: Fleets, tmp_path: Path, sync: dict[str, Any], zero: str
+) -> None:
+    """An export takes those of the first cluster."""
+    stages = 2 if "pipeline" in zero else 1
+    recipe = apart(tmp_path, sync, sizes=(2, stages), zero=zero, eval_every=3)
+    fleets(2, stages, stages=stages).run(train, recipe)
+    state = state_of(tmp_path, recipe, 6)
+    names = [key.removeprefix("ada ") for key in state if key.startswith("ada buffer")]
+    assert len(names) == 2
+    for name in names:
+        assert state[f"ada {name}"].any()
+        assert torch.equal(state[f"ada {name}"], state[f"bob {name}"])
+
+
+def test_a_run_goes_on_between_two_merges(fleets: Fleets, tmp_path: Path) -> None:
+    recipe = apart(tmp_path, DILOCO, checkpoint_every=2, keep_checkpoints=3)
+    fleets(2, 1).run(train, recipe)
+    life = cut(tmp_path, recipe, 4, "resumed")
+    assert fleets(2, 1).run(train, life) == [[4, 4], [4]]
+    assert_same_bits(state_of(tmp_path, life, 6), state_of(tmp_path, recipe, 6))

@@ -1,0 +1,149 @@
+"""Causes planted in real runs are named first, and a step can be taken again; `benchmarks/diagnose.py` has more.
+
+How long anything took decides nothing here: findings about time are left out, and tested on written logs instead
+(`tests/diagnosis`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from moe_fragment.diagnosis import Finding, diagnose
+from moe_fragment.diagnosis.evidence import Evidence
+from moe_fragment.observe import RunLog
+from moe_fragment.run_directory import saved_steps
+from tests.diagnosis.planted import PLANTS, WAYS, Blow, is_named, recipe_of, run_planted, train_with
+from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.harness import Fleets, Rank
+from tests.text import write_fixed_domains
+from tests.train.runs import losses_of
+
+SEED = 4
+"""Of a fleet of 2 + 1 ranks."""
+SHORT = {"train": {"steps": 40, "checkpoint_every": 0}}
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    with nobody_outlives(tmp_path):
+        yield tmp_path
+
+
+@pytest.fixture(scope="module")
+def text(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    """Recipe changes that select a fixed text: whether an anomaly crosses its threshold depends on the data."""
+    directory = tmp_path_factory.mktemp("text")
+    return {"data": {"domains": write_fixed_domains(directory), "cache_dir": str(directory / "cache")}}
+
+
+def of_numbers(run: Path) -> list[Finding]:
+    """The findings that are not about time."""
+    return [each for each in diagnose(run).findings if {one.kind for one in each.anomalies} != {"slow"}]
+
+
+@pytest.mark.parametrize("cause", [name for name, plant in PLANTS.items() if not plant.timed])
+def test_a_planted_cause_is_named_first(
+    fleets: Fleets, tmp_path: Path, text: dict[str, Any], cause: str
+) -> None:
+    found = of_numbers(
+        run_planted(fleets, tmp_path, cause, SEED, text, {} if cause == "starved_expert" else SHORT)
+    )
+    assert found
+    assert is_named(found[0], cause, SEED), found
+
+
+def test_shuffled_text_is_named_although_a_young_model_hardly_minds(
+    fleets: Fleets, tmp_path: Path, text: dict[str, Any]
+) -> None:
+    (found,) = of_numbers(run_planted(fleets, tmp_path, "bad_data", 12, text, SHORT))
+    assert is_named(found, "bad_data", 12), found
+    assert "in no order" in found.evidence[0]
+
+
+def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
+    """Case: train without looking at weights or text, and without recomputing anything."""
+    from moe_fragment.callbacks import integrity as witness
+
+    with (
+        mock.patch.object(witness, "seal", lambda tensors: [0] * len(tensors)),
+        mock.patch.object(witness.UsualText, "surprise", return_value=(0.0, 0.0)),
+        mock.patch.object(witness.Witness, "recompute"),
+    ):
+        train_with(rank, recipe)
+
+
+def test_a_healthy_run_is_silent_and_evidence_changes_no_loss(
+    fleets: Fleets, tmp_path: Path, text: dict[str, Any]
+) -> None:
+    changes = {"train": {"steps": 24, "eval_every": 8}, "model": {"config": {"attention_dropout": 0.1}}}
+    watched, alone = (
+        recipe_of(tmp_path, name, (2, 1), SEED, WAYS["local SGD"], text, changes) for name in "ab"
+    )
+    fleets(2, 1).run(train_with, watched)
+    fleets(2, 1).run(unwitnessed, alone)
+    assert losses_of(tmp_path, watched) == losses_of(tmp_path, alone)
+    assert not of_numbers(tmp_path / "a")
+    assert not diagnose(tmp_path / "a").unseen
+
+
+def test_delays_leave_their_evidence(fleets: Fleets, tmp_path: Path) -> None:
+    """At least as many seconds as were planted; a busy machine only adds to them."""
+    blows = (("slow_disk", Blow(1, 0, 3, 0)), ("slow_link", Blow(1, 0, 2, 0)))
+    fleets(2, 1).run(train_with, recipe_of(tmp_path, "late", (2, 1), SEED, {"train": {"steps": 3}}), blows)
+    evidence = Evidence(RunLog(tmp_path / "late"))
+    assert evidence.table("read_s").loc[3, "bob"] >= 0.3
+    assert evidence.table("link_1_s").loc[2, "ada"] > 0
+    assert evidence.table("link_1_s")["bob"].isna().all()
+    assert all(event.fields["took_s"] > 0 for event in evidence.events("checkpoint"))
+
+
+def test_a_push_says_how_many_merges_it_missed(fleets: Fleets, tmp_path: Path) -> None:
+    """Each merge that a cluster does not hear of has a push of the other in it."""
+    recipe = recipe_of(tmp_path, "apart", (2, 1), SEED, WAYS["decoupled"], {"train": {"steps": 16}})
+    fleets(2, 1).run(train_with, recipe)
+    behind = Evidence(RunLog(tmp_path / "apart")).table("trunk_behind")
+    assert behind.count().sum() > 0
+    assert (behind.sum() <= 16 // 4).all()
+
+
+def replayed(home: Path, *words: object) -> dict[str, Any]:
+    """What a replay of `home/run` says."""
+    command = Command(home, "moe-fragment", "diagnose", "run", "--replay", *words, "--json", "--quiet")
+    assert command.ends() == 0, command.said
+    found: dict[str, Any] = command.json
+    return found
+
+
+def differing(found: dict[str, Any]) -> set[tuple[int, str, str]]:
+    return {(each["step"], each["what"], each["cluster"]) for each in found["numbers"] if each["differs"]}
+
+
+def test_a_step_is_taken_again(fleets: Fleets, home: Path) -> None:
+    """Bob computes wrongly from step 8 on, which no replay does."""
+    changes = {"train": {"steps": 9, "checkpoint_every": 3, "keep_checkpoints": 3}, "sync": {"codec": "int4"}}
+    recipe = recipe_of(home, "run", (1, 1), SEED, changes)
+    fleets(1, 1).run(train_with, recipe, (("wrong_arithmetic", Blow(1, 0, 8, 0)),))
+    before = {path: path.read_bytes() for path in (home / "run").rglob("*") if path.is_file()}
+
+    elsewhere = replayed(home, 8, "--how", "elsewhere")
+    assert (elsewhere["from_step"], elsewhere["parted_at"]) == (6, None)
+    assert [each["computed_by"] for each in elsewhere["numbers"][:2]] == ["bob", "ada"]
+    assert {(8, "loss", "ada"), (8, "loss", "bob")} & differing(elsewhere) == {(8, "loss", "bob")}
+    assert "those of bob on ada" in elsewhere["verdict"]
+
+    plain = replayed(home, 5, "--how", "uncompressed")
+    assert (plain["from_step"], plain["parted_at"]) == (3, None)
+    assert {(5, "codec_error", "ada"), (5, "grad_norm", "ada")} <= differing(plain)
+    assert not {(5, "loss", "ada"), (5, "loss", "bob")} & differing(plain)
+
+    exact = replayed(home, 2)
+    assert (exact["from_step"], len(exact["numbers"])) == (0, 8)
+    assert all(each["was"] == each["now"] for each in exact["numbers"])
+
+    assert {path: path.read_bytes() for path in (home / "run").rglob("*") if path.is_file()} == before
+    assert not [step for cluster in home.glob("run-replay-*/*/") for step in saved_steps(cluster)]

@@ -1,0 +1,74 @@
+"""What becomes of a scheduler's jobs, told by commands that stand for its own."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import runpy
+import shlex
+from pathlib import Path
+
+import pytest
+
+from moe_fragment.launch.parent_watch import LAUNCH_PID
+from moe_fragment.launch.preflight import LaunchError
+from moe_fragment.launch.remote import slurm
+from tests.train.runs import load, recipe_for
+
+HELD = "JobState=PENDING Reason=launch_failed_requeued_held ExitCode=0:0"
+DONE = "JobState=COMPLETED Reason=None ExitCode=0:0"
+
+
+def run(home: Path, monkeypatch: pytest.MonkeyPatch, *states: str) -> list[str]:
+    """Jobs that were submitted, one for each state that they come to, until the run is complete."""
+    for name, act in {
+        "sbatch": f"echo $(($(wc -l < {home}/jobs) + 1)) | tee -a {home}/jobs",
+        "scontrol": f"tail -n 1 {home}/jobs | xargs -I N sed -n Np {home}/states",
+        "scancel": f"echo $1 >> {home}/cancelled",
+    }.items():
+        (home / name).write_text(f"#!/bin/sh\n{act}\n")
+        (home / name).chmod(0o755)
+    (home / "states").write_text("\n".join(states) + "\n")
+    (home / "jobs").touch()
+    (home / "runs" / "ada").mkdir(parents=True)
+    monkeypatch.setenv("PATH", str(home), prepend=":")
+    complete = itertools.chain([False] * len(states), itertools.repeat(True))
+    monkeypatch.setattr(slurm, "is_merged", lambda *_: next(complete))
+    form = recipe_for(home, name="runs")
+    form["topology"]["clusters"][0]["start"] = {"slurm": {}}
+    recipe = load(form)
+    try:
+        slurm.run_jobs(home / "recipe.yaml", recipe, "ada", "vm:1", notice_s=1.0)
+    finally:
+        assert (home / "cancelled").read_text() == (home / "jobs").read_text()
+    return (home / "jobs").read_text().split()
+
+
+def test_a_job_that_could_not_be_started_is_submitted_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Slurm would hold it for ever."""
+    assert run(tmp_path, monkeypatch, HELD, HELD, DONE) == ["1", "2", "3"]
+    assert "Slurm could not start job 2 on its nodes" in capsys.readouterr().err
+
+
+def test_not_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(LaunchError, match="could not start 3 jobs on their nodes; slurmd.log"):
+        run(tmp_path, monkeypatch, HELD, HELD, HELD, HELD)
+
+
+def test_ranks_watch_a_process_on_their_own_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    watched = []
+    monkeypatch.setenv("SLURM_NODEID", "1")
+    monkeypatch.setenv(LAUNCH_PID, "999999999")
+    monkeypatch.setattr(os, "execv", lambda *_: watched.append(os.environ[LAUNCH_PID]))
+    runpy.run_path(str(Path(slurm.__file__).with_name("slurm_node.py")), run_name="__main__")
+    assert watched == [str(os.getpid())]
+
+
+def test_paths_in_the_job_script_are_quoted(tmp_path: Path) -> None:
+    form = recipe_for(tmp_path / "my 5%j runs")
+    form["topology"]["clusters"][0]["start"] = {"slurm": {}}
+    recipe, path = load(form), tmp_path / "it's $HOME.yaml"
+    words = shlex.split(slurm.job_script(path, recipe, recipe.fleet().clusters[0], None, notice_s=30))
+    assert {str(path), f"--output={tmp_path}/my 5%%j runs/run/ada/slurm.log"} <= set(words)

@@ -1,0 +1,61 @@
+"""The command that reaches a cluster's first machine, as a shell there understands it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from moe_fragment.launch.remote.ssh import host_of, python_there
+from moe_fragment.topology import Cluster, Host
+from moe_fragment.topology.remote_launch import Slurm, Start
+
+
+def cluster(**start: object) -> Cluster:
+    return Cluster(name="ada", hosts=(Host(host="me@oregon", slots=1),), start=Start(**start))
+
+
+@pytest.mark.parametrize("directory", ["it's here", "~/it's here", "~"])
+def test_a_shell_there_comes_to_python_in_the_right_place(tmp_path: Path, directory: str) -> None:
+    (tmp_path / "it's here").mkdir()
+    module = tmp_path / "it's here" / "where.py"
+    module.write_text("import os; print(os.getcwd(), os.environ['SAID'])")
+    (tmp_path / "where.py").write_text(module.read_text())
+    words = python_there(
+        cluster(directory=directory, python=sys.executable, setup="export SAID='a  b'"), "where"
+    )
+    assert words[0] == "ssh"
+    assert words[-2] == "me@oregon"
+    # The login shell of the test's home directory has nothing to say; ssh hands the last word to the user's shell.
+    said = subprocess.run(
+        ["sh", "-c", words[-1]],
+        cwd=tmp_path,
+        env={**os.environ, "HOME": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=True,
+    ).stdout
+    expected = tmp_path if directory == "~" else tmp_path / "it's here"
+    assert said == f"{expected} a  b\n"
+
+
+def test_a_missing_directory_ends_it() -> None:
+    asked = subprocess.run(
+        ["sh", "-c", python_there(cluster(directory="/none"), "this")[-1]], capture_output=True, check=False
+    )
+    assert asked.returncode
+    assert b"/none" in asked.stderr
+
+
+def test_where_a_cluster_is_started() -> None:
+    assert host_of(cluster()) == "me@oregon"
+    assert host_of(cluster(ssh="jump")) == "jump"
+    assert host_of(Cluster(name="ada", processes=2, start=Start(slurm=Slurm()))) is None
+    assert python_there(Cluster(name="ada", processes=2, start=Start(slurm=Slurm())), "this") == [
+        "bash",
+        "-c",
+        f"exec {sys.executable} -m this",
+    ]

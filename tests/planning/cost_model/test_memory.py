@@ -1,0 +1,390 @@
+"""Memory of a rank: DeepSpeed's own estimates, measured layouts and activations, and what cannot be."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from moe_fragment.optim import distributed_muon as turning
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.catalogue import models
+from moe_fragment.planning.cost_model import activations
+from moe_fragment.planning.cost_model.memory import TURNED, Memory, memory
+from moe_fragment.planning.cost_model.parameters import count
+from moe_fragment.planning.fleet import Site
+from moe_fragment.planning.job import Job
+from moe_fragment.planning.layout import expert_rows, rows_sent, stages
+from moe_fragment.planning.shape import ModelShape, from_transformers
+from moe_fragment.schema import FieldError
+
+CATALOGUE = models()
+LLAMA_3_8B = ModelShape(
+    hidden_size=4096,
+    num_layers=32,
+    num_heads=32,
+    num_kv_heads=8,
+    intermediate_size=14336,
+    vocab_size=128256,
+)
+SMALL = ModelShape(
+    hidden_size=256,
+    num_layers=4,
+    num_heads=8,
+    num_kv_heads=8,
+    head_dim=32,
+    vocab_size=256,
+    num_experts=8,
+    top_k=2,
+    moe_intermediate_size=256,
+    qk_norm="per_head",
+)
+
+
+def site(ranks: int = 8, accelerator: str = "gpu") -> Site:
+    return Site(name="here", ranks=ranks, accelerator=accelerator, flops=1e14, flops_source="given")
+
+
+def alone(shape: ModelShape, **changes: Any) -> tuple[Job, Candidate]:
+    """A job on one cluster that holds everything."""
+    job = Job(model=shape, sequence_length=1024, batch=64)
+    return job, Candidate(strategy="allreduce", batches=(64,), pinned=(shape.num_experts,), **changes)
+
+
+def of(shape: ModelShape, ranks: int = 8, **changes: Any) -> Memory:
+    job, candidate = alone(shape, **changes)
+    return memory(job, site(ranks), candidate, experts_held=shape.num_experts, cluster=0)
+
+
+def test_llama_3_8b_to_the_parameter() -> None:
+    assert count(LLAMA_3_8B).total == 8_030_261_248  # as published with its weights
+
+
+@pytest.mark.parametrize(
+    "shape", [LLAMA_3_8B, CATALOGUE["Mixtral-8x7B"].shape], ids=["Llama-3-8B", "Mixtral-8x7B"]
+)
+@pytest.mark.parametrize("ranks", [1, 8, 64])
+def test_zero_3_is_18_bytes_per_parameter_and_rank(shape: ModelShape, ranks: int) -> None:
+    # DeepSpeed 0.19, estimate_zero3_model_states_mem_needs without offload: int(18 * total_params / total_gpus),
+    # besides 4 bytes per parameter of the largest layer.
+    total = count(shape).total
+    assert of(shape, ranks, zero=3).states == pytest.approx(18 * total / ranks, abs=1)
+
+
+@pytest.mark.parametrize(
+    ("zero", "whole", "shared"),
+    [(0, 2 + 2 + 12, 0), (1, 2 + 6, 12), (2, 2, 16), (3, 0, 18)],
+)
+def test_bytes_per_parameter_in_bf16(zero: int, whole: int, shared: int) -> None:
+    total = count(LLAMA_3_8B).total
+    assert of(LLAMA_3_8B, zero=zero).states == pytest.approx(total * (whole + shared / 8))
+
+
+@pytest.mark.parametrize(("zero", "whole", "shared"), [(0, 16, 0), (1, 8, 12), (2, 4, 16), (3, 0, 20)])
+def test_bytes_per_parameter_in_fp32(zero: int, whole: int, shared: int) -> None:
+    job, candidate = alone(LLAMA_3_8B, zero=zero)
+    job = job.model_copy(update={"dtype": "fp32"})
+    found = memory(job, site(), candidate, experts_held=0, cluster=0)
+    assert found.states == pytest.approx(count(LLAMA_3_8B).total * (whole + shared / 8))
+
+
+@pytest.mark.parametrize("spread", [False, True])
+def test_muon_keeps_one_moment_of_what_is_inside_the_layers(spread: bool) -> None:
+    shape = CATALOGUE["Mixtral-8x7B"].shape
+    counts, (job, candidate) = count(shape), alone(shape, zero=3, local_parallel=spread)
+    found = {
+        optimizer: memory(
+            job.model_copy(update={"optimizer": optimizer}), site(), candidate, experts_held=8, cluster=0
+        )
+        for optimizer in ("adamw", "muon")
+    }
+    inside = counts.total - counts.embedding - counts.head - counts.last_norm
+    assert found["adamw"].states - found["muon"].states == pytest.approx(4 * inside / 8)
+    assert found["muon"].step_workspace < found["adamw"].step_workspace
+    assert TURNED == turning.ROUND_ELEMENTS
+
+
+def test_zero_2_is_within_deepspeeds_estimate() -> None:
+    # estimate_zero2_model_states_mem_needs, no offload: 2 N + 18 N / n, of which 2 are bf16 gradients that the fp32
+    # accumulation does not keep.
+    total, found = count(LLAMA_3_8B).total, of(LLAMA_3_8B, zero=2)
+    estimate = 2 * total + 18 * total / 8
+    assert found.states < estimate < found.states + found.step_workspace
+
+
+def test_zero_2_offloaded() -> None:
+    # The same with cpu_offload: 2 N on the accelerator, 16 N / n and more on the host.
+    total, found = count(LLAMA_3_8B).total, of(LLAMA_3_8B, zero=2, offload=True)
+    assert found.states == 2 * total
+    assert found.host == pytest.approx(16 * total / 8)
+    assert found.step_workspace == 0
+
+
+def test_the_host_has_to_read_the_weights() -> None:
+    """A parameter at a time, but for those that DeepSpeed flattens there: the accelerator has no room for both."""
+    shape = CATALOGUE["Mixtral-8x7B"].shape
+    job, candidate = alone(shape, zero=3)
+    counts = count(shape)
+
+    def host(held: int, accelerator_bytes: float = 80e9, **changes: Any) -> float:
+        there = replace(site(), memory_bytes=accelerator_bytes)
+        way = replace(candidate, pinned=(held,), **changes)
+        return memory(job, there, way, experts_held=held, cluster=0).host
+
+    assert host(8) == pytest.approx(8 * 8 * counts.one_expert * 2 / 3)
+    assert host(4) == host(8) / 2
+    assert host(0) == 8 * counts.embedding
+    assert host(8, zero=2) == 2 * 2 * counts.total
+    assert host(8, 200e9, zero=2) == host(8)
+
+
+def test_streaming_diloco_keeps_two_thirds_more() -> None:
+    # arXiv:2501.18512: memory grows by 66 %, counting parameters and Adam's two moments before.
+    job = Job(model=LLAMA_3_8B, sequence_length=1024, batch=64)
+    candidate = Candidate(
+        strategy="streaming_diloco", batches=(32, 32), pinned=(0, 0), every=100, fragments=8
+    )
+    found = memory(job, site(1), candidate, experts_held=0, cluster=0)
+    assert found.outer_state / (found.masters + found.optimizer) == pytest.approx(2 / 3)
+    assert found.host > found.outer_state  # and none of it on the accelerator
+    assert (
+        found.total
+        == memory(job, site(1), replace(candidate, strategy="allreduce"), experts_held=0, cluster=0).total
+    )
+    quarter = memory(job, site(4), candidate, experts_held=0, cluster=0, rails=4)
+    assert quarter.outer_state == found.outer_state / 4
+
+
+@pytest.mark.parametrize(
+    ("strategy", "copies"),
+    [
+        ("allreduce", (0, 0)),
+        ("butterfly", (0, 0)),
+        ("local_sgd", (1, 1)),
+        ("diloco", (2, 2)),
+        ("decoupled", (3, 1)),
+        ("parameter_server", (2, 1)),
+        ("pipeline", (0, 0)),
+    ],
+)
+def test_vectors_a_strategy_keeps(strategy: Any, copies: tuple[int, int]) -> None:
+    job = Job(model=LLAMA_3_8B, sequence_length=1024, batch=64)
+    candidate = Candidate(strategy=strategy, batches=(32, 32), pinned=(0, 0), codec="int2")
+    vector = 4 * count(LLAMA_3_8B).total
+    for cluster, number in enumerate(copies):
+        found = memory(job, site(), candidate, experts_held=0, cluster=cluster)
+        assert found.outer_state == number * vector
+        assert found.error_feedback == (0 if strategy == "pipeline" else 2 * vector)
+
+
+def test_replicated_experts_are_synced_like_the_trunk() -> None:
+    job = Job(model=SMALL, sequence_length=256, batch=16)
+    candidate = Candidate(strategy="diloco", batches=(8, 8), pinned=(3, 3), replicated=2)
+    counts = count(SMALL)
+    found = memory(job, site(2), candidate, experts_held=5, cluster=1)
+    assert found.outer_state == 8 * (counts.trunk + 2 * 4 * counts.one_expert)
+
+
+LAYOUTS: dict[str, tuple[dict[str, Any], dict[tuple[int, int], float]]] = {
+    "expert parallel, ZeRO-3": ({"zero": 3, "local_parallel": True}, {(8, 2): 0.88, (32, 8): 0.85}),
+    "expert parallel, ZeRO-1": ({"zero": 1, "local_parallel": True}, {(8, 2): 0.87, (32, 8): 0.87}),
+    "2 stages, 4 micro-batches": ({"stages": 2, "micro_batches": 4}, {(8, 2): 0.58, (32, 8): 0.56}),
+    "2 stages, 8 micro-batches": ({"stages": 2, "micro_batches": 8}, {(8, 2): 0.49, (32, 8): 0.50}),
+    "ZeRO-1": ({"zero": 1}, {(8, 2): 0.89, (32, 8): 0.85}),
+}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("experts", [(8, 2), (32, 8)])
+def test_measured_layouts(layout: str, experts: tuple[int, int]) -> None:
+    # docs/experiments/benchmarks.md: resident memory of a rank over ZeRO-3's; two clusters of two ranks, fp32.
+    shape = SMALL.model_copy(update={"num_experts": experts[0], "top_k": experts[1]})
+    job = Job(model=shape, sequence_length=256, batch=16, dtype="fp32", activation_checkpointing=False)
+    half = experts[0] // 2
+
+    def total(**changes: Any) -> float:
+        candidate = Candidate(strategy="allreduce", batches=(8, 8), pinned=(half, half), **changes)
+        return memory(job, site(2, "cpu"), candidate, experts_held=half, cluster=0).total
+
+    changes, measured = LAYOUTS[layout]
+    assert total(**changes) / total(zero=3) == pytest.approx(measured[experts], abs=0.14)
+
+
+@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
+@pytest.mark.parametrize(("hidden", "experts", "top_k"), [(256, 8, 2), (128, 16, 4)])
+def test_activations_are_what_autograd_keeps(dtype: Any, hidden: int, experts: int, top_k: int) -> None:
+    """Bytes that the backward of a stock Qwen3-MoE holds, per token of a layer: two more layers, less what one has."""
+    import torch
+    from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
+
+    def kept(layers: int) -> tuple[int, dict[str, Any]]:
+        config = Qwen3MoeConfig(
+            vocab_size=64,
+            hidden_size=hidden,
+            intermediate_size=hidden,
+            moe_intermediate_size=hidden,
+            num_hidden_layers=layers,
+            num_attention_heads=hidden // 32,
+            num_key_value_heads=hidden // 64,
+            head_dim=32,
+            num_experts=experts,
+            num_experts_per_tok=top_k,
+            experts_implementation="grouped_mm",
+        )
+        model = Qwen3MoeForCausalLM(config).to(torch.float32 if dtype == "fp32" else torch.bfloat16)
+        own = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
+        held: dict[int, Any] = {}
+
+        def pack(tensor: Any) -> Any:
+            storage = tensor.untyped_storage()
+            if storage.data_ptr() not in own:
+                held[storage.data_ptr()] = storage
+            return tensor
+
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+            logits = model(input_ids=torch.zeros(1, 128, dtype=torch.int64), use_cache=False).logits
+        assert logits.grad_fn is not None
+        return sum(storage.nbytes() for storage in held.values()), config.to_dict()
+
+    (one, config), (three, _) = kept(1), kept(3)
+    shape, item = from_transformers(config), activations.ITEM_BYTES[dtype]
+    predicted = activations.sparse_layer_bytes(shape, item) + top_k * activations.row_bytes(shape, item)
+    assert predicted == pytest.approx((three - one) / 2 / 128, rel=0.02)
+
+
+def test_checkpointing_keeps_a_layer_and_inputs() -> None:
+    job, candidate = alone(CATALOGUE["Mixtral-8x7B"].shape, zero=3)
+    without = job.model_copy(update={"activation_checkpointing": False})
+    less = memory(job, site(), candidate, experts_held=8, cluster=0).activations
+    whole = memory(without, site(), candidate, experts_held=8, cluster=0).activations
+    inputs = 8 * 1024 * 32 * (2 * 4096 + 8 * 2)
+    assert less == pytest.approx(whole / 32 + inputs)
+
+
+def test_stages_of_1f1b() -> None:
+    _, candidate = alone(SMALL, stages=3, micro_batches=2)
+    found = stages(SMALL, candidate, 0)
+    assert [stage.sparse for stage in found] == [2, 1, 1]
+    assert [stage.in_flight for stage in found] == [2, 2, 1]
+    assert [stage.is_first for stage in found] == [True, False, False]
+    assert [stage.is_last for stage in found] == [False, False, True]
+    over = Candidate(strategy="pipeline", batches=(8, 8), pinned=(8, 8), stages=2, micro_batches=8)
+    assert [stage.in_flight for stage in stages(SMALL, over, 0)] == [4, 3]
+    assert [stage.in_flight for stage in stages(SMALL, over, 1)] == [2, 1]
+
+
+def test_dense_layers_come_first() -> None:
+    shape = CATALOGUE["DeepSeek-V3"].shape
+    _, candidate = alone(shape, stages=4)
+    found = stages(shape, candidate, 0)
+    assert [(stage.dense, stage.sparse) for stage in found] == [(3, 13), (0, 15), (0, 15), (0, 15)]
+
+
+@pytest.mark.parametrize("name", CATALOGUE)
+def test_stages_hold_the_whole_model(name: str) -> None:
+    shape = CATALOGUE[name].shape
+    weights = of(shape, 1).weights
+    assert weights == 2 * count(shape).total
+
+
+def test_logits_are_the_last_stages() -> None:
+    job, candidate = alone(SMALL, stages=2, micro_batches=4)
+    job = job.model_copy(update={"activation_checkpointing": False})
+    assert memory(job, site(), candidate, experts_held=8, cluster=0).logits == 0  # the first is the fullest
+    assert of(SMALL).logits == 8 * 1024 * 256 * (2 + 4 + 4)
+
+
+def test_rows_of_pinned_experts() -> None:
+    job = Job(model=SMALL, sequence_length=100, batch=16)
+    even = Candidate(strategy="allreduce", batches=(8, 8), pinned=(4, 4))
+    own = 2 * 4 * 100
+    for cluster in (0, 1):
+        rows = expert_rows(job, site(2), even, experts_held=4, cluster=cluster)
+        assert rows == pytest.approx(1.25 * own)
+    everywhere = replace(even, pinned=(0, 0), replicated=8)
+    assert expert_rows(job, site(2), everywhere, experts_held=8, cluster=0) == own
+    at_home = replace(even, exchange="local")
+    assert expert_rows(job, site(2), at_home, experts_held=4, cluster=0) == own
+    one = replace(even, pinned=(8, 0))
+    assert expert_rows(job, site(2), one, experts_held=8, cluster=0) == pytest.approx(
+        2 * own
+    )  # all there are
+    assert expert_rows(job, site(2), one, experts_held=0, cluster=1) == 0
+
+
+def test_vectors_that_cross() -> None:
+    job = Job(model=SMALL, sequence_length=100, batch=16)
+    even = Candidate(strategy="allreduce", batches=(12, 4), pinned=(4, 4))
+    uses_other = 1 - (4 * 3) / (8 * 7)
+    sent, arrived = rows_sent(job, site(2), even, experts_held=4, cluster=0)
+    assert sent == pytest.approx(600 * uses_other)
+    assert arrived == pytest.approx(200 * uses_other)
+    for other in (replace(even, exchange="local"), replace(even, pinned=(0, 0), replicated=8)):
+        assert rows_sent(job, site(2), other, experts_held=8, cluster=0) == (0, 0)
+
+
+def test_spread_experts_are_divided_once() -> None:
+    spread, shared = of(SMALL, 4, local_parallel=True), of(SMALL, 4)
+    counts = count(SMALL)
+    assert spread.expert_weights == 2 * 2 * 4 * counts.one_expert
+    assert spread.expert_optimizer == 4 * spread.expert_weights
+    assert spread.weights == 2 * counts.trunk
+    assert shared.expert_weights == 0
+    assert spread.exchange_buffers > shared.exchange_buffers == 0
+    assert spread.updated_parameters == pytest.approx(shared.updated_parameters)
+    assert of(SMALL, 16, local_parallel=True).expert_weights == 2 * 4 * counts.one_expert  # half have none
+
+
+def test_a_processor_has_one_memory() -> None:
+    job = Job(model=SMALL, sequence_length=256, batch=16)
+    candidate = Candidate(strategy="diloco", batches=(8, 8), pinned=(4, 4))
+    found = memory(job, site(2, "cpu"), candidate, experts_held=4, cluster=0)
+    assert found.host == 0
+    assert found.total > found.states + found.outer_state
+
+
+@pytest.mark.parametrize(
+    ("changes", "field"),
+    [
+        ({"stages": 3}, "stages"),
+        ({"stages": 0}, "stages"),
+        ({"stages": 8}, "stages"),
+        ({"stages": 2, "zero": 3}, "zero"),
+        ({"zero": 4}, "zero"),
+        ({"zero": 0, "offload": True}, "offload"),
+        ({"micro_batches": 0}, "micro_batches"),
+        ({"fragments": 0}, "fragments"),
+        ({"codec": "zip"}, "codec"),
+        ({"row_codec": "zip"}, "row_codec"),
+        ({"batches": (-1, 8)}, "batches"),
+        ({"batches": (8,)}, "batches"),
+        ({"pinned": (4,)}, "pinned"),
+        ({"pinned": (4, -1)}, "pinned"),
+        ({"pinned": (4, 5)}, "pinned"),
+        ({"replicated": 9}, "replicated"),
+    ],
+)
+def test_candidates_that_cannot_be(changes: dict[str, Any], field: str) -> None:
+    job = Job(model=SMALL, sequence_length=256, batch=16)
+    candidate = replace(Candidate(strategy="diloco", batches=(8, 8), pinned=(4, 4)), **changes)
+    with pytest.raises(FieldError, match=f"^{field}: expected"):
+        memory(job, site(), candidate, experts_held=4, cluster=1)
+
+
+@pytest.mark.parametrize(
+    ("changes", "field"),
+    [
+        ({"experts_held": 9}, "experts_held"),
+        ({"experts_held": -1}, "experts_held"),
+        ({"cluster": 2}, "batches"),
+        ({"cluster": -1}, "batches"),
+        ({"rails": 0}, "rails"),
+        ({"rails": 9}, "rails"),
+    ],
+)
+def test_arguments_that_cannot_be(changes: dict[str, Any], field: str) -> None:
+    job = Job(model=SMALL, sequence_length=256, batch=16)
+    candidate = Candidate(strategy="diloco", batches=(8, 8), pinned=(4, 4))
+    with pytest.raises(FieldError, match=f"^{field}: expected"):
+        memory(job, site(), candidate, **{"experts_held": 4, "cluster": 0, **changes})

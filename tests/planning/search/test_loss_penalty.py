@@ -1,0 +1,82 @@
+"""The loss penalty against the tables it was fitted on."""
+
+from __future__ import annotations
+
+import pytest
+
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.search.loss_penalty import (
+    EVERY_EXPONENT,
+    UNKNOWN_FACTOR,
+    penalty,
+    replicas_penalty,
+)
+from tests.planning.search.fleets import job
+
+LOSSES = {  # Scaling laws for DiLoCo (arXiv:2503.09799), table 4: data parallel, and 2, 4, 8 replicas with H = 30
+    35e6: (3.485, 3.508, 3.554, 3.621),
+    90e6: (3.167, 3.182, 3.213, 3.265),
+    180e6: (2.950, 2.957, 2.981, 3.019),
+    335e6: (2.784, 2.788, 2.808, 2.841),
+    550e6: (2.653, 2.657, 2.673, 2.698),
+    1.3e9: (2.460, 2.464, 2.472, 2.493),
+    2.4e9: (2.326, 2.323, 2.332, 2.351),
+}
+LATER = {
+    4e9: (2.224, 2.220, 2.230),
+    10e9: (2.090, 2.086, 2.096),
+}  # of the same table, 2 and 4 replicas; not in the fit
+
+
+@pytest.mark.parametrize("size", [*LOSSES, *LATER])
+def test_replicas_cost_what_was_published(size: float) -> None:
+    alone, *apart = (LOSSES | LATER)[size]
+    for replicas, loss in zip((2, 4, 8), apart, strict=False):
+        assert replicas_penalty(size, replicas) == pytest.approx(max(1.0, loss / alone), abs=0.008), replicas
+
+
+def test_penalty_grows_with_replicas_and_never_pays() -> None:
+    for size in (1e7, 1e9, 1e12):
+        found = [replicas_penalty(size, replicas) for replicas in range(1, 65)]
+        assert found == sorted(found)
+        assert found[0] == 1.0
+
+
+def test_h_costs_what_streaming_diloco_published() -> None:
+    """arXiv:2501.18512, table 5: losses with H = 30 and H = 100, 35M to 1B."""
+    pairs = [(3.53, 3.56), (3.21, 3.22), (2.98, 3.00), (2.81, 2.83), (2.67, 2.69), (2.48, 2.50)]
+    for at_30, at_100 in pairs:
+        ratio = (100 / 30) ** EVERY_EXPONENT
+        assert ratio == pytest.approx(at_100 / at_30, abs=0.004)
+
+
+def candidate(**changes: object) -> Candidate:
+    given = {
+        "strategy": "diloco",
+        "batches": (8, 8),
+        "pinned": (0, 0),
+        "replicated": 16,
+        "exchange": "local",
+        "every": 30,
+    }
+    return Candidate(**(given | changes))  # type: ignore[arg-type]
+
+
+def test_summed_gradients_cost_nothing() -> None:
+    assert penalty(job(), candidate(strategy="allreduce", every=1)).tokens_factor == 1.0
+    assert penalty(job(), candidate(batches=(16,), pinned=(16,), replicated=0)).tokens_factor == 1.0
+
+
+def test_what_nobody_published_counts_double() -> None:
+    known = penalty(job(), candidate())
+    unknown = penalty(job(), candidate(pinned=(8, 8), replicated=0))
+    assert not known.unknown
+    assert unknown.unknown
+    assert unknown.relative == known.relative
+    assert unknown.tokens_factor == pytest.approx(UNKNOWN_FACTOR * known.tokens_factor)
+    assert penalty(job(), candidate(exchange="tokens", exchange_every=4, pinned=(8, 8), replicated=0)).unknown
+
+
+def test_rarer_syncs_cost_more() -> None:
+    found = [penalty(job(), candidate(every=every)).relative for every in (10, 30, 100, 300)]
+    assert found[0] == found[1] < found[2] < found[3]

@@ -1,0 +1,79 @@
+"""A recipe that a plan has changed keeps what plans do not choose."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from moe_fragment.planning import Job, plan
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.search.recipe_writer import write_recipe
+from moe_fragment.planning.search.result import planned
+from moe_fragment.planning.simulator import predict
+from moe_fragment.settings.recipe import Recipe, split_batch
+from moe_fragment.topology import Topology
+from moe_fragment.train.preflight.planner_inputs import job_of
+from tests.planning.search.fleets import fleet, site
+
+
+@pytest.mark.parametrize(("exchange", "rows"), [("tokens", "half"), ("local", "exact")])
+def test_rows_stay_as_they_are_if_tokens_travel(tmp_path: Path, exchange: Any, rows: str) -> None:
+    recipe = Recipe.load("demo", ["experts.rows=half"])
+    topology, job = recipe.fleet(), job_of(recipe)
+    sites = fleet(*(site(name, ranks=1) for name in topology.names))
+    held = [job.model.num_experts // len(topology.names)] * len(topology.names)
+    how = Candidate(
+        strategy="allreduce", batches=recipe.batches(topology), pinned=tuple(held), exchange=exchange
+    )
+    row = planned(job, sites, how, predict(job, sites, how))
+    written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
+    experts = Recipe.load(written).experts
+    assert (experts.exchange, experts.rows) == (exchange, rows)
+
+
+@pytest.mark.parametrize("exchange", ["tokens", "local"])
+@pytest.mark.parametrize(
+    "setting", ["link_share=0.5", "link_bytes=2MB", "home_bias=1", "ahead=true", "defer=2"]
+)
+def test_so_does_all_else_about_their_trips(tmp_path: Path, exchange: Any, setting: str) -> None:
+    recipe = Recipe.load("many-experts", [f"experts.{setting}"])
+    sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
+    row = plan(job_of(recipe), sites, strategies=["allreduce"], exchange=[exchange], together=True).best
+    written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
+    like, field = recipe if exchange == "tokens" else Recipe.load("many-experts"), setting.partition("=")[0]
+    assert getattr(written.experts, field) == getattr(like.experts, field)
+
+
+@pytest.mark.parametrize(("strategy", "kept"), [("allreduce", True), ("butterfly", True), ("diloco", False)])
+def test_a_sum_of_gradients_stays_early(tmp_path: Path, strategy: str, kept: bool) -> None:
+    recipe = Recipe.load("many-experts", ["sync.early=true"])
+    sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
+    row = plan(job_of(recipe), sites, strategies=[strategy], together=True).best
+    assert (
+        Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe)).sync.early == kept
+    )
+
+
+@pytest.mark.parametrize(("defer", "kept"), [(2, 2), (48, 0)])
+def test_experts_defer_only_where_there_is_room(defer: int, kept: int) -> None:
+    job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=256, defer=defer)
+    sites = fleet(site("a", ranks=16), site("b", ranks=16))
+    rows = plan(job, sites, strategies=["allreduce"], exchange=["tokens"], together=True).rows
+    assert {row.candidate.defer for row in rows if row.candidate.zero < 3 and row.candidate.stages == 1} == {
+        kept
+    }
+
+
+@pytest.mark.parametrize("clusters", [1, 3])
+def test_a_recipe_that_requires_all_clusters_still_does(tmp_path: Path, clusters: int) -> None:
+    recipe, topology = Recipe.load("demo", ["fabric.min_clusters=2"]), Topology.load("three-local")
+    job, sites = job_of(recipe), fleet(*(site(name, ranks=1) for name in topology.names[:clusters]))
+    batches = split_batch(job.batch, [1] * clusters)
+    how = Candidate(
+        strategy="allreduce", batches=batches, pinned=(0,) * clusters, replicated=8, exchange="local"
+    )
+    row = planned(job, sites, how, predict(job, sites, how))
+    written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
+    assert Recipe.load(written).fabric.min_clusters == clusters

@@ -1,0 +1,55 @@
+"""What plans say of a sum of gradients that begins during the last backward."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.parameters import above_first_experts, count
+from moe_fragment.planning.job import Job
+from moe_fragment.planning.simulator.step import Simulator
+from moe_fragment.schema import FieldError
+from tests.planning.simulator.test_fast import SHAPE, fleet_of
+
+JOB = Job(model={**SHAPE, "hidden_size": 2048}, sequence_length=128, batch=288)
+LATE = Candidate(strategy="allreduce", batches=(96,) * 3, pinned=(8,) * 3, exchange="local")
+
+
+def step(how: Candidate, rate: float) -> Simulator:
+    simulator = Simulator(JOB, fleet_of(rate=rate, uneven=False), how)
+    simulator.step(0)
+    return simulator
+
+
+@pytest.mark.parametrize("exchange", ["local", "tokens", "weights"])
+@pytest.mark.parametrize("rate", [1e6, 1e8, 1e10])
+def test_the_same_bytes_are_waited_for_less(exchange: Any, rate: float) -> None:
+    late, early = (step(replace(LATE, exchange=exchange, early=early), rate) for early in (False, True))
+    np.testing.assert_allclose(early.links.sent, late.links.sent)
+    assert early.now.max() >= early.links.sent.max() / rate
+    rest = 1 - above_first_experts(JOB.model) / count(JOB.model).trunk
+    assert rest * late.waits["sync"] <= early.waits["sync"] < late.waits["sync"]
+    assert early.waits["local"] > late.waits["local"], "the cluster sums them twice"
+
+
+def test_where_tokens_stay_more_hides() -> None:
+    def saved_s(exchange: Any) -> float:
+        late, early = (step(replace(LATE, exchange=exchange, early=early), 1e7) for early in (False, True))
+        return late.waits["sync"] - early.waits["sync"]
+
+    assert saved_s("local") > 2 * saved_s("tokens")
+
+
+def test_every_rank_has_these_gradients_whole() -> None:
+    late, early = (step(replace(LATE, early=early), 1e9).traffic.memory[0] for early in (False, True))
+    assert early.total - late.total == pytest.approx(4 * above_first_experts(JOB.model))
+
+
+@pytest.mark.parametrize("other", [{"zero": 3}, {"stages": 2}, {"strategy": "diloco", "every": 4}])
+def test_what_has_no_such_gradients_is_refused(other: dict[str, Any]) -> None:
+    with pytest.raises(FieldError, match="sum of gradients, under ZeRO 1 or 2 without a pipeline"):
+        step(replace(LATE, early=True, **other), 1e9)

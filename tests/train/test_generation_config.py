@@ -1,0 +1,57 @@
+"""Stop tokens of a model that is fine-tuned on conversations."""
+
+import json
+
+import pytest
+
+from moe_fragment.data.tokenizer import byte_tokenizer
+from moe_fragment.models.pretrained.loading import GENERATION, Pretrained
+from moe_fragment.train.data_agreement import open_data
+from moe_fragment.train.generation_config import generation_config
+from tests.data.chats import turns
+from tests.train.published import finetune_recipe, publish
+from tests.train.runs import load
+
+EOS, END_OF_TURN = 257, 259
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role[0] + m.content + '<eot>\\n' }}{% endfor %}"
+    "{% if add_generation_prompt %}a{% endif %}"
+)
+
+
+def chat_recipe(home, *, borrowed=True):
+    """A recipe whose template ends turns with a token at which the base does not stop."""
+    recipe = finetune_recipe(home, publish(home / "base", eos_token_id=EOS))
+    tokenizer = byte_tokenizer()
+    tokenizer.add_tokens(["<eot>"], special_tokens=True)
+    if borrowed:
+        (home / "chat.jinja").write_text(TEMPLATE)
+        recipe["data"]["chat_template"] = str(home / "chat.jinja")
+    else:
+        tokenizer.chat_template = TEMPLATE
+    tokenizer.save_pretrained(home / "tokenizer")
+    rows = [json.dumps({"messages": turns(str(index), "A")}) for index in range(100)]
+    (home / "chat.jsonl").write_text("\n".join(rows))
+    recipe["data"]["domains"]["text"]["files"] = str(home / "chat.jsonl")
+    return recipe
+
+
+@pytest.mark.parametrize("borrowed", [True, False])
+def test_end_of_turn_becomes_a_stop_token(tmp_path, borrowed):
+    data = open_data(load(chat_recipe(tmp_path, borrowed=borrowed)), "ada")
+    base, file = Pretrained(str(tmp_path / "base")), tmp_path / "base" / GENERATION
+    for eos, kept in [(0, [0]), ([EOS, 3], [EOS, 3]), (None, [])]:
+        file.write_text(json.dumps({"eos_token_id": eos, "top_k": 5}))
+        assert json.loads(generation_config(base, data)) == {"eos_token_id": [*kept, END_OF_TURN], "top_k": 5}
+    for eos in (END_OF_TURN, [END_OF_TURN, EOS]):
+        file.write_text(json.dumps({"eos_token_id": eos}))
+        assert generation_config(base, data) == file.read_bytes()
+    file.unlink()
+    assert json.loads(generation_config(base, data))["eos_token_id"] == [EOS, END_OF_TURN]
+
+
+def test_plain_text_keeps_the_stop_tokens(tmp_path):
+    recipe, base = chat_recipe(tmp_path, borrowed=False), tmp_path / "base"
+    recipe["data"]["domains"]["text"]["files"] = str(tmp_path / "text.txt")
+    data = open_data(load(recipe), "ada")
+    assert generation_config(Pretrained(str(base)), data) == (base / GENERATION).read_bytes()
