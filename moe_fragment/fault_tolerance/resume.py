@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from moe_fragment.callbacks.run_log import Journal
+from moe_fragment.callbacks.log_writer import Journal
 from moe_fragment.callbacks.trackers import Story, Trackers
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.checkpoint.checkpointer import Saver

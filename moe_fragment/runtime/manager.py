@@ -8,8 +8,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from moe_fragment.callbacks.recorder import Recorder
-from moe_fragment.callbacks.run_log import Journal
+from moe_fragment.callbacks.run_logger import Recorder
+from moe_fragment.callbacks.log_writer import Journal
 from moe_fragment.checkpoint.checkpointer import Saver
 from moe_fragment.checkpoint.format import CheckpointError
 from moe_fragment.checkpoint.progress import Position

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from moe_fragment.backends.deepspeed.builder import build_engine
 from moe_fragment.backends.deepspeed.materialize import AdaptedWeights
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
-from moe_fragment.callbacks.evaluation import evaluate, evaluation_batch_size
+from moe_fragment.train.evaluation import evaluate, evaluation_batch_size
 from moe_fragment.checkpoint.rng_state import seed_everything
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric, FleetError

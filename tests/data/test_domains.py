@@ -12,7 +12,7 @@ import torch
 from datasets import Dataset
 from transformers import MixtralConfig, Qwen3MoeConfig
 
-from moe_fragment.callbacks.evaluation import evaluation_batch_size
+from moe_fragment.train.evaluation import evaluation_batch_size
 from moe_fragment.data.batch import EXAMPLE_START, PADDING, TOKEN_BITS
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.data.preview import data_errors, preview, print_preview

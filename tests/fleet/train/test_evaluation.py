@@ -16,7 +16,7 @@ SEQUENCES = torch.randint(0, 60, (19, 13), generator=torch.Generator().manual_se
 
 def evaluate_on(rank: Rank, scenario: Scenario, drop: Drop | None) -> tuple[float, int, int]:
     """Case: (loss, tokens, rows counted as training traffic)."""
-    from moe_fragment.callbacks.evaluation import evaluate
+    from moe_fragment.train.evaluation import evaluate
 
     stepper = start(rank, scenario)
     reader = scenario.reader(rank.place)

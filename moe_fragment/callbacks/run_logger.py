@@ -8,7 +8,7 @@ import torch
 
 from moe_fragment.callbacks.integrity import Witness
 from moe_fragment.callbacks.metrics import measure
-from moe_fragment.callbacks.run_log import Journal
+from moe_fragment.callbacks.log_writer import Journal
 from moe_fragment.fabric import Fabric
 from moe_fragment.observe.layout import WEIGHTS_CHANGED
 from moe_fragment.optim.lr_schedule import learning_rate
