@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -22,7 +22,9 @@ import torch
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
-from moe_fragment.runtime.optimizer_step import Stepper
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.optimizer_step import Stepper
 
 _BUCKETS = 65521
 """Of pairs of tokens; a prime."""
@@ -100,10 +102,11 @@ class Witness:
         self._recomputed = math.nan
         self._shards.before_step, self._shards.after_publish = self._before_update, self._unseal
 
-    def read(self, batches: Callable[[], list[Batch]]) -> list[Batch]:
+    def read(self, batches: Callable[[], list[Any]]) -> list[Any]:
         """What `batches` gives, timed."""
         began_s = time.monotonic()
-        self._batches = read = batches()
+        read = batches()
+        self._batches = [batch for batch in read if isinstance(batch, Batch)]
         self._read_s += time.monotonic() - began_s
         return read
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from moe_fragment.callbacks.metrics import Measurements, remote_fraction
 from moe_fragment.callbacks.trackers import Trackers
@@ -19,9 +19,11 @@ from moe_fragment.observe.layout import (
     DamagedSchemaError,
     Schema,
 )
-from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync import SyncReport
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.optimizer_step import StepReport
 
 
 class Journal:
@@ -99,19 +101,11 @@ class Journal:
         if trackers is not None:
             self._trackers = trackers(lambda why: self.event("not_tracked", why, self._step))
 
-    def show_progress(self, steps: int, name: str, *, emulated: bool, notes: Sequence[str] = ()) -> None:
+    def show_progress(self, steps: int, name: str, *, emulated: bool) -> None:
         """Show from now on how far the run is, see `ProgressLine`, and what was noted before."""
         self._progress = ProgressLine(steps, name)
         if emulated:
             self._progress.note(f"{name}: links between clusters are emulated")
-        for note in notes:
-            self._progress.note(note)
-
-    def hide_progress(self) -> None:
-        """End that."""
-        if self._progress is not None:
-            self._progress.close()
-            self._progress = None
 
     def event(self, kind: str, message: str, step: int, **fields: Any) -> None:
         """Writes to the events, with `fields` for programs, and above the bar unless it is routine."""
@@ -186,7 +180,10 @@ class Journal:
             )
 
     def close(self) -> None:
-        """Leave the log complete."""
+        """Flush and close the log, the trackers and the progress line."""
+        if self._progress is not None:
+            self._progress.close()
+            self._progress = None
         if self._writer is not None:
             self._writer.close()
             self._writer = None

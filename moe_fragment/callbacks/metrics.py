@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import numpy.typing as npt
 import torch
@@ -14,8 +15,10 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.observe import CHANNELS
 from moe_fragment.observe.writer import WanBytes
 from moe_fragment.planning.cost_model.throughput import bubble_fraction
-from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.sync import SyncReport
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.optimizer_step import StepReport
 
 
 @dataclass(frozen=True)

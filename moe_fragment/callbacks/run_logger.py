@@ -1,67 +1,105 @@
-"""What a step or an evaluation measured, from where it was counted into the journal."""
+"""The built-in callback that writes the run log, shows progress and feeds the configured trackers."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch
 
+from moe_fragment.callbacks.base import Callback
 from moe_fragment.callbacks.integrity import Witness
-from moe_fragment.callbacks.metrics import measure
 from moe_fragment.callbacks.log_writer import Journal
-from moe_fragment.fabric import Fabric
+from moe_fragment.callbacks.metrics import measure
+from moe_fragment.callbacks.trackers import Story, Trackers
 from moe_fragment.observe.layout import WEIGHTS_CHANGED
-from moe_fragment.optim.lr_schedule import learning_rate
-from moe_fragment.runtime.optimizer_step import StepReport
-from moe_fragment.settings.recipe import Recipe
 from moe_fragment.sync import SyncReport
-from moe_fragment.train.train_module import Trained
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.manager import FleetManager
+    from moe_fragment.runtime.optimizer_step import Stepper
+    from moe_fragment.runtime.step import Step
 
 
-class Recorder:
-    """Drains the counters of one rank; every method is collective over its cluster.
+class RunLogger(Callback):
+    """Aggregates the counters of a cluster's ranks after each step and logs them on the cluster's first rank."""
 
-    Args:
-        recipe: the run.
-        fabric: counts bytes and seconds.
-        trained: counts routed tokens.
-        journal: where it goes.
-    """
+    def __init__(self, fleet: FleetManager, executor: Stepper) -> None:
+        self.fleet, self._executor = fleet, executor
+        self.integrity = Witness(executor, fleet.fabric)
+        self._writer = Journal(fleet.directory, fleet.rank.cluster, fleet.topology.names)
+        self._placement = placement = executor.engine.fragmented.placement
+        self._shape = {"layers": len(placement.layers), "experts": placement.num_experts}
 
-    def __init__(self, recipe: Recipe, fabric: Fabric, trained: Trained, journal: Journal) -> None:
-        self._recipe, self._fabric, self._trained, self._journal = recipe, fabric, trained, journal
-        self._clusters = recipe.fleet().names
-        self.witness = Witness(trained.stepper, fabric)
+    def check_start(self, resumed_step: int | None) -> None:
+        if self.fleet.rank.is_first:
+            self._writer.check([*self._config_files()], **self._shape)
 
-    def step(self, step: int, report: StepReport, syncs: Sequence[SyncReport]) -> float:
-        """A step that is done, counted from 1, and the syncs after it; returns the seconds that it was computed for."""
-        stepper = self._trained.stepper
-        measured = measure(
-            self._fabric,
-            stepper.statistics.drain(),
-            report,
-            syncs,
-            self._clusters,
-            stepper.sync.codec_loss(),
-            stages=self._recipe.stages_of(self._clusters[self._fabric.cluster]),
-            micro_batches=self._recipe.train.accumulation,
-            exchange_every=self._recipe.experts.exchange_every,
-            seen=self.witness.seen(),
+    def post_start(self, resumed_step: int | None) -> None:
+        fleet, config = self.fleet, self.fleet.config
+        if not fleet.rank.is_first:
+            return
+        self._writer.close()  # still open after a rollback
+        context = Story(config, fleet.rank.cluster, fleet.directory, resumed_step)
+        self._writer.open(
+            resumed_step,
+            self._config_files(),
+            trackers=lambda warn: Trackers(context, warn),
+            top_k=self._executor.statistics.chosen_LSK.shape[-1],
+            emulated=fleet.fabric.emulated,
+            **self._shape,
         )
-        rate = learning_rate(self._recipe.train, step - 1)
-        measured.scalars.update(self.witness.scalars(measured.seen, rate))
-        for change in self.witness.changes(measured.seen):
-            said = f"{change['weights']} of rank {change['rank']} changed by themselves in step {step}"
-            self._journal.event(WEIGHTS_CHANGED, f"{said}; its memory may be faulty", step, **change)
-        present = self._fabric.present
-        absent = [name for index, name in enumerate(self._clusters) if index not in present]
-        self._journal.step(step, report, measured, rate, absent)
-        return measured.scalars["compute_s"]
+        if fleet.rank.index == 0 and not config.train.is_trial:
+            self._writer.show_progress(config.train.steps, config.name, emulated=fleet.fabric.emulated)
 
-    def evaluation(self, step: int, loss: float, tokens: int) -> None:
-        """A held-out loss after `step`, and the bytes it took, which are not to be booked on the next step."""
-        # What a fragment under way sends meanwhile belongs to the trunk.
-        drained = self._fabric.meter.drain(without="trunk").values()
-        sent = sum(traffic.sent + traffic.sent_framing for traffic in drained)
-        sent = int(self._fabric.cluster_sum(torch.tensor([sent])))
-        self._journal.evaluation(step, loss, tokens, sent, **self.witness.recomputed())
+    def post_step(self, step: Step) -> None:
+        fleet, names, number = self.fleet, self.fleet.topology.names, step.index + 1
+        metrics = measure(
+            fleet.fabric,
+            self._executor.statistics.drain(),
+            step.report,
+            step.syncs,
+            names,
+            self._executor.sync.codec_loss(),
+            stages=fleet.rank.stages,
+            micro_batches=fleet.config.train.accumulation,
+            exchange_every=fleet.config.experts.exchange_every,
+            seen=self.integrity.seen(),
+        )
+        metrics.scalars.update(self.integrity.scalars(metrics.seen, step.learning_rate))
+        for change in self.integrity.changes(metrics.seen):
+            message = (
+                f"{change['weights']} of rank {change['rank']} changed outside the optimizer in step {number}; "
+                "the rank's memory may be faulty"
+            )
+            fleet.log_event(WEIGHTS_CHANGED, message, number, **change)
+        absent = [name for index, name in enumerate(names) if index not in fleet.fabric.present]
+        self._writer.step(number, step.report, metrics, step.learning_rate, absent)
+        step.metrics = metrics.scalars
+
+    def post_sync(self, reports: Sequence[SyncReport]) -> None:
+        self._writer.syncs(reports, self.fleet.progress.step)
+
+    def post_evaluation(self, loss: float, tokens: int) -> None:
+        fabric = self.fleet.fabric
+        # Evaluation traffic must not count towards the next step. An overlapped trunk sync still does.
+        drained = fabric.meter.drain(without="trunk").values()
+        sent_bytes = sum(traffic.sent + traffic.sent_framing for traffic in drained)
+        sent_bytes = int(fabric.cluster_sum(torch.tensor([sent_bytes])))
+        self._writer.evaluation(
+            self.fleet.progress.step, loss, tokens, sent_bytes, **self.integrity.recomputed()
+        )
+
+    def on_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
+        self._writer.event(kind, message, step, **fields)
+
+    def close(self) -> None:
+        self._writer.close()
+
+    def _config_files(self) -> dict[str, str]:
+        return {
+            "recipe.yaml": self.fleet.config.dump(),
+            "topology.yaml": self.fleet.config.dump_topology(),
+            "placement.json": json.dumps(self._placement.to_dict()) + "\n",
+        }

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from moe_fragment.checkpoint.compatibility import other_model
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
-from moe_fragment.train.resume_checks import other_model
 
 _REMEDY = "pass the directory or hub name of the original base model with --base"
 

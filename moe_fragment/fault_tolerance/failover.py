@@ -12,7 +12,7 @@ from pathlib import Path
 
 from moe_fragment.fabric import Fabric
 from moe_fragment.fault_tolerance.expert_backup import kept_copy
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
 
 _LOOK_S = 60.0
 """How long it takes for another look at whether there is a copy."""
@@ -22,7 +22,7 @@ class Adoption:
     """One rank's part in it.
 
     Args:
-        recipe: says after how long.
+        config: says after how long.
         fabric: knows who is lost.
         needed: indices of the clusters that hold something which nobody else has.
         directory: this cluster's run directory, where copies of others' experts may be.
@@ -31,14 +31,14 @@ class Adoption:
 
     def __init__(
         self,
-        recipe: Recipe,
+        config: FleetConfig,
         fabric: Fabric,
         needed: Sequence[int],
         directory: Path,
         *,
         needs_copy: bool = True,
     ) -> None:
-        self._after_s = recipe.fabric.adopt_after_s
+        self._after_s = config.fabric.adopt_after_s
         self._fabric, self._directory = fabric, directory
         self._needed, self._needs_copy = needed, needs_copy
         self._lost_at_s: dict[int, float] = {}

@@ -14,46 +14,38 @@ from moe_fragment.checkpoint.checkpointer import Saver
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Position
 from moe_fragment.checkpoint.retention import forget_later
+from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fault_tolerance.catch_up_allreduce import Arrivals
+from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
 from moe_fragment.fault_tolerance.live_state import Live
 from moe_fragment.fault_tolerance.resume import Beginning
 from moe_fragment.run_directory import checkpoint_path, saved_steps
-from moe_fragment.runtime.rank import Place
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.train_module import Trained
+from moe_fragment.settings.fleet import FleetConfig
 
 log = logging.getLogger(__name__)
 
 
 class Returning:
-    """One rank's part in it; every method is collective over the fleet unless it says otherwise.
-
-    Args:
-        recipe: the run.
-        place: of this rank.
-        fabric: to the other clusters.
-        trained: takes up what was saved.
-        saver: of the run directory.
-        beginning: of this life.
-    """
+    """One rank's part in it; every method is collective over the fleet unless it says otherwise."""
 
     def __init__(
         self,
-        recipe: Recipe,
-        place: Place,
+        config: FleetConfig,
         fabric: Fabric,
-        trained: Trained,
+        state: TrainState,
         saver: Saver,
         beginning: Beginning,
+        catch_up: Arrivals | ArrivalsApart | None,
     ) -> None:
-        self._recipe, self._place, self._fabric = recipe, place, fabric
-        self._trained, self._saver, self._beginning = trained, saver, beginning
-        self._stepper, self._directory = trained.stepper, saver.directory
+        self._config, self._fabric, self._name = config, fabric, fabric.names[fabric.cluster]
+        self._state, self._saver, self._beginning = state, saver, beginning
+        self._catch_up, self._directory = catch_up, saver.directory
         self.goes_back = ""
         """Why the fleet is to start again from the last checkpoint that all clusters have; the same on all of them."""
 
-    def join(self) -> tuple[Position, list[str]]:
+    def join(self) -> Position:
         """Come to a fleet that trains, with what it has to give and what this cluster has of its own.
 
         Raises:
@@ -64,17 +56,16 @@ class Returning:
         step, newcomers = self._fabric.join()
         if not self.take_in(step, newcomers, self._beginning.position, of_step):
             return self._heal_live(step, newcomers)
-        if self._recipe.sync.is_asynchronous:
+        if self._config.sync.is_asynchronous:
             self._begin_apart(self._beginning.position)
         said = f"takes part after step {step}, and gets the trunk on the way"
-        if self._trained.placement.is_needed(self._place.index) and self._beginning.trains_experts:
+        if self._state.placement.is_needed(self._fabric.cluster) and self._beginning.trains_experts:
             self._beginning.experts_step = of_step
             said += f"; its own experts are of step {of_step}"
         self._beginning.notes.append(("healed", said))
-        if self._place.is_first:
-            self._beginning.open_log(step)
+        self._beginning.listener.post_start(step)
         self._beginning.say_notes()
-        return self._beginning.position, [message for _, message in self._beginning.notes]
+        return self._beginning.position
 
     def take_in(
         self, step: int, newcomers: Sequence[int], position: Position, of_step: int | None = None
@@ -95,39 +86,39 @@ class Returning:
         """
         if not self._comes_live:
             return False
-        stepper, own, comes = self._stepper, self._place.index, self._place.index in newcomers
+        state, own, comes = self._state, self._fabric.cluster, self._fabric.cluster in newcomers
         said: Any = None
         if comes:
-            usable = of_step is not None and (of_step <= step or self._recipe.sync.is_asynchronous)
+            usable = of_step is not None and (of_step <= step or self._config.sync.is_asynchronous)
             said = [of_step, self._beginning.trains_experts] if usable else None
         elif own == next(cluster for cluster in self._fabric.reading if cluster not in newcomers):
             said = Live.of(
                 position,
-                stepper.shards,
-                stepper.engine.module,
-                stepper.sync,
+                state.shards,
+                state.model,
+                state.sync,
                 self._saver.common_step,
                 self._fabric.cluster_gather,
             ).to_json()
         heard: list[Any] = self._beginning.hear("comes", said, None)
         if not all(heard[cluster] for cluster in newcomers):
             return False
-        if not self._recipe.sync.is_asynchronous:
+        if not self._config.sync.is_asynchronous:
             ages = {cluster: step - heard[cluster][0] for cluster in newcomers if heard[cluster][1]}
-            self.goes_back = self._beginning.too_old(ages, self._recipe.fabric.stale_experts) or ""
+            self.goes_back = self._beginning.too_old(ages, self._config.fabric.stale_experts) or ""
         donor, found = next((cluster, live) for cluster, live in enumerate(heard) if isinstance(live, dict))
         live = Live(**found)
         if comes:
-            live.fill(stepper.engine.module)
-            batches = self._recipe.batches(self._recipe.fleet())
+            live.fill(state.model)
+            batches = self._config.batches(self._config.fleet())
             theirs = Position(step, live.consumed, live.consumed_by)
-            read = theirs.read_by(self._place.cluster, share=batches[own], own_share=batches[donor])
+            read = theirs.read_by(self._name, share=batches[own], own_share=batches[donor])
             position.step, position.consumed, position.consumed_by = step, read, {**live.consumed_by}
             position.merged_by = {**live.merged_by}
             position.paces, position.prices, position.debts = {**live.paces}, {**live.prices}, {**live.debts}
             self._saver.common_step = live.common_step  # or it would be the first to go here
-        if self._stepper.arrivals is not None:
-            self._stepper.arrivals.expect(newcomers, live)
+        if self._catch_up is not None:
+            self._catch_up.expect(newcomers, live)
         return True
 
     def welcome(self, step: int, newcomers: Sequence[int], *, gives: bool = True) -> None:
@@ -156,13 +147,13 @@ class Returning:
             try:
                 self._saver.lock()
                 checkpoint = Checkpoint(checkpoint_path(self._directory, step))
-                checkpoint.verify(self._place.rank, self._place.sizes[self._place.index])
+                checkpoint.verify(self._fabric.local_rank, self._fabric.local_ranks)
                 self._beginning.load(checkpoint, owes=False)
             except (ConfigError, FleetError) as error:  # if none can be used, whoever heals says why
                 log.warning("%s", error)
                 self._beginning.notes, took = notes, False
             if self._fabric.cluster_min(int(took)):
-                self._stepper.shards.publish_masters()
+                self._state.shards.publish_masters()
                 return step
         return None
 
@@ -171,31 +162,31 @@ class Returning:
         """Whether others can train on while one that comes back gets the trunk. Asynchronous clusters share the newest
         copies whenever they have met.
         """
-        return self._stepper.arrivals is not None or self._recipe.sync.is_asynchronous
+        return self._catch_up is not None or self._config.sync.is_asynchronous
 
     def _begin_apart(self, position: Position) -> None:
         """Go on from the newest copies that asynchronous clusters have, which are at steps of their own."""
-        sync = self._stepper.sync
+        sync = self._state.sync
         assert sync.asynchronous is not None
         sync.asynchronous.forget()
         sync.begin(position.step)
         read = sync.read_by()
         assert read is not None
-        position.consumed = position.consumed_by[self._place.cluster] = read[self._place.index]
+        position.consumed = position.consumed_by[self._name] = read[self._fabric.cluster]
         if (
             self._fabric.share(max(saved_steps(self._directory))) > position.step
         ):  # it was ahead of the others
             self._saver.save(position, scheduled=False)
-            if self._place.is_first:
+            if self._fabric.local_rank == 0:
                 forget_later(self._directory, position.step)
 
-    def _heal_live(self, step: int, newcomers: Sequence[int]) -> tuple[Position, list[str]]:
+    def _heal_live(self, step: int, newcomers: Sequence[int]) -> Position:
         """Take up what the others give; they wait."""
-        asynchronous = self._recipe.sync.is_asynchronous  # then it may have been ahead of the others
+        asynchronous = self._config.sync.is_asynchronous  # then it may have been ahead of the others
         self._beginning.heal(step, newcomers, self._beginning.earlier(None if asynchronous else step))
-        if asynchronous and self._place.is_first:
+        if asynchronous and self._fabric.local_rank == 0:
             forget_later(self._directory, step)
-        position, notes = self._beginning.go_on_from(step)
-        if (read := self._stepper.sync.read_by()) is not None:
-            position.consumed = position.consumed_by[self._place.cluster] = read[self._place.index]
-        return position, notes
+        position = self._beginning.go_on_from(step)
+        if (read := self._state.sync.read_by()) is not None:
+            position.consumed = position.consumed_by[self._name] = read[self._fabric.cluster]
+        return position

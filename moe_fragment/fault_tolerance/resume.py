@@ -8,12 +8,11 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Protocol, TypeVar
 
-from moe_fragment.callbacks.log_writer import Journal
-from moe_fragment.callbacks.trackers import Story, Trackers
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.checkpoint.checkpointer import Saver
+from moe_fragment.checkpoint.compatibility import check_fits
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     CheckpointError,
@@ -23,18 +22,16 @@ from moe_fragment.checkpoint.format import (
 from moe_fragment.checkpoint.progress import Position
 from moe_fragment.checkpoint.retention import put_back
 from moe_fragment.checkpoint.snapshot import restore_rank, sync_reader
-from moe_fragment.data.mixture import ClusterData
+from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fault_tolerance.checkpoint_selection import Absent, newest_whole
+from moe_fragment.fault_tolerance.expert_backup import kept_copy
 from moe_fragment.fault_tolerance.peer_restore import Healing
 from moe_fragment.fault_tolerance.start_agreement import CheckpointTransaction, try_on_cluster, vote
 from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, replaced_path, saved_steps
-from moe_fragment.runtime.rank import Place
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.epochs import check_resumable
-from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.resume_checks import Absent, check_fits, newest_whole, rate_changed
-from moe_fragment.train.train_module import Trained
+from moe_fragment.settings.fleet import FleetConfig
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -42,42 +39,43 @@ _STALE_STEPS = 200
 """What MoEGambit, which restores lost experts from checkpoints too, refuses to exceed."""
 
 
-class Beginning:
-    """The beginning of one life, done once; every method is collective over the fleet unless it says otherwise.
+class StartListener(Protocol):
+    """Validates and logs a start, on every rank. `resumed_step` is None for a new run."""
 
-    Args:
-        recipe: the run.
-        place: of this rank.
-        data: what is read.
-        fabric: to the other clusters.
-        trained: takes up what was saved.
-        saver: of the run directory.
-        journal: opened here.
-    """
+    def check_start(self, resumed_step: int | None) -> None:
+        """Raise to refuse the start on all clusters."""
+
+    def post_start(self, resumed_step: int | None) -> None:
+        """Open the run log, after all clusters have accepted the start."""
+
+    def log_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
+        """Add an entry to the event log."""
+
+
+class Beginning:
+    """The beginning of one life, done once; every method is collective over the fleet unless it says otherwise."""
 
     def __init__(
         self,
-        recipe: Recipe,
-        place: Place,
-        data: ClusterData,
+        config: FleetConfig,
         fabric: Fabric,
-        trained: Trained,
+        state: TrainState,
         saver: Saver,
-        journal: Journal,
+        listener: StartListener,
     ) -> None:
-        self._recipe, self._place, self._data, self._fabric = recipe, place, data, fabric
-        self._trained, self._saver, self._journal = trained, saver, journal
-        self._stepper, self._directory = trained.stepper, saver.directory
-        self._clusters = recipe.fleet().names
+        self._config, self._fabric, self._name = config, fabric, fabric.names[fabric.cluster]
+        self._state, self._saver, self._directory = state, saver, saver.directory
+        self.listener = listener
+        self._clusters = config.fleet().names
         self.position = Position()
-        self.notes = [*trained.notes]
+        self.notes: list[tuple[str, str]] = []
         """Events before there is a log to write them into: kind and message."""
         self.experts_step: int | None = None
         """See `Healing`."""
         self._checkpoint: Checkpoint | None = None
         """The last one that was looked at and is whole: what was read once is not read again."""
 
-    def begin(self) -> tuple[Position, list[str]]:
+    def begin(self) -> Position:
         """Open the log, and continue from a checkpoint if there is any.
 
         Returns:
@@ -97,15 +95,15 @@ class Beginning:
         }
         saved = self._usable(saved, absent)
         shares = any(saved) and bool(set.intersection(*map(set, filter(None, saved))))
-        if self._recipe.sync.is_asynchronous and self._recipe.train.checkpoints_by_time:
+        if self._config.sync.is_asynchronous and self._config.train.checkpoints_by_time:
             shares = False  # each cluster follows its own timer, so a common step may be arbitrarily old
-        if not self._stepper.meets and not shares:
+        if not self._state.lockstep and not shares:
             # Stopped each at a step of its own, before any that all were to save: the one that is furthest goes on, and
             # the others come back to it like lost ones.
             absent = {own: {at for at, steps in enumerate(saved) if own not in steps} for own in absent}
-        step, without, damages = newest_whole(self._recipe.name, self._clusters, saved, self._damages, absent)
+        step, without, damages = newest_whole(self._config.name, self._clusters, saved, self._damages, absent)
         if shares and step is not None and (age := self._stalest(step, without, absent, saved)) is not None:
-            common, lacking, more = newest_whole(self._recipe.name, self._clusters, saved, self._damages)
+            common, lacking, more = newest_whole(self._config.name, self._clusters, saved, self._damages)
             if common is not None and common != step:
                 said = f"goes back from step {step} to {common}, which all clusters have, because {age}"
                 self.notes.append(("went_back", said))
@@ -119,12 +117,12 @@ class Beginning:
         assert step is not None
         receivers = [*without, *moved]
         rebuild = CheckpointTransaction(
-            self._fabric, self._directory, step, receives=self._place.index in receivers
+            self._fabric, self._directory, step, receives=self._fabric.cluster in receivers
         )
         earlier = None
-        if self._place.index in moved:
+        if self._fabric.cluster in moved:
             earlier = checkpoint_path(self._directory, step)
-        elif self._place.index in without and self._place.index in absent[step]:
+        elif self._fabric.cluster in without and self._fabric.cluster in absent[step]:
             earlier = self.earlier(step)
         try:
             self.heal(step, receivers, earlier)
@@ -136,15 +134,15 @@ class Beginning:
     @property
     def trains_experts(self) -> bool:
         """Whether this cluster holds trainable expert parameters. Frozen experts cannot become stale."""
-        return bool(self._stepper.shards.sizes(experts=True))
+        return bool(self._state.shards.sizes(experts=True))
 
     def loading(self) -> contextlib.AbstractContextManager[None]:
         """Keep the other clusters waiting while this one reads a checkpoint. Not collective."""
-        return self._fabric.busy(self._recipe.fabric.load_timeout_s, loading=True)
+        return self._fabric.busy(self._config.fabric.load_timeout_s, loading=True)
 
     def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:
         """The steps to choose from, of those that each cluster has saved."""
-        if not self._recipe.sync.is_asynchronous:
+        if not self._config.sync.is_asynchronous:
             return saved
         # What a lost cluster had saved before others came as far without it is not what they went on from.
         return [[step for step in steps if at not in absent.get(step, ())] for at, steps in enumerate(saved)]
@@ -153,7 +151,7 @@ class Beginning:
         self, step: int, without: Sequence[int], absent: Absent, saved: Sequence[Sequence[int]]
     ) -> str | None:
         """A sentence about a cluster whose own experts are too old to go on with at a step; None without one."""
-        bound = self._recipe.fabric.stale_experts
+        bound = self._config.fabric.stale_experts
         trains = self.hear("trainable experts", self.trains_experts, False) if without else []
         ages = {
             cluster: step - max((own for own in saved[cluster] if own <= step), default=0)
@@ -165,7 +163,7 @@ class Beginning:
     def too_old(self, ages: Mapping[int, int], bound: int | None) -> str | None:
         """A sentence about one of these clusters whose own experts are more steps old than allowed."""
         for cluster, age in ages.items():
-            if bound is not None and age > bound and self._trained.placement.is_needed(cluster):
+            if bound is not None and age > bound and self._state.placement.is_needed(cluster):
                 return (
                     f"the experts that cluster {self._clusters[cluster]} alone has are {age} steps older "
                     f"(fabric.stale_experts: {bound})"
@@ -182,9 +180,7 @@ class Beginning:
             steps = [self.position.step]
         return checkpoint_path(self._directory, max(steps))
 
-    def go_on_from(
-        self, step: int | None, rebuild: CheckpointTransaction | None = None
-    ) -> tuple[Position, list[str]]:
+    def go_on_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Position:
         """Load a step. The log is opened, and `rebuild` committed, only after every cluster has accepted the start."""
         with self.loading():
             error = try_on_cluster(self._fabric, self._take_up, step)
@@ -192,7 +188,7 @@ class Beginning:
             if rebuild is not None:
                 rebuild.roll_back()
             raise refusal
-        error = try_on_cluster(self._fabric, lambda: self.open_log(step) if self._place.is_first else None)
+        error = try_on_cluster(self._fabric, self.listener.post_start, step)
         if refusal := vote(self._fabric, "log status", error, {}):
             raise refusal
         if rebuild is not None:
@@ -200,9 +196,9 @@ class Beginning:
         self._saver.common_step = step
         self.say_notes()
         if step is not None:
-            self._stepper.shards.publish_masters()
-        self._stepper.sync.begin(self.position.step)
-        return self.position, [message for _, message in self.notes]
+            self._state.shards.publish_masters()
+        self._state.sync.begin(self.position.step)
+        return self.position
 
     def say_notes(self) -> None:
         for kind, message in self.notes:
@@ -211,7 +207,7 @@ class Beginning:
                 if kind == "healed" and self.experts_step is not None
                 else {}
             )
-            self._journal.event(kind, message, self.position.step, **old)
+            self.listener.log_event(kind, message, self.position.step, **old)
 
     def confirm_rejoin(self) -> None:
         """Take part in the votes of clusters that call `go_on_from` to rejoin.
@@ -224,9 +220,9 @@ class Beginning:
 
     def _compare(self, error: Exception | None, *, fresh: bool = False) -> Exception | None:
         """Return the reason to refuse the start: an error on any cluster, or weights that differ."""
-        agreement = self._stepper.sync.agreement()
-        if (fresh or self._recipe.sync.is_gradient) and self._trained.cut is None:
-            agreement["trunk"] = trunk_checksum(self._stepper.shards, self._fabric)
+        agreement = self._state.sync.agreement()
+        if (fresh or self._config.sync.is_gradient) and not self._state.info.pipeline_layers:
+            agreement["trunk"] = trunk_checksum(self._state.shards, self._fabric)
         return vote(self._fabric, "begin", error, agreement)
 
     def _damages(self, step: int) -> list[str | None]:
@@ -237,7 +233,7 @@ class Beginning:
             try:
                 self._checkpoint = Checkpoint(checkpoint_path(self._directory, step))
                 with self.loading():
-                    self._checkpoint.verify(self._place.rank, self._place.sizes[self._place.index])
+                    self._checkpoint.verify(self._fabric.local_rank, self._fabric.local_ranks)
             except DamagedError as error:
                 found = error.damage
             except CheckpointError:
@@ -259,7 +255,7 @@ class Beginning:
         checkpoint already, and their old one aside. They take that up again, so that all have what belongs together.
         """
         own: list[str] = []
-        if self._place.is_first and step in saved_steps(self._directory):
+        if self._fabric.local_rank == 0 and step in saved_steps(self._directory):
             with contextlib.suppress(CheckpointError):  # which whoever takes it up will say
                 own.append(_placement_of(checkpoint_path(self._directory, step)))
                 own.append(_placement_of(replaced_path(self._directory, step)))
@@ -269,7 +265,7 @@ class Beginning:
             together = min(common)
             self._fabric.everyone(self._put_back, step, own, together)
             heard = [[together] if found else [] for found in heard]
-        wanted = _digest(self._trained.placement, self._trained.chain)
+        wanted = _digest(self._state.placement, self._state.info.pipeline_layers)
         return [cluster for cluster, found in enumerate(heard) if found and found[0] != wanted]
 
     def _put_back(self, step: int, own: Sequence[str], together: str) -> None:
@@ -288,8 +284,8 @@ class Beginning:
         Raises:
             FleetError: they cannot have it.
         """
-        batches = self._recipe.batches(self._recipe.fleet())
-        first = self._place.is_first
+        batches = self._config.batches(self._config.fleet())
+        first = self._fabric.local_rank == 0
         healing = Healing(
             self._fabric,
             self._directory,
@@ -299,17 +295,17 @@ class Beginning:
             first=first,
             earlier=earlier,
             gives=gives,
-            timeout_s=self._recipe.fabric.load_timeout_s,
+            timeout_s=self._config.fabric.load_timeout_s,
         )
         own: dict[str, object] = {
-            "cluster": self._place.cluster,
-            "data": self._data.fingerprint,
-            "placement": self._trained.placement,
-            "chain": self._trained.chain,
+            "cluster": self._name,
+            "data": self._state.data_fingerprint,
+            "placement": self._state.placement,
+            "chain": self._state.info.pipeline_layers,
         }
-        if self._trained.chain:
-            own["absent"] = [name for name in self._clusters if name not in self._trained.chain]
-        sizes = self._stepper.shards.canonical_sizes
+        if self._state.info.pipeline_layers:
+            own["absent"] = [name for name in self._clusters if name not in self._state.info.pipeline_layers]
+        sizes = self._state.shards.canonical_sizes
         note = healing.run(list(sizes), own, self._saver.lock, self._check_fits)
         if note:
             self.notes.append(("healed", note))
@@ -319,24 +315,16 @@ class Beginning:
     def _take_up(self, step: int | None) -> None:
         """What may fail on one rank alone."""
         self._saver.lock()
-        train = self._recipe.train
-        if step and train.epochs and not self._fabric.comes_late:
-            check_resumable(self._recipe, self._directory, step)
+        train = self._config.train
         if step is not None:
             path, seen = checkpoint_path(self._directory, step), self._checkpoint
             self.load(seen if seen is not None and seen.path == path else Checkpoint(path))
             self._checkpoint = None
+        self.listener.check_start(step)
         if step is not None and step > train.steps:
             raise ConfigError(
-                f"train.steps: expected at least {step}, where run {self._recipe.name} is already, got "
+                f"train.steps: expected at least {step}, where run {self._config.name} is already, got "
                 f"{train.steps}; raise it, or choose another name"
-            )
-        if self._place.is_first:
-            if step and self._place.index == 0 and (said := rate_changed(self._directory, train, step)):
-                self.notes.append(("learning_rate", said))
-            placement = self._trained.placement
-            self._journal.check(
-                [*self._log_files()], layers=len(placement.layers), experts=placement.num_experts
             )
 
     def load(self, checkpoint: Checkpoint, *, owes: bool = True) -> None:
@@ -345,17 +333,17 @@ class Beginning:
         """
         manifest = checkpoint.manifest
         self._check_fits(checkpoint)
-        if manifest.data != self._data.fingerprint:
+        if manifest.data != self._state.data_fingerprint:
             message = f"the data changed since step {manifest.step}; its position {manifest.consumed} is kept"
             self.notes.append(("data_changed", message))
-        stepper = self._stepper
-        if manifest.optimizer != stepper.shards.optimizer:
-            there, here = manifest.optimizer, stepper.shards.optimizer
+        state = self._state
+        if manifest.optimizer != state.shards.optimizer:
+            there, here = manifest.optimizer, state.shards.optimizer
             message = f"train.optimizer was {there} and is {here}, whose moments begin anew"
             self.notes.append(("optimizer_changed", message))
-        restore_rank(checkpoint, stepper.shards, stepper.engine.module, self._place.rank)
+        restore_rank(checkpoint, state.shards, state.model, self._fabric.local_rank)
         try:
-            stepper.sync.restore(sync_reader(checkpoint, owes=owes), manifest.sync, checkpoint.holds)
+            state.sync.restore(sync_reader(checkpoint, owes=owes), manifest.sync, checkpoint.holds)
         except CheckpointError:
             raise
         except ValueError as error:
@@ -372,30 +360,37 @@ class Beginning:
         )
 
     def _check_fits(self, checkpoint: Checkpoint, *, placed: bool = True) -> None:
-        trained = self._trained
-        sizes = self._stepper.shards.canonical_sizes
+        trained = self._state
+        sizes = self._state.shards.canonical_sizes
         placement = trained.placement if placed else None
-        check_fits(checkpoint, self._place.cluster, placement, sizes, trained.configuration)
+        check_fits(checkpoint, self._name, placement, sizes, trained.info.config)
 
-    def _log_files(self) -> dict[str, str]:
-        return {
-            "recipe.yaml": self._recipe.dump(),
-            "topology.yaml": self._recipe.dump_topology(),
-            "placement.json": json.dumps(self._trained.placement.to_dict()) + "\n",
-        }
 
-    def open_log(self, resumed: int | None) -> None:
-        placement = self._trained.placement
-        story = Story(self._recipe, self._place.cluster, self._directory, resumed)
-        self._journal.open(
-            resumed,
-            self._log_files(),
-            trackers=lambda complain: Trackers(story, complain),
-            layers=len(placement.layers),
-            experts=placement.num_experts,
-            top_k=self._stepper.statistics.chosen_LSK.shape[-1],
-            emulated=self._fabric.emulated,
-        )
+class ChainBeginning(Beginning):
+    """All layers are to be of one step; see `Beginning`."""
+
+    def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:
+        newest = max(step for steps in (*saved, [0]) for step in steps)
+        if not newest:
+            return [[] for _ in saved]  # what a run begins with, which some may not have saved
+        lacking = [at for at, steps in enumerate(saved) if not steps and at not in absent[newest]]
+        if not lacking:
+            return saved
+        own = {}
+        for cluster in lacking if self._fabric.local_rank == 0 else ():
+            name = self._clusters[cluster]
+            if (
+                copy := kept_copy(self._directory, name, gone=cluster not in self._fabric.present)
+            ) is not None:
+                own[name] = copy.manifest.step
+        heard: list[dict[str, int]] = self.hear("copies", own, {})
+        copied = min(max(kept.get(self._clusters[at], -1) for kept in heard) for at in lacking)
+        if all(copied in steps for steps in saved if steps):
+            return [[step for step in steps if step <= copied] for steps in saved]
+        return saved  # those layers are older than the others, which is said
+
+    def _stalest(self, *_: object) -> None:
+        """A cluster that was absent gets its layers from those who have trained them."""
 
 
 def _placement_of(checkpoint: Path) -> str:

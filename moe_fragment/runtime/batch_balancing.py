@@ -16,7 +16,7 @@ from collections.abc import Collection
 from moe_fragment.checkpoint.progress import Position
 from moe_fragment.fabric import Fabric
 from moe_fragment.runtime.rank import Place
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Topology
 
 _STEPS = 4
@@ -32,7 +32,7 @@ class Pacing:
     """Shares of one rank's fleet; everything is the same on all ranks.
 
     Args:
-        recipe: the run.
+        config: the run.
         topology: its fleet.
         place: of this rank.
         fabric: carries what clusters say of their pace.
@@ -40,16 +40,16 @@ class Pacing:
     """
 
     def __init__(
-        self, recipe: Recipe, topology: Topology, place: Place, fabric: Fabric, position: Position
+        self, config: FleetConfig, topology: Topology, place: Place, fabric: Fabric, position: Position
     ) -> None:
-        self._recipe, self._topology, self._place = recipe, topology, place
+        self._config, self._topology, self._place = config, topology, place
         self._fabric, self._position = fabric, position
         self._measured: deque[float] = deque(maxlen=_SURE)
-        self._follows = recipe.train.shares == "auto"
+        self._follows = config.train.shares == "auto"
 
     def shares(self, reading: Collection[int] | None) -> tuple[int, ...]:
         """Sequences that each cluster reads in a step; `reading` as of `Recipe.batches`."""
-        usual = self._recipe.batches(self._topology, reading)
+        usual = self._config.batches(self._topology, reading)
         paces = self._position.paces
         among = [cluster for cluster in range(len(usual)) if reading is None or cluster in reading]
         if (

@@ -1,497 +1,333 @@
-"""Training of one rank, from joining the fleet over its first step and its last to leaving."""
+"""`FleetManager`: expert placement, synchronization and fault tolerance for a user's own training loop."""
 
 from __future__ import annotations
 
-import logging
-import math
-import time
-from collections.abc import Sequence
+import atexit
+import importlib.metadata
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict
+from typing import Any
 
-from moe_fragment.callbacks.run_logger import Recorder
-from moe_fragment.callbacks.log_writer import Journal
-from moe_fragment.checkpoint.checkpointer import Saver
-from moe_fragment.checkpoint.format import CheckpointError
+from torch.utils.data import DataLoader
+
+from moe_fragment.backends import wrap
+from moe_fragment.backends.base import Backend
+from moe_fragment.callbacks.base import Callback
 from moe_fragment.checkpoint.progress import Position
-from moe_fragment.checkpoint.rng_state import random_state, restore_random_state
-from moe_fragment.checkpoint.schedule import CheckpointSchedule
-from moe_fragment.fabric import FAILED, OK, Fabric, FleetError, connect
-from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
+from moe_fragment.checkpoint.train_state import ModelInfo
+from moe_fragment.data.batch import Batch
+from moe_fragment.data.loader import SeekableLoader
+from moe_fragment.fabric import Fabric, connect
 from moe_fragment.fault_tolerance.expert_backup import Copies
-from moe_fragment.fault_tolerance.failover import Adoption
-from moe_fragment.fault_tolerance.rejoin import Returning
-from moe_fragment.fault_tolerance.resume import Beginning
-from moe_fragment.fault_tolerance.watchdog import Peer, PeerWatch
-from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
+from moe_fragment.fault_tolerance.watchdog import Peer
 from moe_fragment.launch.startup_phases import tell
-from moe_fragment.models.loss import Batch
-from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
-from moe_fragment.optim.lr_schedule import learning_rate
+from moe_fragment.models.fragment import fragment
+from moe_fragment.models.placement import place_model
 from moe_fragment.run_directory import (
     adopted_by,
     ask_again,
-    asked_again,
     check_cluster_list,
-    checkpoint_path,
-    saved_steps,
-    write_adopted,
-    write_profile,
+    make_directory,
+    write_total_steps,
 )
-from moe_fragment.runtime.batch_balancing import Pacing
-from moe_fragment.runtime.optimizer_step import StepReport
-from moe_fragment.runtime.process_group import World
+from moe_fragment.runtime.loop import TrainLoop
+from moe_fragment.runtime.process_group import World, init_world, launcher_settings
 from moe_fragment.runtime.rank import Place
-from moe_fragment.runtime.traffic_budget import Budget
-from moe_fragment.settings.recipe import Recipe
-from moe_fragment.sync import SyncReport
-from moe_fragment.sync.health import MergeFailures, slow_sync_warning
-from moe_fragment.train.base_agreement import agree_on_base
-from moe_fragment.train.data_agreement import agree_on_data, open_data, record_data
-from moe_fragment.train.fingerprint import joining_facts
-from moe_fragment.train.model_builder import check_model
-from moe_fragment.train.preflight.profiling import profile
-from moe_fragment.train.train_module import Trained
+from moe_fragment.runtime.setup import agree_on_schedule, build_executor, build_state, describe_model
+from moe_fragment.runtime.step import BatchSource, Step
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+from moe_fragment.settings.fleet import FleetConfig
 
-log = logging.getLogger(__name__)
+_PACKAGES = ("moe_fragment", "torch", "transformers", "deepspeed")
 
 
-class ClusterRun:
-    """One rank's part of a run; every method is collective over the fleet unless it says otherwise.
+class FleetManager:
+    """Connects one rank to the fleet and runs its optimizer steps, checkpoints and recovery.
 
-    It joins the fleet and takes up what was saved when it is made.
+    Call every method on all ranks of all clusters, in the same order, unless noted.
+
+    Example:
+        ```python
+        fleet = FleetManager.from_env()
+        model = fleet.fragment(model)
+        optimizer = torch.optim.AdamW(model.parameters())
+        fleet.prepare(model, optimizer, data=loader, steps=1000, max_grad_norm=1.0)
+        for step in fleet.steps():
+            with step:
+                for batch in step.batches():
+                    step.backward(model(**batch).loss, tokens=(batch["labels"][:, 1:] != -100).sum())
+        fleet.close()
+        ```
 
     Args:
-        recipe: the run.
-        world: this rank's place; the default group exists already.
-        watch: told who the other ranks are.
+        config: the topology and the placement, sync, checkpoint and time-out settings.
+        world: the result of `init_world`.
+        facts: further JSON values, by name, that a cluster must share with its peers in order to join.
+
+    Attributes:
+        rank: this process's cluster, and its rank within the cluster.
+        device: the device that this rank computes on.
+        directory: this cluster's directory for checkpoints and the run log.
+        fabric: the communication layer between clusters.
+        callbacks: the built-in run logger, followed by the callbacks passed to `prepare`.
+
+    Raises:
+        FleetError: too few clusters joined in time, or their settings or package versions differ.
     """
 
-    def __init__(self, recipe: Recipe, world: World, watch: PeerWatch) -> None:
-        topology = recipe.fleet()
-        index = topology.index(world.cluster)
-        place = Place(world.cluster, index, world.local_rank, topology.sizes, recipe.stages_of(world.cluster))
-        self._place, self._topology = place, topology
-        check_cluster_list(recipe.run_directory, topology.names)
-        check_model(recipe, topology)
-        tell("reading the text")
-        self.data = open_data(recipe, world.cluster)
+    def __init__(self, config: FleetConfig, world: World, *, facts: Mapping[str, Any] | None = None) -> None:
+        self.world, self.device, self.topology = world, world.device, config.fleet()
+        name, names = world.cluster, self.topology.names
+        self.rank = Place(
+            name, names.index(name), world.local_rank, self.topology.sizes, config.stages_of(name)
+        )
+        self.directory = config.run_directory / name
+        self.callbacks: list[Callback] = []
+        self._early_events: list[tuple[str, str, dict[str, Any]]] | None = []
+        self._prepared: TrainLoop | None = None
+        self._loading, self._cleanup = ExitStack(), ExitStack()
+        check_cluster_list(config.run_directory, names)
+        rates = config.copy_rates(name)
+        self._backup = Copies(self.directory, names, rates) if rates and self.rank.is_first else None
+        config = config.adopting({*config.placement.adopted, *adopted_by(self.directory)})
+        self.fabric = self._connect(config, facts or {})
+        self.config = config.adopting(self.fabric.adopted)
+        self._cleanup.callback(self.fabric.close)
+        if self._backup is not None:
+            self._cleanup.callback(self._backup.close)
+        tell("building the model")
+
+    @classmethod
+    def from_env(cls) -> FleetManager:
+        """Join the fleet from a script that `moe-fragment launch --script` or `join --script` has started.
+
+        This selects the rank's device and initializes the default process group, which spans one cluster. The other
+        clusters then wait up to `fabric.load_timeout` for this one to call `prepare`.
+        """
+        config, cluster, coordinator = launcher_settings()
+        fleet = cls(config, init_world(config, cluster=cluster, coordinator=coordinator))
+        fleet._loading.enter_context(fleet.fabric.busy(config.fabric.load_timeout_s, loading=True))
+        atexit.register(fleet.close)
+        return fleet
+
+    def _connect(self, config: FleetConfig, facts: Mapping[str, Any]) -> Fabric:
+        world, watchdog = self.world, self.world.watchdog
+        # Builds for other devices, such as torch's `+cpu`, count as the same version.
+        versions = {
+            f"version of {name}": importlib.metadata.version(name).partition("+")[0] for name in _PACKAGES
+        }
         tell("meeting the other clusters")
-        rates = recipe.copy_rates(world.cluster)
-        directory = recipe.run_directory / world.cluster
-        recipe = recipe.adopting({*recipe.placement.adopted, *adopted_by(directory)})
-        self._copies = Copies(directory, topology.names, rates) if rates and place.is_first else None
-        self._fabric: Fabric = connect(
-            topology,
-            recipe.fabric.model_copy(update={"min_clusters": recipe.least_clusters}),
+        fabric = connect(
+            self.topology,
+            config.fabric.model_copy(update={"min_clusters": config.least_clusters}),
             cluster=world.cluster,
             coordinator=world.coordinator,
-            facts=joining_facts(recipe, self.data.facts),
-            adopted=recipe.placement.adopted,
-            side=not recipe.sync.only_mixes,
-            copies=self._copies.meet if self._copies is not None else None,
-            stages=recipe.stages if recipe.chain is None else 1,  # a chain's rails belong to no stage
+            facts={**config.facts(), **versions, **facts},
+            adopted=config.placement.adopted,
+            side=not config.sync.only_mixes,
+            copies=self._backup.meet if self._backup is not None else None,
+            stages=self.rank.stages
+            if config.chain is None
+            else 1,  # across clusters, rails belong to no stage
             address=world.address,
         )
-        recipe, self.data = agree_on_data(recipe, self.data, self._fabric)
-        self._recipe = recipe = recipe.adopting(self._fabric.adopted)
-        self._fabric.pace = 0.0 if recipe.train.shares == "auto" else None
-        self._watch = watch
-        watch.end_if_stuck(lambda: self._fabric.is_given_up, recipe.fabric.quorum_timeout_s)
-        own = self._fabric.cluster_gather(asdict(watch.this))
-        # One launcher ends all clusters with a rank that dies, several end their own.
-        everybody = [own] if world.store is None else self._fabric.gather("peers", own)
-        watch.peers = [Peer(**peer) for cluster in everybody for peer in cluster]
-        tell("building the model")
-        base = agree_on_base(recipe, self._fabric)
-        with self._fabric.busy(recipe.fabric.load_timeout_s, loading=True):
-            self.trained = Trained(recipe, place, self.data, self._fabric, base)
-        if recipe.fabric.emulate or not topology.is_local:
-            replicas = [(each.among, sum(each.sizes.values())) for each in self.trained.stepper.sync.domains]
-            if warning := slow_sync_warning(recipe.sync, topology, replicas):
-                self.trained.notes.append(("slow_sync", warning))
-        keep = recipe.train.keep_checkpoints
-        self.saver = Saver(directory, place, self.data, self._fabric, self.trained, keep=keep)
-        self._journal = Journal(directory, world.cluster, topology.names)
-        self._recorder = Recorder(recipe, self._fabric, self.trained, self._journal)
-        self._skipped = 0
-        """Steps in a row that were given up."""
-        self._clusters = topology.names
-        self._present = self._fabric.everybody
-        try:
-            self.position, self._notes = self._begin()
-        except BaseException:
-            self.saver.close()
-            raise
-        self._checkpoints = CheckpointSchedule(recipe.train, self._fabric)
-        self._merge_failures = MergeFailures(recipe.fabric.max_retries)
-        self._pacing = Pacing(recipe, topology, place, self._fabric, self.position)
-        if recipe.experts.is_limited and len(topology.names) > 1:
-            fragmented = self.trained.stepper.engine.fragmented
-            self.trained.stepper.budget = Budget(
-                recipe.experts, topology, self._fabric, fragmented, self.position
-            )
-        self._notice = Notice(directory)
-        if place.is_first:
-            self._notice.begin()
-            record_data(recipe, self.data)
-            asked_again(directory)  # by an earlier life
-            self._fabric.is_sent_away = lambda: self._notice.read() != STAY
-        needs_copy = recipe.chain is not None or not self.trained.has_frozen_experts
-        self._adoption = Adoption(recipe, self._fabric, self.trained.needed, directory, needs_copy=needs_copy)
-        if self._copies is not None and self.position.step:
-            self._copies.saved(checkpoint_path(directory, self.position.step))
+        fabric.pace = 0.0 if config.train.shares == "auto" else None
+        watchdog.end_if_stuck(lambda: fabric.is_given_up, config.fabric.quorum_timeout_s)
+        local = fabric.cluster_gather(asdict(watchdog.this))
+        # A launcher terminates all its ranks when one dies, so those are the ranks to watch.
+        clusters = [local] if world.store is None else fabric.gather("peers", local)
+        watchdog.peers = [Peer(**peer) for cluster in clusters for peer in cluster]
+        return fabric
 
-    def _begin(self) -> tuple[Position, list[str]]:
-        """Take up what was saved, or come to others that train; see `Beginning.begin`."""
-        recipe, place, fabric = self._recipe, self._place, self._fabric
-        beginning = Beginning(recipe, place, self.data, fabric, self.trained, self.saver, self._journal)
-        self._returning = Returning(recipe, place, fabric, self.trained, self.saver, beginning)
-        return self._returning.join() if fabric.comes_late else beginning.begin()
+    def fragment(self, model: Any) -> Any:
+        """Keep only this cluster's experts in a transformers MoE model, and dispatch tokens to the remote ones.
 
-    def train(self) -> None:
-        """Run the steps that are left; evaluate and checkpoint on the way and at the end.
+        The model must have the same weights on all clusters. It is modified in place and returned. Call this method
+        before moving the model to its device, creating the optimizer, or wrapping the model in DDP or DeepSpeed.
+        """
+        experts = self.config.experts
+        placement = place_model(model, self.config, self.topology)
+        return fragment(model, placement, self.fabric, rows=ROW_LEVELS[experts.rows])
+
+    def prepare(
+        self,
+        model: Any,
+        optimizer: Any = None,
+        *,
+        steps: int,
+        data: DataLoader[Any] | BatchSource | None = None,
+        shard_data: bool = True,
+        global_batch_size: int | None = None,
+        gradient_accumulation_steps: int | None = None,
+        sequence_length: int = 1024,
+        lr_scheduler: Any = None,
+        max_grad_norm: float | None = None,
+        tokenizer: Any = None,
+        callbacks: Sequence[Callback] = (),
+        info: ModelInfo | None = None,
+    ) -> None:
+        """Take over the optimizer step, then start a new run, resume from the latest checkpoint, or rejoin.
+
+        Args:
+            model: the fragmented model: a plain module, a `DistributedDataParallel` module or a DeepSpeed engine.
+            optimizer: the model's optimizer. Omit it for a DeepSpeed engine.
+            steps: number of optimizer steps in the whole run.
+            data: the source of `Step.batches`. The `batch_size` of a `DataLoader` is the micro-batch size of one rank.
+            shard_data: whether all clusters have the same `DataLoader` and divide it. Pass False for site-local data.
+            global_batch_size: samples per step over all clusters. Default: full micro-batches on every rank.
+            gradient_accumulation_steps: micro-batches per rank and step. Default: the DeepSpeed engine's, or 1.
+            sequence_length: rough number of tokens per sample. It scales gradients until the exact count is known.
+            lr_scheduler: a scheduler, which the manager steps, or a function from the step index to the learning
+                rate. Default: the DeepSpeed engine's scheduler, if any.
+            max_grad_norm: threshold for gradient clipping. Default: the DeepSpeed engine's, or no clipping.
+            tokenizer: saved beside the checkpoints for `moe-fragment export`.
+            callbacks: hooks for logging, evaluation and trackers.
+            info: a description of the whole model. Default: derived from `model`.
 
         Raises:
-            FleetError: a cluster is gone, or steps keep failing; this cluster's state is saved first.
+            ConfigError: an argument is unsupported, or the run's checkpoints belong to another model.
+            FleetError: the clusters differ in their arguments or initial weights, or another cluster cannot start.
         """
-        tell("taking the first step")
-        train = self._recipe.train
-        if self._place.index == 0 and self._place.is_first:
-            self._journal.show_progress(
-                train.steps, self._recipe.name, emulated=self._fabric.emulated, notes=self._notes
+        if self._prepared is not None:
+            raise RuntimeError("FleetManager.prepare() was already called; a manager trains one model once")
+        self._loading.close()
+        with self.fabric.busy(self.config.fabric.load_timeout_s, loading=True):
+            backend = (
+                model
+                if isinstance(model, Backend)
+                else wrap(model, optimizer, accumulation=gradient_accumulation_steps)
             )
-        try:
-            self._train()
-        except FleetError:
-            self._watch.end_if_stuck(None)  # saving may take long
-            if self.position.step not in saved_steps(self.saver.directory):
-                self._save_what_there_is()
-            raise
-        finally:
-            self._journal.hide_progress()
-
-    def _train(self) -> None:
-        train = self._recipe.train
-        if self.position.step == train.steps and not self.trained.stepper.sync.ended:
-            self._last_sync(0.0)
-            self._evaluate()
-            self.save()
-        while self.position.step < train.steps:
-            if why := self._look_who_comes():
-                self._start_again(why)
-                return
-            self._checkpoints.before_step()
-            self.step()
-            last = self.position.step == train.steps
-            if last:
-                self._finish_arrivals()
-            if last or (train.eval_every and self.position.step % train.eval_every == 0):
-                self._evaluate()
-            if self._checkpoints.is_due(self.position.step, asynchronous=self._recipe.sync.is_asynchronous):
-                self.save()
-            if not last and self._ends_early():
-                return
-
-    def _ends_early(self) -> bool:
-        """Save if this life is to end here: the fleet stops, this cluster leaves, or a lost one is given up."""
-        if self._fabric.is_to_stop(alone=not self.trained.stepper.meets):
-            self._stop()
-        elif self._is_to_leave():
-            self._leave()
-        elif adopted := self._adoption.agreed():
-            if self._place.is_first:
-                write_adopted(self.saver.directory, [*self._recipe.placement.adopted, *adopted])
-            what = "experts" if self.trained.cut is None else "layers"
-            self._start_again(f"the others take over the {what} of cluster {' and '.join(adopted)}")
-        else:
-            return False
-        return True
-
-    def _stop(self) -> None:
-        """Save before the run ends early, as it was told to."""
-        if self._recipe.sync.is_gradient:
-            self._finish_arrivals()
-        if self.position.step not in saved_steps(self.saver.directory):
-            self.save(scheduled=self.trained.stepper.meets)
-        self._journal.event(
-            "stopped", f"stopped after step {self.position.step}, as it was told to", self.position.step
-        )
-
-    def _start_again(self, why: str) -> None:
-        """Save, and end; who has started this cluster starts it again."""
-        if self.position.step not in saved_steps(self.saver.directory):
-            self.save(scheduled=self.trained.stepper.meets)
-        if self._place.is_first:
-            ask_again(self.saver.directory, why)
-        said = f"stopped after step {self.position.step}, to start again: {why}"
-        self._journal.event("stopped", said, self.position.step)
-
-    def _is_to_leave(self) -> bool:
-        """Whether this cluster has been told to leave, and this is the moment; collective over the cluster only.
-
-        Where trunks are apart, what it has trained since the last merge would be lost to the others: it goes on until
-        the next one, unless told that there is no time for that.
-        """
-        if not self._fabric.is_to_leave(alone=not self.trained.stepper.meets):
-            return False
-        told = self._notice.read() if self._place.is_first else AFTER_A_MERGE
-        hurries = self._fabric.cluster_min(told) == NOW
-        return hurries or self.position.merged_by == self.position.consumed_by
-
-    def _leave(self) -> None:
-        """Leave the fleet, then save, while the others train on; they do not have this step's checkpoint."""
-        self._fabric.leave()
-        if self.position.step not in saved_steps(self.saver.directory):
-            self.save(scheduled=False)
-        self._journal.event(
-            "left", f"left after step {self.position.step}, as it was told to", self.position.step
-        )
-
-    def measure(self) -> None:
-        """Measure the fleet instead of training; nothing is saved but what was found."""
-        device = self.trained.stepper.engine.device
-        found = profile(self._recipe, self._place, self._fabric, device, self.step)
-        if self._place.is_first:
-            write_profile(self.saver.directory, found)
-
-    def step(self) -> float:
-        """Trains until a step is committed or given up; returns for how many seconds it was computed."""
-        if self._place.index in self._fabric.arriving and not self.trained.stepper.meets:
-            self._follow()
-            return 0.0
-        retries = 0
-        drawn_from = random_state()
-        while True:
-            report = self.trained.stepper.step(
-                self.position.step,
-                lambda: self._recorder.witness.read(self._batches),
-                learning_rate=learning_rate(self._recipe.train, self.position.step),
+            if global_batch_size is None:
+                micro_batch_size = getattr(data, "batch_size", None) or 1
+                global_batch_size = micro_batch_size * backend.accumulation * self.topology.world_size
+            self.config = agree_on_schedule(
+                self.config,
+                self.fabric,
+                steps=steps,
+                global_batch_size=global_batch_size,
+                gradient_accumulation_steps=backend.accumulation,
+                sequence_length=sequence_length,
+                max_grad_norm=(backend.max_grad_norm or 0.0) if max_grad_norm is None else max_grad_norm,
             )
-            if report.outcome != FAILED:
-                break
-            retries += 1
-            restore_random_state(drawn_from)
-            message = f"step {self.position.step + 1} failed and is tried again: {report.reason}"
-            self._journal.event(STEP_DISCARDED, message, self.position.step)
-            if retries > self._recipe.fabric.max_retries:
-                raise FleetError(
-                    f"step {self.position.step + 1} failed {retries} times in a row (fabric.max_retries): "
-                    f"{report.reason}"
-                )
-        self.position.step += 1
-        self.position.consumed += self._pacing.shares(report.reading)[self._place.index]
-        try:
-            report, syncs = self._sync(report)
-        except FleetError:  # the step is saved all the same, and no later life takes it again
-            self._recorder.step(self.position.step, report, [])
-            raise
-        computed_s = self._recorder.step(self.position.step, report, syncs)
-        self._pacing.measured(computed_s)
-        self._look_who_is_gone(self.position.step - 1)
-        self._count_what_was_read(report.reading, syncs)
-        self._follow_paces()
-        self._check_skipped(report)
-        self._check_merges(syncs)
-        return computed_s
+            source = self._seekable(data, shard_data) if isinstance(data, DataLoader) else data
+            info = info or describe_model(backend.module)
+            executor = build_executor(self, backend, info, sequence_length)
+            state = build_state(self, executor, info, tokenizer, "" if source is None else source.fingerprint)
+        self._prepared = TrainLoop(
+            self, executor, state, source, lr_scheduler or backend.lr_scheduler, self._backup
+        )
+        self.callbacks = [self._loop.logger, *callbacks]
+        for callback in self.callbacks:
+            callback.fleet = self
+        self._loop.start(self._cleanup)
+        if self.rank.is_first and self.config.script is not None:
+            write_total_steps(self.directory, steps)
+        if not self.config.train.only_measure:
+            tell("taking the first step")
 
-    def _follow(self) -> None:
-        """Let a step pass that the others take: this cluster still lacks some of the trunk, and nobody needs it."""
-        self.position.step += 1
-        arrivals = self.trained.stepper.arrivals
-        assert isinstance(arrivals, ArrivalsApart)
-        arrivals.follow(self.position.step)
-        reading = self._fabric.reading
-        _, syncs = self._sync(StepReport(OK, math.nan, 0, 0.0))
-        self._look_who_is_gone(self.position.step - 1)
-        self._count_what_was_read(reading, syncs)
-        self._follow_paces()
-        self._check_merges(syncs)
+    def _seekable(self, loader: DataLoader[Any], shard: bool) -> SeekableLoader:
+        shares = self.config.batches(self.topology)
+        if 0 in shares:
+            raise ConfigError(
+                f"cluster {self.topology.names[shares.index(0)]} would read 0 samples per step from the DataLoader; "
+                "raise its batch share or global_batch_size"
+            )
+        source = SeekableLoader(
+            loader, shares=shares, cluster=self.rank.index, seed=self.config.train.seed, shard=shard
+        )
+        self._cleanup.callback(source.close)
+        return source
 
-    def _check_merges(self, syncs: Sequence[SyncReport]) -> None:
-        if self.position.step < self._recipe.train.steps:  # the final merge has its own retry loop
-            self._merge_failures.check(syncs)
+    @property
+    def _loop(self) -> TrainLoop:
+        if self._prepared is None:
+            raise RuntimeError("the manager has no model yet; call FleetManager.prepare() first")
+        return self._prepared
 
-    def _follow_paces(self) -> None:
-        if change := self._pacing.follow():
-            self._journal.event("shares", change, self.position.step)
-        budget = self.trained.stepper.budget
-        if budget is not None and (complaint := budget.complaint()):
-            self._journal.event("budget", complaint, self.position.step)
+    @property
+    def backend(self) -> Backend:
+        """The wrapper around the model and optimizer that were passed to `prepare`."""
+        return self._loop.executor.engine
 
-    def _finish_arrivals(self) -> None:
-        """Have all clusters whole before a checkpoint that all are to have."""
-        if (arrivals := self.trained.stepper.arrivals) is not None:
-            arrivals.finish(self.position.step, self._recipe.fabric.max_retries)
+    @property
+    def progress(self) -> Position:
+        """The number of completed steps (`step`) and of samples that this cluster has read (`consumed`)."""
+        return self._loop.progress
 
-    def _look_who_comes(self) -> str:
-        """Let in the clusters that wait for it, with all that they need; not while copies change, nor while others who
-        have come still lack something. Returns why all are to start again, if they are.
+    def steps(self) -> Iterator[Step]:
+        """Yield the remaining steps of the run. A step that failed on any cluster is yielded again.
+
+        Between steps, the manager admits rejoining clusters, evaluates and saves checkpoints.
+
+        Raises:
+            TrainingStopped: the run was interrupted, this cluster was preempted, or the fleet restarts.
+            FleetError: too few clusters are left, or steps keep failing. The state is saved first.
         """
-        if self.trained.stepper.sync.is_under_way or self._fabric.here(self._fabric.arriving):
-            return self._returning.goes_back
-        step, newcomers = self._fabric.meet(self.position.step, apart=self._recipe.sync.is_asynchronous)
-        if newcomers:
-            self._let_in(newcomers, step)
-        if self._recipe.sync.is_asynchronous and self._fabric.has_met:
-            self.trained.stepper.sync.begin(self.position.step)
-            self._look_who_is_gone(self.position.step)
-        return self._returning.goes_back
+        return self._loop.steps()
 
-    def _let_in(self, newcomers: Sequence[int], step: int) -> None:
-        """Give them a checkpoint of the step that they begin at, which other asynchronous clusters may have passed."""
-        names = " and ".join(self._clusters[cluster] for cluster in newcomers)
-        gives = step == self.position.step
-        try:
-            if not self._returning.take_in(step, newcomers, self.position):
-                if gives and step not in saved_steps(self.saver.directory):
-                    self._write_checkpoint(scheduled=False)
-                self._returning.welcome(step, newcomers, gives=gives)
-        except FleetError as error:
-            self._fabric.meet_anew()
-            self._journal.event("not_joined", f"cluster {names} could not come back: {error}", step)
-        else:
-            self._journal.event("joined", f"cluster {names} is here from step {step + 1} on", step)
-        self._present = tuple(sorted({*self._present, *newcomers}))
-        self._merge_failures.reset()
+    def single_step(self) -> Iterator[Step]:
+        """Yield the attempts of the next step only, without rejoins, evaluation or checkpoints."""
+        return self._loop.attempts()
 
-    def _look_who_is_gone(self, step: int) -> None:
-        """Say so. What it has read for a merge that never came will be read again."""
-        present = self._fabric.present
-        if present == self._present:
+    def save_checkpoint(self) -> None:
+        """Save the current step between two steps, unless it is already saved. No older checkpoint is removed."""
+        if not self._loop.is_saved:
+            self._loop.save(scheduled=False)
+
+    def batch_shares(self) -> tuple[int, ...]:
+        """Return the number of samples that each cluster reads in the current step. Not collective."""
+        return self._loop.balancer.shares(self.fabric.reading)
+
+    def stop_requested(self) -> bool:
+        """Return whether the launcher has asked the fleet to stop. `steps` checks this itself."""
+        return self.fabric.is_to_stop(alone=not self._loop.executor.meets)
+
+    def request_restart(self, reason: str) -> None:
+        """Announce this cluster to a running fleet without training, and ask its launcher for a restart."""
+        self.fabric.join()
+        if self.rank.is_first:
+            make_directory(self.directory)
+            ask_again(self.directory, reason)
+
+    def wait_for_peers(self) -> None:
+        """Wait in `Callback.evaluate` until all clusters of an asynchronous strategy have reached this step."""
+        self._loop.wait_for_peers()
+
+    def check_arithmetic(self, batch: Batch) -> None:
+        """Compute the same batch on all ranks during an evaluation, so that `diagnose` can detect faulty hardware."""
+        self._loop.logger.integrity.recompute(batch)
+
+    def log_evaluation(self, loss: float, tokens: int) -> None:
+        """Log the held-out loss of the current step, in nats per token; collective over the cluster only."""
+        for callback in self.callbacks:
+            callback.post_evaluation(loss, tokens)
+
+    def log_event(self, kind: str, message: str, step: int | None = None, **fields: Any) -> None:
+        """Add an entry to the event log, by default at the current step. Only a cluster's first rank writes it."""
+        if self._early_events is not None:
+            self._early_events.append((kind, message, fields))
             return
-        read = self.trained.stepper.sync.read_by()
-        for cluster in self._present:
-            if cluster not in present:
-                name = self._clusters[cluster]
-                why = self._fabric.gone.get(name, "it did not come to meet the others")
-                message = f"cluster {name} is gone ({why}); the others go on without it"
-                self._journal.event("gone", message, step)
-                merged = self.position.merged_by.get(name, 0)
-                self.position.consumed_by[name] = merged if read is None else read[cluster]
-        self._present = present
-        self._merge_failures.reset()
+        for callback in self.callbacks:
+            callback.on_event(kind, message, self.progress.step if step is None else step, **fields)
 
-    def _count_what_was_read(self, reading: Sequence[int], syncs: Sequence[SyncReport]) -> None:
-        """Counts for all clusters that are here and have read; it holds for good once it is in everybody's trunk."""
-        consumed, shares = self.position.consumed_by, self._pacing.shares(reading)
-        usual = self._recipe.batches(self._topology)
-        for cluster in self._fabric.here(reading) if self.trained.cut is None else self._fabric.everybody:
-            name = self._clusters[cluster]
-            consumed[name] = consumed.get(name, (self.position.step - 1) * usual[cluster]) + shares[cluster]
-        if self._recipe.sync.is_gradient or any(sync.outcome == "merged" for sync in syncs):
-            self.position.merged_by = dict(consumed)
-            if not self._recipe.sync.is_asynchronous:
-                self.saver.come_together(self.position.step)
-
-    def save(self, *, scheduled: bool = True) -> None:
-        """Checkpoint this cluster, if it has the whole trunk; collective over the cluster only. See `Saver.save`."""
-        if self._place.index not in self._fabric.reading:
-            return
-        began_s = time.monotonic()
-        self._write_checkpoint(scheduled=scheduled)
-        if self._copies is not None:
-            self._copies.saved(checkpoint_path(self.saver.directory, self.position.step))
-        step, took_s = self.position.step, time.monotonic() - began_s
-        self._journal.event("checkpoint", f"saved step {step}", step, took_s=took_s)
-        self._checkpoints.record_save(took_s)
-
-    def _write_checkpoint(self, *, scheduled: bool) -> None:
-        with self._fabric.busy(self._recipe.fabric.join_timeout_s):  # peers with faster disks wait
-            self.saver.save(self.position, scheduled=scheduled)
+    def _start_callbacks(self, resumed_step: int | None) -> None:
+        for callback in self.callbacks:
+            callback.post_start(resumed_step)
+        events, self._early_events = self._early_events or [], None
+        for kind, message, fields in events:
+            self.log_event(kind, message, resumed_step or 0, **fields)
 
     def close(self) -> None:
-        """Leave the fleet."""
-        if self._place.is_first:
-            self._notice.end()
-        if self._copies is not None:
-            self._copies.close()
-        self._journal.close()
-        self.saver.close()
-        self._fabric.close()
+        """Close the callbacks and the run log, and leave the fleet. Further calls have no effect."""
+        atexit.unregister(self.close)
+        with self._cleanup as cleanup, self._loading:
+            while self.callbacks:
+                cleanup.callback(self.callbacks.pop().close)
 
-    def _batches(self) -> list[Batch]:
-        """This rank's micro-batches of the next step."""
-        count = self._pacing.shares(self._fabric.reading)[self._place.index]
-        return [
-            self.data.collate(self.data.sequences(self.position.consumed + first, end - first))
-            for first, end in self._place.shares(count, self._recipe.train.accumulation)
-        ]
+    def __enter__(self) -> FleetManager:
+        return self
 
-    def _sync(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
-        """What the strategy does after this step, its time booked on the step."""
-        started = time.monotonic()
-        self._fabric.clock.reset()
-        tokens = report.own_tokens * (report.outcome == OK)
-        if self.position.step == self._recipe.train.steps:
-            syncs = self._last_sync(tokens)
-        else:
-            syncs = self.trained.stepper.sync.after_step(
-                self.position.step, tokens, read=self.position.consumed, tell=self._journal.syncs
-            )
-            balance = self.trained.stepper.balance
-            merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
-            if balance.drifts and merged and not self._recipe.sync.is_asynchronous:
-                balance.merge(self.position.step)  # or with the next merge
-        if isinstance(arrivals := self.trained.stepper.arrivals, ArrivalsApart):
-            arrivals.after_step(self.position.step, merged=bool(syncs))
-        return report.plus(time.monotonic() - started, self._fabric.clock.reset()), syncs
-
-    def _last_sync(self, tokens: float) -> list[SyncReport]:
-        """Merge everything, and try again what fails.
-
-        Raises:
-            FleetError: it keeps failing.
-        """
-        syncs: list[SyncReport] = []
-        for _ in range(self._recipe.fabric.max_retries + 1):
-            self._come_together(last=True)
-            batch = self.trained.stepper.sync.after_step(
-                self.position.step, tokens, last=True, tell=self._journal.syncs
-            )
-            syncs += batch
-            failed = [sync.reason for sync in batch if sync.outcome == "failed"]
-            if not failed:
-                return syncs
-            tokens = 0.0
-        raise FleetError(
-            f"the last merge failed {self._recipe.fabric.max_retries + 1} times (fabric.max_retries): {failed[0]}"
-        )
-
-    def _check_skipped(self, report: StepReport) -> None:
-        if report.outcome == OK:
-            self._skipped = 0
-            return
-        self._skipped += 1
-        message = f"step {self.position.step} was given up: {report.reason}"
-        self._journal.event(STEP_SKIPPED, message, self.position.step)
-        if self._skipped >= self._recipe.train.max_skipped_steps:
-            raise FleetError(
-                f"{self._skipped} steps in a row were given up (train.max_skipped_steps), last: {report.reason}"
-            )
-
-    def _come_together(self, *, last: bool = False) -> None:
-        """Wait for asynchronous clusters, while others come and go.
-
-        Raises:
-            FleetError: the others have been told to stop on their way.
-        """
-        while not self.trained.stepper.sync.come_together(self.position.step, last=last):
-            if self._fabric.is_to_stop(alone=True):
-                raise FleetError(
-                    f"the run was stopped while this cluster waited for others at step {self.position.step}"
-                )
-            self._look_who_comes()
-
-    def _evaluate(self) -> None:
-        step = self.position.step
-        if step == self._recipe.train.steps or self._recipe.sync.is_asynchronous:  # meet at no other time
-            self.trained.merge_biases(step, self._come_together)
-        found = self.trained.evaluate(step, self._come_together, self._recorder.witness.recompute)
-        self._recorder.evaluation(step, *found)
-
-    def _save_what_there_is(self) -> None:
-        """Saves before the run ends badly; the other clusters may not have this step, so no checkpoint goes for it."""
-        try:
-            self.save(scheduled=False)
-        except CheckpointError as error:
-            log.error("%s", error)
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -27,8 +27,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 
 import torch
@@ -90,6 +90,15 @@ class StepReport:
         )
 
 
+@dataclass
+class StepTotals:
+    """The token count and summed loss that a rank accumulates in one attempt, and the attempt's result."""
+
+    tokens: float = 0
+    loss: float | torch.Tensor = 0.0
+    report: StepReport | None = None
+
+
 class Stepper:
     """Runs steps of a cluster's engine.
 
@@ -129,7 +138,7 @@ class Stepper:
         self.shards = ZeroShards(engine, fragmented, fabric.cluster_gather, equal_copies=sync.is_gradient)
         self._late = LateGradients(self.shards, fabric.clock, defer) if defer else None
         self.statistics = fragmented.statistics
-        self._expected_tokens = max(1, expected_tokens)
+        self.expected_tokens = max(1, expected_tokens)
         self._clip_norm = clip_norm
         self._exchange_every = exchange_every
         self.sync = FleetSync(sync, self.shards, fabric, fragmented)
@@ -166,19 +175,24 @@ class Stepper:
             apart=not self.meets,
         )
 
-    def step(
-        self, number: int, batches: Sequence[Batch] | Callable[[], Sequence[Batch]], *, learning_rate: float
-    ) -> StepReport:
-        """Run fleet step `number` on this rank's micro-batches; collective over the fleet.
+    def step(self, number: int, batches: Sequence[Batch], *, learning_rate: float) -> StepReport:
+        """Run one attempt at step `number` with the built-in loss; collective over the fleet."""
+        if len(batches) != self.engine.accumulation:
+            raise ValueError(f"expected {self.engine.accumulation} micro-batches, got {len(batches)}")
+        self.shards.set_learning_rate(learning_rate)
+        with self.open_step(number) as totals:
+            totals.tokens, totals.loss = self.engine.run(batches, self.expected_tokens)
+        assert totals.report is not None
+        return totals.report
 
-        Args:
-            number: for the exchanges.
-            batches: what this rank reads; a function is called when it is known who takes part.
-            learning_rate: of the step.
+    @contextmanager
+    def open_step(self, number: int) -> Iterator[StepTotals]:
+        """Open an attempt at step `number`, whose block runs all forward and backward passes.
 
         Raises:
-            FleetError: the clusters could not meet.
+            FleetError: the rendezvous with the other clusters failed.
         """
+        totals = StepTotals()
         started = time.monotonic()
         self.fabric.clock.reset()
         with self.fabric.meeting(number) if self.meets else self.fabric.alone() as meeting:
@@ -189,19 +203,18 @@ class Stepper:
                 self.engine.fragmented.route_locally(number % self._exchange_every != 0)
             if self.budget is not None:
                 self.budget.begin()
-            batches = batches() if callable(batches) else batches
-            if len(batches) != self.engine.accumulation:
-                raise ValueError(f"expected {self.engine.accumulation} micro-batches, got {len(batches)}")
             self.balance.begin_step()
             with (
                 nullcontext() if self._late is None else self._late.filling_waits(),
                 nullcontext() if self._early is None else self._early.sending(number),
             ):
-                sums = self.engine.run(batches, self._expected_tokens)
+                yield totals
             flats, trunk, experts = self._sync_and_measure(number)
             load_LE = self.balance.fleet_load()
             of_links = [] if self.budget is None else self.budget.numbers()
-            own_sums = torch.tensor([*sums, experts, *of_links], dtype=torch.float64)
+            own_sums = torch.tensor(
+                [totals.tokens, float(totals.loss), experts, *of_links], dtype=torch.float64
+            )
             numbers = self.fabric.cluster_sum(own_sums).tolist()
             reading = self.fabric.reading
             verdict = self._verdict(meeting, [numbers[0], numbers[1], trunk, *numbers[2:]])
@@ -213,11 +226,11 @@ class Stepper:
                 verdict.values_CV[verdict.present[0]][2],
                 sum(row[3] for row in verdict.values_CV),
             )
-            trunk_scale = expert_scale = self._expected_tokens / tokens if tokens else 0.0
+            trunk_scale = expert_scale = self.expected_tokens / tokens if tokens else 0.0
         else:
             squares = own[2], own[3]
-            trunk_scale = self._expected_tokens / own_tokens if own_tokens else 0.0
-            expert_scale = self._expected_tokens / tokens if tokens else 0.0
+            trunk_scale = self.expected_tokens / own_tokens if own_tokens else 0.0
+            expert_scale = self.expected_tokens / tokens if tokens else 0.0
         square = squares[0] * trunk_scale**2 + squares[1] * expert_scale**2
         norm = math.sqrt(square) if square >= 0 else math.nan
         outcome, reason = verdict.outcome, ""
@@ -232,7 +245,9 @@ class Stepper:
         if outcome == OK:
             clip = self._clip_factor(norm)
             self._scale(flats, trunk_scale * clip, expert_scale * clip)
-            self._apply(flats, learning_rate, load_LE)
+            self.shards.set_gradients(flats)
+            self.shards.step()
+            self.balance.move(load_LE)
             if self.budget is not None:
                 self.budget.hear(verdict, first=4)
         else:
@@ -242,7 +257,7 @@ class Stepper:
             self.statistics.drain()
         elapsed = time.monotonic() - started
         clock, stage = self.fabric.clock.reset(), self.engine.times
-        return StepReport(
+        totals.report = StepReport(
             outcome=outcome,
             loss=sum(row[1] for row in verdict.values_CV) / tokens if tokens else math.nan,
             tokens=int(tokens),
@@ -336,12 +351,6 @@ class Stepper:
         for shards, factor in (([*self._own, *self.shards.mirrors], trunk), (self._visited, experts)):
             for shard in shards:
                 flats[shard.flat][shard.position : shard.position + shard.size].mul_(factor)
-
-    def _apply(self, flats: list[torch.Tensor], learning_rate: float, load_LE: torch.Tensor | None) -> None:
-        self.shards.set_gradients(flats)
-        self.shards.set_learning_rate(learning_rate)
-        self.shards.step()
-        self.balance.move(load_LE)
 
 
 def _square(flats: list[torch.Tensor], shards: list[Shard]) -> float:

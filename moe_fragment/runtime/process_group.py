@@ -11,21 +11,29 @@ loopback when all ranks of the cluster are on one host, and else at the address 
 from __future__ import annotations
 
 import contextlib
+import json
+import logging
 import os
 import secrets
 import socket
 import time
 from collections.abc import Mapping, MutableMapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 
+import torch
 import torch.distributed as dist
 
+from moe_fragment.backends.deepspeed.distributed import get_accelerator, init_distributed
 from moe_fragment.coordination import SECRET, SECRET_FILE, Coordinator, FleetError, clear_store
 from moe_fragment.coordination.coordinator import listen
 from moe_fragment.coordination.network import address_in, address_towards, interface_of
 from moe_fragment.coordination.object_store import is_store
+from moe_fragment.fault_tolerance.watchdog import PeerWatch
 from moe_fragment.launch.processes import free_port
+from moe_fragment.runtime.device import check_device
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Cluster, Topology
 
 _LEAVE_S = 30.0
@@ -34,7 +42,7 @@ _LOOPBACK_INTERFACE = "lo"
 _INTERFACE = "GLOO_SOCKET_IFNAME"
 
 
-class WorldError(ValueError):
+class WorldError(ConfigError):
     """The launcher's environment does not fit the topology."""
 
 
@@ -55,6 +63,8 @@ class World:
     hosts: bool = False
     hosted: Coordinator | None = None
     address: str = ""
+    device: torch.device = field(default_factory=lambda: torch.device("cpu"))
+    watchdog: PeerWatch = field(init=False, repr=False, compare=False)
 
     def leave(self) -> None:
         """End of a run: whoever hosts something waits until all the others are done with it."""
@@ -70,6 +80,49 @@ class World:
                     clear_store(self.coordinator)
         if self.hosted is not None:
             self.hosted.close()
+
+
+def init_world(config: FleetConfig, *, cluster: str | None = None, coordinator: str | None = None) -> World:
+    """Select this rank's device and initialize the default process group, which spans one cluster.
+
+    Call it once, in the main thread of a process that the deepspeed launcher has started.
+
+    Args:
+        config: the fleet's configuration.
+        cluster: name of the cluster that the launcher runs; None if one launcher runs the whole fleet.
+        coordinator: `host:port` of the coordinator, or the run's folder in an object store. Default: from `config`.
+
+    Raises:
+        ConfigError: the launcher's ranks or this host's devices do not match the topology.
+    """
+    topology = config.fleet()
+    world = find_world(
+        topology,
+        cluster=cluster,
+        coordinator=coordinator or config.meeting_place,
+        heartbeat_timeout_s=config.fabric.heartbeat_timeout_s,
+    )
+    world.watchdog = PeerWatch(world.cluster, world.local_rank)
+    hardware = topology.clusters[topology.index(world.cluster)]
+    if hardware.accelerator == "cpu":  # no library may allocate memory on another job's GPU
+        os.environ.update(DS_ACCELERATOR="cpu", CUDA_VISIBLE_DEVICES="")
+    accelerator, device_index = get_accelerator(), int(os.environ.get("LOCAL_RANK", 0))
+    logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
+    check_device(hardware, accelerator, device_index)
+    accelerator.set_device(device_index)
+    world.device = torch.device(accelerator.current_device_name())
+    init_cluster(accelerator.communication_backend_name())
+    return world
+
+
+def launcher_settings() -> tuple[FleetConfig, str | None, str | None]:
+    """Read the configuration, cluster name and coordinator address that the launcher passes to a script."""
+    if not (path := os.environ.get("MOE_FRAGMENT_CONFIG")):
+        raise WorldError(
+            "MOE_FRAGMENT_CONFIG is not set; start this script with `moe-fragment launch CONFIG --script FILE`"
+        )
+    config = FleetConfig.load(path, json.loads(os.environ.get("MOE_FRAGMENT_OVERRIDES", "[]")))
+    return config, os.environ.get("MOE_FRAGMENT_CLUSTER"), os.environ.get("MOE_FRAGMENT_COORDINATOR")
 
 
 def find_world(
@@ -260,13 +313,10 @@ def init_cluster(backend: str) -> None:
 
     On CPUs DeepSpeed would first compile shared-memory collectives, which only its inference uses.
     """
-    import deepspeed
-
     if _is_on_one_host(os.environ):
         # Every group that anybody makes from now on looks here for its interface.
         os.environ.update({_INTERFACE: _LOOPBACK_INTERFACE, "MASTER_ADDR": _LOOPBACK})
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={_LOOPBACK_INTERFACE}")
     if os.environ["RANK"] == "0" and not os.environ.get("TORCHELASTIC_USE_AGENT_STORE"):  # torchrun has one
         _kept_until_torch_has_it = host_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
-    deepspeed.init_distributed(dist_backend=backend, auto_mpi_discovery=False, verbose=False)
+    init_distributed(backend)

@@ -1,226 +1,227 @@
-"""A run whose clusters are a chain: every one of them reads the whole batch, and none can be done without.
-
-When one is lost the others save and wait for it, meeting twice a second instead of taking steps. Once it is back, all
-go on in their processes from the newest step that all have; of one that has lost its disk, that is the step of the
-copy which another cluster keeps. If it stays away (`fabric.adopt_after`), the others start again and share out its
-layers, and so they do for a cluster that comes to a chain which has begun without it.
-"""
+"""What the fleet does when a cluster is lost or rejoins: continue without it, or wait and roll back."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
-import torch
-
-from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import BrokenChainError
+from moe_fragment.backends.base import BrokenChainError
 from moe_fragment.checkpoint.progress import Position
 from moe_fragment.checkpoint.retention import forget_later
-from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.expert_backup import kept_copy
-from moe_fragment.fault_tolerance.resume import Beginning
-from moe_fragment.fault_tolerance.watchdog import PeerWatch
-from moe_fragment.run_directory import (
-    adopted_by,
-    ask_again,
-    checkpoint_path,
-    make_directory,
-    saved_steps,
-    write_adopted,
-)
-from moe_fragment.runtime.manager import ClusterRun
+from moe_fragment.fault_tolerance.rejoin import Returning
+from moe_fragment.fault_tolerance.resume import Beginning, ChainBeginning
+from moe_fragment.run_directory import adopted_by, write_adopted
 from moe_fragment.runtime.optimizer_step import StepReport
-from moe_fragment.runtime.process_group import World
-from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe, split_batch
-from moe_fragment.sync import SyncReport
-from moe_fragment.train.pipeline_partition import NoLayersError
-from moe_fragment.train.resume_checks import Absent
+from moe_fragment.runtime.step import Step
+from moe_fragment.settings.fleet import split_batch
 
-_LOOK_S = 0.5
+if TYPE_CHECKING:
+    from moe_fragment.runtime.loop import TrainLoop
 
-
-class ChainBeginning(Beginning):
-    """All layers are to be of one step; see `Beginning`."""
-
-    def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:
-        newest = max(step for steps in (*saved, [0]) for step in steps)
-        if not newest:
-            return [[] for _ in saved]  # what a run begins with, which some may not have saved
-        lacking = [at for at, steps in enumerate(saved) if not steps and at not in absent[newest]]
-        if not lacking:
-            return saved
-        own = {}
-        for cluster in lacking if self._place.is_first else ():
-            name = self._clusters[cluster]
-            if (
-                copy := kept_copy(self._directory, name, gone=cluster not in self._fabric.present)
-            ) is not None:
-                own[name] = copy.manifest.step
-        heard: list[dict[str, int]] = self.hear("copies", own, {})
-        copied = min(max(kept.get(self._clusters[at], -1) for kept in heard) for at in lacking)
-        if all(copied in steps for steps in saved if steps):
-            return [[step for step in steps if step <= copied] for steps in saved]
-        return saved  # those layers are older than the others, which is said
-
-    def _stalest(self, *_: object) -> None:
-        """A cluster that was absent gets its layers from those who have trained them."""
+_POLL_S = 0.5
 
 
-class ChainRun(ClusterRun):
-    """See `ClusterRun`.
+class RecoveryPolicy(ABC):
+    """Restores the state of a `TrainLoop` and handles its membership changes."""
 
-    Raises:
-        NoLayersError: the chain has begun without this cluster; all are about to start again.
+    has_valid_state = True
+    """Whether the model matches the loop's progress, so that it may be saved."""
+
+    def __init__(self, loop: TrainLoop) -> None:
+        self._loop, self._fleet, self._fabric = loop, loop.fleet, loop.fleet.fabric
+        self._present = self._fabric.everybody
+
+    @abstractmethod
+    def start(self) -> Position:
+        """Start from scratch, resume from a checkpoint or rejoin, and return the resulting progress."""
+
+    @abstractmethod
+    def admit(self) -> str:
+        """Admit the clusters that wait to rejoin. Return the reason if the fleet must restart, else an empty string."""
+
+    def run(self, steps: Callable[[], Iterator[Step]]) -> Iterator[Step]:
+        """Yield from `steps()`, and call it again after each rollback."""
+        return steps()
+
+    def cluster_report(self, report: StepReport) -> StepReport:
+        """Return the step report as this cluster logs it."""
+        return report
+
+    def record_lost_clusters(self, step: int) -> None:
+        """Log newly lost clusters, and rewind their data position to the last completed outer step."""
+        if self._fabric.present == self._present:
+            return
+        progress, pushed = self._loop.progress, self._loop.executor.sync.read_by()
+        for cluster in self._present:
+            if cluster not in self._fabric.present:
+                name = self._fabric.names[cluster]
+                self._report_lost(name, "training continues without it", step)
+                progress.consumed_by[name] = (
+                    progress.merged_by.get(name, 0) if pushed is None else pushed[cluster]
+                )
+        self._present = self._fabric.present
+        self._loop.merge_failures.reset()
+
+    def _report_lost(self, name: str, consequence: str, step: int) -> None:
+        cause = self._fabric.gone.get(name, "it missed the rendezvous")
+        self._fleet.log_event("gone", f"cluster {name} is gone ({cause}); {consequence}", step)
+        self._report_membership(lost=[name])
+
+    def _report_membership(self, joined: Sequence[str] = (), lost: Sequence[str] = ()) -> None:
+        for callback in self._fleet.callbacks:
+            callback.on_membership_change(list(joined), list(lost))
+
+    # The next three methods implement `resume.StartListener`.
+
+    def check_start(self, resumed_step: int | None) -> None:
+        for callback in self._fleet.callbacks:
+            callback.check_start(resumed_step)
+
+    def post_start(self, resumed_step: int | None) -> None:
+        self._fleet._start_callbacks(resumed_step)
+
+    def log_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
+        self._fleet.log_event(kind, message, step, **fields)
+
+
+class ContinuePolicy(RecoveryPolicy):
+    """Continues training without a lost cluster. When the cluster rejoins, it catches up from its peers."""
+
+    def start(self) -> Position:
+        loop, config = self._loop, self._fleet.config
+        resume = Beginning(config, self._fabric, loop.state, loop.checkpointer, self)
+        self._rejoin = Returning(
+            config, self._fabric, loop.state, loop.checkpointer, resume, loop.executor.arrivals
+        )
+        return self._rejoin.join() if self._fabric.comes_late else resume.begin()
+
+    def admit(self) -> str:
+        fabric, sync, progress = self._fabric, self._loop.executor.sync, self._loop.progress
+        # Joining is deferred while an outer step or another cluster's catch-up is in progress.
+        if not (sync.is_under_way or fabric.here(fabric.arriving)):
+            is_asynchronous = self._fleet.config.sync.is_asynchronous
+            step, joining = fabric.meet(progress.step, apart=is_asynchronous)
+            if joining:
+                self._send_state(joining, step)
+            if is_asynchronous and fabric.has_met:
+                sync.begin(progress.step)
+                self.record_lost_clusters(progress.step)
+        return self._rejoin.goes_back
+
+    def _send_state(self, joining: Sequence[int], step: int) -> None:
+        """Give rejoining clusters the state of `step`, which an asynchronous cluster may already have passed."""
+        loop, names = self._loop, [self._fabric.names[cluster] for cluster in joining]
+        subject, is_donor = f"cluster {' and '.join(names)}", step == loop.progress.step
+        try:
+            if not self._rejoin.take_in(step, joining, loop.progress):
+                if is_donor and not loop.is_saved:
+                    loop.write_checkpoint(scheduled=False)
+                self._rejoin.welcome(step, joining, gives=is_donor)
+        except FleetError as error:
+            self._fabric.meet_anew()
+            self.log_event("not_joined", f"{subject} could not rejoin: {error}", step)
+        else:
+            self.log_event("joined", f"{subject} joined at step {step + 1}", step)
+            self._report_membership(joined=names)
+        self._present = tuple(sorted({*self._present, *joining}))
+        loop.merge_failures.reset()
+
+
+class RollbackPolicy(RecoveryPolicy):
+    """Waits for a lost stage of a cross-cluster pipeline, then rolls all stages back to their latest common checkpoint.
+
+    The surviving processes keep running. The fleet restarts only to repartition the layers: on failover, or when a
+    cluster joins a pipeline that started without it.
     """
 
-    def __init__(self, recipe: Recipe, world: World, watch: PeerWatch) -> None:
-        self._is_loaded = False
-        """Whether the model is that of `position`."""
-        try:
-            super().__init__(recipe, world, watch)
-        except NoLayersError as error:
-            self._knock(error, is_given_up=world.cluster in recipe.placement.adopted)
-            raise
-        self._texts = [self.data.of(name) for name in self._clusters]
+    has_valid_state = False
 
-    def _knock(self, why: NoLayersError, *, is_given_up: bool) -> None:
-        """Have the others start again with this cluster, unless the recipe says not to wait for it."""
-        try:
-            if is_given_up:
-                raise ConfigError(
-                    f"placement.adopted: {why}; take it out there, and start all clusters again"
-                )
-            self._fabric.join()
-            if self._place.is_first:
-                directory = self._recipe.run_directory / self._place.cluster
-                make_directory(directory)
-                ask_again(directory, str(why))
-        finally:
-            if self._copies is not None:
-                self._copies.close()
-            self._fabric.close()
+    def start(self) -> Position:
+        return Position(self._fabric.join()[0]) if self._fabric.comes_late else self._restore()
 
-    def _begin(self) -> tuple[Position, list[str]]:
-        if self._fabric.comes_late:
-            return Position(self._fabric.join()[0]), []
-        return self._take_up()
-
-    def _take_up(self, notes: Sequence[tuple[str, str]] | None = None) -> tuple[Position, list[str]]:
-        """Go on from the newest step that all have, and say these notes instead of those of a start."""
-        shards, directory = self.trained.stepper.shards, self.saver.directory
-        for flat in range(len(shards.masters())):
-            shards.set_moments(flat, {})  # a checkpoint of step 0 has none to put in their place
-        beginning = ChainBeginning(
-            self._recipe, self._place, self.data, self._fabric, self.trained, self.saver, self._journal
-        )
-        beginning.notes = beginning.notes if notes is None else [*notes]
-        position, said = beginning.begin()
-        # Layers from an older copy come with an older place in the data.
-        read = self._fabric.gather("read", position.consumed_by)
-        position.consumed_by = {name: max(own.get(name, 0) for own in read) for own in read for name in own}
-        position.consumed = position.consumed_by.get(self._place.cluster, position.consumed)
-        if self._place.is_first:
-            forget_later(directory, position.step)
-            without = [name for name in self._clusters if name not in self.trained.chain]
-            if without != [*adopted_by(directory)]:
-                write_adopted(directory, without)
-        self._is_loaded, self._present = True, self._fabric.present
-        return position, said
-
-    def _train(self) -> None:
-        while self._is_loaded or self._mend():
-            try:
-                if self.position.step == 0:
-                    self.save()  # to go back to
-                super()._train()
-            except BrokenChainError:
-                self._halt()
-            else:
-                return
-
-    def _halt(self) -> None:
-        """Say why, and save: a cluster that was told to leave has saved this step too."""
-        step = self.position.step
-        for name in self._lost():
-            why = self._fabric.gone.get(name, "it did not come to meet the others")
-            self._journal.event("gone", f"cluster {name} is gone ({why}); the chain waits for it", step)
-        if step not in saved_steps(self.saver.directory):
-            self._write_checkpoint(scheduled=False)
-        self._is_loaded = False
-
-    def _lost(self) -> list[str]:
-        return [self._clusters[at] for at in self.trained.needed if at not in self._fabric.present]
-
-    def _mend(self) -> bool:
-        """Wait until the chain is whole, and go back with it; whether this life goes on."""
-        step = self.position.step
+    def run(self, steps: Callable[[], Iterator[Step]]) -> Iterator[Step]:
+        loop = self._loop
         while True:
-            while self._lost():
-                time.sleep(_LOOK_S)
-                with self._fabric.meeting(step) as meeting:
-                    meeting.decide()
-                if self._ends_early():
-                    return False
-                if why := self._look_who_comes():
-                    self._start_again(why)
-                    return False
-            self._journal.close()
+            while not self.has_valid_state:
+                self._wait_and_roll_back()
             try:
-                self.position, _ = self._take_up(
-                    [("joined", f"the chain that stood at step {step} is whole")]
-                )
-            except FleetError:
-                self._fabric.meet_anew()
-                self._fabric.begin_step(step)
-                if not self._lost():
-                    raise
-            else:
-                break
-        if self._copies is not None:
-            self._copies.saved(checkpoint_path(self.saver.directory, self.position.step))
-        return True
+                if loop.progress.step == 0:
+                    loop.save()  # the first rollback target
+                yield from steps()
+                return
+            except BrokenChainError:
+                for name in self._lost_stages():
+                    self._report_lost(name, "the pipeline waits for it", loop.progress.step)
+                if not loop.is_saved:  # a preempted cluster has saved this step too
+                    loop.write_checkpoint(scheduled=False)
+                self.has_valid_state = False
 
-    def _look_who_comes(self) -> str:
-        """Returns why all are to start again, if they are.
-
-        Raises:
-            BrokenChainError: a member is back before anybody has missed it.
-        """
-        _, newcomers = self._fabric.meet(self.position.step)
-        names = [self._clusters[at] for at in newcomers if at not in self.trained.needed]
-        if names:
-            if self._place.is_first:
-                directory = self.saver.directory
-                write_adopted(directory, [name for name in adopted_by(directory) if name not in names])
-            return f"cluster {' and '.join(names)} has come, and is to have layers"
-        if newcomers and self._is_loaded:
-            raise BrokenChainError("a cluster has started anew")
+    def admit(self) -> str:
+        _, joining = self._fabric.meet(self._loop.progress.step)
+        stages, directory = self._loop.state.essential_clusters, self._fleet.directory
+        if new := [self._fabric.names[cluster] for cluster in joining if cluster not in stages]:
+            if self._fleet.rank.is_first:
+                write_adopted(directory, [name for name in adopted_by(directory) if name not in new])
+            return f"cluster {' and '.join(new)} has joined and needs layers"
+        if joining and self.has_valid_state:
+            raise BrokenChainError("a pipeline stage restarted before its loss was detected")
         return ""
 
-    def save(self, *, scheduled: bool = True) -> None:
-        if self._is_loaded:
-            super().save(scheduled=scheduled)
-
-    def _batches(self) -> list[Batch]:
-        """Of what all clusters would read without a chain, one after the other."""
-        read, shares = self.position.consumed_by, self._recipe.batches(self._topology)
-        sequences = torch.cat(
-            [
-                text.sequences(read.get(text.cluster, self.position.step * share), share)
-                for text, share in zip(self._texts, shares, strict=True)
-            ]
+    def cluster_report(self, report: StepReport) -> StepReport:
+        """Give every stage the loss, which only the last one computes, and an equal part of the tokens."""
+        parts = split_batch(report.tokens, [1] * len(report.reading))
+        return replace(
+            report, own_tokens=parts[report.reading.index(self._fabric.cluster)], own_loss=report.loss
         )
-        return [
-            self.data.collate(sequences[first:end])
-            for first, end in self._place.shares(len(sequences), self._recipe.train.accumulation)
-        ]
 
-    def _sync(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
-        """Each cluster's log has the loss, which the last one has found, and an equal part of the tokens."""
-        tokens = split_batch(report.tokens, [1] * len(report.reading))[
-            report.reading.index(self._place.index)
-        ]
-        return super()._sync(replace(report, own_tokens=tokens, own_loss=report.loss))
+    def _lost_stages(self) -> list[str]:
+        stages = self._loop.state.essential_clusters
+        return [self._fabric.names[cluster] for cluster in stages if cluster not in self._fabric.present]
+
+    def _wait_and_roll_back(self) -> None:
+        loop, step, lost = self._loop, self._loop.progress.step, self._lost_stages()
+        while self._lost_stages():
+            time.sleep(_POLL_S)
+            with self._fabric.meeting(step) as meeting:
+                meeting.decide()
+            loop.stop_if_requested()
+            loop.admit()
+        try:
+            loop.progress = self._restore()
+        except FleetError:
+            self._fabric.meet_anew()
+            self._fabric.begin_step(step)
+            if not self._lost_stages():
+                raise
+        else:
+            self._fleet.log_event(
+                "joined", f"the pipeline that paused at step {step} has all its stages again"
+            )
+            self._report_membership(joined=lost)
+            loop.back_up()
+
+    def _restore(self) -> Position:
+        """Load the latest checkpoint that all stages have."""
+        fleet, state = self._fleet, self._loop.state
+        for flat in range(len(state.shards.masters())):
+            state.shards.set_moments(flat, {})  # a checkpoint of step 0 has no moments to overwrite these
+        progress = ChainBeginning(fleet.config, self._fabric, state, self._loop.checkpointer, self).begin()
+        # Layers from an older backup come with an older data position.
+        positions = self._fabric.gather("read", progress.consumed_by)
+        progress.consumed_by = {
+            name: max(other.get(name, 0) for other in positions)
+            for position in positions
+            for name in position
+        }
+        progress.consumed = progress.consumed_by.get(fleet.rank.cluster, progress.consumed)
+        if fleet.rank.is_first:
+            forget_later(fleet.directory, progress.step)
+            idle = [name for name in self._fabric.names if name not in state.info.pipeline_layers]
+            if idle != [*adopted_by(fleet.directory)]:
+                write_adopted(fleet.directory, idle)
+        self.has_valid_state, self._present = True, self._fabric.present
+        return progress

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from moe_fragment.backends.deepspeed.engine import ClusterEngine
+from moe_fragment import Backend, Callback
 from moe_fragment.data.batch import Batch, Layout
-from moe_fragment.data.mixture import HeldOut
+from moe_fragment.data.mixture import ClusterData, HeldOut
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.settings.recipe import Recipe
 
@@ -17,6 +17,36 @@ _MAX_BATCH = 8
 _SMALL_LOGITS = 1 << 23
 """Number of logits (32 MB in fp32) that a forward may have even if training micro-batches have fewer."""
 _PROBE_TOKENS = 64
+
+
+class HeldOutEvaluator(Callback):
+    """Evaluates the held-out sequences of a recipe's domains."""
+
+    def __init__(self, recipe: Recipe, data: ClusterData) -> None:
+        self._recipe, self._data = recipe, data
+
+    def evaluate(self) -> None:
+        fleet, recipe, data, rank = self.fleet, self._recipe, self._data, self.fleet.rank
+        shares = None
+        if recipe.chain is not None:  # micro-batches of the training size are known to fit in memory
+            count = len(data.evaluation())
+            shares = rank.shares(count, math.ceil(count * recipe.train.accumulation / recipe.train.batch))
+        loss, tokens = evaluate(
+            fleet.backend,
+            fleet.fabric,
+            data.held_out(),
+            batch_size=evaluation_batch_size(recipe, rank.replicas, len(data.tokenizer)),
+            layout=data.layout,
+            step=fleet.progress.step,
+            replicas=rank.replicas,
+            replica=rank.replica,
+            filler=data.tokenizer.eos_token_id,
+            retries=recipe.fabric.max_retries,
+            come_together=fleet.wait_for_peers,
+            shares=shares,
+            recompute=fleet.check_arithmetic if recipe.chain is None else None,  # stages share no layers
+        )
+        fleet.log_evaluation(loss, tokens)
 
 
 def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: int) -> int:
@@ -30,7 +60,7 @@ def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: i
 
 
 def evaluate(
-    engine: ClusterEngine,
+    engine: Backend,
     fabric: Fabric,
     sequences: torch.Tensor | Sequence[HeldOut],
     *,

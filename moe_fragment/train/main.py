@@ -10,12 +10,13 @@ import sys
 import traceback
 import warnings
 
+from moe_fragment import init_world
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.watchdog import PeerWatch
 from moe_fragment.import_speedup import heavy_imports
-from moe_fragment.launch.startup_phases import write_log
-from moe_fragment.runtime.device import DeviceError, check_device
-from moe_fragment.runtime.process_group import World, WorldError, find_world, init_cluster
+from moe_fragment.launch.startup_phases import tell, write_log
+from moe_fragment.runtime.device import DeviceError
+from moe_fragment.runtime.process_group import WorldError
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 
@@ -50,15 +51,13 @@ def main(argv: list[str] | None = None) -> None:
     watch = None
     try:
         recipe = Recipe.load(options.recipe, options.overrides)
-        topology = recipe.fleet()
-        world = find_world(
-            topology,
-            cluster=options.cluster,
-            coordinator=options.coordinator or recipe.meeting_place,
-            heartbeat_timeout_s=recipe.fabric.heartbeat_timeout_s,
-        )
-        watch = PeerWatch(world.cluster, world.local_rank)
-        _train(recipe, world, watch)
+        with heavy_imports():
+            world = init_world(recipe, cluster=options.cluster, coordinator=options.coordinator)
+            watch = world.watchdog
+            from moe_fragment.train.trainer import train_recipe
+        tell("reading the text")
+        train_recipe(recipe, world)
+        world.leave()
     except (ConfigError, WorldError, FleetError) as error:
         code = 2 if isinstance(error, (ConfigError, WorldError)) else 1
         _end(f"moe-fragment: {error}", code, watch, alone=isinstance(error, DeviceError))
@@ -83,35 +82,3 @@ def _end(message: str, code: int, watch: PeerWatch | None, *, alone: bool = Fals
     if code == 1 or first or alone:
         write_log(message.rstrip())
     os._exit(code)
-
-
-def _train(recipe: Recipe, world: World, watch: PeerWatch) -> None:
-    cluster = recipe.fleet().clusters[recipe.fleet().index(world.cluster)]
-    if cluster.accelerator == "cpu":
-        # Nor may anything else in it take up room on somebody's GPU.
-        os.environ.update(DS_ACCELERATOR="cpu", CUDA_VISIBLE_DEVICES="")
-    with heavy_imports():
-        from deepspeed.accelerator import get_accelerator
-
-        from moe_fragment.train.trainer import begin_run
-
-    logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
-    accelerator = get_accelerator()
-    place = int(os.environ.get("LOCAL_RANK", 0))
-    check_device(cluster, accelerator, place)
-    accelerator.set_device(place)
-    init_cluster(accelerator.communication_backend_name())
-    run = begin_run(recipe, world, watch)
-    if run is None:
-        return
-    try:
-        if recipe.train.only_measure:
-            run.measure()
-        else:
-            run.train()
-        watch.peers = []  # from here on others may leave in peace
-    except ConfigError as error:  # no bad input, as it has trained: a checkpoint that cannot be written
-        raise FleetError(str(error)) from None
-    finally:
-        run.close()
-    world.leave()

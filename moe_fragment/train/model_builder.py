@@ -15,15 +15,14 @@ from moe_fragment.backends.deepspeed.pipeline.stages import pieces
 from moe_fragment.backends.deepspeed.zero import expert_name
 from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.activation_checkpointing import recompute_layers
-from moe_fragment.models.fragment import ExpertLayer, placeable_layers
 from moe_fragment.models.load_balancing import check_balance
 from moe_fragment.models.meta_init import Drawing, DrawnWeights
 from moe_fragment.models.packing import check_packing
+from moe_fragment.models.placement import experts_of, place_model
 from moe_fragment.models.pretrained.config import check_fields
 from moe_fragment.models.pretrained.loading import Pretrained, load_weights
 from moe_fragment.models.router import routers
 from moe_fragment.models.trainable import select_trainable
-from moe_fragment.placement import Placement, splits_groups
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import ModelConfig, Recipe
 from moe_fragment.topology import Topology
@@ -115,49 +114,6 @@ def _new_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
     )
 
 
-def experts_of(model: Any) -> dict[str, Any]:
-    """`num_experts` of each MoE layer of a whole model, and which `layers` these are.
-
-    Raises:
-        ConfigError: it has no experts that can be placed.
-    """
-    layers = _layers(model)
-    return {"num_experts": layers[0].module.num_experts, "layers": [layer.index for layer in layers]}
-
-
-def place_model(model: Any, recipe: Recipe, topology: Topology) -> Placement:
-    """Which cluster holds which expert of the model.
-
-    Raises:
-        ConfigError: the model has no experts that can be placed, or the placement does not fit.
-    """
-    own_routers = routers(model)
-    return recipe.place(topology, **experts_of(model), top_k=own_routers[0].top_k if own_routers else None)
-
-
-def split_groups(model: Any, placement: Placement) -> str | None:
-    """What there is to say where tokens go to the experts of a few groups only, but clusters hold parts of groups."""
-    config = model.config.get_text_config(decoder=True)
-    groups, chosen = (getattr(config, field, None) or 1 for field in ("n_group", "topk_group"))
-    if chosen == groups or placement.num_experts % groups:
-        return None
-    for held in placement.layers.values():
-        for cluster, experts in zip(placement.clusters, held, strict=True):
-            if splits_groups(experts, placement.num_experts, groups):
-                return (
-                    f"tokens choose experts from {chosen} of {groups} groups (model.config.topk_group), but cluster "
-                    f"{cluster} holds only a part of one: they travel to more clusters than if it held whole groups"
-                )
-    return None
-
-
-def _layers(model: Any) -> tuple[ExpertLayer, ...]:
-    try:
-        return placeable_layers(model)
-    except ValueError as error:
-        raise ConfigError(f"model.architecture: {error}") from None
-
-
 def outline(configuration: Any, attention: str) -> Any:
     """The model that a transformers configuration describes, without memory for its weights.
 
@@ -180,7 +136,7 @@ def outline(configuration: Any, attention: str) -> Any:
             f"model.architecture: transformers cannot build {configuration.model_type} as a causal language model: "
             f"{reason}"
         ) from None
-    _layers(plain)  # no attention helps a model that cannot be spread
+    experts_of(plain)  # no attention helps a model that cannot be spread
     raise ConfigError(f"model.attention: {attention}: {reason}; use eager")
 
 

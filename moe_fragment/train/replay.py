@@ -1,89 +1,55 @@
-"""A run that takes a step of another one again (`train.replay`), for `moe-fragment diagnose --replay`.
+"""Repeats one step of another run (`train.replay`) for `moe-fragment diagnose --replay`.
 
-Each cluster begins from its own checkpoints of that run, on its own hosts: they are linked, never changed. It trains up
-to the step, takes it and the next, whose loss shows what the update did, and ends. Its log stays, its checkpoints go.
+Each cluster starts from links to its own checkpoints of that run. It trains through the step in question and one more,
+whose loss shows the effect of the update. The replay keeps its log and deletes its checkpoints.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
-from pathlib import Path
+from collections.abc import Callable
 
 import torch.distributed as dist
 
-from moe_fragment.data.batch import Batch
-from moe_fragment.fault_tolerance.watchdog import PeerWatch
-from moe_fragment.launch.startup_phases import tell
+from moe_fragment import ConfigError, FleetManager, Recipe, World
 from moe_fragment.run_directory import adopted_by, checkpoint_path, final_path, saved_steps, write_adopted
-from moe_fragment.runtime.manager import ClusterRun
-from moe_fragment.runtime.process_group import World
-from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe
 
 
-class ReplayedRun(ClusterRun):
-    """See `ClusterRun`.
-
-    Raises:
-        ConfigError: the checkpoints cannot be linked or copied.
-    """
-
-    def __init__(self, recipe: Recipe, world: World, watch: PeerWatch) -> None:
-        assert recipe.train.replay is not None
-        self._replay = replay = recipe.train.replay
-        own = recipe.run_directory / world.cluster
-        if world.local_rank == 0 and not saved_steps(own):
-            _borrow(recipe.run_directory.with_name(replay.of) / world.cluster, own, before=replay.step)
-        dist.barrier()
-        super().__init__(recipe, world, watch)
-
-    def train(self) -> None:
-        """The steps up to the one in question; then either a checkpoint, or that step and the next."""
-        tell("taking the first step")  # or a launch takes it for a cluster that has missed the end
-        replay = self._replay
-        last = replay.step - 1 if replay.stop_before else min(replay.step + 1, self._recipe.train.steps)
-        alone = not self.trained.stepper.meets
-        while self.position.step < last and not self._fabric.is_to_stop(alone=alone):
-            self.step()
-        if replay.stop_before and self.position.step == last:
-            if last not in saved_steps(self.saver.directory):
-                self.save(scheduled=False)
-        elif self._place.is_first:
-            shutil.rmtree(self.saver.directory / "checkpoints", ignore_errors=True)
-
-    def _batches(self) -> list[Batch]:
-        """In the step in question, if it is to run elsewhere, those of the next cluster."""
-        if not self._replay.elsewhere or self.position.step + 1 != self._replay.step:
-            return super()._batches()
-        other = (self._place.index + 1) % len(self._clusters)
-        data = self.data.of(self._clusters[other])
-        shares = self._pacing.shares(self._fabric.reading)
-        start = self.position.read_by(
-            self._clusters[other], share=shares[other], own_share=shares[self._place.index]
-        )
-        return [
-            data.collate(data.sequences(start + first, end - first))
-            for first, end in self._place.shares(shares[other], self._recipe.train.accumulation)
-        ]
+def replay(fleet: FleetManager, run_step: Callable[[], object]) -> None:
+    """Train up to the replayed step. Then either save and stop, or run that step and the next."""
+    train = fleet.config.train
+    assert train.replay is not None
+    last = train.replay.step - 1 if train.replay.stop_before else min(train.replay.step + 1, train.steps)
+    while fleet.progress.step < last and not fleet.stop_requested():
+        run_step()
+    if train.replay.stop_before and fleet.progress.step == last:
+        fleet.save_checkpoint()
+    elif fleet.rank.is_first:
+        shutil.rmtree(fleet.directory / "checkpoints", ignore_errors=True)
 
 
-def _borrow(source: Path, target: Path, *, before: int) -> None:
-    """Give a cluster's run directory the checkpoints that another has of earlier steps."""
+def link_checkpoints(recipe: Recipe, world: World) -> None:
+    """If the recipe is a replay, link the original run's earlier checkpoints into this cluster's directory."""
+    if (settings := recipe.train.replay) is None:
+        return
+    source = recipe.run_directory.with_name(settings.of) / world.cluster
+    target = recipe.run_directory / world.cluster
     try:
-        for step in saved_steps(source):
-            if step < before:
+        for step in saved_steps(source) if world.local_rank == 0 and not saved_steps(target) else ():
+            if step < settings.step:
                 shutil.copytree(checkpoint_path(source, step), final_path(target, step), copy_function=_link)
-                if adopted := adopted_by(source):
-                    write_adopted(target, adopted)
+                if failed_over := adopted_by(source):
+                    write_adopted(target, failed_over)
     except OSError as error:
         raise ConfigError(
-            f"train.replay.of: the checkpoints of {source} cannot be taken over ({error})"
+            f"train.replay.of: cannot link or copy the checkpoints of {source} ({error})"
         ) from None
+    dist.barrier()
 
 
 def _link(source: str, target: str) -> None:
-    """Files of checkpoints are written once, so that two runs may share them."""
+    """Hard-link a checkpoint file, or copy it across file systems. Checkpoint files are never modified."""
     try:
         os.link(source, target)
     except OSError:

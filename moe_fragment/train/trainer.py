@@ -1,25 +1,91 @@
-"""Which kind of run a recipe is."""
+"""The recipe trainer: builds the data and the model of a recipe, and trains them through the public `FleetManager`."""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
+from functools import partial
 
-from moe_fragment.fault_tolerance.watchdog import PeerWatch
-from moe_fragment.runtime.manager import ClusterRun
-from moe_fragment.runtime.process_group import World
-from moe_fragment.runtime.recovery_policy import ChainRun
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment import ConfigError, FleetManager, Recipe, Step, TrainingStopped, World
+from moe_fragment.optim.lr_schedule import learning_rate
+from moe_fragment.train.batches import RecipeBatches
+from moe_fragment.train.data_agreement import agree_on_data, open_data, record_data
+from moe_fragment.train.evaluation import HeldOutEvaluator
+from moe_fragment.train.fingerprint import joining_facts
+from moe_fragment.train.model_builder import check_model
 from moe_fragment.train.pipeline_partition import NoLayersError
-from moe_fragment.train.replay import ReplayedRun
+from moe_fragment.train.preflight.profiling import profile
+from moe_fragment.train.replay import link_checkpoints, replay
+from moe_fragment.train.resume_checks import ScheduleCheck
+from moe_fragment.train.train_module import build_backend
 
 
-class _ReplayedChain(ReplayedRun, ChainRun):
-    """A step of a chain, once more."""
+class RecipeTrainer:
+    """Trains a recipe on one rank. The constructor joins the fleet; call `prepare` and `train` next."""
+
+    def __init__(self, recipe: Recipe, world: World) -> None:
+        self.recipe = recipe
+        link_checkpoints(recipe, world)
+        check_model(recipe, recipe.fleet())
+        self.data = open_data(recipe, world.cluster)
+        self.fleet = FleetManager(recipe, world, facts=joining_facts(recipe, self.data.facts))
+
+    def prepare(self) -> None:
+        """Build the model, then start from scratch, resume or rejoin."""
+        fleet = self.fleet
+        recipe = self.recipe.adopting(fleet.config.placement.adopted)
+        recipe, self.data = agree_on_data(recipe, self.data, fleet.fabric)
+        try:
+            backend, info = build_backend(recipe, self.data, fleet.rank, fleet.fabric, fleet.log_event)
+        except NoLayersError as error:  # the cross-cluster pipeline has started without this cluster
+            if fleet.rank.cluster in self.recipe.placement.adopted:
+                raise ConfigError(
+                    f"placement.adopted: {error}; remove the cluster from that list and restart all clusters"
+                ) from None
+            fleet.request_restart(str(error))
+            raise TrainingStopped(0) from None
+        self.recipe = recipe
+        fleet.prepare(
+            backend,
+            steps=recipe.train.steps,
+            data=RecipeBatches(recipe, self.data, fleet),
+            global_batch_size=recipe.train.batch,
+            sequence_length=recipe.data.sequence_length,
+            lr_scheduler=partial(learning_rate, recipe.train),
+            max_grad_norm=recipe.train.clip_norm,
+            tokenizer=self.data.tokenizer,
+            callbacks=[ScheduleCheck(recipe), HeldOutEvaluator(recipe, self.data)],
+            info=info,
+        )
+        if fleet.rank.is_first:
+            record_data(recipe, self.data)
+
+    def train(self) -> None:
+        """Run the remaining steps, or only those that `profile` or `diagnose --replay` asks for."""
+        if self.recipe.train.only_measure:
+            profile(self.recipe, self.fleet, self.step)
+        elif self.recipe.train.replay is not None:
+            replay(self.fleet, self.step)
+        else:
+            _run(self.fleet.steps())
+
+    def step(self) -> float:
+        """Run one optimizer step and return its compute time in seconds."""
+        return _run(self.fleet.single_step())
 
 
-def begin_run(recipe: Recipe, world: World, watch: PeerWatch) -> ClusterRun | None:
-    """This rank's part of the run; None for a cluster that has asked a chain to start again with it."""
-    kinds = (ClusterRun, ChainRun) if recipe.train.replay is None else (ReplayedRun, _ReplayedChain)
-    with contextlib.suppress(NoLayersError):
-        return kinds[recipe.chain is not None](recipe, world, watch)
-    return None
+def _run(steps: Iterable[Step]) -> float:
+    compute_s = 0.0
+    for step in steps:
+        with step:
+            step.forward_backward()
+        compute_s = step.metrics.get("compute_s", 0.0)
+    return compute_s
+
+
+def train_recipe(recipe: Recipe, world: World) -> None:
+    """Train a recipe on this rank until the run is complete or stopped."""
+    trainer = RecipeTrainer(recipe, world)
+    with trainer.fleet, contextlib.suppress(TrainingStopped):
+        trainer.prepare()
+        trainer.train()

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.callbacks.log_writer import Journal
+from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.fabric import OK
 from moe_fragment.launch.preemption import NOW, STAY, Notice
 from moe_fragment.observe import RunLog

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.callbacks.log_writer import Journal
+from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.callbacks.trackers import Story, Trackers
 from moe_fragment.callbacks.trackers.tensorboard import Board, tag
 from moe_fragment.fabric import OK

@@ -20,9 +20,9 @@ class Exporter:
     def __init__(self, story: Story) -> None:
         from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server
 
-        host, _, port = str(story.recipe.train.trackers.prometheus).rpartition(":")
+        host, _, port = str(story.config.train.trackers.prometheus).rpartition(":")
         self._registry = CollectorRegistry()
-        self._labels = {"run": story.recipe.name, "cluster": story.cluster}
+        self._labels = {"run": story.config.name, "cluster": story.cluster}
         self._gauge, self._gauges = Gauge, dict[str, Gauge]()
         self._sent = Counter(
             "moe_fragment_sent_bytes",
@@ -30,7 +30,7 @@ class Exporter:
             [*self._labels, "channel"],
             registry=self._registry,
         )
-        at = story.recipe.fleet().index(story.cluster)
+        at = story.config.fleet().index(story.cluster)
         self._server, self._thread = start_http_server(int(port) + at, host or "localhost", self._registry)
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:

@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from moe_fragment.observe.writer import WanBytes
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
 
 
 @dataclass(frozen=True)
 class Story:
     """Whose scalars they are."""
 
-    recipe: Recipe
+    config: FleetConfig
     cluster: str
     directory: Path
     """The cluster's run directory."""
@@ -80,7 +80,7 @@ class Trackers:
 
 def _wanted(story: Story) -> dict[str, Callable[[Story], Tracker]]:
     """By name; what needs a library imports it when it begins."""
-    train, wanted = story.recipe.train, dict[str, Callable[[Story], Tracker]]()
+    train, wanted = story.config.train, dict[str, Callable[[Story], Tracker]]()
     if train.tensorboard:
         from moe_fragment.callbacks.trackers.tensorboard import Board
 

@@ -26,14 +26,14 @@ class WandbRun:
     def __init__(self, story: Story) -> None:
         import wandb
 
-        recipe, directory = story.recipe, story.directory.absolute()
+        config, directory = story.config, story.directory.absolute()
         self._run = wandb.init(
-            project=recipe.train.trackers.wandb,
+            project=config.train.trackers.wandb,
             id=hashlib.blake2b(str(directory).encode(), digest_size=8).hexdigest(),
             resume="allow",
-            group=recipe.name,
-            name=f"{recipe.name} {story.cluster}",
-            config=parse_yaml(recipe.dump()),
+            group=config.name,
+            name=f"{config.name} {story.cluster}",
+            config=parse_yaml(config.dump()),
             dir=str(directory),
             settings=wandb.Settings(silent=True, console="off"),
         )

@@ -17,9 +17,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from moe_fragment import FleetManager
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.rails import Rail
-from moe_fragment.runtime.rank import Place
+from moe_fragment.run_directory import write_profile
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
 
@@ -36,26 +37,17 @@ _REDUCED = 1 << 24
 _TIMES = 3
 
 
-def profile(
-    recipe: Recipe, place: Place, fabric: Fabric, device: torch.device, step: Callable[[], float]
-) -> dict[str, Any]:
-    """Measure; collective over the fleet.
+def profile(recipe: Recipe, fleet: FleetManager, step: Callable[[], float]) -> None:
+    """Measure compute and links, and write the results to the cluster's directory; collective over the fleet.
 
-    Args:
-        recipe: whose model and batch are measured.
-        place: of this rank.
-        fabric: to the other clusters.
-        device: that this rank computes on.
-        step: takes a step, and returns for how many seconds it was computed.
-
-    Returns:
-        what this cluster has found.
+    `step` runs one training step and returns its compute time in seconds.
     """
+    place, fabric, device = fleet.rank, fleet.fabric, fleet.backend.device
     computed_s = [step() for _ in range(WARM + STEPS)][WARM:]
     share = recipe.batches(recipe.fleet())[place.index]
     tokens = share * recipe.data.sequence_length / place.replicas[place.index]
     dtype = "bf16" if is_bf16(recipe.deepspeed_config(place.cluster)) else "fp32"
-    return {
+    results = {
         "as_of": datetime.date.today().isoformat(),
         "dtype": dtype,
         "matmul_flops": fabric.cluster_sum(
@@ -67,6 +59,8 @@ def profile(
         "local_bytes_per_s": _reduce(fabric, device) if fabric.local_ranks > 1 else None,
         "links": _links(fabric),
     }
+    if place.is_first:
+        write_profile(fleet.directory, results)
 
 
 def _matmul(device: torch.device, dtype: torch.dtype) -> float:

@@ -1,0 +1,53 @@
+"""The hooks through which `FleetManager` reports progress and requests evaluations."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.manager import FleetManager
+    from moe_fragment.runtime.step import Step
+    from moe_fragment.sync import SyncReport
+
+
+class Callback:
+    """Base class for logging, evaluation and experiment trackers. Override only the hooks that you need.
+
+    Every hook runs on every rank; check `self.fleet.rank.is_first` to act once per cluster. Only `evaluate` may
+    communicate with other clusters.
+    """
+
+    fleet: FleetManager
+    """The manager that calls the hooks, set by `FleetManager.prepare`."""
+
+    def check_start(self, resumed_step: int | None) -> None:
+        """Raise `ConfigError` to refuse a start on all clusters. `resumed_step` is None for a new run."""
+
+    def post_start(self, resumed_step: int | None) -> None:
+        """Open files or connections after a start, resume, rejoin or rollback."""
+
+    def post_step(self, step: Step) -> None:
+        """Handle a step that was applied or skipped. Attempts that are retried do not reach this hook."""
+
+    def post_sync(self, reports: Sequence[SyncReport]) -> None:
+        """Handle the outer steps that have just succeeded or failed."""
+
+    def evaluate(self) -> None:
+        """Evaluate the model every `train.eval_every` steps and after the last step."""
+
+    def post_evaluation(self, loss: float, tokens: int) -> None:
+        """Handle a held-out loss, in nats per token, that was passed to `FleetManager.log_evaluation`."""
+
+    def post_checkpoint(self, path: Path) -> None:
+        """Handle the checkpoint that this cluster has just completed at `path`."""
+
+    def on_membership_change(self, joined: Sequence[str], lost: Sequence[str]) -> None:
+        """Handle clusters that joined or left the running fleet, given by name."""
+
+    def on_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
+        """Handle an entry of the event log, such as a retried step or a warning."""
+
+    def close(self) -> None:
+        """Release resources when the rank leaves the fleet."""

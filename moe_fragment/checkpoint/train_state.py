@@ -1,0 +1,59 @@
+"""The training state of one rank that checkpoints save and recovery restores."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from moe_fragment.placement import Placement
+from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.sharded_state import ShardedState
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelInfo:
+    """Properties of the whole model that cannot be derived from one rank's part of it."""
+
+    config: dict[str, Any]
+    """The transformers configuration as a dictionary. A run resumes only from checkpoints that match it."""
+    frozen_experts: bool = False
+    """Whether all routed experts are frozen, in which case failover needs no expert backup."""
+    router_bias_update_rate: float | None = None
+    """Step size of auxiliary-loss-free load balancing. 0 disables the updates and None selects the default."""
+    base: dict[str, Any] | None = None
+    """Name, revision and fingerprint of the pretrained model that holds the frozen weights."""
+    generation_config: bytes | None = None
+    """Contents of the `generation_config.json` to export."""
+    pipeline_layers: dict[str, int] = field(default_factory=dict)
+    """Number of decoder layers by cluster name in a cross-cluster pipeline; empty otherwise."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainState:
+    """References to the model, optimizer and sync state of one rank, with their checkpoint metadata."""
+
+    model: Any
+    shards: ShardedState
+    sync: FleetSync
+    placement: Placement
+    info: ModelInfo
+    shapes: dict[str, list[int]]
+    """Shape of each canonical parameter that the cluster trains."""
+    tokenizer: Any
+    """The tokenizer to save for export, or None."""
+    data_fingerprint: str
+    lockstep: bool
+    """Whether the clusters hold a commit vote in every step."""
+    saves_buffers: bool
+    """Whether this rank saves the model's buffers. One rank per pipeline stage does."""
+
+    @property
+    def essential_clusters(self) -> Sequence[int]:
+        """Indices of the clusters that hold parameters which no other cluster has."""
+        layers = self.info.pipeline_layers
+        return [
+            index
+            for index, name in enumerate(self.placement.clusters)
+            if (name in layers if layers else self.placement.is_needed(index))
+        ]

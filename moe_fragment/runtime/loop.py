@@ -1,0 +1,391 @@
+"""The control flow around optimizer steps: retries, outer steps, evaluation, checkpoints and early exits.
+
+`FleetManager` is the public interface of this loop. Every method is collective over the fleet unless noted.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from moe_fragment.callbacks.run_logger import RunLogger
+from moe_fragment.checkpoint.checkpointer import Saver
+from moe_fragment.checkpoint.format import CheckpointError
+from moe_fragment.checkpoint.progress import Position
+from moe_fragment.checkpoint.rng_state import random_state, restore_random_state
+from moe_fragment.checkpoint.schedule import CheckpointSchedule
+from moe_fragment.checkpoint.train_state import TrainState
+from moe_fragment.fabric import FAILED, OK, FleetError
+from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
+from moe_fragment.fault_tolerance.expert_backup import Copies
+from moe_fragment.fault_tolerance.failover import Adoption
+from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
+from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
+from moe_fragment.run_directory import ask_again, asked_again, checkpoint_path, saved_steps, write_adopted
+from moe_fragment.runtime.batch_balancing import Pacing
+from moe_fragment.runtime.lr_control import LearningRateControl
+from moe_fragment.runtime.optimizer_step import Stepper, StepReport, StepTotals
+from moe_fragment.runtime.recovery_policy import ContinuePolicy, RollbackPolicy
+from moe_fragment.runtime.step import BatchSource, Ranges, Step
+from moe_fragment.runtime.traffic_budget import Budget
+from moe_fragment.schema import ConfigError
+from moe_fragment.sync import SyncReport
+from moe_fragment.sync.health import MergeFailures
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.manager import FleetManager
+
+log = logging.getLogger(__name__)
+
+
+class TrainingStopped(SystemExit):
+    """Training ended before its last step because of an interrupt, a preemption or a planned restart.
+
+    The state has been saved. If the exception is not caught, the script exits with code 0.
+    """
+
+
+class TrainLoop:
+    """Runs the steps of one rank, from restoring its state to the final checkpoint."""
+
+    def __init__(
+        self,
+        fleet: FleetManager,
+        executor: Stepper,
+        state: TrainState,
+        data: BatchSource | None,
+        lr_schedule: Any,
+        backup: Copies | None,
+    ) -> None:
+        self.fleet, self.executor, self.state, self._data, self._backup = fleet, executor, state, data, backup
+        self._config, self._fabric, self._rank = fleet.config, fleet.fabric, fleet.rank
+        self._lr = LearningRateControl(lr_schedule, executor.shards)
+        self.logger = RunLogger(fleet, executor)
+        self.checkpointer = Saver(
+            fleet.directory, fleet.fabric, state, keep=fleet.config.train.keep_checkpoints
+        )
+        self.progress = Position()
+        self.merge_failures = MergeFailures(fleet.config.fabric.max_retries)
+        self.policy = RollbackPolicy(self) if state.info.pipeline_layers else ContinuePolicy(self)
+        self._skipped_in_a_row = 0
+        self._route_for_training()
+
+    def start(self, cleanup: ExitStack) -> None:
+        """Start from scratch, resume or rejoin. Resources to release at the end are added to `cleanup`."""
+        fleet, config, fabric = self.fleet, self._config, self._fabric
+        cleanup.callback(self.checkpointer.close)
+        self.progress = self.policy.start()
+        self._schedule = CheckpointSchedule(config.train, fabric)
+        self.balancer = Pacing(config, fleet.topology, self._rank, fabric, self.progress)
+        if config.experts.is_limited and len(fabric.names) > 1:
+            fragmented = self.executor.engine.fragmented
+            self.executor.budget = Budget(config.experts, fleet.topology, fabric, fragmented, self.progress)
+        self._preemption = Notice(fleet.directory)
+        if self._rank.is_first:
+            self._preemption.begin()
+            cleanup.callback(self._preemption.end)
+            asked_again(fleet.directory)  # clears the restart request of the previous attempt
+            fabric.is_sent_away = lambda: self._preemption.read() != STAY
+        needs_backup = config.chain is not None or not self.state.info.frozen_experts
+        self._failover = Adoption(
+            config, fabric, self.state.essential_clusters, fleet.directory, needs_copy=needs_backup
+        )
+        if self.progress.step:
+            self.back_up()
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the attempts of all remaining steps. The state is saved before a `FleetError` propagates."""
+        try:
+            yield from self.policy.run(self._remaining_steps)
+            self.fleet.world.watchdog.peers = []  # from here on, a rank that exits has not failed
+        except FleetError:
+            self.fleet.world.watchdog.end_if_stuck(None)  # saving may take long
+            try:
+                self._save_once(scheduled=False)
+            except CheckpointError as error:
+                log.error("%s", error)
+            raise
+        except CheckpointError as error:  # a ConfigError would tell the launcher that a restart is futile
+            raise FleetError(str(error)) from None
+
+    def _remaining_steps(self) -> Iterator[Step]:
+        train = self._config.train
+        if self.progress.step == train.steps and not self.executor.sync.ended:
+            self._final_sync(0.0)
+            self._evaluate()
+            self.save()
+        while self.progress.step < train.steps:
+            self.admit()
+            self._schedule.before_step()
+            yield from self.attempts()
+            is_last = self.progress.step == train.steps
+            if is_last:
+                self._finish_catch_up()
+            if is_last or (train.eval_every and self.progress.step % train.eval_every == 0):
+                self._evaluate()
+            if self._schedule.is_due(self.progress.step, asynchronous=self._config.sync.is_asynchronous):
+                self.save()
+            if not is_last:
+                self.stop_if_requested()
+
+    def attempts(self) -> Iterator[Step]:
+        """Yield attempts at the next step until one is applied or skipped."""
+        if self._rank.index in self._fabric.arriving and not self.executor.meets:
+            self._pass_step()
+            return
+        index, rng, attempts = self.progress.step, random_state(), self._config.fabric.max_retries + 1
+        for _ in range(attempts):
+            step, totals = self._open_step(index)
+            yield step
+            if step.error is not None:
+                raise step.error
+            if totals.report is None:
+                raise RuntimeError(f"step {index + 1} was not run; run its micro-batches inside `with step:`")
+            if step.report.outcome != FAILED:
+                return
+            restore_random_state(rng)
+            self.fleet.log_event(
+                STEP_DISCARDED, f"step {index + 1} failed and is retried: {step.report.reason}"
+            )
+        raise FleetError(
+            f"step {index + 1} failed {attempts} times in a row (fabric.max_retries): {step.report.reason}"
+        )
+
+    def _open_step(self, index: int) -> tuple[Step, StepTotals]:
+        learning_rate, scope = self._lr.seek(index), ExitStack()
+        scope.callback(lambda: self._finish_step(step, totals.report))
+        totals = scope.enter_context(self.executor.open_step(index))
+        count = self.fleet.batch_shares()[self._rank.index]
+        ranges = self._rank.shares(count, self._config.train.accumulation)
+        step = Step(index, learning_rate, self.executor, totals, ranges, partial(self._read, count), scope)
+        return step, totals
+
+    def _read(self, count: int, ranges: Ranges) -> list[Any]:
+        if self._data is None:
+            raise RuntimeError("the step has no batches to read; pass data= to FleetManager.prepare()")
+        count = max(count, *(end for _, end in ranges))  # a placeholder batch may exceed a share of 0
+        return self.logger.integrity.read(partial(self._data.read, self.progress.consumed, count, ranges))
+
+    def _finish_step(self, step: Step, report: StepReport | None) -> None:
+        if report is None:  # the block raised
+            return
+        step.report = report
+        if report.outcome == FAILED:
+            return
+        self.progress.step += 1
+        self.progress.consumed += self.balancer.shares(report.reading)[self._rank.index]
+        try:
+            step.report, step.syncs = self._sync(self.policy.cluster_report(report))
+        except FleetError:  # the step will be saved and never repeated, so it must reach the log
+            self.logger.post_step(step)
+            raise
+        for callback in self.fleet.callbacks:
+            callback.post_step(step)
+        self.balancer.measured(step.metrics["compute_s"])
+        self._update_progress(report.reading, step.syncs)
+        self._check_skipped(report)
+
+    def _pass_step(self) -> None:
+        """Advance without training while this cluster is still receiving the trunk under DiLoCo."""
+        self.progress.step += 1
+        catch_up = self.executor.arrivals
+        assert isinstance(catch_up, ArrivalsApart)
+        catch_up.follow(self.progress.step)
+        readers = self._fabric.reading
+        _, syncs = self._sync(StepReport(OK, math.nan, 0, 0.0))
+        self._update_progress(readers, syncs)
+
+    def _update_progress(self, readers: Sequence[int], syncs: Sequence[SyncReport]) -> None:
+        """Advance the data position of every cluster. A position is final once an outer step has included it."""
+        config, fabric, progress = self._config, self._fabric, self.progress
+        self.policy.record_lost_clusters(progress.step - 1)
+        consumed, shares = progress.consumed_by, self.balancer.shares(readers)
+        nominal = config.batches(self.fleet.topology)
+        for cluster in fabric.here(readers) if config.chain is None else fabric.everybody:
+            name = fabric.names[cluster]
+            consumed[name] = consumed.get(name, (progress.step - 1) * nominal[cluster]) + shares[cluster]
+        if config.sync.is_gradient or any(sync.outcome == "merged" for sync in syncs):
+            progress.merged_by = dict(consumed)
+            if not config.sync.is_asynchronous:
+                self.checkpointer.come_together(progress.step)
+        if change := self.balancer.follow():
+            self.fleet.log_event("shares", change)
+        if self.executor.budget is not None and (warning := self.executor.budget.complaint()):
+            self.fleet.log_event("budget", warning)
+        if progress.step < config.train.steps:  # the final outer step has its own retry loop
+            self.merge_failures.check(syncs)
+
+    def _check_skipped(self, report: StepReport) -> None:
+        self._skipped_in_a_row = 0 if report.outcome == OK else self._skipped_in_a_row + 1
+        if self._skipped_in_a_row:
+            self.fleet.log_event(STEP_SKIPPED, f"step {self.progress.step} was skipped: {report.reason}")
+        if self._skipped_in_a_row >= self._config.train.max_skipped_steps:
+            raise FleetError(
+                f"{self._skipped_in_a_row} steps in a row were skipped (train.max_skipped_steps), last: {report.reason}"
+            )
+
+    def _sync(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
+        """Run the outer steps that are due, and add their time to the step's report."""
+        started_s, step, executor = time.monotonic(), self.progress.step, self.executor
+        self._fabric.clock.reset()
+        tokens = report.own_tokens * (report.outcome == OK)
+        if step == self._config.train.steps:
+            syncs = self._final_sync(tokens)
+        else:
+            syncs = executor.sync.after_step(
+                step, tokens, read=self.progress.consumed, tell=self._report_syncs
+            )
+            merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
+            if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
+                executor.balance.merge(step)  # on failure, the next outer step tries again
+        if isinstance(executor.arrivals, ArrivalsApart):
+            executor.arrivals.after_step(step, merged=bool(syncs))
+        return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
+
+    def _final_sync(self, tokens: float) -> list[SyncReport]:
+        """Synchronize all fragments after the last step, with retries."""
+        syncs: list[SyncReport] = []
+        attempts = self._config.fabric.max_retries + 1
+        for _ in range(attempts):
+            self.wait_for_peers(last=True)
+            reports = self.executor.sync.after_step(
+                self.progress.step, tokens, last=True, tell=self._report_syncs
+            )
+            syncs += reports
+            if not (failures := [sync.reason for sync in reports if sync.outcome == "failed"]):
+                return syncs
+            tokens = 0.0
+        raise FleetError(f"the final outer step failed {attempts} times (fabric.max_retries): {failures[0]}")
+
+    def _report_syncs(self, reports: Sequence[SyncReport], _step: int) -> None:
+        for callback in self.fleet.callbacks if reports else ():
+            callback.post_sync(reports)
+
+    def wait_for_peers(self, *, last: bool = False) -> None:
+        """Wait until all asynchronous clusters have reached this step, and admit clusters that rejoin meanwhile."""
+        while not self.executor.sync.come_together(self.progress.step, last=last):
+            if self._fabric.is_to_stop(alone=True):
+                raise FleetError(
+                    f"the run was stopped while this cluster waited for its peers at step {self.progress.step}"
+                )
+            self.policy.admit()
+
+    def _evaluate(self) -> None:
+        config, backend = self._config, self.executor.engine
+        if self.progress.step == config.train.steps or config.sync.is_asynchronous:  # their only rendezvous
+            self._average_router_biases()
+        # Evaluation routes to all experts even if training does not.
+        has_all_experts = config.experts.exchange == "local" and self.state.placement.is_everywhere
+        backend.fragmented.route_locally(has_all_experts or config.chain is not None)
+        modes = {module: module.training for module in backend.module.modules()}
+        backend.module.eval()
+        for callback in self.fleet.callbacks:
+            callback.evaluate()
+        for module, mode in modes.items():
+            module.training = mode
+        self._route_for_training()
+
+    def _route_for_training(self) -> None:
+        is_local = self._config.experts.exchange == "local" or self._config.chain is not None
+        try:
+            self.executor.engine.fragmented.route_locally(is_local)
+        except ValueError as error:
+            raise ConfigError(f"experts.exchange: local: {error}") from None
+
+    def _average_router_biases(self) -> None:
+        if not self.executor.balance.drifts:
+            return
+        step, attempts = self.progress.step, self._config.fabric.max_retries + 1
+        for _ in range(attempts):
+            self.wait_for_peers()
+            if self.executor.balance.merge(step):
+                return
+        raise FleetError(
+            f"averaging the router biases after step {step} failed {attempts} times in a row: {self._fabric.cause()}"
+        )
+
+    def _finish_catch_up(self) -> None:
+        """Complete the state of rejoined clusters before a checkpoint that all clusters must have."""
+        if self.executor.arrivals is not None:
+            self.executor.arrivals.finish(self.progress.step, self._config.fabric.max_retries)
+
+    def admit(self) -> None:
+        """Admit the clusters that wait to rejoin, and restart the fleet if that requires it."""
+        if reason := self.policy.admit():
+            self._restart(reason)
+
+    def stop_if_requested(self) -> None:
+        """Save and raise `TrainingStopped` on an interrupt, a preemption or the failover of a lost cluster."""
+        step = self.progress.step
+        if self.fleet.stop_requested():
+            if self._config.sync.is_gradient:
+                self._finish_catch_up()
+            self._save_once(scheduled=self.executor.meets)
+            self._stop("stopped", f"stopped after step {step}, as requested")
+        if self._should_leave():
+            self._fabric.leave()  # first, so that the peers train on while this cluster saves
+            self._save_once(scheduled=False)
+            self._stop("left", f"left after step {step}, as requested")
+        if lost := self._failover.agreed():
+            if self._rank.is_first:
+                write_adopted(self.fleet.directory, [*self._config.placement.adopted, *lost])
+            part = "experts" if self._config.chain is None else "layers"
+            self._restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
+
+    def _should_leave(self) -> bool:
+        """Return whether this preempted cluster should leave now; collective over the cluster only.
+
+        Inner steps since the last outer step would be lost, so the cluster waits for the next one if it has the time.
+        """
+        if not self._fabric.is_to_leave(alone=not self.executor.meets):
+            return False
+        urgency = self._fabric.cluster_min(self._preemption.read() if self._rank.is_first else AFTER_A_MERGE)
+        return urgency == NOW or self.progress.merged_by == self.progress.consumed_by
+
+    def _restart(self, reason: str) -> NoReturn:
+        self._save_once(scheduled=self.executor.meets)
+        if self._rank.is_first:
+            ask_again(self.fleet.directory, reason)
+        self._stop("stopped", f"stopped after step {self.progress.step} to restart: {reason}")
+
+    def _stop(self, kind: str, message: str) -> NoReturn:
+        self.fleet.log_event(kind, message)
+        self.fleet.world.watchdog.peers = []
+        raise TrainingStopped(0)
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether this cluster has a checkpoint of the current step."""
+        return self.progress.step in saved_steps(self.fleet.directory)
+
+    def _save_once(self, *, scheduled: bool) -> None:
+        if not self.is_saved:
+            self.save(scheduled=scheduled)
+
+    def save(self, *, scheduled: bool = True) -> None:
+        """Save, back up and log a checkpoint unless the state is incomplete; collective over the cluster only."""
+        if not self.policy.has_valid_state or self._rank.index not in self._fabric.reading:
+            return
+        started_s, step = time.monotonic(), self.progress.step
+        self.write_checkpoint(scheduled=scheduled)
+        self.back_up()
+        duration_s = time.monotonic() - started_s
+        self.fleet.log_event("checkpoint", f"saved step {step}", took_s=duration_s)
+        self._schedule.record_save(duration_s)
+        for callback in self.fleet.callbacks:
+            callback.post_checkpoint(checkpoint_path(self.fleet.directory, step))
+
+    def write_checkpoint(self, *, scheduled: bool) -> None:
+        """Write the checkpoint files. `scheduled` means that all clusters save this step, so older ones may go."""
+        with self._fabric.busy(self._config.fabric.join_timeout_s):  # peers with faster disks wait
+            self.checkpointer.save(self.progress, scheduled=scheduled)
+
+    def back_up(self) -> None:
+        """Start copying the pinned experts of the current checkpoint to a peer, if backups are enabled."""
+        if self._backup is not None:
+            self._backup.saved(checkpoint_path(self.fleet.directory, self.progress.step))

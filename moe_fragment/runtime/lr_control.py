@@ -1,0 +1,41 @@
+"""Keeps the learning rate at the fleet's step across retries, skipped steps, resumes and rejoins."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from moe_fragment.schema import ConfigError
+from moe_fragment.sync.sharded_state import ShardedState
+
+
+class LearningRateControl:
+    """Drives a scheduler object, or a function from the step index to the learning rate.
+
+    A scheduler is advanced from step 0 rather than checkpointed, because a cluster that rejoins is at a step that none
+    of its checkpoints has.
+    """
+
+    def __init__(self, schedule: Any, shards: ShardedState) -> None:
+        if isinstance(schedule, ReduceLROnPlateau):
+            raise ConfigError(
+                "lr_scheduler: ReduceLROnPlateau depends on metrics that a rejoining cluster has missed; use a "
+                "scheduler that depends only on the step"
+            )
+        self._schedule, self._shards = schedule, shards
+        self._step = 0
+
+    def seek(self, step: int) -> float:
+        """Set and return the learning rate of the step with this zero-based index."""
+        if callable(self._schedule):
+            rate = float(self._schedule(step))
+            self._shards.set_learning_rate(rate)
+            return rate
+        while self._schedule is not None and self._step < step:
+            with warnings.catch_warnings():  # torch warns if the optimizer has not stepped yet
+                warnings.filterwarnings("ignore", r".*`optimizer\.step\(\)`")
+                self._schedule.step()
+            self._step += 1
+        return self._shards.learning_rate

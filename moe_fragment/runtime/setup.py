@@ -1,0 +1,106 @@
+"""Validates the arguments of `FleetManager.prepare`, and builds the step executor and training state from them."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+from moe_fragment.backends.base import Backend
+from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
+from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.models.placement import split_groups
+from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
+from moe_fragment.runtime.optimizer_step import Stepper
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.sync.health import slow_sync_warning
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.manager import FleetManager
+
+
+def agree_on_schedule(
+    config: FleetConfig, fabric: Fabric, *, max_grad_norm: float, **counts: int
+) -> FleetConfig:
+    """Check that the steps, batch sizes and clipping are valid and equal on all clusters, and add them to `config`."""
+    for name, count in counts.items():
+        if not isinstance(count, int) or count < 1:
+            raise ConfigError(f"FleetManager.prepare: {name} must be a positive integer, got {count!r}")
+    if not 0 <= max_grad_norm < math.inf:
+        raise ConfigError(
+            f"FleetManager.prepare: max_grad_norm must be finite and at least 0, got {max_grad_norm}"
+        )
+    ours, cluster = {**counts, "max_grad_norm": max_grad_norm}, fabric.names[fabric.cluster]
+    # Without a script, these values are part of the configuration, which was compared on connecting.
+    for peer, theirs in fabric.gather("schedule", [cluster, ours], kept=True) if config.script else ():
+        for name, value in ours.items():
+            if theirs[name] != value:
+                raise FleetError(
+                    f"{name} is {value} on cluster {cluster}, but cluster {peer} started with {theirs[name]}; pass "
+                    "the same value to FleetManager.prepare() on all clusters"
+                )
+    fields = {
+        "steps": counts["steps"],
+        "batch": counts["global_batch_size"],
+        "accumulation": counts["gradient_accumulation_steps"],
+        "clip_norm": max_grad_norm,
+    }
+    return config.model_copy(update={"train": config.train.model_copy(update=fields)})
+
+
+def describe_model(model: Any) -> ModelInfo:
+    """Derive the `ModelInfo` of a fragmented model that has all its layers."""
+    return ModelInfo(
+        config=model.config.to_dict(),
+        frozen_experts=not has_trainable_experts(model),
+        router_bias_update_rate=None if has_trainable_routers(model) else 0.0,
+    )
+
+
+def build_executor(fleet: FleetManager, backend: Backend, info: ModelInfo, sequence_length: int) -> Stepper:
+    """Build the step executor with its sync strategy, and log warnings about inefficient settings."""
+    config, train = fleet.config, fleet.config.train
+    sync = config.sync.fitted(train.steps, train.momentum)
+    if config.sync.outer.fit:
+        values = f"learning rate {sync.outer.learning_rate:g} and momentum {sync.outer.momentum:g}"
+        fleet.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
+    if warning := split_groups(backend.module, backend.fragmented.placement):
+        fleet.log_event("groups", warning)
+    executor = Stepper(
+        backend,
+        fleet.fabric,
+        expected_tokens=train.batch * sequence_length,
+        clip_norm=train.clip_norm,
+        sync=sync,
+        defer=config.experts.defer,
+        exchange_tokens=config.experts.exchange != "local",
+        exchange_every=config.experts.exchange_every,
+        router_bias_update_rate=info.router_bias_update_rate,
+    )
+    if config.experts.home_bias:
+        backend.fragmented.prefer_home(config.experts.home_bias)
+    if config.fabric.emulate or not fleet.topology.is_local:
+        replicas = [(domain.among, sum(domain.sizes.values())) for domain in executor.sync.domains]
+        if warning := slow_sync_warning(config.sync, fleet.topology, replicas):
+            fleet.log_event("slow_sync", warning)
+    return executor
+
+
+def build_state(
+    fleet: FleetManager, executor: Stepper, info: ModelInfo, tokenizer: Any, data_fingerprint: str
+) -> TrainState:
+    """Collect everything that a checkpoint saves; collective over the cluster."""
+    backend, trained = executor.engine, executor.shards.canonical_sizes
+    by_rank = fleet.fabric.cluster_gather(backend.parameter_shapes())
+    return TrainState(
+        model=backend.module,
+        shards=executor.shards,
+        sync=executor.sync,
+        placement=backend.fragmented.placement,
+        info=info,
+        shapes={name: shape for shapes in by_rank for name, shape in shapes.items() if name in trained},
+        tokenizer=tokenizer,
+        data_fingerprint=data_fingerprint,
+        lockstep=executor.meets,
+        saves_buffers=fleet.rank.replica == 0,
+    )

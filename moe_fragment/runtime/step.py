@@ -1,0 +1,145 @@
+"""`Step`: the handle through which a training loop reads its batches and runs its backward passes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from types import TracebackType
+from typing import Any, Protocol
+
+import torch
+
+from moe_fragment.fabric import FAILED, OK, FleetError
+from moe_fragment.runtime.optimizer_step import Stepper, StepReport, StepTotals
+from moe_fragment.sync import SyncReport
+
+Ranges = Sequence[tuple[int, int]]
+
+
+class BatchSource(Protocol):
+    """Seekable training data of one cluster. `FleetManager.prepare` adapts a `DataLoader` to this protocol."""
+
+    @property
+    def fingerprint(self) -> str:
+        """An identifier of the data. A resume logs a warning if it differs from the checkpoint's."""
+
+    def read(self, start: int, count: int, ranges: Ranges) -> list[Any]:
+        """Return this rank's micro-batches. Equal arguments must return equal samples.
+
+        Args:
+            start: index of the step's first sample in the cluster's sample order.
+            count: number of samples that the whole cluster reads in the step.
+            ranges: first and end sample of each micro-batch, relative to `start`.
+        """
+
+
+class Step:
+    """One attempt at an optimizer step, yielded by `FleetManager.steps`.
+
+    Run all micro-batches inside `with step:`. Leaving the block synchronizes the gradients, holds the commit vote and
+    clips. It then calls the optimizer, or discards the gradients on all clusters.
+
+    Attributes:
+        index: number of steps completed before this one.
+        learning_rate: learning rate of the optimizer's first parameter group in this step.
+        report: outcome, loss, gradient norm and timings; valid after the block.
+        syncs: results of the outer steps that followed this step.
+        metrics: the cluster's timing, routing and compression metrics by name; valid after the block.
+        error: the failure that ended the attempt, if any. `FleetManager.steps` recovers from it or raises it.
+    """
+
+    def __init__(
+        self,
+        index: int,
+        learning_rate: float,
+        executor: Stepper,
+        totals: StepTotals,
+        ranges: Ranges,
+        read: Callable[[Ranges], list[Any]],
+        scope: AbstractContextManager[Any],
+    ) -> None:
+        self.index, self.learning_rate = index, learning_rate
+        self.report = StepReport(FAILED, math.nan, 0, math.nan)
+        self.syncs: Sequence[SyncReport] = ()
+        self.metrics: dict[str, float] = {}
+        self.error: FleetError | None = None
+        self._backend, self._expected_tokens = executor.engine, executor.expected_tokens
+        self._totals, self._ranges, self._read, self._scope = totals, ranges, read, scope
+        self._backwards = 0
+        self._is_open = False
+
+    @property
+    def committed(self) -> bool:
+        """Whether the optimizer applied this step. False if the step was skipped or will be retried."""
+        return self.report.outcome == OK
+
+    @property
+    def loss(self) -> float:
+        """Mean loss per token over all clusters that voted on this step; NaN until the block has ended."""
+        return self.report.loss
+
+    def __enter__(self) -> Step:
+        self._is_open = True
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        self._is_open = False
+        try:
+            with self._scope:
+                if error is not None:
+                    raise error
+                if self._backwards != len(self._ranges):
+                    raise self._count_error(self._backwards)
+        except FleetError as failure:
+            self.error = failure
+        return True
+
+    def batches(self) -> Iterator[Any]:
+        """Yield this rank's micro-batches. A retried step yields the same samples.
+
+        A rank without samples gets a placeholder batch, whose loss `backward` ignores. The rank must still run the
+        forward and backward passes, because its experts serve the other clusters.
+        """
+        batches = self._read([(first, end) if first < end else (0, 1) for first, end in self._ranges])
+        for index, (batch, (first, end)) in enumerate(zip(batches, self._ranges, strict=True)):
+            with self._backend.fragmented.micro_batch(index, counted=first < end):
+                yield batch
+
+    def backward(self, loss: torch.Tensor, tokens: int | torch.Tensor = 1) -> None:
+        """Backpropagate one micro-batch, in place of `loss.backward()` or `engine.backward(loss)`.
+
+        Args:
+            loss: mean loss of the micro-batch, not divided by the gradient accumulation steps.
+            tokens: number of tokens in that mean. The step optimizes the mean over all tokens of all micro-batches.
+        """
+        if not self._is_open:
+            raise RuntimeError("step.backward() was called outside the step; call it inside `with step:`")
+        if self._backwards == len(self._ranges):
+            raise self._count_error(self._backwards + 1)
+        first, end = self._ranges[self._backwards]
+        weight = int(tokens) if first < end else 0
+        self._backwards += 1
+        scale = weight * self._backend.accumulation / self._expected_tokens
+        self._backend.backward(loss.float() * scale, last=self._backwards == len(self._ranges))
+        if weight:
+            self._totals.tokens += weight
+            self._totals.loss = self._totals.loss + loss.detach().double() * weight
+
+    def forward_backward(self) -> None:
+        """Run all micro-batches with the built-in causal language modeling loss, in the back end's own schedule.
+
+        Pipeline parallelism and communication overlap need this method. The data must yield `data.batch.Batch` objects.
+        """
+        self._totals.tokens, self._totals.loss = self._backend.run(
+            self._read(self._ranges), self._expected_tokens
+        )
+        self._backwards = len(self._ranges)
+
+    def _count_error(self, calls: int) -> RuntimeError:
+        return RuntimeError(
+            f"step.backward() was called {calls} times in step {self.index + 1}, but gradient_accumulation_steps is "
+            f"{len(self._ranges)}; call it once per micro-batch"
+        )

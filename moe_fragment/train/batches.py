@@ -1,0 +1,45 @@
+"""Serves a recipe's data mixture as micro-batches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+
+from moe_fragment import FleetManager, Recipe
+from moe_fragment.data.batch import Batch
+from moe_fragment.data.mixture import ClusterData
+
+
+class RecipeBatches:
+    """The `BatchSource` of the recipe trainer."""
+
+    def __init__(self, recipe: Recipe, data: ClusterData, fleet: FleetManager) -> None:
+        self.fingerprint = data.fingerprint
+        self._recipe, self._data, self._fleet = recipe, data, fleet
+        self._mixtures = [data.of(name) for name in fleet.topology.names] if recipe.chain is not None else []
+
+    def read(self, start: int, count: int, ranges: Sequence[tuple[int, int]]) -> list[Batch]:
+        """Return one micro-batch per range. An empty range gives a placeholder batch."""
+        fleet, data, replay = self._fleet, self._data, self._recipe.train.replay
+        if replay is not None and replay.elsewhere and fleet.progress.step + 1 == replay.step:
+            shares = fleet.batch_shares()
+            peer = (fleet.rank.index + 1) % len(shares)
+            data = data.of(fleet.topology.names[peer])
+            start = fleet.progress.read_by(data.cluster, share=shares[peer], own_share=count)
+            ranges = fleet.rank.shares(shares[peer], len(ranges))
+        elif self._mixtures:
+            return self._read_global_batch(len(ranges))
+        return [data.collate(data.sequences(start + first, end - first)) for first, end in ranges]
+
+    def _read_global_batch(self, micro_batches: int) -> list[Batch]:
+        """Read the shares of all clusters in order, as every stage of a cross-cluster pipeline must."""
+        fleet, progress = self._fleet, self._fleet.progress
+        sequences = torch.cat(
+            [
+                mixture.sequences(progress.consumed_by.get(mixture.cluster, progress.step * share), share)
+                for mixture, share in zip(self._mixtures, self._recipe.batches(fleet.topology), strict=True)
+            ]
+        )
+        ranges = fleet.rank.shares(len(sequences), micro_batches)
+        return [self._data.collate(sequences[first:end]) for first, end in ranges]
