@@ -31,6 +31,7 @@ _LOCK = ".lock"
 _ADOPTED = "adopted.json"
 _AGAIN = "again"
 _PROFILE = "profile.json"
+_TOTAL_STEPS = "total_steps"
 _NAME = re.compile(r"step-(\d{8,})(\.partial|\.replaced)?")
 
 
@@ -223,6 +224,16 @@ def asked_again(run: Path) -> str:
     except (OSError, UnicodeError):
         return ""
     return why
+
+
+def write_total_steps(cluster_directory: Path, steps: int) -> None:
+    """Record how many steps a script trains for, so that the launcher can report progress and completion."""
+    partial = cluster_directory / f"{_TOTAL_STEPS}.partial"
+    try:
+        partial.write_text(str(steps), encoding="utf-8")
+        partial.replace(cluster_directory / _TOTAL_STEPS)
+    except OSError as error:
+        raise _unusable(cluster_directory, error) from None
 
 
 def write_profile(run: Path, found: dict[str, Any]) -> None:
