@@ -14,7 +14,8 @@ import torch.distributed as dist
 from deepspeed.accelerator import get_accelerator
 from torch import nn
 
-from moe_fragment.backends.deepspeed.engine import ClusterEngine, Shared
+from moe_fragment.backends.base import Shared
+from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.materialize import PartitionAtOnce, Weights, fill, give_back
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_engine import ChainedEngine, ChainedPipelineEngine

@@ -14,46 +14,20 @@ rank of a pipeline sees its stage's parameters; of what two stages hold (a tied 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.models.fragment import Fragmented
 from moe_fragment.optim.distributed_muon import Turning
 from moe_fragment.optim.muon_parameters import Matrices
-from moe_fragment.settings.sections import OptimizerName
-
-MOMENTS = ("exp_avg", "exp_avg_sq")
-"""Of AdamW; Muon has the first for matrices."""
+from moe_fragment.sync.sharded_state import MOMENTS, Gather, Shard, ShardedState, expert_name
+from moe_fragment.sync.sharded_state import is_expert as is_expert
 
 
-@dataclass(frozen=True)
-class Shard:
-    """A range of one canonical parameter in one flat buffer."""
-
-    name: str
-    offset: int
-    """First element within the canonical parameter."""
-    size: int
-    flat: int
-    position: int
-
-
-def expert_name(parameter: str, expert: int) -> str:
-    """Canonical name of one expert's part of a stacked parameter."""
-    return f"{parameter}#{expert}"
-
-
-def is_expert(name: str) -> bool:
-    """Whether a canonical name is an expert's."""
-    return "#" in name
-
-
-class ZeroShards:
+class ZeroShards(ShardedState):
     """View of a DeepSpeed engine's optimizer; see the module docstring.
 
     Args:
@@ -67,15 +41,17 @@ class ZeroShards:
         ConfigError: an offloaded optimizer beside experts that are spread, whose buffers stay on the accelerator.
     """
 
+    engine: Any
+
     def __init__(
         self,
-        engine: ClusterEngine,
+        engine: Any,
         fragmented: Fragmented,
-        gather: Callable[[Any], list[Any]],
+        gather: Gather,
         *,
         equal_copies: bool = False,
     ) -> None:
-        self.engine = engine
+        super().__init__(engine)
         self._local = engine.local_experts
         self.zero = engine.deepspeed.optimizer
         self._fragmented = fragmented
@@ -85,14 +61,8 @@ class ZeroShards:
         assert not (self._offloads and self._local), (
             "recipes refuse spread experts beside an offloaded optimizer"
         )
-        self.before_step: Callable[[], None] = lambda: None
-        self.after_publish: Callable[[], None] = lambda: None
-        """Called before the optimizer changes weights, and after anything else has."""
-        self.canonical_sizes: dict[str, int] = {}
-        """Elements of every canonical parameter of the cluster, on whatever rank."""
-        self.shards: list[Shard] = []
-        self.mirrors: list[Shard] = []
-        """Copies of what another stage's shards are about."""
+        self.num_zero_flats = len(self._zero_masters())
+        self.optimizer = "adamw" if engine.matrices is None else "muon"
         self._turned: set[int] = set()
         """Flat buffers of matrices that Muon moves."""
         seen: set[int] = set()
@@ -100,7 +70,8 @@ class ZeroShards:
             seen.add(id(parameter))
             name = self._names[id(parameter)]
             self._note_turned(name, flat)
-            self._add(name, _numel(parameter), flat, offset, size, position, parameter)
+            shards = self.mirrors if name in engine.mirrored else self.shards
+            shards += self._register(Shard(name, offset, size, flat, position), full_shape(parameter).numel())
         if self._local is not None:
             self._add_local(self._local)
         missing = [
@@ -120,9 +91,7 @@ class ZeroShards:
             None if engine.matrices is None else self._turning_of(engine.matrices, gather, equal_copies)
         )
 
-    def _turning_of(
-        self, matrices: Mapping[str, Matrices], gather: Callable[[Any], list[Any]], equal_copies: bool
-    ) -> Turning:
+    def _turning_of(self, matrices: Mapping[str, Matrices], gather: Gather, equal_copies: bool) -> Turning:
         self._turned_anywhere |= {name for names in gather([*matrices]) for name in names}
         by_name = {
             name: matrices[parameter]
@@ -180,26 +149,6 @@ class ZeroShards:
                 size = max(0, last - first)
                 yield flat, (parameter, first - start if size else 0, size, first - low if size else 0)
 
-    def _add(
-        self, name: str, numel: int, flat: int, offset: int, size: int, position: int, parameter: Any
-    ) -> None:
-        experts = self._fragmented.expert_ids(name)
-        if experts is None:
-            self.canonical_sizes[name] = numel
-            if size:
-                shards = self.mirrors if name in self.engine.mirrored else self.shards
-                shards.append(Shard(name, offset, size, flat, position))
-            return
-        per_expert = numel // len(experts)
-        for slot, expert in enumerate(experts):
-            canonical = expert_name(name, expert)
-            self.canonical_sizes[canonical] = per_expert
-            first = max(offset, slot * per_expert)
-            last = min(offset + size, (slot + 1) * per_expert)
-            if first < last:
-                at = position + first - offset
-                self.shards.append(Shard(canonical, first - slot * per_expert, last - first, flat, at))
-
     def _note_turned(self, name: str, flat: int) -> None:
         if name in (self.engine.matrices or {}):
             self._turned.add(flat)
@@ -216,20 +165,6 @@ class ZeroShards:
             for slot, expert in enumerate(experts):
                 self.shards.append(Shard(expert_name(name, expert), 0, size, flat, start + slot * size))
 
-    @property
-    def num_zero_flats(self) -> int:
-        """How many flat buffers, the first ones, are DeepSpeed's, with gradients that are averages over the cluster."""
-        return len(self._zero_masters())
-
-    @property
-    def optimizer(self) -> OptimizerName:
-        """Whose moments these are."""
-        return "adamw" if self._turning is None else "muon"
-
-    def sizes(self, *, experts: bool) -> dict[str, int]:
-        """Elements of each canonical parameter, experts' or the trunk's."""
-        return {name: size for name, size in self.canonical_sizes.items() if is_expert(name) == experts}
-
     def masters(self) -> list[torch.Tensor]:
         """Flat fp32 master weights of this rank."""
         return [*self._zero_masters(), *(self._local.masters if self._local is not None else [])]
@@ -241,10 +176,6 @@ class ZeroShards:
             "zero3": lambda: self.zero.fp32_partitioned_groups_flat,
         }[self._kind]()
         return held
-
-    def gradients(self) -> list[torch.Tensor]:
-        """Flat fp32 gradients; valid after the boundary's backward. See `num_zero_flats`."""
-        return [self.gradient(flat) for flat in range(len(self.masters()))]
 
     def gradient(self, flat: int) -> torch.Tensor:
         """One of `gradients`."""
@@ -313,6 +244,14 @@ class ZeroShards:
             for gradient in self._zero_gradients():
                 gradient.zero_()
 
+    def weight_tensors(self) -> dict[str, torch.Tensor]:
+        # ZeRO-3 keeps a rank's partition in an attribute of the parameter.
+        return {name: getattr(held, "ds_tensor", held) for name, held in super().weight_tensors().items()}
+
+    @property
+    def learning_rate(self) -> float:
+        return float(self.zero.optimizer.param_groups[0]["lr"])
+
     def set_learning_rate(self, rate: float) -> None:
         """Sets the learning rate of the next step, on all groups."""
         for optimizer in (self.zero.optimizer, *([self._local.optimizer] if self._local is not None else [])):
@@ -339,13 +278,6 @@ class ZeroShards:
         """Flat moments and step count of one buffer; empty before the first step."""
         found: Mapping[str, torch.Tensor] = self._optimizer(flat).state.get(self._state_key(flat), {})
         return found
-
-    def mean_gradients(self) -> list[torch.Tensor]:
-        """The optimizer's running means of gradients, laid out as `masters`; zeros before the first step."""
-        return [
-            self.moments(flat)["exp_avg"] if self.moments(flat) else torch.zeros_like(master)
-            for flat, master in enumerate(self.masters())
-        ]
 
     def set_moments(self, flat: int, moments: Mapping[str, torch.Tensor]) -> None:
         """Replace the optimizer's state of one buffer."""
@@ -386,8 +318,9 @@ def _kind_of(engine: Any) -> str:
     return "bf16" if hasattr(engine.optimizer, "fp32_groups_gradient_flat_partition") else "flat"
 
 
-def _numel(parameter: Any) -> int:
-    return getattr(parameter, "ds_numel", None) or parameter.numel()
+def full_shape(parameter: torch.Tensor) -> torch.Size:
+    """Return a parameter's unsharded shape, even if ZeRO-3 has partitioned the parameter."""
+    return getattr(parameter, "ds_shape", parameter.shape)
 
 
 def _starts(group: list[torch.Tensor]) -> list[int]:

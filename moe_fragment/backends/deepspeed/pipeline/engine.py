@@ -22,7 +22,8 @@ from deepspeed.runtime.pipe.schedule import BackwardPass, ForwardPass, Optimizer
 from deepspeed.utils import groups
 from torch import nn
 
-from moe_fragment.backends.deepspeed.engine import ClusterEngine, StageTimes
+from moe_fragment.backends.base import StageTimes
+from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.pipeline.stage_forward import MicroBatches, StagePass
 from moe_fragment.backends.deepspeed.pipeline.stages import EMBEDDING, StageRange, cut, is_tied, pieces

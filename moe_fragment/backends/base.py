@@ -1,0 +1,130 @@
+"""The interface between the fleet's training step and the framework that trains the model inside one cluster."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from moe_fragment.data.batch import Batch
+from moe_fragment.models.fragment import Fragmented
+from moe_fragment.models.loss import Losses, micro_batch_losses
+from moe_fragment.sync.sharded_state import Gather, ShardedState, expert_name
+from moe_fragment.sync.sharded_state import Shared as Shared
+
+
+@dataclass
+class StageTimes:
+    """Timings of one pipeline rank in one step, in seconds."""
+
+    busy_s: float = 0.0
+    """Time spent in forward and backward passes, including their waits for other clusters."""
+    until_s: float = 0.0
+    """Time from the start of the step's first micro-batch, on any stage, to the end of this rank's last backward."""
+
+
+class Backend(ABC):
+    """Runs forward and backward passes on one rank, and reduces gradients inside the cluster.
+
+    Attributes:
+        wrapped: the module to call for a forward pass, such as a DeepSpeed engine or a DDP wrapper.
+        module: the fragmented transformers model inside `wrapped`, or this rank's pipeline stage of it.
+        accumulation: number of micro-batches per optimizer step.
+        width: number of data-parallel ranks over which gradients are averaged.
+    """
+
+    turns = 1
+    """Number of interleaved chunks into which `run` splits each micro-batch."""
+    outline: str | None = None
+    """Human-readable description of which pipeline stage runs which layers; None without a pipeline."""
+    times: StageTimes | None = None
+    """Pipeline timings of the last `run`; None without a pipeline."""
+    shared: Shared | None = None
+    """The trunk parameters replicated in a cross-cluster pipeline; None if every cluster holds the whole trunk."""
+    max_grad_norm: float | None = None
+    """Gradient clipping threshold taken over from the user's DeepSpeed engine. The caller must apply it."""
+    lr_scheduler: Any = None
+    """Learning rate scheduler taken over from the user's DeepSpeed engine. The caller must step it."""
+
+    def __init__(
+        self, wrapped: Any, module: Any, device: torch.device, accumulation: int, width: int
+    ) -> None:
+        self.wrapped, self.module, self.device = wrapped, module, device
+        self.accumulation, self.width = accumulation, width
+        self.fragmented: Fragmented = module.fragmented
+
+    @abstractmethod
+    def backward(self, loss: torch.Tensor, *, last: bool) -> None:
+        """Accumulate the gradient of `loss / accumulation`; after the `last` micro-batch, average it over the ranks."""
+
+    @abstractmethod
+    def sharded_state(self, gather: Gather, *, equal_copies: bool = False) -> ShardedState:
+        """Build the view of this rank's weights and optimizer state. Call it once; collective over the cluster.
+
+        Set `equal_copies` if clusters sync only gradients, so that their optimizer steps must be bit-identical.
+        """
+
+    def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:
+        """Run forward and backward on a step's micro-batches, dividing the gradients by `expected_tokens`.
+
+        Collective over the cluster. Returns this rank's number of target tokens and their summed cross-entropy (nats).
+        """
+        tokens, cross_entropy = 0, torch.zeros((), dtype=torch.float64, device=self.device)
+        # Undo the division by `accumulation`. The average over ranks is undone only after the reduction: a factor that
+        # differs between clusters would scale the gradients that dispatched tokens bring to remote experts.
+        factor = self.accumulation / expected_tokens
+        self.wrapped.train()
+
+        def forward(index: int) -> Losses:
+            with self.fragmented.micro_batch(index, counted=not batches[index].filler):
+                return micro_batch_losses(self.wrapped, batches[index].to(self.device), turns=self.turns)
+
+        def backward(index: int, losses: Losses) -> None:
+            nonlocal tokens
+            self.backward(losses.total * factor, last=index + 1 == len(batches))
+            tokens += losses.tokens
+            cross_entropy.add_(losses.cross_entropy.double())
+
+        self._run_passes(len(batches), forward, backward)
+        return tokens, float(cross_entropy)
+
+    def _run_passes(
+        self, count: int, forward: Callable[[int], Losses], backward: Callable[..., None]
+    ) -> None:
+        for index in range(count):
+            backward(index, forward(index))
+
+    @torch.no_grad()
+    def evaluate(self, batches: Sequence[Batch]) -> tuple[float, float]:
+        """Return the number of target tokens in `batches` and their summed cross-entropy (nats), in eval mode."""
+        tokens, cross_entropy = 0, 0.0
+        self.wrapped.eval()
+        for index, batch in enumerate(batches):
+            with self.fragmented.micro_batch(index, counted=False):
+                losses = micro_batch_losses(self.wrapped, batch.to(self.device), auxiliary=False)
+            tokens += losses.tokens
+            cross_entropy += float(losses.cross_entropy)
+        return tokens, cross_entropy
+
+    def parameter_shapes(self) -> dict[str, list[int]]:
+        """Return the unsharded shape of every parameter of `module`, frozen or not, by canonical name."""
+        fragmented = self.fragmented
+        shapes = {
+            name: list(self._full_shape(parameter))
+            for name, parameter in self.module.named_parameters()
+            if fragmented.expert_ids(name) is None
+        }
+        for name, layer, parameter in fragmented.stacked():
+            for expert in fragmented.placement.experts_of(layer.index, fragmented.cluster):
+                shapes[expert_name(name, expert)] = list(self._full_shape(parameter)[1:])
+        return shapes
+
+    def _full_shape(self, parameter: torch.Tensor) -> torch.Size:
+        return parameter.shape
+
+    @abstractmethod
+    def destroy(self) -> None:
+        """Release the back end's hooks, threads and buffers."""

@@ -1,0 +1,189 @@
+"""The interface through which sync, checkpoints and recovery access a rank's weights, gradients and optimizer state.
+
+Every back end exposes its state as flat fp32 buffers, indexed by `flat`. A `Shard` maps a range of a buffer to a range
+of a canonical parameter: a trunk parameter, or one expert of a stacked parameter (`<parameter>#<global expert id>`).
+Each trainable element has exactly one owning rank in its cluster, so clusters with different rank counts, ZeRO stages
+or back ends can exchange state by name.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+import torch
+
+from moe_fragment.settings.sync import EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS
+
+if TYPE_CHECKING:
+    from moe_fragment.models.fragment import Fragmented
+
+MOMENTS = ("exp_avg", "exp_avg_sq")
+"""Keys under which per-element optimizer state is stored and transferred. An optimizer may use both, one or none."""
+Gather = Callable[[Any], list[Any]]
+"""A function that all-gathers one picklable object from each rank of the cluster."""
+
+
+@dataclass(frozen=True)
+class Shard:
+    """A mapping of `size` elements of parameter `name`, starting at `offset`, to `position` in buffer `flat`."""
+
+    name: str
+    offset: int
+    size: int
+    flat: int
+    position: int
+
+
+@dataclass(frozen=True)
+class Shared:
+    """The trunk parameters that several clusters of a cross-cluster pipeline hold: a tied embedding, or nothing."""
+
+    names: frozenset[str]
+    among: tuple[int, ...]
+    """Indices of the clusters that hold the parameters, always including the pipeline's first cluster."""
+
+
+class ModelHost(Protocol):
+    """The attributes of `backends.Backend` that the packages below `backends` may read."""
+
+    module: Any
+    fragmented: Fragmented
+    device: torch.device
+    shared: Shared | None
+
+
+def expert_name(parameter: str, expert: int) -> str:
+    """Return the canonical name of one expert's slice of a stacked parameter."""
+    return f"{parameter}#{expert}"
+
+
+def is_expert(name: str) -> bool:
+    """Return whether a canonical parameter name refers to a routed expert rather than to the trunk."""
+    return "#" in name
+
+
+class ShardedState(ABC):
+    """One rank's fp32 master weights, gradients and optimizer state, as flat buffers with a common layout."""
+
+    optimizer: str
+    """Name of the optimizer, such as `adamw`. A checkpoint's moments are loaded only if this name matches."""
+    num_zero_flats: int
+    """Number of leading buffers whose gradients are means over the data-parallel ranks. Later buffers hold sums."""
+
+    def __init__(self, engine: ModelHost) -> None:
+        self.engine = engine
+        self.shards: list[Shard] = []
+        """The parameter ranges that this rank owns."""
+        self.mirrors: list[Shard] = []
+        """This rank's copies of ranges that another pipeline stage owns (a tied embedding)."""
+        self.canonical_sizes: dict[str, int] = {}
+        """Element count of every trainable parameter in the cluster, by canonical name."""
+        self.before_step: Callable[[], None] = lambda: None
+        """Hook called just before the optimizer changes the weights."""
+        self.after_publish: Callable[[], None] = lambda: None
+        """Hook called by `publish_masters`, after something other than the optimizer has changed the weights."""
+
+    @abstractmethod
+    def masters(self) -> list[torch.Tensor]:
+        """Return this rank's flat fp32 master weights. Call `publish_masters` after writing to them."""
+
+    @abstractmethod
+    def publish_masters(self) -> None:
+        """Copy the master weights from their owning ranks into the model. Collective over the cluster."""
+
+    @abstractmethod
+    def gradient(self, flat: int) -> torch.Tensor:
+        """Return the fp32 gradient of one buffer, possibly as a copy. Valid after the step's last backward."""
+
+    @abstractmethod
+    def set_gradients(self, flats: list[torch.Tensor]) -> None:
+        """Set the gradients that the next `step` applies. Collective over the cluster."""
+
+    @abstractmethod
+    def step(self) -> None:
+        """Run the optimizer and clear the gradients. Collective over the cluster."""
+
+    @abstractmethod
+    def discard_step(self) -> None:
+        """Drop the gradients accumulated since the last optimizer step."""
+
+    @property
+    @abstractmethod
+    def learning_rate(self) -> float:
+        """The current learning rate of the optimizer's first parameter group."""
+
+    @abstractmethod
+    def set_learning_rate(self, rate: float) -> None:
+        """Set the learning rate of all parameter groups."""
+
+    @abstractmethod
+    def moment_kinds(self, flat: int) -> tuple[str, ...]:
+        """Return the keys of `MOMENTS` that the optimizer keeps for one buffer."""
+
+    @abstractmethod
+    def moments(self, flat: int) -> Mapping[str, torch.Tensor]:
+        """Return one buffer's `step` count and writable flat moments, or an empty mapping before the first step."""
+
+    @abstractmethod
+    def set_moments(self, flat: int, moments: Mapping[str, torch.Tensor]) -> None:
+        """Replace one buffer's optimizer state. An empty mapping resets the state."""
+
+    def is_turned(self, name: str) -> bool:
+        """Return whether Muon orthogonalizes this parameter's update, which then depends on the whole matrix."""
+        return False
+
+    def sizes(self, *, experts: bool) -> dict[str, int]:
+        """Return the element counts of the cluster's expert or trunk parameters, by canonical name."""
+        return {name: size for name, size in self.canonical_sizes.items() if is_expert(name) == experts}
+
+    def gradients(self) -> list[torch.Tensor]:
+        """Return the fp32 gradients of all buffers. Valid after the step's last backward."""
+        return [self.gradient(flat) for flat in range(len(self.masters()))]
+
+    def mean_gradients(self) -> list[torch.Tensor]:
+        """Return the optimizer's first moment for each buffer, or zeros where it has none."""
+        return [
+            moments["exp_avg"] if "exp_avg" in (moments := self.moments(flat)) else torch.zeros_like(master)
+            for flat, master in enumerate(self.masters())
+        ]
+
+    def weight_tensors(self) -> dict[str, torch.Tensor]:
+        """Return every tensor that stores weights on this rank, by name: master weights first, then the model's."""
+        masters = {f"master weights {flat}": master for flat, master in enumerate(self.masters())}
+        return masters | dict(self.engine.module.named_parameters())
+
+    def _register(self, part: Shard, numel: int) -> list[Shard]:
+        """Record the size of a model parameter, and split this rank's `part` of it into one shard per expert."""
+        experts = self.engine.fragmented.expert_ids(part.name)
+        names = [part.name] if experts is None else [expert_name(part.name, expert) for expert in experts]
+        shards = []
+        for slot, name in enumerate(names):
+            self.canonical_sizes[name] = size = numel // len(names)
+            first, last = max(part.offset, slot * size), min(part.offset + part.size, (slot + 1) * size)
+            if first < last:
+                position = part.position + first - part.offset
+                shards.append(Shard(name, first - slot * size, last - first, part.flat, position))
+        return shards
+
+
+def early_parts(engine: ModelHost, trunk: Mapping[str, int]) -> list[dict[str, int]]:
+    """Group the trunk parameters after the first MoE layer into buckets for the overlapped all-reduce.
+
+    Buckets are in backward order. Like `trunk`, each maps parameter names to element counts.
+    """
+    first = engine.fragmented.layers[0]
+    number = f".{first.index}."
+    layer = first.name[: first.name.rindex(number)] + number
+    buckets: list[dict[str, int]] = []
+    bucket_size = max(EARLY_LEAST_ELEMENTS, sum(trunk.values()) / EARLY_MOST_PARTS)
+    for name, _ in reversed([*engine.module.named_parameters()]):
+        if name.startswith(layer):
+            break
+        if name in trunk:
+            if not buckets or sum(buckets[-1].values()) >= bucket_size:
+                buckets.append({})
+            buckets[-1][name] = trunk[name]
+    return buckets
