@@ -1,13 +1,13 @@
-"""Gives a rank its weights, one parameter after the other, each at once where it stays.
+"""Materialize a meta-device model one parameter at a time, directly on the target device.
 
-A model is outlined without memory, cut and fragmented; only then does what is left of it get values. Under ZeRO-3 each
-parameter is partitioned before the next one is read, so that no rank ever holds more than one of them whole.
+The model is built without storage, then split into stages and fragmented, so that a rank reads only the weights that it
+keeps. Under ZeRO-3 each parameter is partitioned before the next is read: no rank holds two complete parameters.
 """
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -19,10 +19,10 @@ from moe_fragment.models.lora import Adapters, base_name
 
 
 class Weights(Protocol):
-    """The weights of a whole model that is on the meta device, wherever they are."""
+    """A source of values for the parameters and buffers of a complete model on the meta device."""
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
-        """A parameter or buffer, or of a stack these experts; None where the model has the values itself."""
+        """Return the named tensor, or only the experts `rows` of it; None if the model already has the values."""
 
 
 @dataclass(frozen=True)
@@ -34,66 +34,66 @@ class AdaptedWeights:
     seed: int
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
-        """See `Weights.read`."""
+        """Return the initial value of a LoRA factor, or read any other tensor from the base weights."""
         if name in self.adapters.shapes:
             return self.adapters.initial_factor(name, self.seed, rows)
         return None if self.base is None else self.base.read(base_name(name), rows)
 
 
 @torch.no_grad()
-def fill(
+def materialize(
     model: Any,
     weights: Weights | None,
     *,
     device: torch.device,
     dtype: torch.dtype,
-    settle: Callable[[nn.Parameter], None] | None = None,
+    on_parameter: Callable[[nn.Parameter], None] | None = None,
 ) -> None:
-    """Give a model, or what `cut` and `fragment` have left of it, its weights.
+    """Load the weights of a model, which may be fragmented or a pipeline stage, replacing its parameter objects.
 
     Args:
-        model: changed in place; its parameters are other objects afterwards.
-        weights: of the whole model; None where it has them.
-        device: where they go.
-        dtype: of floating-point parameters. Frozen routed experts stay in bf16 where that is exact.
-        settle: called with each registered parameter, in an order that all ranks with the same parameters share.
+        weights: the complete model's values, or None if `model` already has values.
+        dtype: the dtype of floating-point parameters. Frozen routed experts stay in bf16 if that is lossless.
+        on_parameter: called with each registered parameter, in the same order on all ranks that hold it.
     """
     fragmented: Fragmented | None = getattr(model, "fragmented", None)
-    filled: dict[int, nn.Parameter] = {}
+    replaced: dict[int, nn.Parameter] = {}
 
-    def values(name: str, held: torch.Tensor) -> torch.Tensor:
+    def values(name: str, original: torch.Tensor) -> torch.Tensor:
         rows = fragmented.expert_ids(name) if fragmented is not None else None
-        found = weights.read(name, rows) if weights is not None else None
-        return held.detach() if found is None else found
+        loaded = weights.read(name, rows) if weights is not None else None
+        return original.detach() if loaded is None else loaded
 
-    def parameter(name: str, held: nn.Parameter) -> nn.Parameter:
-        kind = dtype if held.is_floating_point() else held.dtype
-        data = values(name, held).to(device, kind)
+    def parameter(name: str, original: nn.Parameter) -> nn.Parameter:
+        target_dtype = dtype if original.is_floating_point() else original.dtype
+        data = values(name, original).to(device, target_dtype)
         is_expert = fragmented is not None and bool(fragmented.expert_ids(name))
-        if is_expert and not held.requires_grad and settle is None:  # ZeRO-3 gathers a module in one dtype
+        if (
+            is_expert and not original.requires_grad and on_parameter is None
+        ):  # ZeRO-3 gathers a module in one dtype
             data = _narrow_losslessly(data)
-        made = nn.Parameter(data, requires_grad=held.requires_grad)
-        made.__dict__.update(held.__dict__)
-        return made
+        created = nn.Parameter(data, requires_grad=original.requires_grad)
+        created.__dict__.update(original.__dict__)
+        return created
 
     for path, module in model.named_modules():
         prefix = f"{path}." if path else ""
-        for attribute, held in module._parameters.items():
-            if held is None:
+        for attribute, original in module._parameters.items():
+            if original is None:
                 continue
-            if id(held) not in filled:  # or it is tied to one before
-                filled[id(held)] = parameter(prefix + attribute, held)
-                if settle is not None:
-                    settle(filled[id(held)])
-                give_back()
-            module._parameters[attribute] = filled[id(held)]
+            if id(original) not in replaced:  # tied parameters are loaded once
+                replaced[id(original)] = parameter(prefix + attribute, original)
+                if on_parameter is not None:
+                    on_parameter(replaced[id(original)])
+                trim_heap()
+            module._parameters[attribute] = replaced[id(original)]
         for attribute, buffer in module._buffers.items():
             if buffer is not None:
                 module._buffers[attribute] = values(prefix + attribute, buffer).to(device, buffer.dtype)
     if fragmented is not None and fragmented.parallel is not None:
-        for name, layer, held in fragmented.stacked():
-            layer.module.__dict__[name.rpartition(".")[2]] = parameter(name, held)
-            give_back()
+        for name, layer, original in fragmented.stacked():
+            layer.module.__dict__[name.rpartition(".")[2]] = parameter(name, original)
+            trim_heap()
 
 
 def _narrow_losslessly(weight: torch.Tensor) -> torch.Tensor:
@@ -102,33 +102,8 @@ def _narrow_losslessly(weight: torch.Tensor) -> torch.Tensor:
     return narrow if narrow is weight or all(map(torch.equal, narrow, weight)) else weight
 
 
-def give_back() -> None:
-    """Return memory that was freed between what is still held; the C library would keep it."""
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # which glibc has
+def trim_heap() -> None:
+    """Return freed heap memory to the operating system; glibc would keep the gaps between live allocations."""
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
     if trim is not None:
         trim(0)
-
-
-class PartitionAtOnce:
-    """DeepSpeed's ZeRO-3 partition of a parameter, as `fill` wants it; collective over the cluster.
-
-    Args:
-        config: of DeepSpeed, complete.
-    """
-
-    def __init__(self, config: Mapping[str, Any]) -> None:
-        self._config = dict(config)
-        self._first: Any = None
-
-    def __call__(self, parameter: nn.Parameter) -> None:
-        if self._first is not None:
-            self._first.convert_to_zero_parameters([parameter])
-            return
-        import deepspeed
-
-        holder = nn.Module()
-        holder.register_parameter("first", parameter)
-        quantized = "zero_quantized_nontrainable_weights"  # which is not read from the configuration
-        options = {quantized: bool(self._config["zero_optimization"].get(quantized))}
-        deepspeed.zero.Init(module=holder, config_dict_or_path=self._config, **options)
-        self._first = parameter

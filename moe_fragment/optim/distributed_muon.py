@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -20,11 +20,18 @@ import torch.distributed as dist
 from moe_fragment.optim.muon import directions
 from moe_fragment.optim.muon_parameters import Matrices
 
-if TYPE_CHECKING:
-    from moe_fragment.backends.deepspeed.zero import Shard
-
 ROUND_ELEMENTS = 2**22
 """Numbers that a rank turns in one go, or one matrix if that has more."""
+
+
+class MatrixShard(NamedTuple):
+    """A mapping of `size` elements of matrix `name`, starting at `offset`, to `position` in buffer `flat`."""
+
+    name: str
+    offset: int
+    size: int
+    flat: int
+    position: int
 
 
 @dataclass(frozen=True)
@@ -51,7 +58,7 @@ class Turning:
 
     def __init__(
         self,
-        shards: Sequence[Shard],
+        shards: Sequence[MatrixShard],
         matrices: Mapping[str, Matrices],
         group: dist.ProcessGroup,
         gather: Callable[[Any], list[Any]],

@@ -44,11 +44,11 @@ def matrices_of(model: nn.Module, fragmented: Fragmented) -> dict[str, Matrices]
     """By name of the parameter; of stacked experts, those of each expert."""
     found = {}
     for name, module, weight in _linear(model):
-        rows, columns = getattr(weight, "ds_shape", weight.shape)
+        rows, columns = weight.shape
         if _is_inside(name) and min(rows, columns) > 1 and not is_router(name, fragmented.layers):
             found[name] = _split(rows, columns, gated=module.rpartition(".")[2] in _GATED)
     for name, layer, stack in fragmented.stacked():
-        _, *shape = getattr(stack, "ds_shape", stack.shape)
+        _, *shape = stack.shape
         if len(shape) == 2 and min(shape) > 1:
             found[name] = _split(*shape, gated=name.rpartition(".")[2] in _GATED, experts=layer.module)
     return found

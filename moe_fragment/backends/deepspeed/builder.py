@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -17,7 +16,6 @@ from torch import nn
 from moe_fragment.backends.base import Shared
 from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
-from moe_fragment.backends.deepspeed.materialize import PartitionAtOnce, Weights, fill, give_back
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_engine import ChainedEngine, ChainedPipelineEngine
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import Ends
@@ -30,6 +28,7 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.models import selection_bias
 from moe_fragment.models.fragment import Fragmented, fragment
 from moe_fragment.models.loss import let_parts_take_turns
+from moe_fragment.models.materialize import Weights, materialize, trim_heap
 from moe_fragment.optim.adamw import AdamW
 from moe_fragment.optim.muon import MuonAdamW, parameter_group
 from moe_fragment.optim.muon_parameters import matrices_of
@@ -150,12 +149,19 @@ def build_engine(
         "gradient_clipping": 0.0,
     }
     logging.getLogger("DeepSpeed").setLevel(logging.WARNING)
-    _introduce_optimizers()
+    _register_optimizers()
     device = torch.device(get_accelerator().current_device_name())
     dtype = torch.bfloat16 if is_bf16(config) else torch.float32
-    partitions = config["zero_optimization"]["stage"] == 3
-    fill(model, weights, device=device, dtype=dtype, settle=PartitionAtOnce(full) if partitions else None)
+    # Read the shapes before ZeRO-3 partitions the parameters.
     matrices = matrices_of(model, model.fragmented) if optimizer == "muon" else None
+    partitions = config["zero_optimization"]["stage"] == 3
+    materialize(
+        model,
+        weights,
+        device=device,
+        dtype=dtype,
+        on_parameter=_Zero3Partitioner(full) if partitions else None,
+    )
     kind = partial(MuonAdamW, momentum=muon_momentum) if optimizer == "muon" else AdamW
     optimize = partial(kind, lr=learning_rate, betas=betas, eps=eps)
     parameters = parameter_groups(model, model.fragmented, weight_decay, matrices or ())
@@ -183,7 +189,7 @@ def build_engine(
         inner.whole = [of[id(each)] for group in parameters for each in group["params"] if id(each) in of]
     with _exact_buffers(model):
         engine, *_ = deepspeed.initialize(model=trained, optimizer=inner, config=full)
-    give_back()
+    trim_heap()
     local_experts = None
     if parallel is not None:
         local_experts = LocalExperts(
@@ -214,21 +220,11 @@ def _shared(model: Any, chain: Cut) -> Shared:
     return Shared(names, tuple(sorted({first, last})))
 
 
-def _introduce_optimizers() -> None:
-    """Tell ZeRO that ours step element by element, and import one of DeepSpeed's that it compares them with.
-
-    By itself it would load torch's compiler for that one's functions, which takes longer than anything else between the
-    start of a rank and its first step. Nobody uses them here, and they do the same without.
-    """
+def _register_optimizers() -> None:
+    """Add our elementwise optimizers to the list of optimizers that ZeRO accepts."""
     from deepspeed.runtime.zero.utils import ZERO_SUPPORTED_OPTIMIZERS
 
     ZERO_SUPPORTED_OPTIMIZERS.extend({AdamW, MuonAdamW}.difference(ZERO_SUPPORTED_OPTIMIZERS))
-    compile_ = torch.compile
-    torch.compile = lambda function: function  # type: ignore[assignment]
-    try:
-        importlib.import_module("deepspeed.runtime.zero.muon.muon_optimizer")
-    finally:
-        torch.compile = compile_
 
 
 @contextmanager
@@ -257,3 +253,28 @@ def _stage_groups(ranks: int, stages: int) -> list[tuple[dist.ProcessGroup, dist
     width = ranks // stages
     members = [list(range(stage * width, (stage + 1) * width)) for stage in range(stages)]
     return [(dist.new_group(of_stage), dist.new_group(of_stage, backend="gloo")) for of_stage in members]
+
+
+class _Zero3Partitioner:
+    """DeepSpeed's ZeRO-3 partition of a parameter, as `materialize` wants it; collective over the cluster.
+
+    Args:
+        config: of DeepSpeed, complete.
+    """
+
+    def __init__(self, config: Mapping[str, Any]) -> None:
+        self._config = dict(config)
+        self._first: Any = None
+
+    def __call__(self, parameter: nn.Parameter) -> None:
+        if self._first is not None:
+            self._first.convert_to_zero_parameters([parameter])
+            return
+        import deepspeed
+
+        holder = nn.Module()
+        holder.register_parameter("first", parameter)
+        quantized = "zero_quantized_nontrainable_weights"  # which is not read from the configuration
+        options = {quantized: bool(self._config["zero_optimization"].get(quantized))}
+        deepspeed.zero.Init(module=holder, config_dict_or_path=self._config, **options)
+        self._first = parameter

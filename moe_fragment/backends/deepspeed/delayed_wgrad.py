@@ -13,10 +13,11 @@ from contextlib import contextmanager
 import torch
 import torch.distributed as dist
 
-from moe_fragment.backends.deepspeed.zero import Shard, ZeroShards
+from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.experts.delayed_wgrad import PRODUCTS, Deferred
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.fabric import WaitClock
+from moe_fragment.sync.sharded_state import Shard, ShardedState
 
 
 class LateGradients:
@@ -28,7 +29,8 @@ class LateGradients:
         layers: of how many layers of a micro-batch they may wait.
     """
 
-    def __init__(self, shards: ZeroShards, clock: WaitClock, layers: int) -> None:
+    def __init__(self, shards: ShardedState, clock: WaitClock, layers: int) -> None:
+        assert isinstance(shards.engine, ClusterEngine)
         self._engine = engine = shards.engine
         self._clock = clock
         self._deferred = Deferred(layers * engine.turns * PRODUCTS, self._total)

@@ -9,7 +9,7 @@ backward, and so come to each part at the same place. Its sum over the fleet rep
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -19,25 +19,7 @@ import torch.distributed as dist
 from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.codecs import HostCopy
 from moe_fragment.experts.interface import ATTRIBUTE
-from moe_fragment.settings.sync import EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS
 from moe_fragment.sync import RailVector
-
-
-def early_parts(engine: ClusterEngine, trunk: Mapping[str, int]) -> list[dict[str, int]]:
-    """What a model has of the trunk after its first MoE layer, in the order of a backward: elements by name."""
-    first = engine.fragmented.layers[0]
-    number = f".{first.index}."
-    layer = first.name[: first.name.rindex(number)] + number
-    parts: list[dict[str, int]] = []
-    enough = max(EARLY_LEAST_ELEMENTS, sum(trunk.values()) / EARLY_MOST_PARTS)
-    for name, _ in reversed([*engine.module.named_parameters()]):
-        if name.startswith(layer):
-            break
-        if name in trunk:
-            if not parts or sum(parts[-1].values()) >= enough:
-                parts.append({})
-            parts[-1][name] = trunk[name]
-    return parts
 
 
 class EarlyGradients:

@@ -21,7 +21,7 @@ import torch
 
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.models.fragment import Fragmented
-from moe_fragment.optim.distributed_muon import Turning
+from moe_fragment.optim.distributed_muon import MatrixShard, Turning
 from moe_fragment.optim.muon_parameters import Matrices
 from moe_fragment.sync.sharded_state import MOMENTS, Gather, Shard, ShardedState, expert_name
 from moe_fragment.sync.sharded_state import is_expert as is_expert
@@ -99,7 +99,7 @@ class ZeroShards(ShardedState):
             if (parameter := name.partition("#")[0]) in matrices
         }
         return Turning(
-            [shard for shard in self.shards if shard.name in by_name],
+            [MatrixShard(**vars(shard)) for shard in self.shards if shard.name in by_name],
             by_name,
             self.zero.dp_process_group if self._kind == "zero3" else self.zero.real_dp_process_group[0],
             gather,

@@ -12,11 +12,11 @@ import torch
 from deepspeed.accelerator import get_accelerator
 from torch.autograd.graph import saved_tensors_hooks
 
-from moe_fragment.backends.deepspeed.materialize import Weights, fill
 from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, alone, parameters_of, pieces, run
 from moe_fragment.data.batch import Batch
 from moe_fragment.models.fragment import expert_layers
 from moe_fragment.models.loss import token_losses
+from moe_fragment.models.materialize import Weights, materialize
 from moe_fragment.placement import Placement
 from moe_fragment.planning.pipeline_partition import least_of_the_largest
 from moe_fragment.settings.deepspeed import is_bf16
@@ -70,7 +70,7 @@ def measure_costs(
     for index, parameters in enumerate(_parameters(model, placement, cluster, trainable=True)):
         piece, stage = alone(model, index)
         if weights is not None:
-            fill(piece, weights, device=device, dtype=dtype)
+            materialize(piece, weights, device=device, dtype=dtype)
         seconds, activation_bytes = _run(piece.to(device, dtype).train(), stage, sample)
         found.append(Cost(seconds, parameters * item_bytes + frozen[index] * frozen_bytes, activation_bytes))
     return found

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from moe_fragment.backends.deepspeed.materialize import Weights
 from moe_fragment.backends.deepspeed.pipeline.stages import (
     EMBEDDING,
     HEAD,
@@ -20,6 +19,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     pieces,
 )
 from moe_fragment.fabric import Fabric
+from moe_fragment.models.materialize import Weights
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.deepspeed import BY_TYPE, MEASURED, partition_method, pipeline_stages
