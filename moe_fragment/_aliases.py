@@ -165,7 +165,7 @@ _MOVED = {
     "train.examine": "train.preflight.probe",
     "train.export": "export",
     "train.facts": "train.fingerprint",
-    "train.filling": "backends.deepspeed.materialize",
+    "train.filling": "models.materialize",
     "train.giving": "fault_tolerance.donors",
     "train.heal": "fault_tolerance.peer_restore",
     "train.joined": "checkpoint.consolidate",

@@ -15,12 +15,12 @@ import torch
 
 from benchmarks.fleet import Rank, Wiring, answer, command_line, say, start, table
 from moe_fragment import Recipe, fragment, place_experts
-from moe_fragment.backends.deepspeed.materialize import AdaptedWeights, fill
 from moe_fragment.data.corpus import TEXT, prose_documents
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.token_dropping import EDGES, Thrift
 from moe_fragment.fabric import OK
+from moe_fragment.models.materialize import AdaptedWeights, materialize
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.train.model_builder import draft_model, experts_of
@@ -44,7 +44,7 @@ def load(rank: Rank, overrides: list[str], sequences: int, length: int) -> None:
     model, weights = draft_model(recipe.model, tokenizer)
     weights = AdaptedWeights(weights, select_trainable(model, recipe.model), seed=0)
     fragment(model, place_experts(rank.topology, **experts_of(model)), rank.fabric)
-    fill(model, weights, device=torch.device("cpu"), dtype=torch.float32)
+    materialize(model, weights, device=torch.device("cpu"), dtype=torch.float32)
     dropping = Thrift(2, rank.cluster)
     model.fragmented.save_trips(dropping)
     documents = [ids for ids in tokenizer(list(prose_documents()[TEXT])).input_ids if len(ids) > length]

@@ -113,7 +113,7 @@ class Witness:
         own = [self._read_s, *self._text.surprise(self._batches), self._rate, len(self._changes)]
         self._read_s, self._batches, self._rate = 0.0, (), math.nan
         if self._fabric.cluster in self._fabric.reading:  # else it is still being sent weights
-            self._sealed = seal([*self._weights().values()])
+            self._sealed = seal([*self._shards.weight_tensors().values()])
         seen = torch.zeros(self._fabric.local_ranks, len(own), dtype=torch.float64)
         seen[self._fabric.local_rank] = torch.tensor(own, dtype=torch.float64)
         return seen
@@ -155,14 +155,8 @@ class Witness:
             "bits": 8 * min(parameter.element_size() for parameter in self._parameters.values()),
         }
 
-    def _weights(self) -> dict[str, torch.Tensor]:
-        """The optimizer's copies first: where the model's are the same memory, they are the ones that last."""
-        masters = {f"master weights {flat}": master for flat, master in enumerate(self._shards.masters())}
-        # Under ZeRO-3 a rank has its part of a parameter beside it.
-        return masters | {name: getattr(each, "ds_tensor", each) for name, each in self._parameters.items()}
-
     def _before_update(self) -> None:
-        self._rate = float(self._shards.zero.optimizer.param_groups[0]["lr"])
+        self._rate = self._shards.learning_rate
         self._look()
 
     def _unseal(self) -> None:
@@ -172,7 +166,7 @@ class Witness:
         sealed, self._sealed = self._sealed, None
         if sealed is None:
             return
-        weights = self._weights()
+        weights = self._shards.weight_tensors()
         for (name, tensor), before, after in zip(
             weights.items(), sealed, seal([*weights.values()]), strict=True
         ):

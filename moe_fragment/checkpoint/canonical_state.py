@@ -12,16 +12,16 @@ from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.zero import MOMENTS, Shard, ZeroShards, is_expert
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import CanonicalVector, checksum
+from moe_fragment.sync.sharded_state import MOMENTS, Shard, ShardedState, is_expert
 from moe_fragment.sync.state import Reader
 
 WEIGHT = "weight"
 KINDS = (WEIGHT, *MOMENTS)
 
 
-def own_ranges(shards: ZeroShards) -> Iterator[tuple[str, Shard, torch.Tensor]]:
+def own_ranges(shards: ShardedState) -> Iterator[tuple[str, Shard, torch.Tensor]]:
     """(kind, shard, values fp32 [size]) of everything this rank owns; moments only after the first step."""
     masters = shards.masters()
     for shard in shards.shards:
@@ -33,7 +33,7 @@ def own_ranges(shards: ZeroShards) -> Iterator[tuple[str, Shard, torch.Tensor]]:
                 yield kind, shard, moments[kind][shard.position : end]
 
 
-def step_counts(shards: ZeroShards) -> dict[str, float]:
+def step_counts(shards: ShardedState) -> dict[str, float]:
     """The optimizer's step count of each canonical parameter this rank owns a part of."""
     return {
         shard.name: float(moments["step"])
@@ -43,7 +43,7 @@ def step_counts(shards: ZeroShards) -> dict[str, float]:
 
 
 @torch.no_grad()
-def restore(shards: ZeroShards, read: Reader, steps: dict[str, float], *, moments: bool = True) -> None:
+def restore(shards: ShardedState, read: Reader, steps: dict[str, float], *, moments: bool = True) -> None:
     """Fill this rank's master weights and moments from a stored state.
 
     No collective, so that it may raise on one rank alone: when all ranks are done, `shards.publish_masters()` hands
@@ -77,7 +77,7 @@ def restore(shards: ZeroShards, read: Reader, steps: dict[str, float], *, moment
         shards.set_moments(flat, held)
 
 
-def trunk_checksum(shards: ZeroShards, fabric: Fabric) -> int:
+def trunk_checksum(shards: ShardedState, fabric: Fabric) -> int:
     """A number that two clusters share only if their trunks are equal to the bit, whatever their layouts.
 
     Collective over the cluster.

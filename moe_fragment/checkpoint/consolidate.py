@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 import torch
 
-from moe_fragment.backends.deepspeed.zero import expert_name
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
+from moe_fragment.sync.sharded_state import expert_name
 from moe_fragment.sync.state import OUTER, SERVED
 
 

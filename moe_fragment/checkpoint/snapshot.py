@@ -9,16 +9,16 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from moe_fragment.backends.deepspeed.zero import ZeroShards
 from moe_fragment.checkpoint.canonical_state import own_ranges, restore
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS, random_state, restore_random_state
 from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.sharded_state import ShardedState
 from moe_fragment.sync.state import FEEDBACK, LOST, Reader
 
 
 def rank_tensors(
-    shards: ZeroShards, sync: FleetSync, model: nn.Module, rank: int, *, first: bool
+    shards: ShardedState, sync: FleetSync, model: nn.Module, rank: int, *, first: bool
 ) -> dict[str, torch.Tensor]:
     """Everything local rank `rank` stores; `first`: of those with the same parameters."""
     tensors = {f"{kind}|{shard.name}|{shard.offset}": values for kind, shard, values in own_ranges(shards)}
@@ -31,7 +31,7 @@ def rank_tensors(
     return tensors
 
 
-def restore_rank(checkpoint: Checkpoint, shards: ZeroShards, model: nn.Module, rank: int) -> None:
+def restore_rank(checkpoint: Checkpoint, shards: ShardedState, model: nn.Module, rank: int) -> None:
     """Inverse of `rank_tensors`, whatever layout wrote the checkpoint; the caller then publishes the masters.
 
     Moments of another optimizer are not read: this one begins anew.

@@ -19,7 +19,6 @@ from dataclasses import dataclass
 
 import torch
 
-from moe_fragment.backends.deepspeed.zero import MOMENTS, ZeroShards
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError, Transfer, Verdict
 from moe_fragment.fabric.collectives import hand_over
@@ -28,6 +27,7 @@ from moe_fragment.fault_tolerance.live_state import Live
 from moe_fragment.sync.canonical import CanonicalVector
 from moe_fragment.sync.factory import FleetSync
 from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded_state import MOMENTS, ShardedState
 
 _FIRST_PARTS, _FIRST_ELEMENTS = 4, 4 * 2**20
 """The first window is a fourth of the whole, or so many elements."""
@@ -58,7 +58,7 @@ class Arrivals:
         sync: knows which clusters hold copies of what; a gradient strategy.
     """
 
-    def __init__(self, fabric: Fabric, shards: ZeroShards, sync: FleetSync) -> None:
+    def __init__(self, fabric: Fabric, shards: ShardedState, sync: FleetSync) -> None:
         self._fabric, self._shards, self._sync = fabric, shards, sync
         self._sizes = [sum(domain.sizes.values()) for domain in sync.domains]
         self._end = _Window(len(self._sizes), 0, 0)

@@ -19,13 +19,13 @@ from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.zero import ZeroShards
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.live_state import Live
 from moe_fragment.sync.diloco_state import RoundFragment
 from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.sharded_state import ShardedState
 
 _FIRST_ELEMENTS, _MOST_ELEMENTS = 2**18, 2**24
 """Of a piece."""
@@ -48,7 +48,7 @@ class ArrivalsApart:
         sync: of a strategy with rounds and global copies.
     """
 
-    def __init__(self, fabric: Fabric, shards: ZeroShards, sync: FleetSync) -> None:
+    def __init__(self, fabric: Fabric, shards: ShardedState, sync: FleetSync) -> None:
         self._fabric, self._shards, self._sync = fabric, shards, sync
         self._lacking: dict[int, int] = {}
         """The first domain of which a newcomer lacks something, by its index; the same on all."""

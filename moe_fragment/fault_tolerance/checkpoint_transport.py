@@ -14,10 +14,10 @@ import safetensors.torch
 import torch
 from tqdm import tqdm
 
-from moe_fragment.backends.deepspeed.zero import MOMENTS
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS
+from moe_fragment.sync.sharded_state import MOMENTS
 from moe_fragment.sync.state import FEEDBACK, LOST, OUTER, PUSHED, SERVED, SERVED_VELOCITY
 
 _KEPT = {FEEDBACK, LOST, PUSHED, SERVED, SERVED_VELOCITY, *RANDOM_KINDS}

@@ -19,7 +19,6 @@ from pathlib import Path
 import torch
 from safetensors import SafetensorError
 
-from moe_fragment.backends.deepspeed.zero import is_expert
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     CheckpointError,
@@ -34,6 +33,7 @@ from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, files_of, p
 from moe_fragment.models.fragment import layer_index
 from moe_fragment.run_directory import checkpoint_path, partial_path, saved_steps
 from moe_fragment.schema import ConfigError
+from moe_fragment.sync.sharded_state import is_expert
 
 log = logging.getLogger(__name__)
 

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from moe_fragment.backends.deepspeed.zero import ZeroShards, is_expert
 from moe_fragment.checkpoint.canonical_state import step_counts
 from moe_fragment.checkpoint.progress import Position
 from moe_fragment.checkpoint.snapshot import saved_buffers
 from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.sharded_state import ShardedState, is_expert
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class Live:
     @staticmethod
     def of(
         position: Position,
-        shards: ZeroShards,
+        shards: ShardedState,
         model: nn.Module,
         sync: FleetSync,
         common_step: int | None,

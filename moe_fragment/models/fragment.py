@@ -430,9 +430,9 @@ def _check_placement(
 
 def _check_not_wrapped(model: nn.Module) -> None:
     """DeepSpeed would go on training the whole experts, which the model no longer uses."""
-    if any(
-        hasattr(parameter, "ds_id") or hasattr(parameter, "_hp_mapping") for parameter in model.parameters()
-    ):
+    # ZeRO attaches its own functions to every parameter that it manages.
+    attached = (value for parameter in model.parameters() for value in vars(parameter).values())
+    if any(str(getattr(value, "__module__", "")).startswith("deepspeed.") for value in attached):
         raise ValueError("DeepSpeed already wraps this model; fragment it before deepspeed.initialize")
 
 

@@ -36,7 +36,6 @@ import torch
 from moe_fragment.backends.deepspeed.delayed_wgrad import LateGradients
 from moe_fragment.backends.deepspeed.engine import ClusterEngine, StageTimes
 from moe_fragment.backends.deepspeed.overlapped_reduce import EarlyGradients
-from moe_fragment.backends.deepspeed.zero import Shard, ZeroShards, is_expert
 from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, Together, Verdict, WaitClock
 from moe_fragment.fault_tolerance.catch_up_allreduce import Arrivals
 from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
@@ -45,6 +44,7 @@ from moe_fragment.models.loss import Batch
 from moe_fragment.runtime.traffic_budget import Budget
 from moe_fragment.sync import SyncConfig
 from moe_fragment.sync.factory import FleetSync, expert_holders
+from moe_fragment.sync.sharded_state import Shard, is_expert
 
 
 @dataclass(frozen=True)
@@ -126,7 +126,7 @@ class Stepper:
             fabric.clock.device = engine.device
         fragmented = engine.fragmented
         sync = sync or SyncConfig()
-        self.shards = ZeroShards(engine, fragmented, fabric.cluster_gather, equal_copies=sync.is_gradient)
+        self.shards = engine.sharded_state(fabric.cluster_gather, equal_copies=sync.is_gradient)
         self._late = LateGradients(self.shards, fabric.clock, defer) if defer else None
         self.statistics = fragmented.statistics
         self._expected_tokens = max(1, expected_tokens)

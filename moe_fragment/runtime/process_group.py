@@ -260,7 +260,7 @@ def init_cluster(backend: str) -> None:
 
     On CPUs DeepSpeed would first compile shared-memory collectives, which only its inference uses.
     """
-    import deepspeed
+    from moe_fragment.backends.deepspeed.distributed import init_distributed
 
     if _is_on_one_host(os.environ):
         # Every group that anybody makes from now on looks here for its interface.
@@ -268,5 +268,4 @@ def init_cluster(backend: str) -> None:
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={_LOOPBACK_INTERFACE}")
     if os.environ["RANK"] == "0" and not os.environ.get("TORCHELASTIC_USE_AGENT_STORE"):  # torchrun has one
         _kept_until_torch_has_it = host_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
-    deepspeed.init_distributed(dist_backend=backend, auto_mpi_discovery=False, verbose=False)
+    init_distributed(backend)

@@ -13,8 +13,6 @@ from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.overlapped_reduce import early_parts
-from moe_fragment.backends.deepspeed.zero import Shard, ZeroShards
 from moe_fragment.codecs import Codec
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fragment import Fragmented
@@ -36,6 +34,7 @@ from moe_fragment.sync import (
 )
 from moe_fragment.sync.canonical import clip
 from moe_fragment.sync.fragments import split, units
+from moe_fragment.sync.sharded_state import Shard, ShardedState, early_parts
 from moe_fragment.sync.state import Reader, StoredPiece
 
 _MOST_FRAGMENTS = 8
@@ -66,7 +65,7 @@ class FleetSync:
     """
 
     def __init__(
-        self, config: SyncConfig, shards: ZeroShards, fabric: Fabric, fragmented: Fragmented
+        self, config: SyncConfig, shards: ShardedState, fabric: Fabric, fragmented: Fragmented
     ) -> None:
         self.config = config
         self._shards = shards
@@ -406,7 +405,7 @@ class FleetSync:
         }
 
 
-def expert_holders(shards: ZeroShards, fragmented: Fragmented) -> dict[str, Holders]:
+def expert_holders(shards: ShardedState, fragmented: Fragmented) -> dict[str, Holders]:
     """The clusters that hold a copy, for every canonical expert of this cluster."""
     found = {}
     for name in shards.sizes(experts=True):

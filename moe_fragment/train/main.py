@@ -91,8 +91,7 @@ def _train(recipe: Recipe, world: World, watch: PeerWatch) -> None:
         # Nor may anything else in it take up room on somebody's GPU.
         os.environ.update(DS_ACCELERATOR="cpu", CUDA_VISIBLE_DEVICES="")
     with heavy_imports():
-        from deepspeed.accelerator import get_accelerator
-
+        from moe_fragment.backends.deepspeed.distributed import get_accelerator
         from moe_fragment.train.trainer import begin_run
 
     logging.getLogger("DeepSpeed").setLevel(logging.WARNING)

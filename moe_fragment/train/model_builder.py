@@ -10,13 +10,13 @@ from torch import nn
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokenizerBase
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
-from moe_fragment.backends.deepspeed.materialize import Weights
 from moe_fragment.backends.deepspeed.pipeline.stages import pieces
-from moe_fragment.backends.deepspeed.zero import expert_name
+from moe_fragment.backends.deepspeed.zero import full_shape
 from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.fragment import ExpertLayer, placeable_layers
 from moe_fragment.models.load_balancing import check_balance
+from moe_fragment.models.materialize import Weights
 from moe_fragment.models.meta_init import Drawing, DrawnWeights
 from moe_fragment.models.packing import check_packing
 from moe_fragment.models.pretrained.config import check_fields
@@ -26,6 +26,7 @@ from moe_fragment.models.trainable import select_trainable
 from moe_fragment.placement import Placement, splits_groups
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import ModelConfig, Recipe
+from moe_fragment.sync.sharded_state import expert_name
 from moe_fragment.topology import Topology
 from moe_fragment.train.base_model import check_same_base, open_base
 
@@ -240,14 +241,8 @@ def parameter_shapes(model: Any) -> dict[str, list[int]]:
     fragmented = model.fragmented
     for name, parameter in nn.Module.named_parameters(model):
         if fragmented.expert_ids(name) is None:
-            shapes[name] = list(_shape(parameter))
+            shapes[name] = list(full_shape(parameter))
     for name, layer, parameter in fragmented.stacked():
         for expert in fragmented.placement.experts_of(layer.index, fragmented.cluster):
-            shapes[expert_name(name, expert)] = list(_shape(parameter)[1:])
+            shapes[expert_name(name, expert)] = list(full_shape(parameter)[1:])
     return shapes
-
-
-def _shape(parameter: Any) -> torch.Size:
-    """The shape, also of what ZeRO-3 has partitioned."""
-    found: torch.Size = getattr(parameter, "ds_shape", parameter.shape)
-    return found

@@ -19,13 +19,12 @@ from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any
 
-from deepspeed.accelerator import get_accelerator
-
-from moe_fragment.backends.deepspeed.materialize import Weights
+from moe_fragment.backends.deepspeed.distributed import get_accelerator
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut, pieces_of
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost, measure_costs
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.models.materialize import Weights
 from moe_fragment.placement import place_experts
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.pipeline_partition import behind, cover, least_of_the_largest

@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Sequence
 
 from moe_fragment.backends.deepspeed.builder import build_engine
-from moe_fragment.backends.deepspeed.materialize import AdaptedWeights
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
 from moe_fragment.callbacks.evaluation import evaluate, evaluation_batch_size
 from moe_fragment.checkpoint.rng_state import seed_everything
@@ -14,6 +13,7 @@ from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.models.load_balancing import balance_of
 from moe_fragment.models.loss import Batch
+from moe_fragment.models.materialize import AdaptedWeights
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
 from moe_fragment.runtime.optimizer_step import Stepper

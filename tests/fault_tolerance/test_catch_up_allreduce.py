@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.backends.deepspeed.zero import MOMENTS, Shard, is_expert
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.fault_tolerance.catch_up_allreduce import Arrivals
 from moe_fragment.sync.factory import Domain, FleetSync
+from moe_fragment.sync.sharded_state import MOMENTS, Shard, is_expert
 from tests.fabric.pair import ends_of, fabrics, together
 
 TRUNK = {"embed": 31, "layers.0.w": 57, "norm": 9}

@@ -252,7 +252,7 @@ def digest(pieces: Pieces) -> str:
 
 def trunk_digest(rank: Rank, stepper: Stepper) -> str:
     """Hash of this cluster's copy of the trunk's master weights."""
-    from moe_fragment.backends.deepspeed.zero import is_expert
+    from moe_fragment.sync.sharded_state import is_expert
 
     pieces = canonical(rank, stepper, stepper.shards.masters())
     return digest({name: piece for name, piece in pieces.items() if not is_expert(name)})

@@ -11,9 +11,9 @@ from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import CLUSTERS, TOPOLOGY, small
 from moe_fragment import Topology, fragment, place_experts
-from moe_fragment.backends.deepspeed.materialize import fill
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import measure_costs
 from moe_fragment.fabric.threads import in_threads
+from moe_fragment.models.materialize import materialize
 from moe_fragment.models.trainable import has_trainable_routers, select_trainable
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
@@ -71,7 +71,7 @@ def test_logits_gradients_and_merge_match_peft(family, lora, tmp_path):
 
     def run_cluster(fabric):
         part = fragment(parts[fabric.cluster], placement, fabric)
-        fill(part, None, device=torch.device("cpu"), dtype=torch.float32)
+        materialize(part, None, device=torch.device("cpu"), dtype=torch.float32)
         assert part.fragmented.layers[0].module.down_proj.dtype == torch.bfloat16
         return forward_backward(part, tokens[fabric.cluster])
 

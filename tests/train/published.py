@@ -15,10 +15,10 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
 from benchmarks.experts.families import small
-from moe_fragment.backends.deepspeed.materialize import AdaptedWeights, fill
 from moe_fragment.checkpoint.format import Manifest, save
 from moe_fragment.checkpoint.snapshot import saved_buffers
 from moe_fragment.data.tokenizer import byte_tokenizer
+from moe_fragment.models.materialize import AdaptedWeights, materialize
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.placement import Placement
 from moe_fragment.settings.recipe import Recipe
@@ -114,7 +114,7 @@ def checkpoint_with_noise(recipe: Recipe) -> Any:
     model, weights = draft_model(recipe.model, tokenizer, base)
     if adapters := select_trainable(model, recipe.model):
         weights = AdaptedWeights(weights, adapters, seed=0)
-    fill(model, weights, device=torch.device("cpu"), dtype=torch.float32)
+    materialize(model, weights, device=torch.device("cpu"), dtype=torch.float32)
     torch.manual_seed(1)
     trained = {
         name: value.add_(0.05 * torch.randn_like(value))

@@ -21,7 +21,7 @@ from transformers import AutoModelForCausalLM
 from transformers.utils import cached_file
 
 import moe_fragment.models.register  # noqa: F401 (registers the model type)
-from moe_fragment.backends.deepspeed.materialize import fill
+from moe_fragment.models.materialize import materialize
 from moe_fragment.models.pretrained.config import Json, apply_overrides, parse_config, text_section
 from moe_fragment.models.pretrained.multimodal import text_config, text_key
 from moe_fragment.models.pretrained.quantized import check_quantization, dequantize
@@ -204,7 +204,7 @@ def open_weights(pretrained: str, *, attention: str) -> tuple[Any, StoredWeights
 def load_weights(pretrained: str, *, attention: str, overrides: Mapping[str, Any] | None = None) -> Any:
     """The whole model of a directory or hub name, in fp32 on the CPU."""
     weights = Pretrained(pretrained, overrides).open_weights(attention)
-    fill(weights.model, weights, device=torch.device("cpu"), dtype=torch.float32)
+    materialize(weights.model, weights, device=torch.device("cpu"), dtype=torch.float32)
     return weights.model
 
 

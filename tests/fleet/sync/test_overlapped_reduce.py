@@ -55,7 +55,7 @@ def test_same_as_one_process(fleets: Fleets, name: str) -> None:
 
 def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]], Pieces]:
     """Case: what a step with small parts does in which order, the parameters of each part, and Adam's first moments."""
-    with mock.patch("moe_fragment.backends.deepspeed.overlapped_reduce.EARLY_LEAST_ELEMENTS", 1):
+    with mock.patch("moe_fragment.sync.sharded_state.EARLY_LEAST_ELEMENTS", 1):
         stepper = start(rank, scenario)
     order: list[str] = []
 
