@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from pydantic import ValidationError
@@ -151,7 +151,9 @@ def match_case(value: Any, choices: Iterable[object]) -> Any:
     return matches.pop() if len(matches) == 1 else value
 
 
-def suggestion(name: object, known: set[str]) -> str:
-    """What an unknown field may have been meant to be, as the end of a sentence."""
-    close = difflib.get_close_matches(str(match_case(name, known)), known, n=1)
-    return f", did you mean '{close[0]}'?" if close else f", expected one of {', '.join(sorted(known))}"
+def suggestion(name: object, known: set[str], display: Callable[[str], str] = str) -> str:
+    """Return a "did you mean" clause for an unknown name. `display` maps a known name to its preferred spelling."""
+    shown = {spelling: display(key) for key in known for spelling in (key, display(key))}
+    if close := difflib.get_close_matches(str(match_case(name, shown)), shown, n=1):
+        return f", did you mean '{shown[close[0]]}'?"
+    return f", expected one of {', '.join(sorted(set(shown.values())))}"

@@ -41,7 +41,7 @@ class Section(BaseModel):
     """Words with a special meaning in free-text fields, by field. Like `Literal` choices, they match in any case."""
 
     @classmethod
-    def normalize_case(cls, data: Mapping[str, Any]) -> dict[str, Any]:
+    def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
         """Return a copy of `data` with all choices, also those of nested sections, in their declared letter case."""
         normalized = dict(data)
         for name, field in cls.model_fields.items():
@@ -52,15 +52,20 @@ class Section(BaseModel):
                 )
         return normalized
 
+    @classmethod
+    def documented_name(cls, key: str) -> str:
+        """Return the name under which documentation and messages show the field `key`."""
+        return key
+
     @model_validator(mode="before")
     @classmethod
     def _known_fields(cls, data: Any) -> Any:
         if isinstance(data, Mapping):
+            data = cls.normalize(data)
             known = {field.alias or name for name, field in cls.model_fields.items()}
             for key in data:
                 if key not in known and key not in cls.model_fields:
-                    raise FieldError(str(key), f"unknown field{suggestion(key, known)}")
-            return cls.normalize_case(data)
+                    raise FieldError(str(key), f"unknown field{suggestion(key, known, cls.documented_name)}")
         return data
 
 
@@ -75,5 +80,5 @@ def _normalize_case(value: Any, annotation: Any) -> Any:
     if origin is dict and isinstance(value, dict):
         return {key: _normalize_case(item, arguments[1]) for key, item in value.items()}
     if isinstance(value, dict) and isinstance(annotation, type) and issubclass(annotation, Section):
-        return annotation.normalize_case(value)
+        return annotation.normalize(value)
     return value

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import ClassVar, Literal
 
 from pydantic import Field
 
-from moe_fragment.schema import Count, Section
+from moe_fragment.schema import Count
 from moe_fragment.settings.dispatch_quantization import RowLevel
+from moe_fragment.settings.spelling import RecipeSection
 
 
-class ChainConfig(Section):
+class ChainConfig(RecipeSection):
     """The `chain` section: layers are spread over the clusters, in the order of the topology."""
 
+    prefix: ClassVar[str] = "chain."
     layers: dict[str, Count] | Literal["measured"] = "measured"
     """Cluster to how many decoder layers it holds; the first has the embedding too, the last the head. `measured`: by
     how fast each runs them and by its memory, when the run begins. Default measured."""

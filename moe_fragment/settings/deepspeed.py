@@ -10,7 +10,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.schema import ConfigError, FieldError, load_json, match_case
+from pydantic import Field
+
+from moe_fragment.schema import ConfigError, FieldError, Section, load_json, match_case
 from moe_fragment.settings.deepspeed_keys import (
     AUTO,
     QUANTIZATION_KEYS,
@@ -26,6 +28,15 @@ METHODS = ("parameters", "uniform", MEASURED)
 BY_TYPE = "type:"
 """What the name of a method begins with that gives each stage as many layers whose class matches the rest, a regular
 expression."""
+
+
+class DeepSpeedConfig(Section):
+    """The `deepspeed` section: a DeepSpeed configuration (file or mapping), and other ones for single clusters."""
+
+    config: str | dict[str, Any]
+    """What every cluster uses that has none of its own. Required."""
+    clusters: dict[str, str | dict[str, Any]] = Field(default_factory=dict)
+    """Cluster to a configuration of its own; all clusters compute in the same precision. Default none."""
 
 
 def load_deepspeed_config(path: Path) -> dict[str, Any]:

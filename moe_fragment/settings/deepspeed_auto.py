@@ -10,9 +10,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from moe_fragment.settings.deepspeed import is_bf16, normalize, offloads
+from moe_fragment.settings.deepspeed import DeepSpeedConfig, is_bf16, normalize, offloads
 from moe_fragment.settings.deepspeed_keys import AUTO, IGNORED_KEYS, RECIPE_KEYS
-from moe_fragment.settings.sections import DeepSpeedConfig
 from moe_fragment.topology import Topology
 
 _AUTO_SIZES: dict[str, Callable[[int], int]] = {

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import pairwise
-from typing import Any
+from typing import Any, ClassVar
 
 from pydantic import Field, model_validator
 
-from moe_fragment.schema import Duration, FieldError, Section, Size
+from moe_fragment.schema import Duration, FieldError, Size
+from moe_fragment.settings.spelling import RecipeSection
 from moe_fragment.units import format_duration
 
 _THROUGH_A_STORE = {
@@ -20,12 +21,13 @@ _THROUGH_A_STORE = {
 """Default time-outs where messages take a second, and a store may refuse for a minute."""
 
 
-class FabricConfig(Section):
+class FabricConfig(RecipeSection):
     """The `fabric` section of a recipe.
 
     Durations are written with their unit (`60 s`) and kept in seconds.
     """
 
+    prefix: ClassVar[str] = "fabric."
     through: str | None = Field(default=None, min_length=1)
     """Where clusters that train apart meet without connecting to each other: `s3://bucket/prefix`, or a directory that
     all of them reach. Nothing listens then, and time-outs have other defaults: heartbeat 1 min, exchange 5 min, quorum
@@ -91,7 +93,7 @@ class FabricConfig(Section):
     @model_validator(mode="before")
     @classmethod
     def _wait_for_a_store(cls, data: Any) -> Any:
-        if not isinstance(data, Mapping) or data.get("through") is None:
+        if not isinstance(data, Mapping) or cls.normalize(data).get("through") is None:
             return data
         return {**_THROUGH_A_STORE, **data}
 

@@ -1,4 +1,4 @@
-"""A recipe as it is written: the files that it names put in their place."""
+"""Read a raw recipe: inline the files that it refers to, and apply overrides."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.placement import Placement, PlacementError
-from moe_fragment.schema import ConfigError, load_json, load_yaml, override_field
+from moe_fragment.schema import ConfigError, load_json, load_yaml
 from moe_fragment.settings.deepspeed import check_deepspeed_config, load_deepspeed_config
+from moe_fragment.settings.spelling import apply_override
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 
@@ -22,8 +23,13 @@ def read_recipe(file: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     data = {str(key): value for key, value in load_yaml(file).items()}
     loaded = inline_files(data, file)
     for override in overrides:
-        override_field(data, override)
+        apply_override(data, override)
         loaded += inline_files(data, file, base=Path())
+    train = data.get("train")
+    for override in reversed(overrides):  # the last override of steps or epochs replaces the other field
+        for given, replaced in (("steps", "epochs"), ("epochs", "steps")):
+            if override.startswith(f"train.{given}=") and isinstance(train, dict) and train.get(given):
+                train.pop(replaced, None)
     # DeepSpeed files are checked last, because an override may correct or replace them.
     for path, config in loaded:
         if any(holder[key] is config for holder, key in _deepspeed_entries(data)):
@@ -35,20 +41,16 @@ def read_recipe(file: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
 def inline_files(
     data: dict[str, Any], recipe: Path, base: Path | None = None
 ) -> list[tuple[Path, dict[str, Any]]]:
-    """Replace the files a recipe names by what they say.
+    """Replace file references in `data` with the files' contents, and make the script path absolute.
 
-    Args:
-        data: changed in place.
-        recipe: its file, beside which they are looked up.
-        base: another directory to look in.
+    Relative paths start at `base`, or by default at the directory of the file `recipe`.
 
     Returns:
-        the path and the inlined content of each DeepSpeed file.
-
-    Raises:
-        ConfigError: a file is missing or not valid.
+        The path and the inlined content of each DeepSpeed file.
     """
     folder = recipe.parent if base is None else base
+    if data.get("script") and isinstance(data["script"], str):
+        data["script"] = str((folder / Path(data["script"]).expanduser()).absolute())
     topology = data.get("topology")
     if isinstance(topology, str):
         data["topology"] = Topology.load(find(topology, "topology", folder)).to_dict()
@@ -76,7 +78,7 @@ def _deepspeed_entries(data: dict[str, Any]) -> list[tuple[dict[str, Any], str]]
 
 
 def _placement(path: Path) -> dict[str, Any]:
-    """The section that says what a file says which `place` or a run has written."""
+    """Convert a placement file, written by `moe-fragment place` or by a run, to a `placement` section."""
     try:
         placement = Placement.from_dict(load_json(path))
     except PlacementError as error:

@@ -7,12 +7,13 @@ tunes what is not used.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
 
 from moe_fragment.schema import Count, FieldError, Section, match_case
 from moe_fragment.settings.codecs import normalize_codec_case, read_codec
+from moe_fragment.settings.spelling import RecipeSection
 from moe_fragment.settings.strategies import ALL_REDUCE, PRESETS, STRATEGIES, Strategy, StrategyName
 
 if TYPE_CHECKING:
@@ -25,9 +26,10 @@ _MEMORIES = 10
 """How many times as long as its outer momentum remembers a run is, at least, where that is fitted."""
 
 
-class OuterConfig(Section):
+class OuterConfig(RecipeSection):
     """The outer optimizer of the DiLoCos and of asynchronous strategies: SGD on pseudo-gradients."""
 
+    prefix: ClassVar[str] = "sync.outer."
     learning_rate: float = Field(default=0.7, gt=0, allow_inf_nan=False)
     """Default by strategy."""
     momentum: float = Field(default=0.9, ge=0, lt=1)
@@ -56,9 +58,10 @@ class GuardConfig(Section):
         return self
 
 
-class SyncConfig(Section):
+class SyncConfig(RecipeSection):
     """The `sync` section: how the trunk's copies stay together."""
 
+    prefix: ClassVar[str] = "sync."
     strategy: StrategyName = ALL_REDUCE
     """How: a name of the table of strategies, each of which has defaults of its own. Default allreduce."""
     preset: str | None = None
@@ -105,9 +108,9 @@ class SyncConfig(Section):
     """Compare a checksum of the global copies at every n-th merge; 0 never. Default 10."""
 
     @classmethod
-    def normalize_case(cls, data: Mapping[str, Any]) -> dict[str, Any]:
+    def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
         """Also normalize the names of the preset and of the codec's stages."""
-        normalized = super().normalize_case(data)
+        normalized = super().normalize(data)
         if "preset" in data:
             normalized["preset"] = match_case(data["preset"], PRESETS)
         if "codec" in data:
@@ -119,7 +122,7 @@ class SyncConfig(Section):
     def _fill(cls, data: Any) -> Any:
         if not isinstance(data, Mapping):
             return data
-        given = cls.normalize_case(data)
+        given = cls.normalize(data)
         name = given.get("preset")
         if name is not None:
             if not isinstance(name, str) or name not in PRESETS:

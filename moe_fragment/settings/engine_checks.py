@@ -1,0 +1,136 @@
+"""Check a recipe against the DeepSpeed configurations of its clusters, with or without a cross-cluster pipeline."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from moe_fragment.schema import FieldError
+from moe_fragment.settings.deepspeed import MEASURED, is_bf16, offloads, partition_method, pipeline_stages
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.topology import Topology
+
+Engines = Mapping[str, Mapping[str, Any]]
+"""The resolved DeepSpeed configuration of each cluster, by cluster name."""
+
+
+def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> None:
+    """Raise `FieldError` if the DeepSpeed configurations conflict with each other or with the recipe."""
+    first = topology.names[0]
+    for name, size in zip(topology.names, topology.sizes, strict=True):
+        config, stages = engines[name], pipeline_stages(engines[name])
+        for field, read in (("stages", pipeline_stages), ("partition", partition_method)):
+            if (
+                recipe.chain is None
+                and read(config) != read(engines[first])
+                and (stages > 1 or field == "stages")
+            ):
+                raise FieldError(
+                    "deepspeed",
+                    f"pipeline.{field}: {read(config)} on cluster {name}, {read(engines[first])} on cluster {first}; "
+                    "a layer must be on the same stage of all clusters to exchange tokens, so use one value",
+                )
+        if size % stages:
+            raise FieldError(
+                "deepspeed",
+                f"pipeline.stages: expected a divisor of the {size} ranks of cluster {name}, got {stages}",
+            )
+        if offloads(config) and recipe.local_shares(topology, name) is not None:
+            raise FieldError(
+                "experts.expert_parallel",
+                f"expected false with zero_optimization.offload_optimizer (cluster {name}), which already shards the "
+                "experts' optimizer state",
+            )
+        shares, width = recipe.experts.local_parallel, size // stages
+        if isinstance(shares, dict) and name in shares and len(shares[name]) != width:
+            group = "cluster" if stages == 1 else "stage"
+            raise FieldError(
+                f"experts.expert_parallel.{name}",
+                f"expected a share for each of the {group}'s {width} ranks, got {len(shares[name])}",
+            )
+        if is_bf16(config) != is_bf16(engines[first]):
+            raise FieldError(
+                f"deepspeed.clusters.{name}",
+                "bf16 on one cluster and fp32 on another; clusters exchange activations, so use one precision",
+            )
+    check_overlap(recipe, engines)
+    if recipe.chain is not None:
+        _reject_unused_fields(recipe)
+        _check_cross_cluster_partition(recipe.given_layers, engines)
+    elif topology.num_rails % recipe.stages:
+        raise FieldError(
+            "topology.rails",
+            f"expected a multiple of the {recipe.stages} stages (pipeline.stages), got {topology.num_rails}; "
+            "every stage needs the same number of rails",
+        )
+
+
+def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
+    """Raise `FieldError` if a cluster's DeepSpeed engine does not support an overlap option that is on."""
+    for name, config in engines.items():
+        zero3 = config["zero_optimization"]["stage"] == 3
+        if zero3 and recipe.experts.interleave > 1:
+            raise FieldError(
+                "experts.interleave",
+                f"ZeRO-3 (cluster {name}) gathers a layer's weights for one part of a micro-batch at a time; use "
+                "stage 1 or 2, or raise train.gradient_accumulation_steps for smaller micro-batches",
+            )
+        for field, enabled, reason in (
+            (
+                "experts.overlap_forward_backward",
+                recipe.experts.ahead,
+                "DeepSpeed orders forward and backward",
+            ),
+            ("experts.delay_wgrad", recipe.experts.defer, "DeepSpeed orders forward and backward"),
+            ("sync.overlap_grad_reduce", recipe.sync.early, "no rank has the whole trunk gradient"),
+        ):
+            if enabled and (zero3 or pipeline_stages(config) > 1):
+                raise FieldError(
+                    field,
+                    f"cluster {name} runs ZeRO-3 or a pipeline, where {reason}; use ZeRO stage 1 or 2 without a "
+                    "pipeline, or replace this field with train.overlap: auto",
+                )
+
+
+def _reject_unused_fields(recipe: FleetConfig) -> None:
+    """Reject settings for trunk replicas and remote experts, because a cross-cluster pipeline has neither."""
+    for name, allowed in (("placement", "adopted"), ("experts", "local_parallel"), ("sync", "")):
+        section = getattr(recipe, name)
+        defaults = type(section)().model_dump()
+        for field, value in section.model_dump().items():
+            if value != defaults[field] and field != allowed:
+                advice = (
+                    "use cross_cluster_pipeline.activation_quantization" if field == "rows" else "remove it"
+                )
+                raise FieldError(
+                    f"{name}.{field}",
+                    f"has no effect with cross_cluster_pipeline, where each layer is on one cluster; {advice}",
+                )
+    for field, is_set, reason in (
+        ("train.shares", recipe.train.shares == "auto", "every cluster computes all sequences"),
+        ("train.keep_global_batch_size", recipe.train.keep_batch, "the batch size never changes"),
+        ("fabric.max_expert_staleness", recipe.fabric.stale_experts is not None, "all clusters roll back"),
+    ):
+        if is_set:
+            raise FieldError(field, f"has no effect with cross_cluster_pipeline, where {reason}; remove it")
+    if recipe.train.only_measure:
+        raise FieldError(
+            "cross_cluster_pipeline", "profiling needs the whole model on each cluster; remove this section"
+        )
+
+
+def _check_cross_cluster_partition(layers: Mapping[str, int] | None, engines: Engines) -> None:
+    if len(engines) == 1:
+        raise FieldError("cross_cluster_pipeline", "expected two clusters or more, the topology has one")
+    for name, config in engines.items():
+        stages, field = pipeline_stages(config), f"cross_cluster_pipeline.layers.{name}"
+        if layers is not None and name not in layers:
+            raise FieldError(field, "required, but not given")
+        if layers is not None and layers[name] < stages:
+            raise FieldError(field, f"expected at least {stages} layers, one per stage, got {layers[name]}")
+        if stages > 1 and partition_method(config) == MEASURED:
+            raise FieldError(
+                "deepspeed",
+                f"pipeline.partition: {MEASURED} finds one partition for all clusters, but with cross_cluster_pipeline "
+                "they hold different layers; use parameters or uniform",
+            )

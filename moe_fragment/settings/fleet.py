@@ -1,0 +1,368 @@
+"""The configuration of a fleet: every setting that is independent of the model, the data and DeepSpeed.
+
+A user's training script runs with a plain `FleetConfig`; `Recipe` extends it for the built-in trainer. Each section
+validates its own fields. This module rejects combinations of sections before any process starts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, ClassVar, Self
+
+from pydantic import Field, PrivateAttr, ValidationError, field_validator, model_validator
+
+from moe_fragment.placement import Placement, PlacementError, adopt, place_experts
+from moe_fragment.schema import (
+    NAME,
+    ConfigError,
+    FieldError,
+    dump_yaml,
+    load_yaml,
+    locate,
+    parse_yaml,
+)
+from moe_fragment.settings.cross_cluster_pipeline import ChainConfig
+from moe_fragment.settings.experts import ExpertsConfig, PlacementConfig
+from moe_fragment.settings.fabric import FabricConfig
+from moe_fragment.settings.files import read_recipe
+from moe_fragment.settings.script import reject_trainer_fields
+from moe_fragment.settings.spelling import (
+    VALUES,
+    RecipeSection,
+    path_as_written,
+    standard_path,
+    to_standard,
+)
+from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.settings.train import ScriptTrainConfig, TrainConfig
+from moe_fragment.shipped import find
+from moe_fragment.topology import Topology
+
+_DEFAULT_BACKUP_FRACTION = 0.1
+
+
+class FleetConfig(RecipeSection):
+    """The validated settings of a run across clusters. Create it with `load` or `from_dict`."""
+
+    name: str = Field(pattern=NAME)
+    """Name of the run. The run directory is `out`/`name`."""
+    out: str = "runs"
+    """Parent directory of run directories, on each cluster's own file system."""
+    script: str | None = Field(default=None, min_length=1)
+    """Python file that every rank runs instead of the built-in trainer, relative to the configuration file."""
+    script_args: list[str] = Field(default_factory=list)
+    """Command-line arguments of `script`."""
+    topology: dict[str, Any]
+    """The clusters and their links: a mapping, the path of a topology file, or the name of a shipped topology."""
+    placement: PlacementConfig = PlacementConfig()
+    experts: ExpertsConfig = ExpertsConfig()
+    sync: SyncConfig = SyncConfig()
+    chain: ChainConfig | None = None
+    fabric: FabricConfig = FabricConfig()
+    train: TrainConfig = ScriptTrainConfig()
+
+    _written: dict[str, Any] = PrivateAttr(default_factory=dict)
+    _site_specific: ClassVar[dict[str, Any]] = {
+        **dict.fromkeys(("out", "script", "script_args"), True),
+        "train": {"tensorboard", "trackers"},
+        "placement": {"adopted"},
+        "fabric": {"through"},
+    }
+
+    @model_validator(mode="before")
+    @classmethod
+    def _prepare(cls, data: Any) -> Any:
+        if isinstance(data, Mapping):
+            reject_trainer_fields(cls.normalize(data))
+        return data
+
+    @field_validator("train", mode="before")
+    @classmethod
+    def _make_length_optional(cls, train: Any) -> Any:
+        return (
+            train
+            if cls.model_fields["train"].is_required() or isinstance(train, TrainConfig)
+            else ScriptTrainConfig.model_validate(train)
+        )
+
+    @classmethod
+    def load(cls, path: str | Path, overrides: Sequence[str] = ()) -> Self:
+        """Read and validate a configuration file.
+
+        Args:
+            path: a YAML file, or the name of a shipped recipe such as `demo`. Topology, placement, DeepSpeed and
+                script paths in the file are relative to the file.
+            overrides: `section.field=value` strings, with values in YAML and paths relative to the working directory.
+
+        Raises:
+            ConfigError: the configuration is invalid. The message names the file and the field.
+        """
+        file = find(path, "recipe")
+        return cls._from_file(read_recipe(file, overrides), file, str(path))
+
+    @classmethod
+    def _from_file(cls, data: dict[str, Any], file: Path, where: str) -> Self:
+        return cls.from_dict(data, where)
+
+    @classmethod
+    def from_dict(cls, data: Mapping[str, Any], where: str = "recipe") -> Self:
+        """Validate a raw configuration whose referenced files are already inlined. Errors start with `where`."""
+        try:
+            config = cls(**data)
+            config._written = cls.normalize(data)
+            return config._finalize(Topology.from_dict(config.topology, where=where, within="topology"))
+        except ValidationError as error:
+            path, message = locate(error)
+            for internal, standard in VALUES.get(path, {}).items():
+                message = message.replace(repr(internal), repr(standard))
+        except FieldError as error:
+            path, message = error.field, error.message
+        path = standard_path(path)
+        if (written := path_as_written(data, path)) != path:
+            message += f" (given as {written})"
+        raise ConfigError(": ".join(filter(None, (where, path, message))))
+
+    def _finalize(self, topology: Topology) -> Self:
+        """Check that the sections are compatible, and return the configuration to run with."""
+        if self.script_args and self.script is None:
+            raise FieldError("script_args", "has no effect without script; set script, or remove it")
+        shares = self.train.shares if isinstance(self.train.shares, dict) else {}
+        check_cluster_names("train.shares", shares, topology)
+        self._check_fabric(topology)
+        if self.sync.is_asynchronous:
+            self._check_asynchronous()
+        batches: Sequence[float] = self.batches(topology)
+        if not self.train.batch:  # A script has not provided its batch size yet.
+            batches = [shares.get(name, 1) for name in topology.names]
+        if self.experts.exchange == "local" and not self.sync.is_gradient and 0 in batches:
+            raise FieldError(
+                "train.shares",
+                f"cluster {topology.names[batches.index(0)]} gets 0 sequences per step and would be idle with "
+                "experts.exchange: local; raise its share or the global batch size",
+            )
+        return self
+
+    def _check_fabric(self, topology: Topology) -> None:
+        if self.fabric.emulate and not topology.is_local:
+            raise FieldError(
+                "fabric.emulate", "links can be emulated on one machine only, but the topology has hosts"
+            )
+        for field in ("min_clusters", "min_clusters_to_start"):
+            if (count := getattr(self.fabric, field) or 0) > len(topology.names):
+                raise FieldError(
+                    f"fabric.{field}", f"{count}, but there are {len(topology.names)} clusters; lower it"
+                )
+        if self.fabric.through is None:
+            return
+        if self.sync.is_gradient:
+            raise FieldError(
+                "fabric.object_store",
+                f"too slow to reduce gradients in every step (sync.strategy: {self.sync.strategy}); choose a strategy "
+                "with local steps, such as diloco",
+            )
+        if self.experts.exchange != "local":
+            raise FieldError(
+                "fabric.object_store", "too slow for token dispatch; set experts.exchange: local"
+            )
+        if self.fabric.emulate or topology.coordinator is not None:
+            raise FieldError(
+                "fabric.emulate" if self.fabric.emulate else "topology.coordinator",
+                "has no effect with fabric.object_store, where clusters do not connect to each other; remove it",
+            )
+
+    def _check_asynchronous(self) -> None:
+        for field, needs_lockstep, advice in (
+            ("train.keep_global_batch_size", self.train.keep_batch, "remove it"),
+            ("train.shares", self.train.shares == "auto", "remove auto"),
+            ("fabric.failover_after", self.fabric.adopt_after_s is not None, "use placement.failed_over"),
+            ("experts.exchange", self.experts.exchange != "local", "set experts.exchange: local"),
+        ):
+            if needs_lockstep:
+                raise FieldError(
+                    field,
+                    f"needs all clusters at the same step, but sync.strategy: {self.sync.strategy} is "
+                    f"asynchronous; {advice}",
+                )
+
+    @property
+    def stages(self) -> int:
+        """The number of pipeline stages in each cluster. Use `stages_of` in a cross-cluster pipeline."""
+        return self.stages_of(self.fleet().names[0])
+
+    def stages_of(self, cluster: str) -> int:
+        """Return the number of pipeline stages inside a cluster. Scripts have no pipeline, so this is 1."""
+        return 1
+
+    @property
+    def given_layers(self) -> dict[str, int] | None:
+        """The configured layer count of each cluster in a cross-cluster pipeline, or None if there is none."""
+        return self.chain.layers if self.chain is not None and isinstance(self.chain.layers, dict) else None
+
+    @property
+    def run_directory(self) -> Path:
+        """The directory `out`/`name`, with `~` expanded. Each cluster has a subdirectory in it."""
+        return Path(self.out).expanduser() / self.name
+
+    @property
+    def object_store_path(self) -> str | None:
+        """The run's location in the object store, or None if clusters connect to each other directly."""
+        return None if self.fabric.through is None else f"{self.fabric.through.rstrip('/')}/{self.name}"
+
+    def fleet(self) -> Topology:
+        """Parse and return the topology."""
+        return Topology.from_dict(self.topology, where=self.name, within="topology")
+
+    @property
+    def _local_shares(self) -> dict[str, list[float]]:
+        given = self.experts.local_parallel
+        return given if isinstance(given, dict) else {}
+
+    def local_shares(self, topology: Topology, cluster: str) -> list[float] | None:
+        """Return each rank's share of its cluster's (or stage's) experts, or None without expert parallelism."""
+        width = topology.sizes[topology.index(cluster)] // self.stages_of(cluster)
+        if width == 1:
+            return None
+        return [1.0] * width if self.experts.local_parallel is True else self._local_shares.get(cluster)
+
+    def with_steps(self, steps: int) -> Self:
+        """Return a copy with `train.steps` set, for example to the number derived from `train.epochs`."""
+        return self.model_copy(update={"train": self.train.model_copy(update={"steps": steps})})
+
+    def with_failover(self, clusters: Collection[str]) -> Self:
+        """Return a copy in which the experts of exactly these clusters fail over to the remaining clusters."""
+        adopted = [name for name in self.fleet().names if name in clusters]
+        return self.model_copy(update={"placement": self.placement.model_copy(update={"adopted": adopted})})
+
+    @property
+    def min_clusters(self) -> int:
+        """The minimum number of live clusters that training needs to continue."""
+        return self.fabric.min_clusters or 1
+
+    def backup_rates(self, cluster: str) -> dict[int, float]:
+        """Return the bytes per second that expert backups may use to each peer, by cluster index; empty if off."""
+        topology = self.fleet()
+        share = self.fabric.copy_share
+        if share is None:
+            by_default = not topology.is_local and self.fabric.through is None
+            share = _DEFAULT_BACKUP_FRACTION if by_default else 0.0
+        if not share:
+            return {}
+        return {
+            topology.index(other): share * topology.link(cluster, other).bandwidth_bytes_per_s
+            for other in topology.names
+            if other != cluster
+        }
+
+    def batches(self, topology: Topology, reading: Collection[int] | None = None) -> tuple[int, ...]:
+        """Split the global batch into the number of sequences per step of each cluster.
+
+        `reading` lists the indices of the clusters that read data in this step (default: all). The shares of absent
+        clusters are dropped, or redistributed with `train.keep_global_batch_size`. A cross-cluster pipeline always
+        keeps all shares.
+
+        Raises:
+            ValueError: `train.shares` omits a cluster, or all shares are zero.
+        """
+        shares = self.train.shares
+        if not isinstance(shares, dict):
+            weights: list[float] = [float(size) for size in topology.sizes]
+        else:
+            missing = [name for name in topology.names if name not in shares]
+            if missing:
+                raise FieldError(f"train.shares.{missing[0]}", "required, but not given")
+            weights = [shares[name] for name in topology.names]
+            if not any(weights):
+                raise FieldError("train.shares", f"expected at least one share above 0, got {weights}")
+        if reading is None or self.chain is not None:
+            return split_batch(self.train.batch, weights)
+        remaining = [weight if cluster in reading else 0.0 for cluster, weight in enumerate(weights)]
+        if self.train.keep_batch and any(remaining):
+            return split_batch(self.train.batch, remaining)
+        counts = split_batch(self.train.batch, weights)
+        return tuple(count if cluster in reading else 0 for cluster, count in enumerate(counts))
+
+    def place(
+        self, topology: Topology, *, num_experts: int, layers: Sequence[int], top_k: int | None = None
+    ) -> Placement:
+        """Assign the experts of the MoE layers with indices `layers` to clusters.
+
+        With local routing, every cluster must hold at least `top_k` experts per layer. Pass `top_k=None` for
+        transformers routers, whose remote choices are dropped instead.
+
+        Raises:
+            ConfigError: the placement does not fit the model or the fleet.
+        """
+        try:
+            placement = place_experts(
+                topology,
+                num_experts=num_experts,
+                layers=layers,
+                policy=self.placement.policy,
+                capacities=self.placement.capacities,
+                table=self.placement.table,
+            )
+            if self.placement.adopted:
+                placement = adopt(placement, self.placement.adopted)
+        except PlacementError as error:
+            raise ConfigError(f"placement.{error}") from None
+        staying = self.experts.staying
+        if top_k is not None and staying is not None and (few := placement.too_few(top_k)):
+            raise ConfigError(f"placement: {few} of its own cluster's ({staying})")
+        return placement
+
+    def facts(self) -> dict[str, Any]:
+        """Return the settings that must be equal on all clusters, keyed by `recipe <section>.<field>`.
+
+        Paths, addresses, trackers and the script may differ between sites. `placement.failed_over` is omitted because a
+        rejoining cluster learns it from its peers.
+        """
+        topology = self.fleet()
+        facts: dict[str, Any] = {}
+        for section, value in self.model_dump(mode="json", exclude=self._site_specific).items():
+            if isinstance(value, dict) and section != "topology":
+                facts |= {f"recipe {section}.{field}": inner for field, inner in value.items()}
+            else:
+                facts[f"recipe {section}"] = value
+        facts["recipe topology"] = [list(topology.names), list(topology.sizes), topology.num_rails]
+        return facts
+
+    def dump(self) -> str:
+        """Return the given fields as YAML in the standard spelling, with files and overrides inlined."""
+        return dump_yaml(self._written)
+
+    def is_in(self, path: Path) -> bool:
+        """Return whether the YAML file at `path` holds this configuration, ignoring formatting and spelling."""
+        try:
+            return path.is_file() and to_standard(load_yaml(path)) == to_standard(parse_yaml(self.dump()))
+        except (ConfigError, FieldError):
+            return False
+
+    def dump_topology(self) -> str:
+        """Return the topology as YAML."""
+        return dump_yaml(self.fleet().to_dict())
+
+    # Released names.
+    adopting = with_failover  # type: ignore[pydantic-field]
+    copy_rates = backup_rates  # type: ignore[pydantic-field]
+    least_clusters = min_clusters  # type: ignore[pydantic-field]
+    meeting_place = object_store_path  # type: ignore[pydantic-field]
+
+
+def check_cluster_names(field: str, names: Collection[str], topology: Topology) -> None:
+    """Raise `FieldError` if `field` names a cluster that the topology lacks."""
+    for name in names:
+        if name not in topology.names:
+            raise FieldError(
+                f"{field}.{name}", f"unknown cluster, expected one of {', '.join(topology.names)}"
+            )
+
+
+def split_batch(total: int, weights: Sequence[float]) -> tuple[int, ...]:
+    """Split `total` sequences in proportion to `weights` by the largest remainder method."""
+    exact = [total * weight / sum(weights) for weight in weights]
+    counts = [int(part) for part in exact]
+    order = sorted(range(len(weights)), key=lambda index: counts[index] - exact[index])
+    for index in order[: total - sum(counts)]:
+        counts[index] += 1
+    return tuple(counts)

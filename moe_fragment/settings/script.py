@@ -1,0 +1,50 @@
+"""The settings that a configuration for a user's training script must not contain, because they would be ignored."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from moe_fragment.schema import FieldError
+from moe_fragment.settings.spelling import standard_path
+
+_REASONS = {
+    "the script builds its own model, data loader and engine": "model data deepspeed",
+    "the script sets the number of steps and the batch size": "train.steps train.epochs train.batch train.accumulation",
+    "the script sets up the optimizer, the learning rate schedule and gradient clipping": (
+        "train.optimizer train.learning_rate train.min_learning_rate train.warmup_steps train.schedule train.betas "
+        "train.muon_momentum train.eps train.weight_decay train.clip_norm"
+    ),
+    "the script runs its own evaluation": "train.eval_every",
+}
+_TRAINER_FEATURES = {
+    "chain": None,
+    "experts.local_parallel": False,
+    "experts.interleave": 1,
+    "experts.ahead": False,
+    "experts.defer": 0,
+    "sync.early": False,
+    "train.overlap": "manual",
+    "train.replay": None,
+    "train.only_measure": False,
+}
+"""Features that only the recipe trainer implements, each with the value that turns it off."""
+
+
+def reject_trainer_fields(data: Mapping[str, Any]) -> None:
+    """Raise `FieldError` if a raw configuration in the internal spelling has a field that scripts cannot use."""
+    given = dict(data)
+    for name, section in data.items():
+        if isinstance(section, Mapping):
+            given |= {f"{name}.{field}": value for field, value in section.items()}
+    for reason, paths in _REASONS.items():
+        for path in paths.split():
+            if path in given:
+                raise FieldError(
+                    standard_path(path), f"has no effect with a script, because {reason}; remove it"
+                )
+    for path, off in _TRAINER_FEATURES.items():
+        if given.get(path, off) != off:
+            raise FieldError(
+                standard_path(path), "is not supported with a script; remove it, or use the recipe trainer"
+            )

@@ -1,0 +1,175 @@
+"""The table of recipe fields and values that have two spellings.
+
+Documentation, messages and written recipes use the standard spelling. Pydantic fields, logs and checkpoints use the
+internal spelling, under which the fields were first released. Files, overrides and constructors accept both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar, Self
+
+from moe_fragment.schema import FieldError, Section, match_case, override_field
+
+FIELDS = {
+    "chain": "cross_cluster_pipeline",
+    "chain.rows": "activation_quantization",
+    "chain.cover": "warmup_micro_batches",
+    "placement.adopted": "failed_over",
+    "experts.rows": "dispatch_quantization",
+    "experts.ahead": "overlap_forward_backward",
+    "experts.defer": "delay_wgrad",
+    "experts.local_parallel": "expert_parallel",
+    "experts.link_bytes": "traffic_budget",
+    "experts.link_share": "traffic_budget_fraction",
+    "experts.home_bias": "locality_bias",
+    "sync.early": "overlap_grad_reduce",
+    "sync.weights": "weight_by",
+    "sync.by_pace": "scale_interval_by_speed",
+    "sync.check_every": "checksum_every",
+    "sync.outer.fit": "auto_scale",
+    "fabric.through": "object_store",
+    "fabric.adopt_after": "failover_after",
+    "fabric.copy_share": "backup_bandwidth_fraction",
+    "fabric.stale_experts": "max_expert_staleness",
+    "train.batch": "global_batch_size",
+    "train.accumulation": "gradient_accumulation_steps",
+    "train.clip_norm": "max_grad_norm",
+    "train.keep_batch": "keep_global_batch_size",
+    "train.only_measure": "profile_only",
+    "train.replay.of": "run",
+    "train.replay.elsewhere": "rotate_clusters",
+}
+"""Maps the internal dotted path of a field to the field's standard name."""
+_QUANTIZATION = {"exact": "none", "safe": "int8_bf16", "half": "int8", "deep": "int4_int8"}
+VALUES = {
+    "experts.rows": _QUANTIZATION,
+    "chain.rows": _QUANTIZATION,
+    "sync.strategy": {"teleport": "guarded_local_sgd"},
+}
+"""Maps the internal dotted path of a field to its renamed values, as `{internal: standard}`."""
+_INTERNAL_PATHS = {path[: path.rfind(".") + 1] + name: path for path, name in FIELDS.items()}
+
+
+def internal_path(path: str) -> str:
+    """Convert a field's dotted path, such as `experts.delay_wgrad`, to the internal spelling."""
+    parts = path.split(".")
+    for end in range(1, len(parts) + 1):
+        prefix = ".".join(parts[:end])
+        parts[:end] = _INTERNAL_PATHS.get(prefix, prefix).split(".")
+    return ".".join(parts)
+
+
+def standard_path(path: str) -> str:
+    """Convert a field's dotted path, such as `experts.defer`, to the standard spelling."""
+    parts = internal_path(path).split(".")
+    return ".".join(FIELDS.get(".".join(parts[:end]), part) for end, part in enumerate(parts, 1))
+
+
+def internal_value(path: str, value: Any) -> Any:
+    """Convert a value of the field at `path` to the internal spelling."""
+    names = VALUES.get(internal_path(path), {})
+    return next((old for old, new in names.items() if match_case(value, (old, new)) in (old, new)), value)
+
+
+def standard_value(path: str, value: Any) -> Any:
+    """Convert a value of the field at `path` to the standard spelling."""
+    names = VALUES.get(internal_path(path), {})
+    return names.get(internal_value(path, value), value) if isinstance(value, str) else value
+
+
+def to_internal(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Convert a raw recipe, or the section with a `prefix` such as `sync.`, to the internal spelling.
+
+    Raises:
+        FieldError: a field is given in both spellings.
+    """
+    return _convert(data, prefix, internal_path, internal_value)
+
+
+def to_standard(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Convert a raw recipe, or the section with a `prefix` such as `sync.`, to the standard spelling."""
+    return _convert(data, prefix, standard_path, standard_value)
+
+
+def _convert(
+    data: Mapping[Any, Any], prefix: str, to_path: Callable[[str], str], to_value: Callable[[str, Any], Any]
+) -> dict[str, Any]:
+    converted: dict[str, Any] = {}
+    for key, value in data.items():
+        path = internal_path(f"{prefix}{key}")
+        name = to_path(path).rpartition(".")[2] if path in FIELDS and "." not in key else key
+        if name in converted:
+            raise FieldError(FIELDS[path], f"is also given under its old name, {path}; remove one")
+        if isinstance(value, Mapping) and any(field.startswith(f"{path}.") for field in FIELDS):
+            try:
+                converted[name] = _convert(value, f"{path}.", to_path, to_value)
+            except FieldError as error:
+                raise FieldError(f"{key}.{error.field}", error.message) from None
+        else:
+            converted[name] = to_value(path, value)
+    return converted
+
+
+def path_as_written(data: Mapping[str, Any], path: str) -> str:
+    """Spell a dotted path as the raw recipe `data` does. Names that `data` lacks stay unchanged."""
+    parts = []
+    node: Any = data
+    for names in zip(
+        path.split("."), internal_path(path).split("."), standard_path(path).split("."), strict=True
+    ):
+        node = node if isinstance(node, Mapping) else {}
+        parts.append(next((name for name in names if name in node), names[0]))
+        node = node.get(parts[-1])
+    return ".".join(parts)
+
+
+def apply_override(data: dict[str, Any], override: str) -> None:
+    """Apply `section.field=value` to a raw recipe in place, replacing the field in either spelling."""
+    path, separator, value = override.partition("=")
+    override_field(data, path_as_written(data, path) + separator + value)
+
+
+class RecipeSection(Section):
+    """A recipe section that accepts both spellings and exposes the standard names as read-only attributes."""
+
+    prefix: ClassVar[str] = ""
+    """Internal dotted path of the section in a recipe, with a trailing dot."""
+
+    @classmethod
+    def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
+        super().__pydantic_init_subclass__(**kwargs)
+        for standard, name in cls._standard_attributes().items():
+            setattr(cls, standard, _standard_property(cls.prefix, name))
+
+    @classmethod
+    def _standard_attributes(cls) -> dict[str, str]:
+        """Map standard to internal attribute names. A unit suffix is kept, as in `failover_after_s`."""
+        return {
+            FIELDS[cls.prefix + key] + name.removeprefix(key): name
+            for name, field in cls.model_fields.items()
+            if cls.prefix + (key := field.alias or name) in FIELDS
+        }
+
+    @classmethod
+    def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a copy of `data` in the internal spelling, with all choices in their declared letter case."""
+        return super().normalize(to_internal(data, cls.prefix))
+
+    @classmethod
+    def documented_name(cls, key: str) -> str:
+        """Return the standard name of the field `key`."""
+        return FIELDS.get(cls.prefix + key, key)
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Copy the section without validation. `update` may use either spelling."""
+        names = self._standard_attributes()
+        update = {
+            names.get(key, key): internal_value(self.prefix + key, value)
+            for key, value in (update or {}).items()
+        }
+        return super().model_copy(update=update, deep=deep)
+
+
+def _standard_property(prefix: str, name: str) -> property:
+    return property(lambda section: standard_value(prefix + name, getattr(section, name)))
