@@ -6,12 +6,13 @@ from collections.abc import Callable
 
 from moe_fragment import Backend, ModelInfo, Place
 from moe_fragment.backends.deepspeed.builder import build_engine
-from moe_fragment.backends.deepspeed.materialize import AdaptedWeights
 from moe_fragment.checkpoint.rng_state import seed_everything
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.load_balancing import balance_of
-from moe_fragment.models.placement import experts_of, place_model
+from moe_fragment.models.materialize import AdaptedWeights
+from moe_fragment.models.placement import experts_of
+from moe_fragment.models.placement import place_model
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.recipe import Recipe
