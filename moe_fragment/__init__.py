@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from moe_fragment.runtime.loop import TrainingStopped
     from moe_fragment.runtime.manager import FleetManager
     from moe_fragment.runtime.process_group import World, init_world
-    from moe_fragment.runtime.rank import Place
+    from moe_fragment.runtime.rank import RankInfo
     from moe_fragment.runtime.step import BatchSource, Step
     from moe_fragment.schema import ConfigError
     from moe_fragment.settings.fleet import FleetConfig
@@ -47,8 +47,8 @@ __all__ = [
     "FragmentMoeConfig",
     "FragmentMoeForCausalLM",
     "ModelInfo",
-    "Place",
     "Placement",
+    "RankInfo",
     "Recipe",
     "RunLog",
     "Step",
@@ -74,7 +74,7 @@ _HOMES = {
     "FragmentMoeConfig": "moe_fragment.models",
     "FragmentMoeForCausalLM": "moe_fragment.models",
     "ModelInfo": "moe_fragment.checkpoint.train_state",
-    "Place": "moe_fragment.runtime.rank",
+    "RankInfo": "moe_fragment.runtime.rank",
     "Placement": "moe_fragment.placement",
     "Recipe": "moe_fragment.settings.recipe",
     "RunLog": "moe_fragment.observe",

@@ -21,9 +21,10 @@ from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.token_dropping import EDGES, Thrift
 from moe_fragment.fabric import OK
 from moe_fragment.models.materialize import AdaptedWeights, materialize
+from moe_fragment.models.placement import experts_of
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
-from moe_fragment.train.model_builder import draft_model, experts_of
+from moe_fragment.train.model_builder import draft_model
 
 SETTINGS = (("exact", 1.0), ("safe", 1.0), ("half", 1.0), ("deep", 1.0), ("exact", 0.85), ("exact", 0.65))
 """`experts.rows`, and the fraction of dispatched tokens that the budget allows. The first is the baseline."""

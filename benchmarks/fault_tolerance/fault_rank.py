@@ -104,13 +104,13 @@ def train() -> None:
         from moe_fragment.fabric.rails import Rail
         from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
         from moe_fragment.fault_tolerance.live_state import Live
-        from moe_fragment.runtime.manager import ClusterRun
+        from moe_fragment.train.batches import RecipeBatches
+        from moe_fragment.train.evaluation import HeldOutEvaluator
         from moe_fragment.train.main import arguments, main
-        from moe_fragment.train.train_module import Trained
     home, cluster = Path(os.environ[HOME]), arguments().parse_args().cluster
     moments = Moments(home, cluster)
-    post, evaluate, save = Rail.post, Trained.evaluate, checkpoint._write_part
-    batches, sequences = ClusterRun._batches, ClusterData.sequences
+    post, evaluate, save = Rail.post, HeldOutEvaluator.evaluate, checkpoint._write_part
+    batches, sequences = RecipeBatches.read, ClusterData.sequences
     give, state_of = ArrivalsApart._give, Live.of
     life = psutil.Process(os.getppid()).create_time()  # of the launcher, which all ranks of the cluster have
     at = {"step": 0, "evaluates": 0}
@@ -146,9 +146,9 @@ def train() -> None:
         moments.reach(CHECKPOINT)
         return written
 
-    def next_batches(run: Any) -> Any:
-        at["step"] = run.position.step + 1
-        return batches(run)
+    def next_batches(source: Any, *arguments: Any) -> Any:
+        at["step"] = source._fleet.progress.step + 1
+        return batches(source, *arguments)
 
     def reading(data: Any, start: int, count: int) -> Any:
         log.write(f"{json.dumps([life, at['step'], start, count])}\n")
@@ -158,9 +158,9 @@ def train() -> None:
         (Rail, "post", posting),
         (ArrivalsApart, "_give", giving),
         (Live, "of", staticmethod(telling)),
-        (Trained, "evaluate", evaluating),
+        (HeldOutEvaluator, "evaluate", evaluating),
         (checkpoint, "_write_part", saving),
-        (ClusterRun, "_batches", next_batches),
+        (RecipeBatches, "read", next_batches),
         (ClusterData, "sequences", reading),
     ):
         setattr(owner, name, watched)

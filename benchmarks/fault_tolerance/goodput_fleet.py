@@ -36,7 +36,7 @@ SAVE_EVERY = 10
 _PRELOAD = [
     "torch._dynamo",
     "transformers.models.qwen3_moe.modeling_qwen3_moe",
-    "moe_fragment.runtime.manager",
+    "moe_fragment.train.trainer",
 ]
 
 

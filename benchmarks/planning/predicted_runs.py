@@ -1,6 +1,6 @@
 """What `benchmarks.planning.predicted` runs and measures; nothing here knows what was predicted.
 
-Everything goes the ordinary way: engine, `Stepper`, fabric, and what the strategy does after a step.
+Everything goes the ordinary way: engine, `StepExecutor`, fabric, and what the strategy does after a step.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
     from moe_fragment.models import FragmentMoeConfig
     from moe_fragment.models.activation_checkpointing import recompute_layers
     from moe_fragment.placement import place_experts
-    from moe_fragment.runtime.optimizer_step import Stepper
+    from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.runtime.traffic_budget import Budget
     from moe_fragment.settings.deepspeed import load_deepspeed_config
     from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
@@ -81,7 +81,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         eps=1e-8,
         weight_decay=0.1,
     )
-    rank.keep["stepper"] = Stepper(
+    rank.keep["stepper"] = StepExecutor(
         engine,
         rank.fabric,
         expected_tokens=sum(work.batches) * chosen.sequence,

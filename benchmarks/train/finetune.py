@@ -102,13 +102,24 @@ def sft_trainer(recipe: Recipe, rows: Sequence[dict[str, Any]], tokenizer: Any, 
 
 def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
     """Train one cluster; return the CPU clock after each step, the tokens of each step, and the last loss."""
-    from moe_fragment.runtime.rank import Place
-    from moe_fragment.train.train_module import Trained
+    from moe_fragment.runtime.optimizer_step import StepExecutor
+    from moe_fragment.runtime.rank import RankInfo
+    from moe_fragment.train.train_module import build_backend
 
     fleet = recipe.fleet()
     name, size = fleet.names[rank.cluster], recipe.batches(fleet)[rank.cluster]
     data = open_data(recipe, name)
-    stepper = Trained(recipe, Place(name, rank.cluster, 0, fleet.sizes), data, rank.fabric).stepper
+    backend, info = build_backend(
+        recipe, data, RankInfo(name, rank.cluster, 0, fleet.sizes), rank.fabric, lambda *_: None
+    )
+    stepper = StepExecutor(
+        backend,
+        rank.fabric,
+        expected_tokens=recipe.train.batch * recipe.data.sequence_length,
+        clip_norm=recipe.train.clip_norm,
+        sync=recipe.sync,
+        router_bias_update_rate=info.router_bias_update_rate,
+    )
     clock_s, tokens = [], []
     for step in range(recipe.train.steps):
         batch = data.collate(data.sequences(step * size, size))

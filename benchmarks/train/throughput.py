@@ -143,7 +143,7 @@ def build_fragmented(
     """
     from moe_fragment.backends.deepspeed.builder import build_engine
     from moe_fragment.placement import place_experts
-    from moe_fragment.runtime.optimizer_step import Stepper
+    from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.settings.deepspeed import load_deepspeed_config
     from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
     from moe_fragment.sync import SyncConfig
@@ -174,7 +174,7 @@ def build_fragmented(
         weight_decay=0.1,
     )
     engine.fragmented.route_locally(stays or replicated or chain is not None)
-    rank.keep["stepper"] = Stepper(
+    rank.keep["stepper"] = StepExecutor(
         engine,
         rank.fabric,
         expected_tokens=case.tokens,

@@ -24,7 +24,7 @@ from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
 
 if TYPE_CHECKING:
-    from moe_fragment.runtime.optimizer_step import Stepper
+    from moe_fragment.runtime.optimizer_step import StepExecutor
 
 _BUCKETS = 65521
 """Of pairs of tokens; a prime."""
@@ -81,7 +81,7 @@ def flipped_bit(before: int, after: int, bits: int) -> int | None:
     return least.bit_length() - 1 if least.bit_count() == 1 else None
 
 
-class Witness:
+class IntegrityMonitor:
     """Watches one rank.
 
     Args:
@@ -89,7 +89,7 @@ class Witness:
         fabric: of this rank.
     """
 
-    def __init__(self, stepper: Stepper, fabric: Fabric) -> None:
+    def __init__(self, stepper: StepExecutor, fabric: Fabric) -> None:
         self._shards, self._engine, self._fabric = stepper.shards, stepper.engine, fabric
         self._parameters = dict(stepper.engine.module.named_parameters())
         self._kept_equal = stepper.sync.trunk_is_global

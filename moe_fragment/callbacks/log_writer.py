@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from moe_fragment.runtime.optimizer_step import StepReport
 
 
-class Journal:
+class LogWriter:
     """Silent until `open` and `show_progress`.
 
     Args:

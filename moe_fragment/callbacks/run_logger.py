@@ -9,26 +9,26 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from moe_fragment.callbacks.base import Callback
-from moe_fragment.callbacks.integrity import Witness
-from moe_fragment.callbacks.log_writer import Journal
+from moe_fragment.callbacks.integrity import IntegrityMonitor
+from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import measure
-from moe_fragment.callbacks.trackers import Story, Trackers
+from moe_fragment.callbacks.trackers import TrackerContext, Trackers
 from moe_fragment.observe.layout import WEIGHTS_CHANGED
 from moe_fragment.sync import SyncReport
 
 if TYPE_CHECKING:
     from moe_fragment.runtime.manager import FleetManager
-    from moe_fragment.runtime.optimizer_step import Stepper
+    from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.runtime.step import Step
 
 
 class RunLogger(Callback):
     """Aggregates the counters of a cluster's ranks after each step and logs them on the cluster's first rank."""
 
-    def __init__(self, fleet: FleetManager, executor: Stepper) -> None:
+    def __init__(self, fleet: FleetManager, executor: StepExecutor) -> None:
         self.fleet, self._executor = fleet, executor
-        self.integrity = Witness(executor, fleet.fabric)
-        self._writer = Journal(fleet.directory, fleet.rank.cluster, fleet.topology.names)
+        self.integrity = IntegrityMonitor(executor, fleet.fabric)
+        self._writer = LogWriter(fleet.directory, fleet.rank.cluster, fleet.topology.names)
         self._placement = placement = executor.engine.fragmented.placement
         self._shape = {"layers": len(placement.layers), "experts": placement.num_experts}
 
@@ -41,7 +41,7 @@ class RunLogger(Callback):
         if not fleet.rank.is_first:
             return
         self._writer.close()  # still open after a rollback
-        context = Story(config, fleet.rank.cluster, fleet.directory, resumed_step)
+        context = TrackerContext(config, fleet.rank.cluster, fleet.directory, resumed_step)
         self._writer.open(
             resumed_step,
             self._config_files(),

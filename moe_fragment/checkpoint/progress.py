@@ -19,7 +19,7 @@ class Position:
     """`consumed_by` as of the last time that all trunks came together: what is in them holds for good."""
 
     paces: dict[str, float] = field(default_factory=dict)
-    """Seconds that each cluster computes for a sequence, from which shares of the batch follow; see `Pacing`."""
+    """Seconds that each cluster computes for a sequence, from which shares of the batch follow; see `BatchBalancer`."""
 
     prices: dict[str, float] = field(default_factory=dict)
     """What trips between two clusters have to be worth, by their names; see `Budget`."""

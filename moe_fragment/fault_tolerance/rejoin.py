@@ -70,7 +70,7 @@ class Returning:
     def take_in(
         self, step: int, newcomers: Sequence[int], position: Position, of_step: int | None = None
     ) -> bool:
-        """Let clusters in that get the trunk while all train on; see `Stepper.arrivals`.
+        """Let clusters in that get the trunk while all train on; see `StepExecutor.arrivals`.
 
         Args:
             step: that the fleet is at.

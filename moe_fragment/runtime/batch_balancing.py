@@ -15,7 +15,7 @@ from collections.abc import Collection
 
 from moe_fragment.checkpoint.progress import Position
 from moe_fragment.fabric import Fabric
-from moe_fragment.runtime.rank import Place
+from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Topology
 
@@ -28,7 +28,7 @@ _WORTH = 0.08
 """Part of a step that other shares have to save."""
 
 
-class Pacing:
+class BatchBalancer:
     """Shares of one rank's fleet; everything is the same on all ranks.
 
     Args:
@@ -40,7 +40,7 @@ class Pacing:
     """
 
     def __init__(
-        self, config: FleetConfig, topology: Topology, place: Place, fabric: Fabric, position: Position
+        self, config: FleetConfig, topology: Topology, place: RankInfo, fabric: Fabric, position: Position
     ) -> None:
         self._config, self._topology, self._place = config, topology, place
         self._fabric, self._position = fabric, position

@@ -27,9 +27,9 @@ from moe_fragment.fault_tolerance.failover import Adoption
 from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
 from moe_fragment.run_directory import ask_again, asked_again, checkpoint_path, saved_steps, write_adopted
-from moe_fragment.runtime.batch_balancing import Pacing
+from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.lr_control import LearningRateControl
-from moe_fragment.runtime.optimizer_step import Stepper, StepReport, StepTotals
+from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
 from moe_fragment.runtime.recovery_policy import ContinuePolicy, RollbackPolicy
 from moe_fragment.runtime.step import BatchSource, Ranges, Step
 from moe_fragment.runtime.traffic_budget import Budget
@@ -56,7 +56,7 @@ class TrainLoop:
     def __init__(
         self,
         fleet: FleetManager,
-        executor: Stepper,
+        executor: StepExecutor,
         state: TrainState,
         data: BatchSource | None,
         lr_schedule: Any,
@@ -81,7 +81,7 @@ class TrainLoop:
         cleanup.callback(self.checkpointer.close)
         self.progress = self.policy.start()
         self._schedule = CheckpointSchedule(config.train, fabric)
-        self.balancer = Pacing(config, fleet.topology, self._rank, fabric, self.progress)
+        self.balancer = BatchBalancer(config, fleet.topology, self._rank, fabric, self.progress)
         if config.experts.is_limited and len(fabric.names) > 1:
             fragmented = self.executor.engine.fragmented
             self.executor.budget = Budget(config.experts, fleet.topology, fabric, fragmented, self.progress)

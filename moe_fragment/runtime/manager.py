@@ -33,7 +33,7 @@ from moe_fragment.run_directory import (
 )
 from moe_fragment.runtime.loop import TrainLoop
 from moe_fragment.runtime.process_group import World, init_world, launcher_settings
-from moe_fragment.runtime.rank import Place
+from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.runtime.setup import agree_on_schedule, build_executor, build_state, describe_model
 from moe_fragment.runtime.step import BatchSource, Step
 from moe_fragment.schema import ConfigError
@@ -80,7 +80,7 @@ class FleetManager:
     def __init__(self, config: FleetConfig, world: World, *, facts: Mapping[str, Any] | None = None) -> None:
         self.world, self.device, self.topology = world, world.device, config.fleet()
         name, names = world.cluster, self.topology.names
-        self.rank = Place(
+        self.rank = RankInfo(
             name, names.index(name), world.local_rank, self.topology.sizes, config.stages_of(name)
         )
         self.directory = config.run_directory / name

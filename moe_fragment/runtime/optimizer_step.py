@@ -99,7 +99,7 @@ class StepTotals:
     report: StepReport | None = None
 
 
-class Stepper:
+class StepExecutor:
     """Runs steps of a cluster's engine.
 
     Args:

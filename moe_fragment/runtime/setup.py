@@ -10,7 +10,7 @@ from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.models.placement import split_groups
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
-from moe_fragment.runtime.optimizer_step import Stepper
+from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.health import slow_sync_warning
@@ -57,7 +57,9 @@ def describe_model(model: Any) -> ModelInfo:
     )
 
 
-def build_executor(fleet: FleetManager, backend: Backend, info: ModelInfo, sequence_length: int) -> Stepper:
+def build_executor(
+    fleet: FleetManager, backend: Backend, info: ModelInfo, sequence_length: int
+) -> StepExecutor:
     """Build the step executor with its sync strategy, and log warnings about inefficient settings."""
     config, train = fleet.config, fleet.config.train
     sync = config.sync.fitted(train.steps, train.momentum)
@@ -66,7 +68,7 @@ def build_executor(fleet: FleetManager, backend: Backend, info: ModelInfo, seque
         fleet.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
     if warning := split_groups(backend.module, backend.fragmented.placement):
         fleet.log_event("groups", warning)
-    executor = Stepper(
+    executor = StepExecutor(
         backend,
         fleet.fabric,
         expected_tokens=train.batch * sequence_length,
@@ -87,7 +89,7 @@ def build_executor(fleet: FleetManager, backend: Backend, info: ModelInfo, seque
 
 
 def build_state(
-    fleet: FleetManager, executor: Stepper, info: ModelInfo, tokenizer: Any, data_fingerprint: str
+    fleet: FleetManager, executor: StepExecutor, info: ModelInfo, tokenizer: Any, data_fingerprint: str
 ) -> TrainState:
     """Collect everything that a checkpoint saves; collective over the cluster."""
     backend, trained = executor.engine, executor.shards.canonical_sizes

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import torch
 
 from moe_fragment.fabric import FAILED, OK, FleetError
-from moe_fragment.runtime.optimizer_step import Stepper, StepReport, StepTotals
+from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
 from moe_fragment.sync import SyncReport
 
 Ranges = Sequence[tuple[int, int]]
@@ -53,7 +53,7 @@ class Step:
         self,
         index: int,
         learning_rate: float,
-        executor: Stepper,
+        executor: StepExecutor,
         totals: StepTotals,
         ranges: Ranges,
         read: Callable[[Ranges], list[Any]],

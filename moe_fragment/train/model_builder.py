@@ -6,12 +6,10 @@ from copy import deepcopy
 from typing import Any
 
 import torch
-from torch import nn
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokenizerBase
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.backends.deepspeed.pipeline.stages import pieces
-from moe_fragment.backends.deepspeed.zero import full_shape
 from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.load_balancing import check_balance
@@ -25,7 +23,6 @@ from moe_fragment.models.router import routers
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import ModelConfig, Recipe
-from moe_fragment.sync.sharded_state import expert_name
 from moe_fragment.topology import Topology
 from moe_fragment.train.base_model import check_same_base, open_base
 
@@ -189,16 +186,3 @@ def _check_chain(model: Any, recipe: Recipe, topology: Topology) -> None:
         raise ConfigError(
             f"chain: expected a decoder layer for each of the clusters' {stages} stages, the model has {layers}"
         )
-
-
-def parameter_shapes(model: Any) -> dict[str, list[int]]:
-    """Shape of every canonical parameter of a fragmented model, or of this rank's stage of it."""
-    shapes: dict[str, list[int]] = {}
-    fragmented = model.fragmented
-    for name, parameter in nn.Module.named_parameters(model):
-        if fragmented.expert_ids(name) is None:
-            shapes[name] = list(full_shape(parameter))
-    for name, layer, parameter in fragmented.stacked():
-        for expert in fragmented.placement.experts_of(layer.index, fragmented.cluster):
-            shapes[expert_name(name, expert)] = list(full_shape(parameter)[1:])
-    return shapes

@@ -25,6 +25,7 @@ from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost, measure_c
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.models.materialize import Weights
+from moe_fragment.models.placement import experts_of
 from moe_fragment.placement import place_experts
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.pipeline_partition import behind, cover, least_of_the_largest
@@ -32,7 +33,6 @@ from moe_fragment.run_directory import CheckpointError, checkpoint_path, saved_s
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.model_builder import experts_of
 
 
 class NoLayersError(FleetError):

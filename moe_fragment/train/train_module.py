@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from moe_fragment import Backend, ModelInfo, Place
+from moe_fragment import Backend, ModelInfo, RankInfo
 from moe_fragment.backends.deepspeed.builder import build_engine
 from moe_fragment.checkpoint.rng_state import seed_everything
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.load_balancing import balance_of
 from moe_fragment.models.materialize import AdaptedWeights
-from moe_fragment.models.placement import experts_of
-from moe_fragment.models.placement import place_model
+from moe_fragment.models.placement import experts_of, place_model
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.recipe import Recipe
@@ -25,7 +24,7 @@ from moe_fragment.train.pipeline_partition import agree
 
 
 def build_backend(
-    recipe: Recipe, data: ClusterData, rank: Place, fabric: Fabric, log_event: Callable[[str, str], None]
+    recipe: Recipe, data: ClusterData, rank: RankInfo, fabric: Fabric, log_event: Callable[[str, str], None]
 ) -> tuple[Backend, ModelInfo]:
     """Build this rank's part of the model with its initial weights; collective over the fleet."""
     topology, train = recipe.fleet(), recipe.train

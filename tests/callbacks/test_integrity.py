@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from moe_fragment.callbacks.integrity import UsualText, Witness, flipped_bit, seal
+from moe_fragment.callbacks.integrity import IntegrityMonitor, UsualText, flipped_bit, seal
 from moe_fragment.data.corpus import prose_documents
 from moe_fragment.models.loss import Batch
 
@@ -48,7 +48,7 @@ def test_the_rank_that_is_furthest_off_is_told() -> None:
         [[0.1, 4.0, 1.0, 0.01, 0], [0.3, math.nan, math.nan, 0.001, 0], [0.2, 6.0, 2.0, 0.01, 0]],
         dtype=torch.float64,
     )
-    assert Witness.scalars(seen, 0.01) == {
+    assert IntegrityMonitor.scalars(seen, 0.01) == {
         "read_s": 0.3,
         "data_surprise": 5.0,
         "data_order": 1.5,

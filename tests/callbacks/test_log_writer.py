@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from moe_fragment.callbacks.log_writer import Journal
+from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.fabric import OK
 from moe_fragment.launch.preemption import NOW, STAY, Notice
@@ -29,7 +29,7 @@ def test_who_takes_no_part_is_written_and_shown(tmp_path: Path, capsys: pytest.C
         {"remote_pairs": 1.0, "local_pairs": 1.0}, {}, np.ones((1, 2), np.int64), np.ones((1, 2), np.int64)
     )
     report = StepReport(OK, 2.0, 10, 1.0, own_tokens=5, own_loss=2.0, step_s=0.5)
-    journal = Journal(tmp_path / "ada", "ada", NAMES)
+    journal = LogWriter(tmp_path / "ada", "ada", NAMES)
     journal.open(None, {}, **SHAPE)
     journal.show_progress(4, "demo", emulated=False)
     for step, absent in ((1, ()), (2, ("bob",)), (3, ("bob",)), (4, ("bob",))):
@@ -50,7 +50,7 @@ def test_what_a_life_finds_in_its_directory(tmp_path: Path, how: str) -> None:
     recipe = load(recipe_for(tmp_path, steps=9))
     for name in (*files, "schema.json", "notice"):
         directory = tmp_path / name
-        journal, notice = Journal(directory, "ada", NAMES), Notice(directory)
+        journal, notice = LogWriter(directory, "ada", NAMES), Notice(directory)
         journal.open(None, files, **SHAPE)
         journal.close()
         notice.begin()

@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from moe_fragment.callbacks.log_writer import Journal
+from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import Measurements
-from moe_fragment.callbacks.trackers import Story, Trackers
+from moe_fragment.callbacks.trackers import TrackerContext, Trackers
 from moe_fragment.callbacks.trackers.tensorboard import Board, tag
 from moe_fragment.fabric import OK
 from moe_fragment.observe import SCALARS, RunLog
@@ -51,8 +51,8 @@ def test_a_cluster_says_the_same_to_its_log_and_to_tensorboard(tmp_path: Path) -
     )
     shape = {"layers": 1, "experts": 2, "emulated": True}
     for resumed, steps, loss in ((None, range(1, 5), 3.0), (2, range(3, 4), 2.0)):
-        journal = Journal(tmp_path / "ada", "ada", ("ada", "bob"))
-        story = Story(load(recipe_for(tmp_path, tensorboard=True)), "ada", tmp_path / "ada", resumed)
+        journal = LogWriter(tmp_path / "ada", "ada", ("ada", "bob"))
+        story = TrackerContext(load(recipe_for(tmp_path, tensorboard=True)), "ada", tmp_path / "ada", resumed)
         journal.open(resumed, {}, trackers=partial(Trackers, story), **shape)
         for step in steps:
             report = StepReport(OK, loss, 10, 1.0, own_tokens=5, own_loss=loss, step_s=0.5)
@@ -62,7 +62,7 @@ def test_a_cluster_says_the_same_to_its_log_and_to_tensorboard(tmp_path: Path) -
     shown, log = shown_by_tensorboard(tmp_path / "ada"), RunLog(tmp_path / "ada")
     assert shown["loss"] == dict(zip(log.steps["step"], log.steps["loss"], strict=True)) == {1: 3, 2: 3, 3: 2}
     assert shown["eval/loss"] == {3: 1.0}
-    silent = Journal(tmp_path / "bob", "bob", ("ada", "bob"))
+    silent = LogWriter(tmp_path / "bob", "bob", ("ada", "bob"))
     silent.open(None, {}, **shape)
     silent.close()
     assert list((tmp_path / "bob").glob("*tfevents*")) == []

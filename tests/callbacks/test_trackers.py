@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.callbacks.trackers import Story, Trackers
+from moe_fragment.callbacks.trackers import TrackerContext, Trackers
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from tests.train.runs import load, recipe_for
@@ -23,7 +23,7 @@ WAN = {
 def trackers(home: Path, cluster: str = "ada", **trackers: Any) -> tuple[Trackers, list[str]]:
     complaints: list[str] = []
     recipe = load(recipe_for(home, name="told", trackers=trackers))
-    return Trackers(Story(recipe, cluster, home / cluster, None), complaints.append), complaints
+    return Trackers(TrackerContext(recipe, cluster, home / cluster, None), complaints.append), complaints
 
 
 def free_ports() -> int:

@@ -77,13 +77,13 @@ class Blow:
 
 
 Fault = Callable[[Any, Blow], AbstractContextManager[Any]]
-"""Of a `ClusterRun`: at work while the context lasts."""
+"""Of a `RecipeTrainer`: at work while the context lasts."""
 
 
 @contextlib.contextmanager
 def flip_a_bit(run: Any, blow: Blow) -> Iterator[None]:
     """Any bit of any weight, of the optimizer's copy or the model's."""
-    draw, stepper = random.Random(blow.seed), run.trained.stepper
+    draw, stepper = random.Random(blow.seed), run.fleet._loop.executor
     weights = draw.choice([stepper.shards.masters(), [*stepper.engine.module.parameters()]])
     flat = draw.choice(weights).data.view(-1)
     flat.view(torch.uint8)[draw.randrange(flat.numel() * flat.element_size())] ^= 1 << draw.randrange(8)
@@ -98,7 +98,7 @@ def miscompute(run: Any, blow: Blow) -> AbstractContextManager[Any]:
         signs[blow.seed % 8 :: 8] = -1
         return output * signs
 
-    return run.trained.stepper.engine.module.lm_head.register_forward_hook(spoil)
+    return run.fleet.backend.module.lm_head.register_forward_hook(spoil)
 
 
 def poison(run: Any, blow: Blow) -> AbstractContextManager[Any]:
@@ -115,7 +115,7 @@ def poison(run: Any, blow: Blow) -> AbstractContextManager[Any]:
 
 
 def scale_the_rate(run: Any, blow: Blow) -> AbstractContextManager[Any]:
-    shards, times = run.trained.stepper.shards, (10.0, 3.0, 0.1)[blow.seed % 3]
+    shards, times = run.fleet._loop.executor.shards, (10.0, 3.0, 0.1)[blow.seed % 3]
     given = shards.set_learning_rate
     return mock.patch.object(shards, "set_learning_rate", lambda rate: given(rate * times))
 
@@ -125,13 +125,13 @@ def starve(run: Any, blow: Blow) -> Iterator[None]:
     """A selection bias that no score makes up for."""
     from moe_fragment.models.router import routers
 
-    routers(run.trained.stepper.engine.module)[0].e_score_correction_bias[blow.seed % 6] = -10.0
+    routers(run.fleet.backend.module)[0].e_score_correction_bias[blow.seed % 6] = -10.0
     yield
 
 
 def hold_a_push_back(run: Any, _blow: Blow) -> AbstractContextManager[Any]:
     """One push lies somewhere for as long as the fault lasts, while its cluster trains on."""
-    sync, free = run.trained.stepper.sync.asynchronous, threading.Event()
+    sync, free = run.fleet._loop.executor.sync.asynchronous, threading.Event()
     submit = sync._submit
 
     def late(*arguments: Any) -> Future[Any]:
@@ -163,7 +163,7 @@ def slow_the_disk(run: Any, blow: Blow) -> AbstractContextManager[Any]:
 
 
 def slow_the_host(run: Any, _blow: Blow) -> AbstractContextManager[Any]:
-    return run.trained.stepper.engine.module.lm_head.register_forward_hook(lambda *_: time.sleep(0.3))
+    return run.fleet.backend.module.lm_head.register_forward_hook(lambda *_: time.sleep(0.3))
 
 
 class _Narrow:
@@ -184,9 +184,9 @@ class _Narrow:
 @contextlib.contextmanager
 def throttle(run: Any, blow: Blow) -> Iterator[None]:
     """One direction of one link."""
-    rail = run._fabric._rail
+    rail = run.fleet.fabric._rail
     with contextlib.ExitStack() as stack:
-        for way in rail.links[blow.other(run._fabric.clusters)]._ways if rail is not None else ():
+        for way in rail.links[blow.other(run.fleet.fabric.clusters)]._ways if rail is not None else ():
             stack.enter_context(mock.patch.object(way, "connection", _Narrow(way.connection)))
         yield
 
@@ -306,22 +306,22 @@ def train_with(
     place = rank.place
     with run_on(rank, recipe) as run, contextlib.ExitStack() as all_faults:
         step, at_work = (
-            run.step,
+            run.fleet._loop.attempts,
             {cause: all_faults.enter_context(contextlib.ExitStack()) for cause, _ in blows},
         )
 
-        def struck() -> float:
+        def struck() -> Iterator[Any]:
             for cause, blow in blows:
-                plant, since = PLANTS[cause], run.position.step + 1 - blow.step
+                plant, since = PLANTS[cause], run.fleet.progress.step + 1 - blow.step
                 hit = plant.hits == "fleet" or place.cluster == blow.cluster
                 if plant.fault and since == 0 and hit and (plant.hits != "rank" or place.rank == blow.rank):
                     at_work[cause].enter_context(plant.fault(run, blow))
                 if since == plant.steps:
                     at_work[cause].close()
-            took_s: float = step()
+            took_s: float = yield from step()
             return took_s
 
-        run.step = struck
+        run.fleet._loop.attempts = struck
         if until is None:
             try:
                 run.train()
@@ -329,9 +329,9 @@ def train_with(
                 if not blows or "train.max_skipped_steps" not in str(error):
                     raise
             return
-        while run.position.step < until:
+        while run.fleet.progress.step < until:
             run.step()
-        run.save()
+        run.fleet._loop.save()
 
 
 def sizes_of(seed: int) -> tuple[int, ...]:

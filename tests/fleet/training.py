@@ -16,7 +16,7 @@ from tests.fleet.models import build, steer
 if TYPE_CHECKING:
     from moe_fragment.backends.deepspeed.engine import ClusterEngine
     from moe_fragment.models.loss import Batch
-    from moe_fragment.runtime.optimizer_step import Stepper
+    from moe_fragment.runtime.optimizer_step import StepExecutor
 
 CONFIGS = Path(__file__).parents[2] / "ds_configs"
 LAYOUTS: dict[str, list[list[int]]] = {
@@ -205,12 +205,12 @@ def engine_of(rank: Rank, scenario: Scenario, **deepspeed: Any) -> ClusterEngine
     return engine
 
 
-def start(rank: Rank, scenario: Scenario) -> Stepper:
+def start(rank: Rank, scenario: Scenario) -> StepExecutor:
     """The same with its stepper."""
-    from moe_fragment.runtime.optimizer_step import Stepper
+    from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.sync import SyncConfig
 
-    return Stepper(
+    return StepExecutor(
         engine_of(rank, scenario),
         rank.fabric,
         expected_tokens=EXPECTED_TOKENS,
@@ -222,7 +222,7 @@ def start(rank: Rank, scenario: Scenario) -> Stepper:
     )
 
 
-def canonical(rank: Rank, stepper: Stepper, flats: list[torch.Tensor]) -> Pieces:
+def canonical(rank: Rank, stepper: StepExecutor, flats: list[torch.Tensor]) -> Pieces:
     """The tensors that this cluster's ranks hold together in such flat buffers, whole, on every rank of it.
 
     Second copies, such as a tied embedding's on the last stage, must be the same to the bit.
@@ -250,7 +250,7 @@ def digest(pieces: Pieces) -> str:
     return found.hexdigest()
 
 
-def trunk_digest(rank: Rank, stepper: Stepper) -> str:
+def trunk_digest(rank: Rank, stepper: StepExecutor) -> str:
     """Hash of this cluster's copy of the trunk's master weights."""
     from moe_fragment.sync.sharded_state import is_expert
 
@@ -334,7 +334,7 @@ def bias_buffers(model: Any) -> list[torch.Tensor]:
     return [buffer for name, buffer in model.named_buffers() if name.endswith("e_score_correction_bias")]
 
 
-def cluster_bias(rank: Rank, stepper: Stepper) -> torch.Tensor | None:
+def cluster_bias(rank: Rank, stepper: StepExecutor) -> torch.Tensor | None:
     """`router_bias` of the whole model, whose stages have their own."""
     own = router_bias(stepper.engine.module)
     fragmented = stepper.engine.fragmented

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from moe_fragment.experts.token_dropping import Thrift
+from moe_fragment.models.placement import split_groups
 from moe_fragment.models.router import FragmentMoeRouter
 from moe_fragment.placement import Placement
-from moe_fragment.train.model_builder import split_groups
 from tests.models.conftest import MakeModel
 
 GROUPS = {"n_group": 4, "topk_group": 2, "num_experts_per_tok": 3, "scoring": "sigmoid"}

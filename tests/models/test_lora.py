@@ -14,10 +14,11 @@ from moe_fragment import Topology, fragment, place_experts
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import measure_costs
 from moe_fragment.fabric.threads import in_threads
 from moe_fragment.models.materialize import materialize
+from moe_fragment.models.placement import experts_of
 from moe_fragment.models.trainable import has_trainable_routers, select_trainable
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
-from moe_fragment.train.model_builder import experts_of, outline
+from moe_fragment.train.model_builder import outline
 
 
 def select(model, **fields):

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from moe_fragment.checkpoint.progress import Position
-from moe_fragment.runtime.batch_balancing import Pacing, spread
-from moe_fragment.runtime.rank import Place
+from moe_fragment.runtime.batch_balancing import BatchBalancer, spread
+from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.schema import ConfigError
 from tests.train.runs import load, recipe_for
 
@@ -42,10 +42,10 @@ class Fleet:
         """`every` so many steps they decide something together."""
         recipe = load(recipe_for(home, sizes=(1, 1), batch=16, shares="auto", steps=200, **train))
         self.clusters = [
-            Pacing(
+            BatchBalancer(
                 recipe,
                 recipe.fleet(),
-                Place(name, index, 0, (1, 1)),
+                RankInfo(name, index, 0, (1, 1)),
                 SimpleNamespace(pace=0.0, paces=(), reading=(0, 1)),  # type: ignore[arg-type]
                 Position(),
             )

@@ -1,4 +1,4 @@
-"""Whole runs (`ClusterRun`) on a shared test fleet, and what they left on disk."""
+"""Whole runs (`RecipeTrainer`) on a shared test fleet, and what they left on disk."""
 
 from __future__ import annotations
 
@@ -135,11 +135,11 @@ _lives = itertools.count()
 
 @contextlib.contextmanager
 def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
-    """A `ClusterRun` on the test fleet's fabric, which it neither joins nor leaves."""
+    """A `RecipeTrainer` on the test fleet's fabric, which it neither joins nor leaves."""
     from moe_fragment.fault_tolerance.watchdog import Peer
     from moe_fragment.runtime import manager as running
     from moe_fragment.runtime.process_group import World
-    from moe_fragment.train.trainer import begin_run
+    from moe_fragment.train.trainer import RecipeTrainer
 
     fabric, number = rank.fabric, next(_lives)
     gather = fabric.gather
@@ -155,25 +155,28 @@ def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
 
     cluster = NAMES[rank.place.cluster]
     world = World(cluster, rank.place.rank, rank.place.size, coordinator="")
-    watch = SimpleNamespace(this=Peer.this(cluster, rank.place.rank), peers=[], end_if_stuck=lambda *_: None)
+    world.watchdog = SimpleNamespace(
+        this=Peer.this(cluster, rank.place.rank), peers=[], end_if_stuck=lambda *_: None
+    )
     with (
         mock.patch.object(running, "connect", meet),
         mock.patch.object(fabric, "gather", gather_anew),
         mock.patch.object(fabric, "close"),
     ):
         fabric.meter.drain()
-        run: Any = begin_run(load(recipe), world, watch)  # type: ignore[arg-type]
-        try:
-            yield run
-        finally:
-            run.close()
-            run.trained.stepper.engine.destroy()
+        run: Any = RecipeTrainer(load(recipe), world)
+        with run.fleet:
+            run.prepare()
+            try:
+                yield run
+            finally:
+                run.fleet.backend.destroy()
 
 
 def train(rank: Rank, recipe: dict[str, Any]) -> int:
     """Case: train until the recipe's last step; returns the step at which this life began."""
     with run_on(rank, recipe) as run:
-        began: int = run.position.step
+        began: int = run.fleet.progress.step
         run.train()
     return began
 
@@ -181,14 +184,14 @@ def train(rank: Rank, recipe: dict[str, Any]) -> int:
 def train_at_paces(rank: Rank, recipe: dict[str, Any], seconds: list[float]) -> int:
     """Case: train as if each cluster computed so many seconds for a sequence; returns where this life began."""
     with run_on(rank, recipe) as run:
-        began: int = run.position.step
-        own, record = rank.place.cluster, run._recorder.step
+        began: int = run.fleet.progress.step
+        cluster, balancer = rank.place.cluster, run.fleet._loop.balancer
+        record = balancer.measured
 
-        def timed(*arguments: Any) -> float:
-            record(*arguments)
-            return seconds[own] * float(run._pacing.shares(run._fabric.reading)[own])
+        def timed(_compute_s: float) -> None:
+            record(seconds[cluster] * run.fleet.batch_shares()[cluster])
 
-        with mock.patch.object(run._recorder, "step", timed):
+        with mock.patch.object(balancer, "measured", timed):
             run.train()
     return began
 
@@ -197,17 +200,17 @@ def train_unevenly(rank: Rank, recipe: dict[str, Any], rests: list[float]) -> tu
     """Case: train, and rest after every step for so many times the quickest; where it began, when each step ended."""
     ended, took_s = [], []
     with run_on(rank, recipe) as run:
-        began = run.position.step
-        step = run.step
+        began = run.fleet.progress.step
+        attempts = run.fleet._loop.attempts
 
-        def slowly() -> None:
+        def slowly() -> Iterator[Any]:
             began_s = time.monotonic()
-            step()
+            yield from attempts()
             ended.append(time.monotonic())
             took_s.append(ended[-1] - began_s)  # with the rest of ranks that it waited for, but for the first
             time.sleep(rests[rank.place.cluster] * min(took_s))
 
-        run.step = slowly
+        run.fleet._loop.attempts = slowly
         run.train()
     return began, ended
 
@@ -225,10 +228,10 @@ def refused(rank: Rank, recipe: dict[str, Any]) -> str:
 def train_to(rank: Rank, recipe: dict[str, Any], last: int) -> int:
     """Case: train, and save, up to step `last` only, as if interrupted then; returns where this life began."""
     with run_on(rank, recipe) as run:
-        began: int = run.position.step
-        while run.position.step < last:
+        began: int = run.fleet.progress.step
+        while run.fleet.progress.step < last:
             run.step()
-            run.save()
+            run.fleet._loop.save()
     return began
 
 
@@ -291,8 +294,8 @@ def restore_weights(rank: Rank, recipe: dict[str, Any]) -> tuple[list[str], bool
     kinds: set[str] = set()
     with run_on(rank, recipe) as run:
         shards, last = (
-            run.trained.stepper.shards,
-            Checkpoint(checkpoint_path(run.saver.directory, run.position.step)),
+            run.fleet._loop.executor.shards,
+            Checkpoint(checkpoint_path(run.saver.directory, run.fleet.progress.step)),
         )
         masters = [master.clone() for master in shards.masters()]
         for flat, master in enumerate(shards.masters()):
@@ -318,12 +321,12 @@ def train_poisoned(rank: Rank, recipe: dict[str, Any], poisoned: tuple[int, ...]
     """Case: in these steps one gradient of the last cluster's first rank is not a number; returns how it ended."""
     try:
         with run_on(rank, recipe) as run:
-            shards = run.trained.stepper.shards
+            shards = run.fleet._loop.executor.shards
             gradient = shards.gradient
 
             def poison(flat: int) -> torch.Tensor:
                 found: torch.Tensor = gradient(flat)
-                if flat == 0 and rank.place.cluster == 1 and run.position.step in poisoned:
+                if flat == 0 and rank.place.cluster == 1 and run.fleet.progress.step in poisoned:
                     found[0] = float("nan")
                 return found
 
@@ -342,7 +345,7 @@ def train_unmerged(rank: Rank, recipe: dict[str, Any]) -> str:
 
             def fail_at_the_end(*arguments: Any, **options: Any) -> Any:
                 transfer = send(*arguments, **options)
-                if run.position.step == recipe["train"]["steps"] and rank.place.cluster:
+                if run.fleet.progress.step == recipe["train"]["steps"] and rank.place.cluster:
                     result = transfer.wait()[1]
                     return SimpleNamespace(wait=lambda: (False, result))
                 return transfer
@@ -357,13 +360,15 @@ def train_unmerged(rank: Rank, recipe: dict[str, Any]) -> str:
 def sync_state(rank: Rank, recipe: dict[str, Any]) -> dict[tuple[str, str], torch.Tensor]:
     """Case: what the sync of a run that has just begun holds on this rank, by kind and parameter."""
     with run_on(rank, recipe) as run:
-        return {(kind, name): values.clone() for kind, name, _, values in run.trained.stepper.sync.state()}
+        return {
+            (kind, name): values.clone() for kind, name, _, values in run.fleet._loop.executor.sync.state()
+        }
 
 
 def merged_by(rank: Rank, recipe: dict[str, Any]) -> dict[str, int]:
     """Case: how many sequences of each cluster a run that has just begun takes for learnt for good."""
     with run_on(rank, recipe) as run:
-        merged: dict[str, int] = run.position.merged_by
+        merged: dict[str, int] = run.fleet.progress.merged_by
         return merged
 
 
@@ -379,9 +384,9 @@ def sequences_read(rank: Rank, recipe: dict[str, Any], last: int) -> list[int]:
             return found
 
         with mock.patch.object(run.data, "sequences", watch):
-            while run.position.step < last:
+            while run.fleet.progress.step < last:
                 run.step()
-        run.save()
+        run.fleet._loop.save()
     return numbers
 
 

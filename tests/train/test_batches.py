@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from moe_fragment.models.loss import IGNORED, Batch
-from moe_fragment.runtime.rank import Place
+from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.settings.recipe import Recipe, split_batch
 from tests.train.runs import recipe_for
 
@@ -26,7 +26,7 @@ class Numbers:
 
 
 def batches(count: int, ranks: int, rank: int, accumulation: int, consumed: int = 0) -> list[Batch]:
-    place, data = Place("ada", 0, rank, (ranks,)), Numbers()
+    place, data = RankInfo("ada", 0, rank, (ranks,)), Numbers()
     shares = place.shares(count, accumulation)
     return [Batch.of(data.sequences(consumed + first, end - first), FILLER) for first, end in shares]
 

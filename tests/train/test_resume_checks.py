@@ -10,8 +10,9 @@ import pytest
 import yaml
 
 from moe_fragment.fabric import FleetError
+from moe_fragment.fault_tolerance.checkpoint_selection import newest_whole
 from moe_fragment.settings.recipe import TrainConfig
-from moe_fragment.train.resume_checks import newest_whole, rate_changed
+from moe_fragment.train.resume_checks import rate_changed
 
 CLUSTERS = ("ada", "bob")
 

@@ -3,6 +3,6 @@
 Each cluster tells its own scalars. The run log stays the record, and training goes on whatever becomes of a tracker.
 """
 
-from moe_fragment.callbacks.trackers.tracker import Story, Trackers
+from moe_fragment.callbacks.trackers.tracker import TrackerContext, Trackers
 
-__all__ = ["Story", "Trackers"]
+__all__ = ["TrackerContext", "Trackers"]

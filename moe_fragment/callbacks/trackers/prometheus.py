@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 
 from moe_fragment.callbacks.trackers.tensorboard import sent_bytes
-from moe_fragment.callbacks.trackers.tracker import Story
+from moe_fragment.callbacks.trackers.tracker import TrackerContext
 from moe_fragment.observe.writer import WanBytes
 
 
@@ -17,7 +17,7 @@ class Exporter:
         story: the run.
     """
 
-    def __init__(self, story: Story) -> None:
+    def __init__(self, story: TrackerContext) -> None:
         from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server
 
         host, _, port = str(story.config.train.trackers.prometheus).rpartition(":")

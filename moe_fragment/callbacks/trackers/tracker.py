@@ -13,7 +13,7 @@ from moe_fragment.settings.fleet import FleetConfig
 
 
 @dataclass(frozen=True)
-class Story:
+class TrackerContext:
     """Whose scalars they are."""
 
     config: FleetConfig
@@ -45,7 +45,7 @@ class Trackers:
         complain: told, in a sentence, of one that is not used any more.
     """
 
-    def __init__(self, story: Story, complain: Callable[[str], None]) -> None:
+    def __init__(self, story: TrackerContext, complain: Callable[[str], None]) -> None:
         self._complain = complain
         self._open: dict[str, Tracker] = {}
         for name, begin in _wanted(story).items():
@@ -78,9 +78,9 @@ class Trackers:
             self._complain(f"{name} is not told any more: {reason}")
 
 
-def _wanted(story: Story) -> dict[str, Callable[[Story], Tracker]]:
+def _wanted(story: TrackerContext) -> dict[str, Callable[[TrackerContext], Tracker]]:
     """By name; what needs a library imports it when it begins."""
-    train, wanted = story.config.train, dict[str, Callable[[Story], Tracker]]()
+    train, wanted = story.config.train, dict[str, Callable[[TrackerContext], Tracker]]()
     if train.tensorboard:
         from moe_fragment.callbacks.trackers.tensorboard import Board
 

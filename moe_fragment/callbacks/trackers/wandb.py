@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Mapping
 
 from moe_fragment.callbacks.trackers.tensorboard import sent_bytes, tag
-from moe_fragment.callbacks.trackers.tracker import Story
+from moe_fragment.callbacks.trackers.tracker import TrackerContext
 from moe_fragment.observe.writer import WanBytes
 from moe_fragment.schema import parse_yaml
 
@@ -23,7 +23,7 @@ class WandbRun:
         story: the run; another life of it in the same directory writes on.
     """
 
-    def __init__(self, story: Story) -> None:
+    def __init__(self, story: TrackerContext) -> None:
         import wandb
 
         config, directory = story.config, story.directory.absolute()

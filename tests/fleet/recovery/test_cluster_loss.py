@@ -266,7 +266,10 @@ def test_the_others_take_over_its_experts(home: Path) -> None:
     wait(lambda: min(saved_steps(runs / name)[-1] for name in ("ada", "cyd")) > again + 5)
     command.process.send_signal(signal.SIGTERM)
     assert command.ends(30.0) == 130
-    assert "the others take over the experts of cluster bob; all clusters start again" in command.said
+    assert (
+        "the remaining clusters take over the experts of cluster bob; all clusters start again"
+        in command.said
+    )
     held = [Checkpoint(checkpoint_path(runs / name, saved_steps(runs / name)[-1])) for name in ("ada", "cyd")]
     placement = held[0].manifest.placement
     assert not placement.is_needed(1)

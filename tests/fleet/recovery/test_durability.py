@@ -90,11 +90,11 @@ def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:
 
     with run_on(rank, recipe) as run:
         step_s = (20.0, 8.0)[rank.place.cluster]
-        run._checkpoints = CheckpointSchedule(
-            run._recipe.train, rank.fabric, lambda: run.position.step * step_s
+        run.fleet._loop._schedule = CheckpointSchedule(
+            run.recipe.train, rank.fabric, lambda: run.fleet.progress.step * step_s
         )
-        record = run._checkpoints.record_save
-        run._checkpoints.record_save = lambda _: record(0.0)
+        record = run.fleet._loop._schedule.record_save
+        run.fleet._loop._schedule.record_save = lambda _: record(0.0)
         run.train()
 
 

@@ -45,8 +45,8 @@ def test_frozen_experts_are_adopted_without_a_copy(tmp_path):
 
 def resumed_state(rank, recipe):
     with run_on(rank, recipe) as run:
-        assert not run.trained.has_frozen_experts
-        return run.position.step, run.position.consumed, run.position.consumed_by
+        assert not run.fleet._loop.state.info.frozen_experts
+        return run.fleet.progress.step, run.fleet.progress.consumed, run.fleet.progress.consumed_by
 
 
 @pytest.mark.parametrize("sync", [{}, {"strategy": "diloco", "every": 2}], ids=["default", "diloco"])

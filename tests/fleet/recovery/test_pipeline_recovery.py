@@ -102,7 +102,7 @@ def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None
     def held() -> dict[str, int]:
         return Checkpoint(checkpoint_path(home / "run" / "ada", newest(home, "ada"))).manifest.chain
 
-    wait(lambda: "the others take over the layers of cluster bob" in ada.said)
+    wait(lambda: "the remaining clusters take over the layers of cluster bob" in ada.said)
     wait(
         lambda: [event for event in events(home, "run", "healed") if newest(home, "cyd") > event["step"] + 5]
     )
@@ -111,7 +111,7 @@ def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None
     assert export(home / "run", home / "without").step > lost
 
     bob = join("bob")
-    wait(lambda: "cluster bob has come, and is to have layers" in ada.said)
+    wait(lambda: "cluster bob has joined and needs layers" in ada.said)
     back = newest(home, "ada")
     wait(lambda: newest(home, "bob") > back)
     assert held() == recipe["chain"]["layers"]
@@ -143,7 +143,7 @@ def test_one_that_is_told_to_leave_costs_no_step_and_one_that_never_saved_all(ho
     left, bob = newest(home, "bob"), join("bob")
     wait(lambda: len(events(home, "run", "joined")) == 4)
     assert {event["step"] for event in events(home, "run", "joined")} == {0, left}
-    assert f"the chain that stood at step {left} is whole" in {
+    assert f"the pipeline that paused at step {left} has all its stages again" in {
         event["message"] for event in events(home, "run", "joined")
     }
     for command in (ada, bob, coordinator):

@@ -322,7 +322,7 @@ def test_poisoned_gradients_are_skipped_and_then_stop_the_run(fleets: Fleets, tm
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="poisoned", steps=9, max_skipped_steps=3)
     poisoned = (1, 4, 5, 6)
-    sentence = "FleetError: 3 steps in a row were given up (train.max_skipped_steps), last: non-finite loss or gradient"
+    sentence = "FleetError: 3 steps in a row were skipped (train.max_skipped_steps), last: non-finite loss or gradient"
     assert fleet.run(train_poisoned, recipe, poisoned) == [[sentence, sentence], [sentence]]
     losses = losses_of(tmp_path, recipe)
     assert {step for _, step in losses} == set(range(1, 8))

@@ -35,7 +35,7 @@ def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any
     """Case: the first step's load, and the biases after it and around each merge, of which the first `fails` fail."""
     seen: dict[str, Any] = {"merges": []}
     with run_on(rank, recipe) as run:
-        stepper = run.trained.stepper
+        stepper = run.fleet._loop.executor
         model, merge, move, verdict = (
             stepper.engine.module,
             stepper.balance.merge,

@@ -207,7 +207,7 @@ def test_a_last_merge_that_failed_is_made_up_for(fleets: Fleets, tmp_path: Path)
     sync = {"strategy": "local_sgd", "every": 3}
     recipe = recipe_for(tmp_path, name="unmerged", sections={"sync": sync}, steps=5, checkpoint_every=1)
     assert all(
-        "the last merge failed 4 times" in said for said in fleets(2, 1).run(train_unmerged, recipe)[0]
+        "the final outer step failed 4 times" in said for said in fleets(2, 1).run(train_unmerged, recipe)[0]
     )
     assert not is_merged(tmp_path / "unmerged" / "ada", 5)
     fleets(2, 1).run(train, recipe)

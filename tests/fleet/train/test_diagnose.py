@@ -72,7 +72,7 @@ def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
     with (
         mock.patch.object(witness, "seal", lambda tensors: [0] * len(tensors)),
         mock.patch.object(witness.UsualText, "surprise", return_value=(0.0, 0.0)),
-        mock.patch.object(witness.Witness, "recompute"),
+        mock.patch.object(witness.IntegrityMonitor, "recompute"),
     ):
         train_with(rank, recipe)
 

@@ -234,8 +234,8 @@ def train_and_predict(rank: Rank, recipe: dict[str, Any]) -> torch.Tensor:
     """Case: train, and return the logits of the distributed model."""
     with run_on(rank, recipe) as run:
         run.train()
-        engine = run.trained.stepper.engine
-        with rank.fabric.meeting(run.position.step) as meeting:
+        engine = run.fleet.backend
+        with rank.fabric.meeting(run.fleet.progress.step) as meeting:
             engine.fragmented.reach(meeting.present)
             logits = published.logits(engine.module.eval())
             meeting.decide(OK, [0.0])

@@ -65,13 +65,13 @@ def train_at_site(rank: Rank, recipe: dict[str, Any], until: int | None = None) 
     domains = {name: {"source": "files", "files": f"{name}.jsonl"} for name in recipe["data"]["domains"]}
     recipe = {**recipe, "data": {**recipe["data"], "domains": domains, "cache_dir": "cache"}}
     with contextlib.chdir(Path(recipe["out"], NAMES[rank.place.cluster])), run_on(rank, recipe) as run:
-        began: int = run.position.step
+        began: int = run.fleet.progress.step
         if until is None:
             run.train()
         else:
             for _ in range(until):
                 run.step()
-            run.save()
+            run.fleet._loop.save()
     return began
 
 
@@ -121,7 +121,7 @@ def test_packing_in_a_chain(fleets: Fleets, tmp_path: Path, inside: str, layout:
 
 def first_tokens(rank: Rank, recipe: dict[str, Any], add_bos: bool) -> list[int]:
     opening = mock.patch(
-        "moe_fragment.runtime.manager.open_data", functools.partial(open_data, add_bos=add_bos)
+        "moe_fragment.train.trainer.open_data", functools.partial(open_data, add_bos=add_bos)
     )
     with opening, run_on(rank, recipe) as run:
         run.train()
