@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from moe_fragment.checkpoint.format import BaseRecord
 from moe_fragment.placement import Placement
 from moe_fragment.sync.factory import FleetSync
 from moe_fragment.sync.sharded_state import ShardedState
@@ -21,7 +22,7 @@ class ModelInfo:
     """Whether all routed experts are frozen, in which case failover needs no expert backup."""
     router_bias_update_rate: float | None = None
     """Step size of auxiliary-loss-free load balancing. 0 disables the updates and None selects the default."""
-    base: dict[str, Any] | None = None
+    base: BaseRecord | None = None
     """Name, revision and fingerprint of the pretrained model that holds the frozen weights."""
     generation_config: bytes | None = None
     """Contents of the `generation_config.json` to export."""

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from moe_fragment.backends import wrap
+from moe_fragment import backends
 from moe_fragment.backends.base import Backend
 from moe_fragment.callbacks.base import Callback
 from moe_fragment.checkpoint.progress import Position
@@ -197,7 +197,7 @@ class FleetManager:
             backend = (
                 model
                 if isinstance(model, Backend)
-                else wrap(model, optimizer, accumulation=gradient_accumulation_steps)
+                else backends.wrap(model, optimizer, accumulation=gradient_accumulation_steps)
             )
             if global_batch_size is None:
                 micro_batch_size = getattr(data, "batch_size", None) or 1

@@ -33,8 +33,9 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from moe_fragment.backends.base import Backend
 from moe_fragment.backends.deepspeed.delayed_wgrad import LateGradients
-from moe_fragment.backends.deepspeed.engine import ClusterEngine, StageTimes
+from moe_fragment.backends.deepspeed.engine import StageTimes
 from moe_fragment.backends.deepspeed.overlapped_reduce import EarlyGradients
 from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, Together, Verdict, WaitClock
 from moe_fragment.fault_tolerance.catch_up_allreduce import Arrivals
@@ -118,7 +119,7 @@ class StepExecutor:
 
     def __init__(
         self,
-        engine: ClusterEngine,
+        engine: Backend,
         fabric: Fabric,
         *,
         expected_tokens: int,

@@ -318,8 +318,7 @@ def train_with(
                     at_work[cause].enter_context(plant.fault(run, blow))
                 if since == plant.steps:
                     at_work[cause].close()
-            took_s: float = yield from step()
-            return took_s
+            yield from step()
 
         run.fleet._loop.attempts = struck
         if until is None:

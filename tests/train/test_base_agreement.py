@@ -40,7 +40,7 @@ def test_weights_are_not_needed_before_connecting(base, tmp_path, monkeypatch):
     (snapshot / "model.safetensors").unlink()
     local, remote = (load(finetune_recipe(tmp_path / "ada", model)) for model in (base, "lab/tiny"))
     check_model(remote, remote.fleet())
-    assert joining_facts(remote, {}) == joining_facts(local, {})
+    assert remote.facts() | joining_facts(remote, {}) == local.facts() | joining_facts(local, {})
     change_one_expert(base)
     shutil.copy(base / "model.safetensors", snapshot)
     with pytest.raises(ConfigError, match="has different weights"):
