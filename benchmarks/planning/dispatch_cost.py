@@ -18,8 +18,8 @@ from benchmarks.planning.predicted_settings import SMALL, Setting
 from benchmarks.planning.predicted_settings import fleet_of as small_fleet
 from moe_fragment.planning import Job, fleet_of, plan, predict
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.dispatch_traffic import trip_bytes, trips
-from moe_fragment.planning.search.result import Planned, planned
+from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts, token_bytes
+from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.topology import Topology
 from moe_fragment.viz.data.dispatch import savings
 
@@ -42,10 +42,10 @@ LOSSES = fleet.ROOT / "notebooks" / "recorded" / "travel"
 
 def link_bytes(job: Job, candidate: Candidate) -> float:
     """What tokens take of the link between two equal clusters in a step in which they travel, one way."""
-    return trips(job, candidate)[1][0, 1] * sum(trip_bytes(job, candidate)) * job.model.num_layers
+    return dispatch_counts(job, candidate)[1][0, 1] * sum(token_bytes(job, candidate)) * job.model.num_layers
 
 
-def plans(bandwidth: str, rtt: str) -> dict[str, Planned]:
+def plans(bandwidth: str, rtt: str) -> dict[str, PlanRow]:
     """The best whose tokens `stay`, and of each way the best with all experts pinned.
 
     None has a pipeline inside its sites: stages wait for their round trips side by side, which two ranks cannot show.
@@ -71,11 +71,11 @@ def plans(bandwidth: str, rtt: str) -> dict[str, Planned]:
         )
         if found[name].candidate.stages > 1:
             how = replace(found[name].candidate, **ONE_STAGE)
-            found[name] = planned(job, sites, how, predict(job, sites, how))
+            found[name] = make_row(job, sites, how, predict(job, sites, how))
     return found
 
 
-def in_small(large: Planned, way: str, inputs: Inputs) -> dict[str, float]:
+def in_small(large: PlanRow, way: str, inputs: Inputs) -> dict[str, float]:
     """Train the small model at the ratios of a plan, and predict that."""
     rows, part, every = WAYS[way]
     path, how = large.fleet.paths[0, 1], large.candidate
@@ -104,7 +104,7 @@ def in_small(large: Planned, way: str, inputs: Inputs) -> dict[str, float]:
     }
 
 
-def ratios(by_link: dict[str, dict[str, Planned]]) -> list[dict[str, Any]]:
+def ratios(by_link: dict[str, dict[str, PlanRow]]) -> list[dict[str, Any]]:
     """A row for each way."""
     losses = {run.name: str(run.loss) for run in savings(LOSSES).runs}
     return [

@@ -37,7 +37,7 @@ from benchmarks import fleet
 from moe_fragment.observe import RunLog
 from moe_fragment.planning.architecture import to_transformers
 from moe_fragment.planning.catalogue.models import models
-from moe_fragment.planning.query import Question
+from moe_fragment.planning.query import PlanQuery
 from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.schema import dump_yaml, load_yaml, parse_yaml
 from moe_fragment.settings.recipe import Recipe
@@ -115,7 +115,7 @@ def asked(topology: str, model: str) -> Recipe:
 def rows_of(topology: str, model: str, *, as_written: bool = False) -> Iterator[Row]:
     """Every row of a plan, written as `plan --write` does; or the one that is launched, with its own sizes."""
     recipe = asked(topology, model)
-    question = Question().over(job_of(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
+    question = PlanQuery().over(job_of(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
     rows = question.plan(objective="fastest").rows
     launched = next(row for row in rows if len(row.clusters) > 1)
     for row in [launched] if as_written else rows:

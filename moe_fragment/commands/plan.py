@@ -15,7 +15,7 @@ from moe_fragment.shipped import shipped
 from moe_fragment.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
-    from moe_fragment.planning.query import Question
+    from moe_fragment.planning.query import PlanQuery
     from moe_fragment.planning.shape import ModelShape
     from moe_fragment.settings.recipe import Recipe
 
@@ -194,11 +194,11 @@ def plan(
         else:
             print_check(outcomes)
         return
-    from moe_fragment.planning.query import Question, trace_of
+    from moe_fragment.planning.query import PlanQuery, write_trace
     from moe_fragment.planning.search.render import as_json as plan_json
     from moe_fragment.planning.search.render import print_plan
 
-    question = Question(
+    question = PlanQuery(
         model=model,
         topology=topology,
         sequence_length=sequence_length,
@@ -248,14 +248,14 @@ def plan(
             raise ValueError(f"{why}; no recipe was written")
         write_recipe(found.launched, question.whole(), write, loaded, pretrained=question.pretrained)
     if trace is not None:
-        trace_of(found.best, trace)
+        write_trace(found.best, trace)
     if as_json:
         print_json(plan_json(found))
     else:
         print_plan(found, shown=rows, explain=explain)
 
 
-def _ask_about_recipe(question: Question, path: Path, overrides: list[str]) -> tuple[Question, Recipe]:
+def _ask_about_recipe(question: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
     """Load the recipe, apply a pretrained `--model` to it, and complete the question from it."""
     from moe_fragment.settings.recipe import Recipe
     from moe_fragment.train.preflight.planner_inputs import job_of, with_pretrained

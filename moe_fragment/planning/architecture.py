@@ -11,16 +11,16 @@ from typing import Any
 from moe_fragment.planning.shape import ModelShape, from_transformers
 from moe_fragment.schema import ConfigError
 
-OWN = "moe_fragment"
+NATIVE_MODEL_TYPE = "moe_fragment"
 """The package's own model type, for every shape without a peculiarity of some family."""
-_EXPERTS = {
+_EXPERT_COUNT_FIELDS = {
     "deepseek_v2": "n_routed_experts",
     "deepseek_v3": "n_routed_experts",
     "gpt_oss": "num_local_experts",
     "phimoe": "num_local_experts",
 }
 """What families call the number of experts; others `num_experts`."""
-_ONE_WIDTH = ("gpt_oss", "phimoe", "olmoe")
+_ALL_MOE_FAMILIES = ("gpt_oss", "phimoe", "olmoe")
 """Families that have no dense layers, and call an expert's inner width `intermediate_size`."""
 
 
@@ -43,17 +43,17 @@ def to_transformers(shape: ModelShape) -> tuple[str, dict[str, Any]]:
         "num_attention_heads": shape.num_heads,
         "num_key_value_heads": shape.num_kv_heads,
         "tie_word_embeddings": shape.tie_word_embeddings,
-        _EXPERTS.get(family, "num_experts"): shape.num_experts,
+        _EXPERT_COUNT_FIELDS.get(family, "num_experts"): shape.num_experts,
         "num_experts_per_tok": shape.top_k,
     }
-    if family in _ONE_WIDTH:
+    if family in _ALL_MOE_FAMILIES:
         fields["intermediate_size"] = shape.moe_intermediate_size
     else:
         fields["moe_intermediate_size"] = shape.moe_intermediate_size
         if shape.intermediate_size is not None:
             fields["intermediate_size"] = shape.intermediate_size
-    fields |= _of_family(family, shape)
-    if not _same(from_transformers({"model_type": family, **fields}), shape):
+    fields |= _family_fields(family, shape)
+    if not _is_same_model(from_transformers({"model_type": family, **fields}), shape):
         raise ConfigError("model: no transformers configuration is known to have this shape")
     return family, fields
 
@@ -67,10 +67,10 @@ def _family(shape: ModelShape) -> str:
         return "phimoe"
     if shape.shared_gate:
         return "qwen2_moe"
-    return "olmoe" if shape.qk_norm == "full" else OWN
+    return "olmoe" if shape.qk_norm == "full" else NATIVE_MODEL_TYPE
 
 
-def _of_family(family: str, shape: ModelShape) -> dict[str, Any]:
+def _family_fields(family: str, shape: ModelShape) -> dict[str, Any]:
     """Fields of a configuration that only some families have."""
     width = shape.moe_intermediate_size or 1
     if family.startswith("deepseek"):
@@ -84,7 +84,7 @@ def _of_family(family: str, shape: ModelShape) -> dict[str, Any]:
             "first_k_dense_replace": shape.first_k_dense,
         }
     found: dict[str, Any] = {} if shape.head_dim is None else {"head_dim": shape.head_dim}
-    if family == OWN:
+    if family == NATIVE_MODEL_TYPE:
         found |= {
             "num_shared_experts": shape.shared_intermediate_size // width,
             "first_k_dense": shape.first_k_dense,
@@ -98,7 +98,7 @@ def _of_family(family: str, shape: ModelShape) -> dict[str, Any]:
     return found
 
 
-def _same(found: ModelShape, wanted: ModelShape) -> bool:
+def _is_same_model(found: ModelShape, wanted: ModelShape) -> bool:
     """Whether two shapes are one model; the inner width of dense layers counts only if there are any."""
 
     def essence(shape: ModelShape) -> dict[str, Any]:

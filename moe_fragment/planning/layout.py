@@ -16,7 +16,7 @@ from moe_fragment.planning.cost_model.model_state import ITEM_BYTES
 from moe_fragment.planning.cost_model.parameters import Parameters, TrainableParameters, count_trainable
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.pipeline_partition import behind
+from moe_fragment.planning.pipeline_partition import warmup_counts
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
@@ -93,7 +93,7 @@ def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[Stage
     Raises:
         FieldError: fewer layers than stages.
     """
-    part = part_of(shape, candidate, cluster)
+    part = cluster_partition(shape, candidate, cluster)
     return _stages(shape.num_layers, shape.dense_layers, *part, candidate.stages, candidate.micro_batches)
 
 
@@ -104,8 +104,8 @@ def trainable_stages(
     parts = stages(shape, candidate, cluster)
     if shape.trainable is None:
         trained = count_trainable(shape)
-        return [(stage, trained) for stage in unlike(parts)]
-    first, distinct = part_of(shape, candidate, cluster)[0], {}
+        return [(stage, trained) for stage in distinct_stages(parts)]
+    first, distinct = cluster_partition(shape, candidate, cluster)[0], {}
     for stage in parts:
         layers = range(first, first + stage.dense + stage.sparse)
         trained, first = count_trainable(shape, layers), layers.stop
@@ -128,7 +128,7 @@ def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
     return False
 
 
-def part_of(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int, int, int]:
+def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int, int, int]:
     """A cluster's first layer, how many it holds, and its `chain.behind`.
 
     Raises:
@@ -142,10 +142,12 @@ def part_of(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int,
         )
     if len(stages_C) == 1:
         return 0, shape.num_layers, 0
-    more = behind(stages_C, [candidate.cover] * (len(stages_C) - 1))[cluster]
+    more = warmup_counts(stages_C, [candidate.cover] * (len(stages_C) - 1))[cluster]
     layers = candidate.layers
     if not layers:
-        low, high = (_bound(shape.num_layers, total, sum(stages_C[:at])) for at in (cluster, cluster + 1))
+        low, high = (
+            _first_layer(shape.num_layers, total, sum(stages_C[:at])) for at in (cluster, cluster + 1)
+        )
         return low, high - low, more
     if len(layers) != len(stages_C) or sum(layers) != shape.num_layers or layers[cluster] < stages_C[cluster]:
         raise FieldError(
@@ -156,20 +158,20 @@ def part_of(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int,
     return sum(layers[:cluster]), layers[cluster], more
 
 
-def handed_bytes(job: Job, candidate: Candidate) -> tuple[float, float]:
+def boundary_bytes(job: Job, candidate: Candidate) -> tuple[float, float]:
     """Of a micro-batch between two clusters of a `pipeline`: its hidden vectors, and their gradients."""
     rows = candidate.sequences * job.sequence_length / candidate.micro_batches
     there, back = ROW_LEVELS[job.rows].row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
     return rows * there, rows * back
 
 
-def _bound(layers: int, stages: int, stage: int) -> int:
+def _first_layer(layers: int, stages: int, stage: int) -> int:
     """Layers before a stage."""
     return stage * (layers // stages) + min(stage, layers % stages)
 
 
 @functools.lru_cache(maxsize=4096)
-def unlike(stages: tuple[StageLayers, ...]) -> tuple[StageLayers, ...]:
+def distinct_stages(stages: tuple[StageLayers, ...]) -> tuple[StageLayers, ...]:
     """The stages that differ; of those that hold the same the first, which has most micro-batches in flight."""
     kinds = {(each.dense, each.sparse, each.is_first, each.is_last): each for each in reversed(stages)}
     return tuple(kinds.values())
@@ -182,7 +184,7 @@ def _stages(
     """``count`` stages of a part of the model; see `part_of`."""
     found = []
     for stage in range(count):
-        low, high = (first + _bound(held, count, at) for at in (stage, stage + 1))
+        low, high = (first + _first_layer(held, count, at) for at in (stage, stage + 1))
         dense = max(0, min(high, dense_layers) - low)
         found.append(
             StageLayers(
@@ -256,7 +258,7 @@ def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int
     return min(here + busier * own * (experts_held - pinned) / shape.num_experts, busier * pairs)
 
 
-def rows_sent(
+def dispatched_tokens(
     job: Job, site: Site, candidate: Candidate, *, experts_held: int, cluster: int
 ) -> tuple[float, float]:
     """Hidden vectors that cross clusters for one rank, layer and micro-batch, one way: sent, and received.
@@ -273,11 +275,13 @@ def rows_sent(
         return 0.0, 0.0
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     width = stage_ranks(site, candidate) * candidate.micro_batches
-    there = sum(uses(shape, pinned) for other, pinned in enumerate(candidate.pinned) if other != cluster)
+    there = sum(
+        hit_probability(shape, pinned) for other, pinned in enumerate(candidate.pinned) if other != cluster
+    )
     others = (sum(candidate.batches) - candidate.batches[cluster]) * job.sequence_length / width
-    return tokens * there, others * uses(shape, candidate.pinned[cluster])
+    return tokens * there, others * hit_probability(shape, candidate.pinned[cluster])
 
 
-def uses(shape: ModelShape, experts: int) -> float:
+def hit_probability(shape: ModelShape, experts: int) -> float:
     """The chance that a token uses any of `experts` under uniform routing."""
     return 1 - math.comb(shape.num_experts - experts, shape.top_k) / math.comb(shape.num_experts, shape.top_k)

@@ -17,7 +17,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.result import SYNCHRONOUS
-from moe_fragment.planning.search.search import Search, railed
+from moe_fragment.planning.search.search import Search, with_stage_rails
 from moe_fragment.planning.search.strategies import FRAGMENTS
 from moe_fragment.planning.simulator import Prediction, predict
 from moe_fragment.settings.sections import ExchangeMode
@@ -52,13 +52,13 @@ METHODS: Mapping[str, Method] = {
     SYNCHRONOUS: Method(strategy="allreduce", codec="bf16"),
     STRATEGIES["diloco"].label: Method(strategy="diloco"),
     STRATEGIES["streaming_diloco"].label: Method(strategy="streaming_diloco", codec="fp4"),
-    "tokens travel (DiLoCo)": Method(strategy="diloco", exchange="tokens", pinned=True),
-    "tokens stay (streaming)": Method(strategy="streaming_diloco", pinned=True, codec="fp4"),
+    "token dispatch (DiLoCo)": Method(strategy="diloco", exchange="tokens", pinned=True),
+    "local routing (streaming)": Method(strategy="streaming_diloco", pinned=True, codec="fp4"),
 }
 """Methods by name. The first three copy all experts to every cluster; in the others each lives in one."""
 
 
-def settle(job: Job, fleet: Fleet) -> dict[str, Candidate]:
+def choose_layouts(job: Job, fleet: Fleet) -> dict[str, Candidate]:
     """Placement, batches and layout of every method that fits the memory of the whole fleet; no links are looked at."""
     search = Search(job, fleet, "fastest", lambda candidate: True)
     starts = list(search.placements(fleet))
@@ -66,7 +66,7 @@ def settle(job: Job, fleet: Fleet) -> dict[str, Candidate]:
     for method in METHODS.values():
         place = method.exchange, method.pinned
         if place not in known:
-            start = next((one for one in starts if _is_placed(one, method)), None)
+            start = next((one for one in starts if _matches_placement(one, method)), None)
             known[place] = None if start is None else next(search.settled(fleet, start), None)
     return {
         name: settled
@@ -75,7 +75,7 @@ def settle(job: Job, fleet: Fleet) -> dict[str, Candidate]:
     }
 
 
-def _is_placed(start: Candidate, method: Method) -> bool:
+def _matches_placement(start: Candidate, method: Method) -> bool:
     pinned = any(start.pinned)
     return (start.exchange, start.exchange_every) == (method.exchange, 1) and (
         pinned and not start.replicated if method.pinned else not pinned
@@ -92,10 +92,10 @@ def utilisation(found: Prediction) -> float:
 
 def utilisation_at(job: Job, fleet: Fleet, candidate: Candidate, bytes_per_s: float) -> float:
     """The `utilisation` with that rate on the slowest path."""
-    return utilisation(predict(job, railed(fleet, candidate).at(bytes_per_s), candidate))
+    return utilisation(predict(job, with_stage_rails(fleet, candidate).at(bytes_per_s), candidate))
 
 
-def needed(rates: np.ndarray, used: np.ndarray, target: float) -> float:
+def required_bandwidth(rates: np.ndarray, used: np.ndarray, target: float) -> float:
     """Bytes per second at which a curve of `utilisation_at` reaches ``target``, between its points by their logarithms.
 
     ``inf`` if it does not up to the last rate; the first rate if it has there.

@@ -12,7 +12,7 @@ Cost = Callable[[int, int, int], float]
 """Of a stage, with the pieces from a first one up to an end."""
 
 
-def cover(*, period_s: float, there_s: float, back_s: float, rtt_s: float) -> int:
+def link_warmup(*, period_s: float, there_s: float, back_s: float, rtt_s: float) -> int:
     """Micro-batches that go forward early for a link, so that the cluster before it does not wait for gradients.
 
     Args:
@@ -24,7 +24,7 @@ def cover(*, period_s: float, there_s: float, back_s: float, rtt_s: float) -> in
     return math.ceil(away_s / max(period_s, there_s, back_s)) if away_s else 0
 
 
-def behind(stages_C: Sequence[int], covers: Sequence[int]) -> tuple[int, ...]:
+def warmup_counts(stages_C: Sequence[int], covers: Sequence[int]) -> tuple[int, ...]:
     """For each cluster, how many more micro-batches than one its last stage has between forward and backward.
 
     That is 1F1B in which a link counts as so many stages as it has cover.
@@ -65,7 +65,7 @@ def step_s(
     return longest
 
 
-def least_of_the_largest(count: int, stages: int, cost: Cost) -> tuple[float, list[int]]:
+def minimax_partition(count: int, stages: int, cost: Cost) -> tuple[float, list[int]]:
     """The least that the largest cost of a stage can be, and the bounds of `count` pieces at which it is; no stage is
     empty.
     """

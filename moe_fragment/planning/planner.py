@@ -15,9 +15,9 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.advice import advice
 from moe_fragment.planning.search.layouts import Layouts
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.search import Search
-from moe_fragment.planning.search.variants import unlaunched_formats
+from moe_fragment.planning.search.variants import unsupported_dtypes
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.units import format_rate
@@ -32,7 +32,7 @@ class Plan:
     job: Job
     fleet: Fleet
     objective: PlanObjective
-    rows: tuple[Planned, ...]
+    rows: tuple[PlanRow, ...]
     """Ways to train, the best first; those that do not fit the memory last."""
     advice: tuple[str, ...]
     """Sentences: whether tokens should travel, who is left out, what a failure costs."""
@@ -40,21 +40,21 @@ class Plan:
     """Where the figures of the fleet are from."""
 
     @property
-    def best(self) -> Planned:
+    def best(self) -> PlanRow:
         """The first row."""
         return self.rows[0]
 
     @property
-    def choices(self) -> tuple[Planned, ...]:
+    def choices(self) -> tuple[PlanRow, ...]:
         """The best row on each choice of clusters that was simulated and has enough memory."""
-        best: dict[tuple[str, ...], Planned] = {}
+        best: dict[tuple[str, ...], PlanRow] = {}
         for row in self.rows:
             if not row.too_full:
                 best.setdefault(row.clusters, row)
         return tuple(best.values())
 
     @property
-    def launched(self) -> Planned | None:
+    def launched(self) -> PlanRow | None:
         """The first row that `launch` can run, within budget and deadline; None if there is none."""
         able = (row for row in self.rows if not row.obstacles and not row.too_full and row.excess == 1)
         return next(able, None)
@@ -113,9 +113,9 @@ def plan(
     if "outputs" in {*map(str, exchange)}:
         raise FieldError("exchange", NO_OUTPUTS)
     if launchable:
-        if formats := unlaunched_formats(job):
+        if formats := unsupported_dtypes(job):
             raise FieldError("dtype", f"expected bf16 or fp32, in which launch trains, got {formats[0]}")
-        fleet, unused = _launched(fleet, together=together)
+        fleet, unused = _launchable_fleet(fleet, together=together)
         left_out = {**left_out, **unused}
 
     def allowed(candidate: Candidate) -> bool:
@@ -132,7 +132,7 @@ def plan(
         if rows := search.rows():
             break
     else:
-        raise FieldError("model", _nothing_fits(job, fleet, search))
+        raise FieldError("model", _no_plan_message(job, fleet, search))
     return Plan(
         job=job,
         fleet=fleet,
@@ -142,11 +142,11 @@ def plan(
             *advice(job, fleet, rows, objective),
             *(f"Leave out {name}: {reason}" for name, reason in left_out.items()),
         ),
-        notes=(*notes, *_more_rails(fleet, rows[0])),
+        notes=(*notes, *_subset_bandwidth_notes(fleet, rows[0])),
     )
 
 
-def _launched(fleet: Fleet, *, together: bool) -> tuple[Fleet, dict[str, str]]:
+def _launchable_fleet(fleet: Fleet, *, together: bool) -> tuple[Fleet, dict[str, str]]:
     """The clusters whose accelerators `launch` can use, and why the others are left out.
 
     Raises:
@@ -162,7 +162,7 @@ def _launched(fleet: Fleet, *, together: bool) -> tuple[Fleet, dict[str, str]]:
     return (fleet.only(used) if unused else fleet), unused
 
 
-def _more_rails(fleet: Fleet, best: Planned) -> Iterator[str]:
+def _subset_bandwidth_notes(fleet: Fleet, best: PlanRow) -> Iterator[str]:
     """Rates of the best row where a small cluster that it leaves out would have limited them."""
     names = [site.name for site in fleet.sites]
     for (i, j), path in best.fleet.paths.items():
@@ -193,38 +193,38 @@ def check(job: Job, fleet: Fleet, objective: str) -> None:
             "node_bytes_per_s",
             "local_bytes_per_s",
         ):
-            _above_zero(f"clusters.{site.name}.{field}", getattr(site, field))
-        _above_zero(f"clusters.{site.name}.egress_bytes_per_s", site.egress_bytes_per_s)
+            _require_positive(f"clusters.{site.name}.{field}", getattr(site, field))
+        _require_positive(f"clusters.{site.name}.egress_bytes_per_s", site.egress_bytes_per_s)
         if site.step_s_per_token is not None:
-            _above_zero(f"clusters.{site.name}.step_s_per_token", site.step_s_per_token)
+            _require_positive(f"clusters.{site.name}.step_s_per_token", site.step_s_per_token)
         for field in ("usd_per_hour", "interruptions_per_hour", "recovery_s", "local_one_way_s"):
-            _from_zero(f"clusters.{site.name}.{field}", getattr(site, field))
+            _require_non_negative(f"clusters.{site.name}.{field}", getattr(site, field))
         if objective == "cheapest" and site.usd_per_hour is None:
             raise FieldError(f"clusters.{site.name}.usd_per_hour", "required to plan for the cheapest")
         if job.budget_usd is not None and site.usd_per_hour is None:
             raise FieldError(f"clusters.{site.name}.usd_per_hour", "required to plan within a budget")
     for (i, j), path in fleet.paths.items():
         where = f"links.{fleet.sites[i].name}-{fleet.sites[j].name}"
-        _above_zero(f"{where}.bytes_per_s", path.bytes_per_s)
+        _require_positive(f"{where}.bytes_per_s", path.bytes_per_s)
         for field in ("one_way_s", "jitter_s", "message_s", "usd_per_gb"):
-            _from_zero(f"{where}.{field}", getattr(path, field))
+            _require_non_negative(f"{where}.{field}", getattr(path, field))
     if job.batch < len(fleet.sites):
         raise FieldError(
             "batch", f"expected at least a sequence for each of {len(fleet.sites)} clusters, got {job.batch}"
         )
 
 
-def _above_zero(field: str, value: float) -> None:
+def _require_positive(field: str, value: float) -> None:
     if not value > 0:
         raise FieldError(field, f"expected more than 0, got {value}")
 
 
-def _from_zero(field: str, value: float | None) -> None:
+def _require_non_negative(field: str, value: float | None) -> None:
     if value is not None and not 0 <= value < math.inf:
         raise FieldError(field, f"expected a number from 0, got {value}")
 
 
-def _nothing_fits(job: Job, fleet: Fleet, search: Search) -> str:
+def _no_plan_message(job: Job, fleet: Fleet, search: Search) -> str:
     """The sentence for a fleet that cannot hold the model."""
     starts = list(search.placements(fleet))
     if not starts:

@@ -16,16 +16,16 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 
 from moe_fragment.planning.catalogue.models import find_model, models
-from moe_fragment.planning.cost_model.dispatch_traffic import in_bytes
+from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.model_config import read_model_config, resolve_pretrained
 from moe_fragment.planning.planner import Plan, PlanObjective, plan
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.strategies import PLANNED
-from moe_fragment.planning.shape import EXACT, ModelShape, from_transformers
+from moe_fragment.planning.shape import EXACT_FAMILIES, ModelShape, from_transformers
 from moe_fragment.planning.simulator.step import Simulator
 from moe_fragment.planning.simulator.trace import Trace
-from moe_fragment.planning.sites import fleet_of, without_arithmetic
+from moe_fragment.planning.sites import clusters_lacking_dtype, fleet_of
 from moe_fragment.schema import ConfigError, explain
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.topology import Topology
@@ -35,7 +35,7 @@ _FRESH_DAYS = 180
 
 
 @dataclass(frozen=True, kw_only=True)
-class Question:
+class PlanQuery:
     """What is planned for; fields that are None come from a recipe, or have to be given."""
 
     model: str | None = None
@@ -65,11 +65,11 @@ class Question:
     """The fleet of a recipe."""
     emulated: bool = False
 
-    def over(self, job: Job, fleet: Topology, *, emulated: bool) -> Question:
+    def over(self, job: Job, fleet: Topology, *, emulated: bool) -> PlanQuery:
         """The question about a recipe's job and fleet, with what was given besides on top."""
         return replace(self, job=job, fleet=fleet, emulated=emulated and self.topology is None)
 
-    def with_weights(self) -> Question:
+    def with_weights(self) -> PlanQuery:
         """Set `pretrained` if `model` is a directory or a hub name, even one that the catalogue knows."""
         if self.model is None or not _names_weights(self.model) or self.model in models(self.own_models):
             return self
@@ -104,7 +104,7 @@ class Question:
         notes = list[str]()
         job = self._job(notes)
         topology, left_out = self.whole(), dict[str, str]()
-        lacking = without_arithmetic(topology, job.dtype, self.own_accelerators)
+        lacking = clusters_lacking_dtype(topology, job.dtype, self.own_accelerators)
         able = [name for name in topology.names if name not in lacking]
         if able and not together:
             topology = topology.only(able)
@@ -123,7 +123,7 @@ class Question:
             return plan(
                 job,
                 fleet,
-                notes=(*notes, *of_fleet, *stale(topology, datetime.date.today())),
+                notes=(*notes, *of_fleet, *stale_measurement_notes(topology, datetime.date.today())),
                 left_out=left_out,
                 objective=objective,
                 strategies=strategies,  # type: ignore[arg-type]
@@ -199,7 +199,7 @@ class Question:
                 notes.append(f"{name}: shape of the catalogue ({known[name].as_of})")
                 return known[name].shape
         config = read_model_config(text)
-        if config.get("model_type") in EXACT:
+        if config.get("model_type") in EXACT_FAMILIES:
             with contextlib.suppress(ConfigError):
                 return from_transformers(config)
         try:
@@ -218,7 +218,7 @@ def _names_weights(model: str) -> bool:
     return os.path.isdir(os.path.expanduser(model)) or ("/" in model and not model.lower().endswith(".json"))
 
 
-def stale(topology: Topology, today: datetime.date) -> Iterator[str]:
+def stale_measurement_notes(topology: Topology, today: datetime.date) -> Iterator[str]:
     """A sentence on each measurement that is so old that the fleet may have changed."""
     found = [(each.name, each.measured) for each in topology.clusters]
     links = [(f"{each.source} to {each.target}", each.measured) for each in topology.links]
@@ -228,11 +228,11 @@ def stale(topology: Topology, today: datetime.date) -> Iterator[str]:
             yield f"{name} was measured {days} days ago; `moe-fragment profile` measures it anew"
 
 
-def trace_of(row: Planned, path: Path) -> None:
+def write_trace(row: PlanRow, path: Path) -> None:
     """Write what happens in one round of a row, at most four steps, as a trace that ui.perfetto.dev opens."""
     trace = Trace(row.clusters)
     simulator = Simulator(
-        in_bytes(row.job, row.fleet, row.prediction.step_s), row.fleet, row.candidate, trace
+        with_byte_budget(row.job, row.fleet, row.prediction.step_s), row.fleet, row.candidate, trace
     )
     for index in range(min(row.candidate.every, 4)):
         simulator.step(index)

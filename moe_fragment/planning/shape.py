@@ -16,7 +16,7 @@ from pydantic import ValidationError, model_validator
 from moe_fragment.schema import ConfigError, Count, FieldError, Section, Whole, explain
 
 
-class Counted(Section):
+class ParameterCounts(Section):
     """Parameters of a model's parts, counted in the model itself; means where layers of a kind differ."""
 
     dense_layer: Whole
@@ -107,7 +107,7 @@ class ModelShape(Section):
     """The head has a bias."""
     context_layers: Whole | None = None
     """Layers whose attention reaches the whole context; None: all."""
-    counted: Counted | None = None
+    counted: ParameterCounts | None = None
     """What the widths above do not say, such as state-space layers; None: parameters follow from widths."""
     trainable: Trainable | None = None
     """The parameters that are trained with LoRA or freezing; None: all of them."""
@@ -150,7 +150,7 @@ class ModelShape(Section):
         return self.head_dim or self.hidden_size // self.num_heads
 
 
-_RENAMED = {
+_CONFIG_FIELDS = {
     "hidden_size": ("hidden_size",),
     "num_layers": ("num_hidden_layers",),
     "num_heads": ("num_attention_heads",),
@@ -180,7 +180,7 @@ _FAMILIES: dict[str, dict[str, Any]] = {
     "kimi_k2": {"router_bias": True},
 }
 """What a family always has and its configuration does not say."""
-EXACT = ("mixtral", "deepseek_v2", *_FAMILIES)
+EXACT_FAMILIES = ("mixtral", "deepseek_v2", *_FAMILIES)
 """Families whose parameters follow from their configuration to the last one; others are better counted in the model."""
 
 
@@ -201,7 +201,7 @@ def from_transformers(
     shape: dict[str, Any] = dict(found_in_model or {})
     if not shape:
         _check_layout(config)
-    for name, spellings in _RENAMED.items():
+    for name, spellings in _CONFIG_FIELDS.items():
         if name in shape:
             continue
         found = next((config[word] for word in spellings if config.get(word) is not None), None)
@@ -241,7 +241,7 @@ def _check_layout(config: Mapping[str, Any]) -> None:
             raise ConfigError(
                 f"{field}: expected layers with attention, got {', '.join(sorted(map(str, others)))}"
             )
-    known = {word for words in _RENAMED.values() for word in words} | {
+    known = {word for words in _CONFIG_FIELDS.values() for word in words} | {
         "n_shared_experts",
         "num_shared_experts",
     }

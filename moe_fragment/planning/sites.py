@@ -13,7 +13,7 @@ from pathlib import Path as File
 from typing import Literal, get_args
 
 from moe_fragment.planning.catalogue import Accelerator, accelerators, find_accelerator, links
-from moe_fragment.planning.catalogue.links import RegionLink, direction
+from moe_fragment.planning.catalogue.links import RegionLink, find_path
 from moe_fragment.planning.cost_model import network_efficiency as tiers
 from moe_fragment.planning.cost_model.network import lossy_rate, stream_rate
 from moe_fragment.planning.cost_model.tcp_streams import streams_between
@@ -34,7 +34,7 @@ MATMUL_SHARE = 0.49
 SHEET_SHARE = 0.8
 """The best matmul rate over the data sheet's, where nobody measured it: 794.5 of 989 TFLOP/s on an H100."""
 
-LIMITED = 0.95
+LIMITED_BELOW = 0.95
 """Share of its bandwidth below which a link is said to be limited by something."""
 
 HOST_SPEED = 4.0
@@ -122,7 +122,7 @@ def fleet_of(
     return fleet, tuple(notes)
 
 
-def without_arithmetic(
+def clusters_lacking_dtype(
     topology: Topology, dtype: MeasuredDtype, own_accelerators: str | File | None = None
 ) -> dict[str, str]:
     """Clusters whose accelerators cannot compute in ``dtype``, which `fleet_of` refuses, and their accelerators."""
@@ -144,7 +144,7 @@ def _site(
     mfu: float | None,
     notes: list[str],
 ) -> Site:
-    measured = _usable(cluster, dtype, notes)
+    measured = _usable_measurement(cluster, dtype, notes)
     name, row = _accelerator(cluster, field, rows, measured, notes)
     if row is not None and dtype in row.lacks:
         raise ConfigError(
@@ -196,7 +196,7 @@ def _site(
     )
 
 
-def _usable(cluster: Cluster, dtype: MeasuredDtype, notes: list[str]) -> MeasuredCompute | None:
+def _usable_measurement(cluster: Cluster, dtype: MeasuredDtype, notes: list[str]) -> MeasuredCompute | None:
     measured = cluster.measured
     if measured is not None and measured.dtype not in (None, dtype):
         notes.append(f"{cluster.name}: measured in {measured.dtype}, which says nothing about {dtype}")
@@ -309,7 +309,7 @@ def _usd_per_gb(
         return link.usd_per_gb
     if source.region is None or target.region is None:
         return None
-    found = direction(rows, source.region, target.region)
+    found = find_path(rows, source.region, target.region)
     if found is None or found.usd_per_gb is None:
         return None
     notes.append(
@@ -330,15 +330,17 @@ def _path(link: Link, back: Link, usd_per_gb: float, cluster: Cluster, streams: 
     elif measured is not None and measured.bandwidth:
         best = _nearest(measured.bandwidth, streams)
         rate = best.bytes_per_s
-        source = f"measured {measured.as_of}, {format_size(best.size_bytes)} on {_plural(best.streams)}"
+        source = (
+            f"measured {measured.as_of}, {format_size(best.size_bytes)} on {_format_streams(best.streams)}"
+        )
     else:
         nominal = link.bandwidth_bytes_per_s
         if link.network is not None:
             nominal = tiers.across_rate(nominal, link.network)
         windows = stream_rate(rtt_s, streams, nominal)
         rate = min(windows, streams * lossy_rate(link.loss, rtt_s))
-        source = f"topology, {_plural(streams)}"
-        if rate < LIMITED * nominal:
+        source = f"topology, {_format_streams(streams)}"
+        if rate < LIMITED_BELOW * nominal:
             source += ", limited by loss" if rate < windows else ", limited by the round trip"
     if not emulated and cluster.egress_bytes_per_s is not None and cluster.egress_bytes_per_s < rate:
         rate, source = cluster.egress_bytes_per_s, f"egress of {cluster.name}"
@@ -371,5 +373,5 @@ def _nearest(rates: tuple[MeasuredRate, ...], streams: int) -> MeasuredRate:
     return min(rates, key=distance)
 
 
-def _plural(streams: int) -> str:
+def _format_streams(streams: int) -> str:
     return "1 stream" if streams == 1 else f"{streams} streams"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from moe_fragment.planning.query import Question
+from moe_fragment.planning.query import PlanQuery
 
 CLUSTER = {
     "accelerator": "h100",
@@ -228,7 +228,7 @@ def test_where_a_recipe_cannot_be_written_is_said_before_the_search(
     def search(*_: object, **__: object) -> None:
         raise AssertionError("searched")
 
-    monkeypatch.setattr(Question, "plan", search)
+    monkeypatch.setattr(PlanQuery, "plan", search)
     monkeypatch.setenv("HOME", str(home))
     (home / "there.yaml").write_text("")
     for path, sentence in (

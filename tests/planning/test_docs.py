@@ -14,7 +14,7 @@ from moe_fragment.cli import app
 from moe_fragment.planning import Job, check_file, plan
 from moe_fragment.planning.catalogue import accelerators, topology_links
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
-from moe_fragment.planning.query import stale
+from moe_fragment.planning.query import stale_measurement_notes
 from moe_fragment.planning.search.loss_penalty import DATA_PARALLEL, DILOCO
 from moe_fragment.planning.search.render import as_json, row_json
 from moe_fragment.planning.sites import MATMUL_SHARE, SHEET_SHARE, fleet_of
@@ -51,9 +51,10 @@ def test_old_measurements_are_named(tmp_path: Path) -> None:
     path = tmp_path / "topology.yaml"
     path.write_text(_blocks("topologies.md", "yaml")[0])
     topology = Topology.load(path)
-    assert list(stale(topology, date(2027, 5, 1))) == []
+    assert list(stale_measurement_notes(topology, date(2027, 5, 1))) == []
     sentences = [
-        line.partition(" was measured 200 days ago;")[0] for line in stale(topology, date(2027, 6, 18))
+        line.partition(" was measured 200 days ago;")[0]
+        for line in stale_measurement_notes(topology, date(2027, 6, 18))
     ]
     assert sentences == ["virginia", "virginia to tokyo", "tokyo to virginia"]
 

@@ -8,7 +8,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from moe_fragment.planning.method_comparison import METHODS, needed, settle, utilisation, utilisation_at
+from moe_fragment.planning.method_comparison import (
+    METHODS,
+    choose_layouts,
+    required_bandwidth,
+    utilisation,
+    utilisation_at,
+)
 from moe_fragment.planning.simulator import predict
 from moe_fragment.planning.simulator.compatibility import check
 from moe_fragment.planning.simulator.spans import spans
@@ -21,15 +27,15 @@ RATES = np.logspace(5, 12, 43)
 
 def test_methods_that_do_not_fit_are_left_out() -> None:
     """A model of which one cluster cannot hold all experts is not copied to every cluster."""
-    assert list(settle(JOB, FLEET)) == list(METHODS)
+    assert list(choose_layouts(JOB, FLEET)) == list(METHODS)
     small = replace(FLEET, sites=tuple(replace(one, memory_bytes=3.5e9) for one in FLEET.sites))
-    assert list(settle(JOB, small)) == ["tokens travel (DiLoCo)", "tokens stay (streaming)"]
+    assert list(choose_layouts(JOB, small)) == ["token dispatch (DiLoCo)", "local routing (streaming)"]
 
 
 @pytest.mark.parametrize("every", [1, 2, 5, 30, 500])
 def test_every_method_composes_at_every_h(every: int) -> None:
     """Streaming has fewer fragments where H has no room for eight."""
-    for name, settled in settle(JOB, FLEET).items():
+    for name, settled in choose_layouts(JOB, FLEET).items():
         candidate = METHODS[name].at(every, settled, JOB.model.num_layers)
         check(JOB, candidate)
         assert predict(JOB, FLEET, candidate).compute_utilisation > 0
@@ -37,22 +43,22 @@ def test_every_method_composes_at_every_h(every: int) -> None:
 
 def test_needed_bandwidth_gives_the_utilisation_that_was_asked_for() -> None:
     """Read off a curve of six points a decade, and predicted again: within one per cent of a step."""
-    settled = settle(JOB, FLEET)
+    settled = choose_layouts(JOB, FLEET)
     for name in ("DiLoCo", "streaming DiLoCo"):
         candidate = METHODS[name].at(30, settled[name], JOB.model.num_layers)
         used = np.array([utilisation_at(JOB, FLEET, candidate, rate) for rate in RATES])
         assert used[0] < 0.1 < 0.9 < used[-1]
         for target in (0.5, 0.8):
-            rate = needed(RATES, used, target)
+            rate = required_bandwidth(RATES, used, target)
             found = predict(JOB, FLEET.at(rate), candidate)
             assert utilisation(found) == pytest.approx(target, abs=0.02), name
-    assert needed(RATES, used, 0.9999) == math.inf
-    assert needed(RATES, used, used[0] / 2) == RATES[0]
+    assert required_bandwidth(RATES, used, 0.9999) == math.inf
+    assert required_bandwidth(RATES, used, used[0] / 2) == RATES[0]
 
 
 def test_utilisation_is_a_share_whatever_the_strategy() -> None:
     """Also of decoupled clusters, which go at their own pace over a link that holds them up."""
-    settled = settle(JOB, FLEET)["DiLoCo"]
+    settled = choose_layouts(JOB, FLEET)["DiLoCo"]
     for strategy in ("allreduce", "diloco", "decoupled", "parameter_server"):
         every = 1 if strategy == "allreduce" else 24
         found = predict(JOB, FLEET.at(1e7), replace(settled, strategy=strategy, every=every))
@@ -76,7 +82,7 @@ def test_fleet_at_another_rate_keeps_proportions() -> None:
 def test_spans_of_whole_rounds_add_up_to_the_prediction() -> None:
     """DiLoCo computes for H steps and then waits while its link is in use."""
     slow = FLEET.at(2e7)
-    candidate = METHODS["DiLoCo"].at(10, settle(JOB, slow)["DiLoCo"], JOB.model.num_layers)
+    candidate = METHODS["DiLoCo"].at(10, choose_layouts(JOB, slow)["DiLoCo"], JOB.model.num_layers)
     found = predict(JOB, slow, candidate)
     round_s = 10 * found.step_s
     drawn = spans(JOB, slow, candidate, before=10, seconds=2 * round_s)
@@ -95,7 +101,7 @@ def test_spans_of_whole_rounds_add_up_to_the_prediction() -> None:
 def test_overlapped_transfers_go_on_while_clusters_compute() -> None:
     """Streaming DiLoCo hides them: the link is in use, and nobody waits for long."""
     candidate = METHODS["streaming DiLoCo"].at(
-        30, settle(JOB, FLEET)["streaming DiLoCo"], JOB.model.num_layers
+        30, choose_layouts(JOB, FLEET)["streaming DiLoCo"], JOB.model.num_layers
     )
     found = predict(JOB, FLEET, candidate)
     drawn = spans(JOB, FLEET, candidate, before=30, seconds=30 * found.step_s)
@@ -108,8 +114,8 @@ def test_overlapped_transfers_go_on_while_clusters_compute() -> None:
 
 def test_travelling_tokens_are_waited_for() -> None:
     """Over a slow link most of the time."""
-    name = "tokens travel (DiLoCo)"
-    candidate = METHODS[name].at(30, settle(JOB, FLEET)[name], JOB.model.num_layers)
+    name = "token dispatch (DiLoCo)"
+    candidate = METHODS[name].at(30, choose_layouts(JOB, FLEET)[name], JOB.model.num_layers)
     step_s = predict(JOB, FLEET, candidate).step_s
     drawn = spans(JOB, FLEET, candidate, before=5, seconds=4 * step_s)
     waits = sum(one.end_s - one.start_s for one in drawn if one.doing == "exchange")

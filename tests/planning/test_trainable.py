@@ -11,12 +11,12 @@ from transformers import AutoConfig
 from moe_fragment.models.shape import shape_of
 from moe_fragment.planning import Job, plan, predict
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.availability import arrival_s
+from moe_fragment.planning.cost_model.availability import catch_up_s
 from moe_fragment.planning.cost_model.compute import layer_times
 from moe_fragment.planning.cost_model.local_collectives import local_collectives
 from moe_fragment.planning.cost_model.memory import Memory, memory
 from moe_fragment.planning.cost_model.parameters import count, count_trainable, training_flops_per_token
-from moe_fragment.planning.search.result import planned
+from moe_fragment.planning.search.result import make_row
 from moe_fragment.planning.simulator.traffic import traffic_of
 from moe_fragment.settings.model import ModelConfig
 from tests.planning.search.fleets import fleet, site
@@ -119,7 +119,7 @@ def test_sync_and_rejoin_send_only_adapters(lora: Job) -> None:
     replicated = replace(PINNED, pinned=(0, 0), replicated=32, exchange="local")
     sent = predict(lora, FLEET, replicated).wan_bytes[0, 1]
     assert sent == pytest.approx(4 * (LORA_TRUNK + 32 * LORA_EXPERT), rel=1e-4)
-    ratio = arrival_s(lora, FLEET, PINNED, 1) / arrival_s(make_job(), FLEET, PINNED, 1)
+    ratio = catch_up_s(lora, FLEET, PINNED, 1) / catch_up_s(make_job(), FLEET, PINNED, 1)
     assert ratio == pytest.approx(LORA_TRUNK / TRUNK)
 
 
@@ -158,4 +158,4 @@ def test_search_with_a_fully_frozen_trunk() -> None:
 
 def test_a_fully_frozen_stage_is_not_launchable() -> None:
     job, stages = make_job(freeze=["embed_tokens", "layers.?", "layers.1?"]), replace(PINNED, stages=2)
-    assert planned(job, FLEET, stages, predict(job, FLEET, stages)).obstacles == ("a fully frozen stage",)
+    assert make_row(job, FLEET, stages, predict(job, FLEET, stages)).obstacles == ("a fully frozen stage",)

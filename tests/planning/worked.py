@@ -13,7 +13,7 @@ from moe_fragment.planning import Job, Prediction, predict, simulate
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model.all_reduce import hierarchical_time, ring_time, sync_time
-from moe_fragment.planning.cost_model.availability import everyone_stops, others_go_on
+from moe_fragment.planning.cost_model.availability import elastic_goodput, restart_goodput
 from moe_fragment.planning.cost_model.compute import layer_times
 from moe_fragment.planning.cost_model.contention import fair_shares, jitter_at_barrier
 from moe_fragment.planning.cost_model.local_collectives import local_collectives
@@ -43,7 +43,7 @@ from moe_fragment.planning.cost_model.throughput import (
 from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
 from moe_fragment.planning.fleet import Fleet, Path, Site
 from moe_fragment.planning.search.loss_penalty import EVERY_EXPONENT, FITTED_EVERY, Penalty, replicas_penalty
-from moe_fragment.planning.search.result import planned
+from moe_fragment.planning.search.result import make_row
 
 GBPS = 1e9 / 8
 MIXTRAL = models()["Mixtral-8x7B"].shape
@@ -234,13 +234,13 @@ def _interrupted(clusters: int) -> Fleet:
 def availability() -> list[str]:
     way = Candidate(strategy="diloco", every=50, batches=(1, 1, 1), pinned=(3, 3, 2))
     fleet = _interrupted(3)
-    both = others_go_on(fleet, way, 10, JOB), everyone_stops(fleet, 10, checkpoint_every=50)
+    both = elastic_goodput(fleet, way, 10, JOB), restart_goodput(fleet, 10, checkpoint_every=50)
     return [percent(share, 2) for share in both]
 
 
 def price() -> list[str]:
     seen = Prediction(step_s=10, wan_bytes={(0, 1): 10e9}, compute_utilisation=1, mfu=1, terms={}, memory=())
-    found = planned(JOB, _interrupted(2), WAY, seen)
+    found = make_row(JOB, _interrupted(2), WAY, seen)
     assert found.usd_per_hour is not None
     assert found.usd_per_billion_tokens is not None
     return [

@@ -131,9 +131,9 @@ def find_accelerator(rows: Mapping[str, Accelerator], name: str) -> str:
     Raises:
         ValueError: no row, or several; says which were meant.
     """
-    wanted = _plain(name)
-    by_name = {_plain(row): row for row in rows}
-    by_alias = {_plain(alias): row for row, fields in rows.items() for alias in fields.aliases}
+    wanted = _normalize(name)
+    by_name = {_normalize(row): row for row in rows}
+    by_alias = {_normalize(alias): row for row, fields in rows.items() for alias in fields.aliases}
     for known in (by_name, by_alias):
         if wanted in known:
             return known[wanted]
@@ -148,5 +148,5 @@ def find_accelerator(rows: Mapping[str, Accelerator], name: str) -> str:
     raise ValueError(f"unknown accelerator {name!r}, {hint}")
 
 
-def _plain(name: str) -> str:
+def _normalize(name: str) -> str:
     return re.sub(r"[^a-z0-9]", "", name.casefold())

@@ -93,7 +93,7 @@ def links(own: str | Path | None = None) -> dict[str, RegionLink]:
     return read_rows(RegionLink, "links", own)
 
 
-def direction(rows: Mapping[str, RegionLink], source: str, target: str) -> PathFigures | None:
+def find_path(rows: Mapping[str, RegionLink], source: str, target: str) -> PathFigures | None:
     """What is known from region ``source`` to region ``target``; None if no row is about the two.
 
     A row that stands later wins, so that a person's own rows do.
@@ -135,7 +135,7 @@ def topology_links(
     entries: list[dict[str, Any]] = []
     for one, other in combinations(regions, 2):
         for source, target in ((one, other), (other, one)):
-            found = direction(rows, regions[source], regions[target])
+            found = find_path(rows, regions[source], regions[target])
             if found is None or found.row.rtt is None or found.bytes_per_s is None:
                 raise ConfigError(
                     f"links: expected round trip and rate from {regions[source]} to {regions[target]} in the "

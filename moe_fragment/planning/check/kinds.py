@@ -35,7 +35,7 @@ def _lower(value: Any) -> Any:
     return value.lower() if isinstance(value, str) else value
 
 
-Word = Annotated[T, BeforeValidator(_lower)]
+CaseInsensitive = Annotated[T, BeforeValidator(_lower)]
 """One of a few words: ``1F1B`` is ``1f1b``."""
 
 
@@ -50,7 +50,7 @@ class Inputs(Section, ABC):
 class AllReduce(Inputs):
     """A vector summed over nodes with one link each."""
 
-    backend: Word[all_reduce.Backend] = "nccl"
+    backend: CaseInsensitive[all_reduce.Backend] = "nccl"
     nodes: Count
     bytes: Positive
     gbps: Positive
@@ -68,7 +68,7 @@ class AllReduce(Inputs):
 class Send(Inputs):
     """One message from one node to another."""
 
-    backend: Word[all_reduce.Backend] = "nccl"
+    backend: CaseInsensitive[all_reduce.Backend] = "nccl"
     bytes: Positive
     gbps: Positive
     delay_ms: NonNegative = 0.0
@@ -94,7 +94,7 @@ class Tcp(Inputs):
 class HierarchicalAllReduce(Inputs):
     """A vector summed over nodes of several accelerators."""
 
-    backend: Word[all_reduce.Backend] = "nccl"
+    backend: CaseInsensitive[all_reduce.Backend] = "nccl"
     bytes: Positive
     nodes: Count
     gpus_per_node: Count
@@ -128,7 +128,7 @@ class DataParallelSync(Inputs):
     bytes: Positive
     gbps: Positive
     delay_ms: NonNegative = 0.0
-    method: Word[all_reduce.SyncMethod]
+    method: CaseInsensitive[all_reduce.SyncMethod]
 
     def predictions(self) -> Predictions:
         return {
@@ -146,7 +146,7 @@ class Utilisation(Inputs):
     step_s: Positive
     sync_every: Count | None = None
     """Steps from one sync to the next; ``dp`` has one in every step."""
-    strategy: Word[overlap.OverlapStrategy]
+    strategy: CaseInsensitive[overlap.OverlapStrategy]
     bits: Positive
     fragment_layers: Count | None = None
     """Only the streaming strategies have fragments."""
@@ -246,7 +246,7 @@ class Bubble(Inputs):
 
     stages: Count
     microbatches: Count
-    schedule: Word[Literal["1f1b", "gpipe", "interleaved"]] = "1f1b"
+    schedule: CaseInsensitive[Literal["1f1b", "gpipe", "interleaved"]] = "1f1b"
     chunks: Count | None = None
     """Model pieces per stage; ``interleaved`` has several, the others one."""
 

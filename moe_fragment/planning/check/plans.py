@@ -9,17 +9,17 @@ from typing import Any, Literal
 from pydantic import Field
 
 from moe_fragment.planning.catalogue.models import Shape
-from moe_fragment.planning.check.kinds import Inputs, Predictions, Word
+from moe_fragment.planning.check.kinds import CaseInsensitive, Inputs, Predictions
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.planner import Plan, plan
-from moe_fragment.planning.search.layouts import filled
+from moe_fragment.planning.search.layouts import padded_batches
 from moe_fragment.planning.simulator import predict
 from moe_fragment.planning.sites import fleet_of
 from moe_fragment.schema import ConfigError, Count, FieldError, Positive
 from moe_fragment.topology import Topology
 
 
-class _Asked(Inputs):
+class _JobInputs(Inputs):
     """A job, as `plan --model` takes it."""
 
     model: Shape
@@ -27,7 +27,7 @@ class _Asked(Inputs):
     """Tokens per sequence."""
     batch: Count
     """Sequences per step, over all accelerators."""
-    dtype: Word[Literal["bf16", "fp16", "fp8"]] = "bf16"
+    dtype: CaseInsensitive[Literal["bf16", "fp16", "fp8"]] = "bf16"
     tokens: Positive | None = None
 
     def _plan(self, form: dict[str, Any], field: str, only: tuple[str, ...] = ()) -> Plan:
@@ -51,7 +51,7 @@ class _Asked(Inputs):
         return plan(job, fleet)
 
 
-class Rate(_Asked):
+class Rate(_JobInputs):
     """Training on one cluster: how fast the best plan is."""
 
     gpu: str
@@ -78,7 +78,7 @@ class Rate(_Asked):
         }
 
 
-class WholePlan(_Asked):
+class WholePlan(_JobInputs):
     """A job on a topology: what the best plan takes, and whether the plan agrees with itself."""
 
     topology: dict[str, Any]
@@ -92,7 +92,7 @@ class WholePlan(_Asked):
         def full_over_asked() -> float:
             """Seconds of a step of the batch that is said to be free, over those of the batch that was asked for."""
             best = found().best
-            full = replace(best.candidate, batches=filled(best.fleet, best.candidate))
+            full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
             job = best.job.model_copy(update={"batch": full.sequences})
             return predict(job, best.fleet, full).step_s / best.prediction.step_s
 

@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from moe_fragment.planning.check.run import Outcome, relative
+from moe_fragment.planning.check.run import Outcome, relative_error
 
 
 def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
@@ -86,7 +86,7 @@ def _print_kind(outcomes: Sequence[Outcome], console: Console) -> None:
     for outcome in outcomes:
         case = outcome.case
         for name, value in outcome.predicted.items():
-            error = relative(value, case.expected[name])
+            error = relative_error(value, case.expected[name])
             table.add_row(
                 escape(case.id if len(names) == 1 else f"{case.id} {name}"),
                 _number(value),

@@ -50,7 +50,7 @@ class Outcome:
     def error(self) -> float | None:
         """Predicted over expected, less one, of the value furthest off; None if zero was expected and missed, or
         nothing predicted."""
-        errors = [relative(value, self.case.expected[name]) for name, value in self.predicted.items()]
+        errors = [relative_error(value, self.case.expected[name]) for name, value in self.predicted.items()]
         worst = max(errors, key=abs, default=math.inf)
         return worst if math.isfinite(worst) else None
 
@@ -149,7 +149,7 @@ def _order(one: float, other: float) -> int:
     return (one > other) - (one < other)
 
 
-def relative(predicted: float, expected: float) -> float:
+def relative_error(predicted: float, expected: float) -> float:
     """Predicted over expected, less one; infinite if zero was expected and missed."""
     if expected == 0:
         return 0.0 if predicted == 0 else math.inf

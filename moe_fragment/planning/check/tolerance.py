@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import Protocol
 
-COUNTED = 1e-3
+COUNT_TOLERANCE = 1e-3
 """Relative difference allowed for further values of a case whose tolerance is an interval: they are exact counts."""
 
 _NUMBER = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
@@ -62,7 +62,7 @@ class WithinInterval:
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
         if first:
             return self.low <= predicted <= self.high
-        return abs(predicted - expected) <= COUNTED * abs(expected)
+        return abs(predicted - expected) <= COUNT_TOLERANCE * abs(expected)
 
 
 @dataclass(frozen=True)

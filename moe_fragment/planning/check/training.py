@@ -44,7 +44,7 @@ class Throughput(Inputs):
         }
 
 
-SPELLINGS = {
+FIELD_ALIASES = {
     "active_params": ("params", "params_active"),
     "gpu_hours_per_trillion_tokens": ("gpu_hours_per_trillion", "gpu_hours_per_T_tokens"),
     "seq": ("sequence_length",),
@@ -90,7 +90,7 @@ class TrainingCost(Inputs):
     def _respell(cls, data: Any) -> Any:
         if not isinstance(data, Mapping):
             return data
-        names = {other: name for name, others in SPELLINGS.items() for other in others}
+        names = {other: name for name, others in FIELD_ALIASES.items() for other in others}
         return {names.get(key, key) if names.get(key) not in data else key: data[key] for key in data}
 
     @model_validator(mode="after")
@@ -108,7 +108,7 @@ class TrainingCost(Inputs):
         }
 
     def _hours(self) -> float:
-        for fields, hours in WAYS.items():
+        for fields, hours in GPU_HOUR_FORMULAS.items():
             values = [getattr(self, field) for field in fields]
             if None not in values:
                 return hours(*values)
@@ -139,7 +139,7 @@ class TrainingCost(Inputs):
         return self.gpus
 
 
-WAYS: Mapping[tuple[str, ...], Callable[..., float]] = {
+GPU_HOUR_FORMULAS: Mapping[tuple[str, ...], Callable[..., float]] = {
     ("gpu_hours",): float,
     ("tokens", "gpu_hours_per_trillion_tokens"): lambda tokens, hours: tokens / 1e12 * hours,
     ("gpus", "days"): lambda gpus, days: gpus * days * 24,

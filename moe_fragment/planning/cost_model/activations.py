@@ -66,12 +66,12 @@ def row_bytes(shape: ModelShape, item: int) -> float:
     return item * (2 * shape.hidden_size + 4 * (shape.moe_intermediate_size or 0))
 
 
-def deferred_row_bytes(shape: ModelShape, item: int) -> float:
+def delayed_wgrad_bytes(shape: ModelShape, item: int) -> float:
     """Bytes per row that its weights' gradients need: the gathered vector, the product, and the gradients of gate, up
     and answer."""
     return item * (2 * shape.hidden_size + 3 * (shape.moe_intermediate_size or 0))
 
 
-def kept_bytes(shape: ModelShape, item: int) -> float:
+def checkpointed_bytes(shape: ModelShape, item: int) -> float:
     """Bytes per token of a checkpointed layer: its input, and the choices that the recompute replays."""
     return item * shape.hidden_size + 8 * shape.top_k

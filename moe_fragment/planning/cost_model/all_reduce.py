@@ -133,3 +133,6 @@ def sync_time(
         return ring_time("nccl", size_bytes, nodes, bandwidth_bytes_per_s, one_way_s)
     moved = ring_bytes(size_bytes, nodes) if method == "sharded_ps" else 2 * size_bytes
     return WIRE_OVERHEAD * moved / bandwidth_bytes_per_s + 2 * NCCL_DELAYS * one_way_s
+
+
+Method = SyncMethod  # Released name.

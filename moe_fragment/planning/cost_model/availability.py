@@ -36,19 +36,19 @@ def availability(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) ->
         candidate: strategy, batches, replicated experts.
         step_s: seconds per step.
     """
-    stopped = everyone_stops(fleet, step_s, job.checkpoint_every)
-    if ends(candidate) or len(fleet.sites) == 1:
+    stopped = restart_goodput(fleet, step_s, job.checkpoint_every)
+    if needs_all_clusters(candidate) or len(fleet.sites) == 1:
         return stopped
-    apart = others_go_on(fleet, candidate, step_s, job)
-    return stopped if is_better_stopped(stopped, apart) else apart
+    apart = elastic_goodput(fleet, candidate, step_s, job)
+    return stopped if should_stop_all(stopped, apart) else apart
 
 
-def is_better_stopped(stopped: float, apart: float) -> bool:
+def should_stop_all(stopped: float, apart: float) -> bool:
     """Whether all should stop when a cluster is lost, by the goodput of both: somebody has to start them again."""
     return stopped > apart * (1 + WORTH_A_STOP)
 
 
-def everyone_stops(fleet: Fleet, step_s: float, checkpoint_every: int = 1) -> float:
+def restart_goodput(fleet: Fleet, step_s: float, checkpoint_every: int = 1) -> float:
     """Goodput where one cluster lost ends the run for all: they go on from their last checkpoint once it is back.
 
     Interruptions are Poisson and their clock stands still meanwhile, as in `pace.goodput`.
@@ -64,7 +64,7 @@ def everyone_stops(fleet: Fleet, step_s: float, checkpoint_every: int = 1) -> fl
     )
 
 
-def others_go_on(fleet: Fleet, candidate: Candidate, step_s: float, job: Job | None = None) -> float:
+def elastic_goodput(fleet: Fleet, candidate: Candidate, step_s: float, job: Job | None = None) -> float:
     """Goodput where the clusters that are left train on, at the pace of the whole fleet and with their own batches.
 
     `simulate` gives the same with the pace of those left.
@@ -76,69 +76,71 @@ def others_go_on(fleet: Fleet, candidate: Candidate, step_s: float, job: Job | N
         job: whose trunk a cluster that returns needs; None for one that takes no time to send.
     """
     if len(fleet.sites) == 1:
-        return everyone_stops(fleet, step_s)
+        return restart_goodput(fleet, step_s)
     whole, there, paused = sum(candidate.batches), 0.0, 0.0
-    round_s = steps_between_merges(candidate) * step_s
-    step_under_way_s = step_s / 2 if meets(candidate) else 0.0
+    round_s = outer_step_interval(candidate) * step_s
+    step_under_way_s = step_s / 2 if steps_in_lockstep(candidate) else 0.0
     for index, (batch, site) in enumerate(zip(candidate.batches, fleet.sites, strict=True)):
         rate, arrives_s, wait_s = site.interruptions_per_hour / 3600, 0.0, 0.0
         if not rate:
             there += batch / whole
             continue
-        at_once = job is None or comes_at_once(job, fleet, candidate, index)
+        at_once = job is None or catches_up_immediately(job, fleet, candidate, index)
         if job is not None:
-            arrives_s = arrival_s(job, fleet, candidate, index)
-            wait_s = welcome_s(job, fleet, candidate, index)
-        if waits_for_merge(candidate) and not at_once:  # and reads from another one on
+            arrives_s = catch_up_s(job, fleet, candidate, index)
+            wait_s = rejoin_stall_s(job, fleet, candidate, index)
+        if rejoins_at_outer_step(candidate) and not at_once:  # and reads from another one on
             arrives_s = max(1, math.ceil(arrives_s / round_s)) * round_s
-        waited = 0.0 if at_once and not waits_for_merge(candidate) else steps_waited(candidate)
+        waited = (
+            0.0 if at_once and not rejoins_at_outer_step(candidate) else steps_until_outer_step(candidate)
+        )
         away_s = (steps_lost(candidate) + waited) * step_s
         there += batch / whole / (1 + rate * (site.recovery_s + away_s + arrives_s))
         paused += rate * (step_under_way_s + NOTICE_S + wait_s)
     return there / (1 + paused)
 
 
-def ends(candidate: Candidate) -> bool:
+def needs_all_clusters(candidate: Candidate) -> bool:
     """Whether the loss of any cluster ends the run for all."""
     return candidate.strategy == "pipeline"
 
 
-def trains_apart(candidate: Candidate) -> bool:
+def takes_local_steps(candidate: Candidate) -> bool:
     """Whether trunks differ between merges or pushes."""
     return candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].acts != "gradients"
 
 
-def merges(candidate: Candidate) -> bool:
+def has_outer_steps(candidate: Candidate) -> bool:
     """Whether all trunks are merged at once."""
     return candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].acts == "rounds"
 
 
-def meets(candidate: Candidate) -> bool:
+def steps_in_lockstep(candidate: Candidate) -> bool:
     """Whether clusters take every step together."""
-    return not (trains_apart(candidate) and candidate.exchange == "local")
+    return not (takes_local_steps(candidate) and candidate.exchange == "local")
 
 
 def steps_lost(candidate: Candidate) -> float:
     """Steps of its own that a lost cluster has trained for nothing, on average: those since the last merge or push."""
-    return candidate.every / 2 if trains_apart(candidate) else 0.0
+    return candidate.every / 2 if takes_local_steps(candidate) else 0.0
 
 
-def waits_for_merge(candidate: Candidate) -> bool:
+def rejoins_at_outer_step(candidate: Candidate) -> bool:
     """Whether a cluster that is back is let in at merges only."""
-    return not meets(candidate) and merges(candidate)
+    return not steps_in_lockstep(candidate) and has_outer_steps(candidate)
 
 
-def steps_between_merges(candidate: Candidate) -> float:
+def outer_step_interval(candidate: Candidate) -> float:
     """Steps from the merge of one fragment to that of the next."""
     return candidate.every / candidate.fragments
 
 
-def steps_waited(candidate: Candidate) -> float:
+def steps_until_outer_step(candidate: Candidate) -> float:
     """Steps until the next merge, on average: a cluster that is back comes in at one, or is ready between two."""
-    return steps_between_merges(candidate) / 2 if merges(candidate) else 0.0
+    return outer_step_interval(candidate) / 2 if has_outer_steps(candidate) else 0.0
 
 
-def welcome_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
+def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     """Seconds that all wait because a cluster was lost and returns.
 
     That is where clusters push, and share their newest copies each time; elsewhere nobody waits, see `arrival_s`.
@@ -150,7 +152,7 @@ def welcome_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
         site: the cluster that returns.
     """
     clusters = len(fleet.sites)
-    if clusters == 1 or not trains_apart(candidate) or merges(candidate):
+    if clusters == 1 or not takes_local_steps(candidate) or has_outer_steps(candidate):
         return 0.0
     path, copy = (
         fleet.paths[(site + 1) % clusters, site],
@@ -164,17 +166,26 @@ def welcome_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     )
 
 
-def arrival_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
+def catch_up_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     """Seconds in which a cluster that returns gets the trunk while all train, and reads no data; see `welcome_s`."""
-    if len(fleet.sites) == 1 or ends(candidate) or (trains_apart(candidate) and not merges(candidate)):
+    if (
+        len(fleet.sites) == 1
+        or needs_all_clusters(candidate)
+        or (takes_local_steps(candidate) and not has_outer_steps(candidate))
+    ):
         return 0.0
     path = fleet.paths[(site + 1) % len(fleet.sites), site]
-    if merges(candidate):  # while no fragment is under way
+    if has_outer_steps(candidate):  # while no fragment is under way
         idle = 1 - candidate.fragments * candidate.overlap / candidate.every
         return count_synced(job.model, candidate.replicated) * MERGED_BYTES / path.bytes_per_s / idle
     return count_synced(job.model, candidate.replicated) * STATE_BYTES / path.bytes_per_s / ARRIVAL_SHARE
 
 
-def comes_at_once(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> bool:
+def catches_up_immediately(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> bool:
     """Whether a cluster that returns has the trunk before the next step, where trunks are merged."""
-    return merges(candidate) and arrival_s(job, fleet, candidate, site) <= AT_ONCE_S
+    return has_outer_steps(candidate) and catch_up_s(job, fleet, candidate, site) <= AT_ONCE_S
+
+
+# Released names.
+everyone_stops, others_go_on = restart_goodput, elastic_goodput
+welcome_s, arrival_s = rejoin_stall_s, catch_up_s

@@ -149,7 +149,7 @@ def layer_times(
             crossing = 2 * GRADIENT_BYTES * candidate.micro_batches + item
             optimizer_s = crossing / HOST_BYTES_PER_S + HOST_UPDATE_S / site.host_speed
         if job.optimizer == "muon":
-            optimizer_s += turning_flops(shape) * second
+            optimizer_s += orthogonalization_flops(shape) * second
         return LayerTimes(
             trunk=part(
                 counts.one_sparse_layer,
@@ -200,7 +200,7 @@ def _token_s(shape: ModelShape, times: LayerTimes) -> float:
     return times.stage_s(dense=shape.dense_layers, sparse=sparse, rows=shape.top_k, ends=True)
 
 
-def turning_flops(shape: ModelShape) -> float:
+def orthogonalization_flops(shape: ModelShape) -> float:
     """FLOPs per parameter of a model for which Muon orthogonalises its matrices, in one step.
 
     Five times, an n x m matrix (n <= m) is multiplied with its own transpose, the n x n product with itself, and that

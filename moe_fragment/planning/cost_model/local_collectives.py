@@ -15,16 +15,16 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.activations import ITEM_BYTES
 from moe_fragment.planning.cost_model.all_reduce import FABRIC_LATENCY_S, hierarchical_time
 from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
-from moe_fragment.planning.cost_model.parameters import above_first_experts, count
+from moe_fragment.planning.cost_model.parameters import count, count_overlappable
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import (
     check_experts,
+    dispatched_tokens,
+    hit_probability,
     micro_batch_tokens,
-    rows_sent,
     stage_ranks,
     trainable_stages,
-    uses,
 )
 from moe_fragment.schema import FieldError
 
@@ -124,7 +124,7 @@ def local_collectives(
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times
     if candidate.early:
-        reduce_s += _all_reduce(site, width, GRADIENT_BYTES * above_first_experts(shape))
+        reduce_s += _all_reduce(site, width, GRADIENT_BYTES * count_overlappable(shape))
     far = site.ranks > site.ranks_per_node
     hop = tokens * shape.hidden_size * item / (site.local_bytes_per_s if far else site.node_bytes_per_s)
     return LocalTimes(
@@ -187,9 +187,14 @@ def _experts(job: Job, site: Site, candidate: Candidate, experts_held: int, clus
     width, shape = stage_ranks(site, candidate), job.model
     if width == 1 or not shape.num_experts or not experts_held:
         return 0.0
-    arrived = rows_sent(job, site, candidate, experts_held=experts_held, cluster=cluster)[1]
+    arrived = dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster)[1]
     tokens = micro_batch_tokens(job, site, candidate, cluster) + arrived
-    each = uses(shape, math.ceil(experts_held / width)) * tokens * shape.hidden_size * ITEM_BYTES[job.dtype]
+    each = (
+        hit_probability(shape, math.ceil(experts_held / width))
+        * tokens
+        * shape.hidden_size
+        * ITEM_BYTES[job.dtype]
+    )
     inside = min(width, site.ranks_per_node)
     way = each * (inside - 1) / site.node_bytes_per_s + each * (width - inside) / site.local_bytes_per_s
     latency = FABRIC_LATENCY_S / 2 + (site.local_one_way_s if width > inside else 0.0)

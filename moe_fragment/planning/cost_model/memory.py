@@ -13,17 +13,17 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model import activations
 from moe_fragment.planning.cost_model.model_state import (
     ModelState,
+    expert_parallel_state,
     frozen_expert_bytes,
-    own,
-    partitioned,
     uses_bf16_optimizer,
+    zero_state,
 )
 from moe_fragment.planning.cost_model.outer_state import OuterState, outer_state
 from moe_fragment.planning.cost_model.parameters import (
     Parameters,
     TrainableParameters,
-    above_first_experts,
     count,
+    count_overlappable,
     count_synced,
 )
 from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
@@ -32,12 +32,12 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import (
     StageLayers,
     check_experts,
+    dispatched_tokens,
     expert_rows,
+    hit_probability,
     micro_batch_tokens,
-    rows_sent,
     stage_ranks,
     trainable_stages,
-    uses,
 )
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
@@ -49,11 +49,11 @@ MAX_LIVE = 1_000_000_000
 """Parameters that ZeRO-3 keeps gathered because they are used again soon (`stage3_max_reuse_distance`, default)."""
 SUB_GROUP = 1_000_000_000
 """Parameters that ZeRO-3's optimizer updates at a time (`sub_group_size`, default)."""
-TURNED = 2**22
+MUON_CHUNK = 2**22
 """Numbers that a rank orthogonalises at a time under Muon, or one matrix if that has more."""
-TURNING_BYTES = 56.0
+MUON_WORKSPACE_BYTES = 56.0
 """Per one of them: it on its way, and up to five products in fp64."""
-READING_BYTES = 8.0
+LOADING_BYTES = 8.0
 """Per number of a parameter that is being read: fp32, as stored and as the model has it."""
 STACKED_SHARE = 2 / 3
 """Of an expert, in the larger one of its layer's two stacks."""
@@ -178,7 +178,7 @@ def memory(
         width=stage_ranks(site, candidate),
         tokens=tokens,
         rows=expert_rows(job, site, candidate, experts_held=experts_held, cluster=cluster),
-        sent=rows_sent(job, site, candidate, experts_held=experts_held, cluster=cluster),
+        sent=dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster),
         experts=experts_held,
         outer=outer_state(
             candidate,
@@ -240,14 +240,14 @@ class _Rank:
         zero, dtype, offload = self.candidate.zero, self.job.dtype, self.candidate.offload
         shared = self.partitioned_parameters(stage, trained)
         ends = stage.end_parameters(trained, tied=not self.counts.head)  # AdamW updates these in any case
-        turned = 1 - ends / shared if self.job.optimizer == "muon" and shared else 0.0
-        state = partitioned(shared, dtype, zero, self.width, offload=offload, turned=turned)
+        muon_share = 1 - ends / shared if self.job.optimizer == "muon" and shared else 0.0
+        state = zero_state(shared, dtype, zero, self.width, offload=offload, muon_share=muon_share)
         alone = stage.sparse * self.alone * trained.one_expert
-        experts = own(alone, dtype, turned=float(self.job.optimizer == "muon"))
+        experts = expert_parallel_state(alone, dtype, muon_share=float(self.job.optimizer == "muon"))
         frozen, frozen_alone = self.frozen_bytes(stage, trained)
         logits = (self.item + 8.0) * self.tokens * self.job.model.vocab_size if stage.is_last else 0.0
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 sums gradients in one buffer, and steps with another
-        apart = 4.0 * above_first_experts(self.job.model) if self.candidate.early else 0.0
+        apart = 4.0 * count_overlappable(self.job.model) if self.candidate.early else 0.0
         if self.candidate.defer and not self.candidate.local_parallel:
             apart += 4.0 * stage.sparse * self.experts * trained.one_expert
         return Memory(
@@ -263,7 +263,7 @@ class _Rank:
             logits=logits,
             exchange_buffers=self.vectors(stage),
             workspace=self.workspace(stage, trained),
-            step_workspace=self.step_workspace(state, experts, turned),
+            step_workspace=self.step_workspace(state, experts, muon_share),
             offloaded=(on_host * state.updated + state.masters + state.moments) if offload else 0.0,
             outer_state=self.outer.copies,
             error_feedback=self.outer.error_feedback,
@@ -298,7 +298,7 @@ class _Rank:
         It does so on the accelerator if that has room for both. Only the trainable `weights` are copied.
         """
         stack = (self.alone or self.experts) * STACKED_SHARE * self.counts.one_expert if stage.sparse else 0.0
-        reading = READING_BYTES * max(stack, self.counts.embedding)
+        reading = LOADING_BYTES * max(stack, self.counts.embedding)
         if self.site.accelerator == "cpu":
             return frozen + max(weights + reading, 2 * weights)
         flat = self.candidate.zero in (1, 2) and frozen + 2 * weights > self.site.memory_bytes
@@ -317,13 +317,13 @@ class _Rank:
         handed_on = 0.0 if stage.is_last else stage.in_flight * self.tokens * item * shape.hidden_size
         if not self.candidate.recomputes(self.job):
             return stage.in_flight * (stage.dense * dense + stage.sparse * sparse) + handed_on
-        kept = self.tokens * activations.kept_bytes(shape, item) * (stage.dense + stage.sparse)
+        kept = self.tokens * activations.checkpointed_bytes(shape, item) * (stage.dense + stage.sparse)
         return stage.in_flight * kept + max(dense, sparse) + handed_on
 
     def put_off(self, stage: StageLayers) -> float:
         """Inputs of experts' products and gradients of their outputs, while their weights' gradients wait."""
         layers = min(self.candidate.defer, stage.sparse * self.candidate.micro_batches)
-        return layers * self.rows * activations.deferred_row_bytes(self.job.model, self.item)
+        return layers * self.rows * activations.delayed_wgrad_bytes(self.job.model, self.item)
 
     def vectors(self, stage: StageLayers) -> float:
         """Vectors of one layer on their way; dispatched ones and answers."""
@@ -336,7 +336,7 @@ class _Rank:
             stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
             found += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert
         if self.candidate.local_parallel:
-            ranks = self.width * uses(shape, self.alone)
+            ranks = self.width * hit_probability(shape, self.alone)
             found += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.hidden_size * item
         return found
 
@@ -365,7 +365,7 @@ class _Rank:
             found += item * min(gathered, max(self.largest_layer(self.counts), MAX_LIVE))
         return found
 
-    def step_workspace(self, state: ModelState, experts: ModelState, turned: float) -> float:
+    def step_workspace(self, state: ModelState, experts: ModelState, muon_share: float) -> float:
         """Adam's root of the second moments, and but for bf16 under ZeRO-1 a flat copy of the gradients.
 
         Muon needs no such root for its share, but room to orthogonalise some matrices at a time.
@@ -377,9 +377,11 @@ class _Rank:
                 shape.moe_intermediate_size or 0,
                 shape.num_heads * shape.head_width,
             )
-            matrices = min(turned * state.updated + experts.updated, max(TURNED, shape.hidden_size * widest))
+            matrices = min(
+                muon_share * state.updated + experts.updated, max(MUON_CHUNK, shape.hidden_size * widest)
+            )
         if self.candidate.offload:  # Muon turns its gradients on the accelerator
-            return 4.0 * (experts.updated + turned * state.updated) + TURNING_BYTES * matrices
+            return 4.0 * (experts.updated + muon_share * state.updated) + MUON_WORKSPACE_BYTES * matrices
         copied = 0.0
         at_once = min(state.updated, SUB_GROUP) if self.candidate.zero == 3 else state.updated
         if self.candidate.zero and not uses_bf16_optimizer(
@@ -387,5 +389,5 @@ class _Rank:
         ):
             copied = 4.0 * at_once
         if self.job.optimizer == "muon":
-            return copied + max(4.0 * (1 - turned) * at_once, TURNING_BYTES * matrices)
+            return copied + max(4.0 * (1 - muon_share) * at_once, MUON_WORKSPACE_BYTES * matrices)
         return max(4.0 * at_once + copied, 4.0 * experts.updated)

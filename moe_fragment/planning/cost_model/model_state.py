@@ -36,9 +36,9 @@ class ModelState:
     """Parameters (not bytes) that this rank's optimizer updates."""
 
 
-def moments_bytes(turned: float) -> float:
+def moments_bytes(muon_share: float) -> float:
     """Bytes per parameter where Muon moves this share of them."""
-    return MOMENTS_BYTES - MOMENTS_BYTES / 2 * turned
+    return MOMENTS_BYTES - MOMENTS_BYTES / 2 * muon_share
 
 
 def frozen_expert_bytes(job: Job, zero: int) -> int:
@@ -56,18 +56,18 @@ def uses_bf16_optimizer(dtype: str, zero: int, offload: bool) -> bool:
     return zero == 1 and dtype == "bf16" and not offload
 
 
-def partitioned(
+def zero_state(
     parameters: float,
     dtype: Literal["bf16", "fp16", "fp32"],
     zero: Literal[0, 1, 2, 3],
     width: int,
     *,
     offload: bool = False,
-    turned: float = 0.0,
+    muon_share: float = 0.0,
 ) -> ModelState:
     """State of ``parameters`` that ``width`` ranks share under a ZeRO stage, wherever it lives.
 
-    ``turned`` is the share of them that Muon moves.
+    ``muon_share`` is the share of them that Muon moves.
     """
     item, share = ITEM_BYTES[dtype], parameters / width
     updated = share if zero else parameters
@@ -82,17 +82,19 @@ def partitioned(
         weights=item * (share if zero == 3 else parameters),
         gradients=gradients,
         masters=masters,
-        moments=moments_bytes(turned) * updated,
+        moments=moments_bytes(muon_share) * updated,
         updated=updated,
     )
 
 
-def own(parameters: float, dtype: Literal["bf16", "fp16", "fp32"], *, turned: float = 0.0) -> ModelState:
+def expert_parallel_state(
+    parameters: float, dtype: Literal["bf16", "fp16", "fp32"], *, muon_share: float = 0.0
+) -> ModelState:
     """State of experts that a rank holds alone (`backends/deepspeed/local_experts.py`), out of DeepSpeed's sight."""
     return ModelState(
         weights=ITEM_BYTES[dtype] * parameters,
         gradients=GRADIENT_BYTES * parameters,
         masters=MASTER_BYTES * parameters,
-        moments=moments_bytes(turned) * parameters,
+        moments=moments_bytes(muon_share) * parameters,
         updated=parameters,
     )

@@ -128,7 +128,7 @@ def count_synced(shape: ModelShape, replicated: int) -> float:
     return trained.trunk + trained.experts * replicated / max(1, shape.num_experts)
 
 
-def above_first_experts(shape: ModelShape) -> int:
+def count_overlappable(shape: ModelShape) -> int:
     """Trainable trunk parameters after the first MoE layer, whose all-reduce can overlap with backward."""
     layers = range(shape.dense_layers + 1, shape.num_layers)
     trained = count_trainable(shape, layers)

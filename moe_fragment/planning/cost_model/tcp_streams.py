@@ -7,9 +7,9 @@ import math
 from moe_fragment.planning.cost_model.network import WINDOW_BYTES, lossy_rate
 from moe_fragment.topology import Topology
 
-MOST = 16
+MAX_STREAMS = 16
 """Connections of one rail to one cluster, where nobody asks for more."""
-_SPARE = 2
+_HEADROOM = 2
 """How many times more than the windows need: a connection that has lost a packet sends little for some round trips."""
 
 
@@ -24,9 +24,10 @@ def streams_between(topology: Topology, one: str, other: str, rails: int) -> int
     ways = topology.link(one, other), topology.link(other, one)
     rtt_s = sum(way.one_way_s for way in ways)
     each = min(
-        WINDOW_BYTES / rtt_s / _SPARE if rtt_s else math.inf, *(lossy_rate(way.loss, rtt_s) for way in ways)
+        WINDOW_BYTES / rtt_s / _HEADROOM if rtt_s else math.inf,
+        *(lossy_rate(way.loss, rtt_s) for way in ways),
     )
     rate = max(way.bandwidth_bytes_per_s for way in ways)
     if math.isinf(rate) or math.isinf(each):  # nobody has said how much it carries, or one carries all
         return 1
-    return min(MOST, max(1, math.ceil(rate / rails / each)))
+    return min(MAX_STREAMS, max(1, math.ceil(rate / rails / each)))

@@ -56,7 +56,7 @@ def bits_per_parameter(codec: str) -> float:
 
 
 @functools.lru_cache(maxsize=64)
-def described(codec: str | None) -> str:
+def describe_codec(codec: str | None) -> str:
     """A value format as a recipe has it, without options, in the words that are read here."""
     block = getattr(read_codec(codec).values, "block", None)
     return f"{codec}, fp32 scale per {block}" if block else codec or LOSSLESS

@@ -13,22 +13,28 @@ import numpy as np
 
 from moe_fragment.observe.runlog import RunLog
 from moe_fragment.placement import Placement, PlacementError
-from moe_fragment.planning.placement.replicas import CopyCost, keeping, serving, traffic, with_copies
-from moe_fragment.planning.placement.routing_traffic import Bools, Floats, Ints, Routed
-from moe_fragment.planning.placement.swaps import rearranged
+from moe_fragment.planning.placement.replicas import (
+    CopyCost,
+    add_replicas,
+    replica_sync_bytes,
+    serving_clusters,
+    traffic,
+)
+from moe_fragment.planning.placement.routing_traffic import Bools, Floats, Ints, RoutingSample
+from moe_fragment.planning.placement.swaps import optimize_owners
 
-_NEWEST = 1000
+_RECENT_STEPS = 1000
 """Steps that count: routers change."""
-_UNEVEN = 1.05
+_MAX_IMBALANCE = 1.05
 """Work of a cluster in a layer, over its share by ranks, that is fine; more only where the busiest has more already."""
-_WORTH = 0.01
+_MIN_SAVING = 0.01
 """Part of a layer's traffic that a move has to save."""
-_SURE = 3.0
+_MIN_STANDARD_ERRORS = 3.0
 """And how many standard errors."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sided:
+class PlacementTraffic:
     """What a placement does in a step."""
 
     placement: Placement
@@ -52,8 +58,8 @@ class Sided:
 class Proposal:
     """A placement beside the one that a run has."""
 
-    now: Sided
-    proposed: Sided
+    now: PlacementTraffic
+    proposed: PlacementTraffic
     steps: int
     """How many of them it is made of."""
     chosen: bool
@@ -96,7 +102,7 @@ def propose(
     """
     steps = log.step_numbers
     whole = steps[~np.isin(steps, log.absent["step"])]  # without a cluster tokens choose among what is left
-    steps = (whole if len(whole) else steps)[-_NEWEST:]
+    steps = (whole if len(whole) else steps)[-_RECENT_STEPS:]
     if not len(steps):
         raise PlacementError(
             f"{log.paths[0]}: no step was recorded yet, so that nothing is known of its tokens"
@@ -112,18 +118,20 @@ def propose(
             f"none)"
         )
     near_CC = np.array(near)
-    seen, judged = ([Routed.of(log, layer, part) for layer in range(log.layers)] for part in _halves(steps))
+    seen, judged = (
+        [RoutingSample.of(log, layer, part) for layer in range(log.layers)] for part in _split_steps(steps)
+    )
     held_LCE = [_held(placement, layer) for layer in placement.layers]
-    now = _sided(judged, placement, held_LCE, near_CC)
+    now = _evaluate(judged, placement, held_LCE, near_CC)
     fair_C = np.array(sizes) / sum(sizes)
     homes_LE = [
-        _better_homes(*layer, fair_C) for layer in zip(seen, judged, map(_homes, held_LCE), strict=True)
+        _optimize_layer(*layer, fair_C) for layer in zip(seen, judged, map(_owners, held_LCE), strict=True)
     ]
     chosen = all(routed.together for routed in (*seen, *judged))
     row_bytes = _row_bytes(log, steps, "remote_rows" if chosen else "remote_pairs")
     found_LCE = np.stack([np.arange(len(sizes))[:, None] == home_E for home_E in homes_LE])
     if cost is not None and row_bytes:
-        copied_LCE = with_copies(
+        copied_LCE = add_replicas(
             seen, homes_LE, near_CC, budget_bytes=budget_bytes, row_bytes=row_bytes, cost=cost
         )
         with_them, without = (
@@ -135,7 +143,7 @@ def propose(
         num_experts=placement.num_experts,
         layers={
             layer: tuple(
-                _packed(placement.experts_of(layer, cluster), held_E)
+                _storage_order(placement.experts_of(layer, cluster), held_E)
                 for cluster, held_E in enumerate(held_CE)
             )
             for layer, held_CE in zip(placement.layers, found_LCE, strict=True)
@@ -143,34 +151,37 @@ def propose(
     )
     return Proposal(
         now=now,
-        proposed=_sided(judged, proposed, found_LCE, near_CC),
+        proposed=_evaluate(judged, proposed, found_LCE, near_CC),
         steps=len(steps),
         chosen=chosen,
         row_bytes=row_bytes,
         copies=int(found_LCE.sum()) - log.layers * log.experts,
-        copies_bytes=0.0 if cost is None else keeping(found_LCE, cost),
+        copies_bytes=0.0 if cost is None else replica_sync_bytes(found_LCE, cost),
     )
 
 
-def _better_homes(seen: Routed, judged: Routed, home_E: Ints, fair_C: Floats) -> Ints:
+def _optimize_layer(seen: RoutingSample, judged: RoutingSample, home_E: Ints, fair_C: Floats) -> Ints:
     """Where the experts of a layer should live by what was `seen`; as now if that does not hold for the rest."""
     shape = len(fair_C), len(home_E)
     now_CE = np.broadcast_to(home_E, shape)
     work_C = seen.work(now_CE)
-    most_C = fair_C * max(_UNEVEN * work_C.sum(), float((work_C / fair_C).max()))
-    better_E = rearranged(seen, home_E, most_C)
+    most_C = fair_C * max(_MAX_IMBALANCE * work_C.sum(), float((work_C / fair_C).max()))
+    better_E = optimize_owners(seen, home_E, most_C)
     return better_E if _is_better(judged, now_CE, np.broadcast_to(better_E, shape)) else home_E
 
 
-def _is_better(routed: Routed, now_CE: Ints, then_CE: Ints) -> bool:
+def _is_better(routed: RoutingSample, now_CE: Ints, then_CE: Ints) -> bool:
     """Whether it saves enough, and more than it could by chance."""
     now_N, then_N = routed.trips(now_CE), routed.trips(then_CE)
     fewer_N, weight_N = now_N - then_N, routed.weight_N
     chance = np.sqrt((fewer_N**2 * weight_N * routed.grain_N).sum())
-    return bool((fewer_N * weight_N).sum() > max(_WORTH * (now_N * weight_N).sum(), _SURE * chance))
+    return bool(
+        (fewer_N * weight_N).sum()
+        > max(_MIN_SAVING * (now_N * weight_N).sum(), _MIN_STANDARD_ERRORS * chance)
+    )
 
 
-def _halves(steps: Ints) -> tuple[Ints, Ints]:
+def _split_steps(steps: Ints) -> tuple[Ints, Ints]:
     """Every other step, and the rest; of a single one both have it."""
     return steps[::2], steps[1::2] if len(steps) > 1 else steps
 
@@ -183,7 +194,7 @@ def _held(placement: Placement, layer: int) -> Bools:
     return held_CE
 
 
-def _homes(held_CE: Bools) -> Ints:
+def _owners(held_CE: Bools) -> Ints:
     """One holder of each expert; of several the one that is home to fewest."""
     count_C = np.zeros(len(held_CE), dtype=np.int64)
     home_E = np.zeros(held_CE.shape[1], dtype=np.int64)
@@ -194,18 +205,18 @@ def _homes(held_CE: Bools) -> Ints:
     return home_E
 
 
-def _packed(before: Sequence[int], held_E: Bools) -> tuple[int, ...]:
+def _storage_order(before: Sequence[int], held_E: Bools) -> tuple[int, ...]:
     """Experts of a cluster in the order in which it packs them: those that it keeps first, as they are."""
     kept = [expert for expert in before if held_E[expert]]
     return (*kept, *(expert for expert in np.flatnonzero(held_E).tolist() if expert not in kept))
 
 
-def _sided(
-    layers: Sequence[Routed], placement: Placement, held_LCE: Sequence[Bools] | Bools, near_CC: Ints
-) -> Sided:
-    served = [serving(held_CE, near_CC) for held_CE in held_LCE]
+def _evaluate(
+    layers: Sequence[RoutingSample], placement: Placement, held_LCE: Sequence[Bools] | Bools, near_CC: Ints
+) -> PlacementTraffic:
+    served = [serving_clusters(held_CE, near_CC) for held_CE in held_LCE]
     both = list(zip(layers, served, strict=True))
-    return Sided(
+    return PlacementTraffic(
         placement=placement,
         visits_LCC=np.stack([routed.visits(serving_CE) for routed, serving_CE in both]),
         work_LC=np.stack([routed.work(serving_CE) for routed, serving_CE in both]),

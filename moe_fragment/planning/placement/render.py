@@ -19,7 +19,7 @@ def as_json(proposal: Proposal) -> dict[str, Any]:
     now, proposed = proposal.now, proposal.proposed
     return {
         "steps": proposal.steps,
-        "counted": _counted(proposal),
+        "counted": _unit(proposal),
         "crossing": {"now": now.crossing, "proposed": proposed.crossing},
         "bytes": None
         if proposal.row_bytes is None
@@ -37,7 +37,7 @@ def as_json(proposal: Proposal) -> dict[str, Any]:
 
 def print_proposal(proposal: Proposal, *, verbose: bool) -> None:
     """What a run sends between clusters now, and would send; `verbose`: layer by layer too."""
-    console, counted = Console(emoji=False), _counted(proposal)
+    console, counted = Console(emoji=False), _unit(proposal)
     table = Table(title=f"{counted} sent to other clusters in a step", box=box.SIMPLE_HEAD)
     for heading in ("cluster", "now", "proposed", "work now", "proposed", "experts", "of them new"):
         table.add_column(heading, justify="left" if heading == "cluster" else "right")
@@ -58,11 +58,11 @@ def print_proposal(proposal: Proposal, *, verbose: bool) -> None:
             crossing = (f"{one['crossing'][side]:,.0f}" for side in ("now", "proposed"))
             table.add_row(str(one["layer"]), *crossing, str(one["new"]))
         console.print(table)
-    for sentence in _sentences(proposal):
+    for sentence in _summary(proposal):
         console.print(escape(sentence))
 
 
-def _sentences(proposal: Proposal) -> list[str]:
+def _summary(proposal: Proposal) -> list[str]:
     now, proposed = proposal.now.crossing, proposal.proposed.crossing
     if not sum(map(sum, proposal.moved())) and not proposal.copies:
         said = ["No expert has a better place than its own."]
@@ -84,7 +84,7 @@ def _sentences(proposal: Proposal) -> list[str]:
     return said
 
 
-def _counted(proposal: Proposal) -> str:
+def _unit(proposal: Proposal) -> str:
     return "Tokens" if proposal.chosen else "Pairs of token and expert"
 
 

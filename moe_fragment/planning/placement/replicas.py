@@ -14,7 +14,7 @@ from functools import partial
 
 import numpy as np
 
-from moe_fragment.planning.placement.routing_traffic import Bools, Floats, Ints, Routed
+from moe_fragment.planning.placement.routing_traffic import Bools, Floats, Ints, RoutingSample
 
 _SOFTNESS = (0.5, 0.0)
 """See `swaps.py`."""
@@ -30,8 +30,8 @@ class CopyCost:
     """That leave all clusters in a step, on average, to keep so many copies equal; 0 for one."""
 
 
-def with_copies(
-    layers: Sequence[Routed],
+def add_replicas(
+    layers: Sequence[RoutingSample],
     homes_LE: Sequence[Ints],
     near_CC: Ints,
     *,
@@ -52,8 +52,12 @@ def with_copies(
     room_C = [int(budget_bytes // each) for each in cost.memory_bytes]
     none_LCE = np.stack([np.arange(len(near_CC))[:, None] == home_E for home_E in homes_LE])
     tried = [
-        _filled(
-            layers, none_LCE, near_CC, room_C, partial(_worth, row_bytes=row_bytes, cost=cost, softness=s)
+        _add_greedily(
+            layers,
+            none_LCE,
+            near_CC,
+            room_C,
+            partial(_replica_savings, row_bytes=row_bytes, cost=cost, softness=s),
         )
         for s in _SOFTNESS
     ]
@@ -61,26 +65,27 @@ def with_copies(
 
 
 def traffic(
-    layers: Sequence[Routed], held_LCE: Bools, near_CC: Ints, row_bytes: float, cost: CopyCost
+    layers: Sequence[RoutingSample], held_LCE: Bools, near_CC: Ints, row_bytes: float, cost: CopyCost
 ) -> float:
     """Bytes a step that cross for tokens, and to keep copies equal."""
     crossing = sum(
-        routed.crossing(serving(held_CE, near_CC)) for routed, held_CE in zip(layers, held_LCE, strict=True)
+        routed.crossing(serving_clusters(held_CE, near_CC))
+        for routed, held_CE in zip(layers, held_LCE, strict=True)
     )
-    return float(crossing * row_bytes + keeping(held_LCE, cost))
+    return float(crossing * row_bytes + replica_sync_bytes(held_LCE, cost))
 
 
-def keeping(held_LCE: Bools, cost: CopyCost) -> float:
+def replica_sync_bytes(held_LCE: Bools, cost: CopyCost) -> float:
     """Bytes a step that keep all copies equal."""
     return float(sum(cost.sync_bytes(int(copies)) for copies in held_LCE.sum(axis=1).ravel() if copies > 1))
 
 
-def _filled(
-    layers: Sequence[Routed],
+def _add_greedily(
+    layers: Sequence[RoutingSample],
     held_LCE: Bools,
     near_CC: Ints,
     room_C: Sequence[int],
-    worth: Callable[[Routed, Bools, Ints], Floats],
+    worth: Callable[[RoutingSample, Bools, Ints], Floats],
 ) -> Bools:
     """Add copies for as long as there is room for one that is worth it."""
     held_LCE, left_C = held_LCE.copy(), [*room_C]
@@ -95,19 +100,19 @@ def _filled(
         worth_LEC[layer] = worth(layers[layer], held_LCE[layer], near_CC)
 
 
-def serving(held_CE: Bools, near_CC: Ints) -> Ints:
+def serving_clusters(held_CE: Bools, near_CC: Ints) -> Ints:
     """By reading cluster and expert the cluster that serves it: the nearest that holds it."""
     return np.stack([near_C[held_CE[near_C].argmax(axis=0)] for near_C in near_CC])
 
 
-def _worth(
-    routed: Routed, held_CE: Bools, near_CC: Ints, *, row_bytes: float, cost: CopyCost, softness: float
+def _replica_savings(
+    routed: RoutingSample, held_CE: Bools, near_CC: Ints, *, row_bytes: float, cost: CopyCost, softness: float
 ) -> Floats:
     """Bytes a step that a copy of each expert in each cluster would save, [E, C]; none where there is one.
 
     With `softness` an expert that is not a token's last one there counts too; see `swaps.py`.
     """
-    served_NK = serving(held_CE, near_CC)[routed.source_N[:, None], routed.ids_NK]
+    served_NK = serving_clusters(held_CE, near_CC)[routed.source_N[:, None], routed.ids_NK]
     count_NC = routed.counts(served_NK)
     source_N1, rows_N1 = routed.source_N[:, None], np.arange(len(served_NK))[:, None]
     distance_CC = np.argsort(near_CC, axis=1)

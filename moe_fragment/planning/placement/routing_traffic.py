@@ -19,12 +19,12 @@ from moe_fragment.observe.runlog import RunLog
 Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 Bools = npt.NDArray[np.bool_]
-_MOST = 8192
+_MAX_TOKENS = 8192
 """Tokens of a layer that are looked at."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Routed:
+class RoutingSample:
     """Some tokens of a layer."""
 
     source_N: Ints
@@ -41,7 +41,7 @@ class Routed:
     """Whether it is known what each token chose together; otherwise each of its choices stands alone."""
 
     @staticmethod
-    def of(log: RunLog, layer: int, steps: Ints) -> Routed:
+    def of(log: RunLog, layer: int, steps: Ints) -> RoutingSample:
         """Those of MoE layer `layer` in some steps."""
         load_CE = log.load(layer, steps).mean(axis=0, dtype=np.float64)
         chosen_CTK = np.moveaxis(log.chosen(layer, steps), 1, 0)
@@ -52,7 +52,7 @@ class Routed:
         source_N, place_N = np.nonzero(seen_CT)
         silent_C = np.bincount(source_N, minlength=clusters) == 0
         if not top_k or (load_CE[silent_C] > 0).any():
-            return Routed(
+            return RoutingSample(
                 source_N=np.repeat(np.arange(clusters), experts),
                 ids_NK=np.tile(np.arange(experts), clusters)[:, None],
                 weight_N=load_CE.ravel(),
@@ -61,13 +61,13 @@ class Routed:
                 experts=experts,
                 together=False,
             )
-        if len(source_N) > _MOST:
-            some = np.linspace(0, len(source_N) - 1, _MOST).astype(np.int64)
+        if len(source_N) > _MAX_TOKENS:
+            some = np.linspace(0, len(source_N) - 1, _MAX_TOKENS).astype(np.int64)
             source_N, place_N = source_N[some], place_N[some]
         tokens_C = load_CE.sum(axis=1) / top_k
         seen_C = np.maximum(np.bincount(source_N, minlength=clusters), 1)
         weight_N = (tokens_C / seen_C)[source_N]
-        return Routed(
+        return RoutingSample(
             source_N=source_N,
             ids_NK=chosen_CTK[source_N, place_N],
             weight_N=weight_N,

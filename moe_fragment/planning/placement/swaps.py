@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import numpy as np
 
-from moe_fragment.planning.placement.routing_traffic import Floats, Ints, Routed
+from moe_fragment.planning.placement.routing_traffic import Floats, Ints, RoutingSample
 
 _SOFTNESS = (0.8, 0.5, 0.25, 0.0)
 """What each further expert of a token in the same cluster costs, of what the one before does; the last is the truth."""
-_LEAST = 1e-9
+_EPSILON = 1e-9
 """Part of the cost that a swap has to save: less is rounding."""
 
 
-def rearranged(routed: Routed, home_E: Ints, most_C: Floats) -> Ints:
+def optimize_owners(routed: RoutingSample, home_E: Ints, most_C: Floats) -> Ints:
     """Homes with the least traffic that was found, never more than under those given.
 
     Args:
@@ -35,43 +35,43 @@ def rearranged(routed: Routed, home_E: Ints, most_C: Floats) -> Ints:
     return min((direct_E, found_E), key=lambda homes_E: _cost(routed, homes_E, 0.0))
 
 
-def _descend(routed: Routed, home_E: Ints, most_C: Floats, softness: float) -> Ints:
+def _descend(routed: RoutingSample, home_E: Ints, most_C: Floats, softness: float) -> Ints:
     """Swap until no swap helps. Many at once are tried first, which may get in each other's way; then the best one."""
     cost = _cost(routed, home_E, softness)
     while True:
-        swaps = _helpful(routed, home_E, most_C, softness, _LEAST * cost)
+        swaps = _improving_swaps(routed, home_E, most_C, softness, _EPSILON * cost)
         for many in sorted({len(swaps), len(swaps) // 4, min(len(swaps), 1)} - {0}, reverse=True):
             tried_E = home_E.copy()
             for one, other in swaps[:many]:
                 tried_E[one], tried_E[other] = home_E[other], home_E[one]
             now = _cost(routed, tried_E, softness)
-            if now < cost * (1 - _LEAST):
+            if now < cost * (1 - _EPSILON):
                 break
         else:
             return home_E
         home_E, cost = tried_E, now
 
 
-def _cost(routed: Routed, home_E: Ints, softness: float) -> float:
-    count_NC, away_NC = _looked(routed, home_E[routed.ids_NK])
+def _cost(routed: RoutingSample, home_E: Ints, softness: float) -> float:
+    count_NC, away_NC = _counts_and_costs(routed, home_E[routed.ids_NK])
     return float((away_NC * (1 - softness**count_NC)).sum() / (1 - softness))
 
 
-def _looked(routed: Routed, served_NK: Ints) -> tuple[Ints, Floats]:
+def _counts_and_costs(routed: RoutingSample, served_NK: Ints) -> tuple[Ints, Floats]:
     """How many experts a token has in each cluster, and what the first one there costs."""
     away_NC = np.broadcast_to(routed.weight_N[:, None], (len(served_NK), routed.clusters)).copy()
     away_NC[np.arange(len(served_NK)), routed.source_N] = 0.0
     return routed.counts(served_NK), away_NC
 
 
-def _helpful(
-    routed: Routed, home_E: Ints, most_C: Floats, softness: float, least: float
+def _improving_swaps(
+    routed: RoutingSample, home_E: Ints, most_C: Floats, softness: float, least: float
 ) -> list[tuple[int, int]]:
     """Swaps of different experts that each save something, the best first; together they respect `most_C`."""
     saved_EE = _savings(routed, home_E, softness)
     load_E = routed.load()
     work_C = np.bincount(home_E, load_E, minlength=routed.clusters)
-    most_C = np.maximum(most_C, work_C) * (1 + _LEAST)  # what it is already it may stay
+    most_C = np.maximum(most_C, work_C) * (1 + _EPSILON)  # what it is already it may stay
     swaps: list[tuple[int, int]] = []
     taken: set[int] = set()
     ones, others = np.nonzero(np.triu(saved_EE > least))
@@ -87,14 +87,14 @@ def _helpful(
     return swaps
 
 
-def _savings(routed: Routed, home_E: Ints, softness: float) -> Floats:
+def _savings(routed: RoutingSample, home_E: Ints, softness: float) -> Floats:
     """What each swap of two experts saves, [E, E]; nothing where both live in the same cluster.
 
     An expert that leaves saves what the last one of a token there costs, and adds what one more costs where it goes. A
     token that has both of a pair sees no change, so that what was counted for it is taken back.
     """
     served_NK = home_E[routed.ids_NK]
-    count_NC, away_NC = _looked(routed, served_NK)
+    count_NC, away_NC = _counts_and_costs(routed, served_NK)
     next_NC = away_NC * softness**count_NC
     rows = np.arange(len(served_NK))[:, None]
     last_NK = away_NC[rows, served_NK] * softness ** (count_NC[rows, served_NK] - 1)

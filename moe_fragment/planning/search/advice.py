@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from moe_fragment.planning.cost_model.availability import ends
+from moe_fragment.planning.cost_model.availability import needs_all_clusters
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.units import format_duration, format_rate, format_size
 
 _WAITS = {
@@ -22,22 +22,22 @@ _RATES = {
     "`moe-fragment profile` measures it",
     "flat": "one share of the peak for every model, not this package's own; `moe-fragment profile` measures it",
 }
-TOLD = 0.03
+MIN_REPORTED_SHARE = 0.03
 """Shares of a step below it are not told."""
 CHEAPER = 0.95
 """A plan is told as cheaper below that part of the price."""
 
 
-def why(row: Planned) -> str:
+def summarize(row: PlanRow) -> str:
     """One sentence on a row."""
     if row.too_full:
-        return f"does not fit: {', '.join(_needs(row))}"
+        return f"does not fit: {', '.join(_memory_shortfalls(row))}"
     parts = [f"computes {row.prediction.compute_utilisation:.0%} of the time"]
     waits = sorted(row.prediction.terms.items(), key=lambda term: -term[1])
     parts += [
-        f"waits {seconds / row.prediction.step_s:.0%} {waits_for(row, what)}"
+        f"waits {seconds / row.prediction.step_s:.0%} {wait_label(row, what)}"
         for what, seconds in waits
-        if seconds > TOLD * row.prediction.step_s
+        if seconds > MIN_REPORTED_SHARE * row.prediction.step_s
     ]
     if row.candidate.offload:
         host = max(used.host or used.offloaded for used in row.prediction.memory)
@@ -50,14 +50,14 @@ def why(row: Planned) -> str:
             f"the offloaded optimizer takes {rest:.0%}, and {format_size(host)} of host memory per rank"
         )
     if row.excess > 1:
-        parts.append(f"over the limit: {_takes(row)}")
+        parts.append(f"over the limit: {_time_and_cost(row)}")
     if row.penalty.relative > 0:
         parts.append(f"loss {row.penalty.relative:.1%} higher")
     parts += [f"{what}, at a cost in loss that nobody has published" for what in row.penalty.unknown]
     return "; ".join(parts)
 
 
-def waits_for(row: Planned, what: str) -> str:
+def wait_label(row: PlanRow, what: str) -> str:
     """What the clusters of a row wait for, in words."""
     if what == "exchange" and row.candidate.strategy == "pipeline":
         return "for activations of other clusters and stages"
@@ -69,11 +69,11 @@ def format_usd(dollars: float) -> str:
     return f"{dollars:,.0f}" if dollars >= 10 else f"{dollars:.2g}"
 
 
-def _times(number: float) -> str:
+def _format_ratio(number: float) -> str:
     return f"{number:.3g}" if number < 1000 else f"{number:,.0f}"
 
 
-def _needs(row: Planned) -> Iterator[str]:
+def _memory_shortfalls(row: PlanRow) -> Iterator[str]:
     for site, used in zip(row.fleet.sites, row.prediction.memory, strict=True):
         if site.name not in row.too_full:
             continue
@@ -86,7 +86,7 @@ def _needs(row: Planned) -> Iterator[str]:
             yield f"{site.name} needs {format_size(used.total)} per rank and has {format_size(site.memory_bytes)}"
 
 
-def advice(job: Job, fleet: Fleet, rows: Sequence[Planned], objective: str) -> tuple[str, ...]:
+def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> tuple[str, ...]:
     """Sentences on the plan as a whole.
 
     Args:
@@ -98,9 +98,9 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[Planned], objective: str) -> t
     best = rows[0]
     return (
         *_limits(job, best),
-        *_tokens(best, rows),
+        *_dispatch(best, rows),
         *_left_out(fleet, best, rows, objective),
-        *_together(best, rows),
+        *_speedup(best, rows),
         *_failures(best),
         *_target(job, best, rows, objective),
         *_batch(best),
@@ -109,7 +109,7 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[Planned], objective: str) -> t
     )
 
 
-def _takes(row: Planned) -> str:
+def _time_and_cost(row: PlanRow) -> str:
     """Time and dollars to the job's useful tokens."""
     seconds, price = (row.job.tokens or 0.0) / row.useful_tokens_per_s, row.usd_per_hour
     return format_duration(seconds) + (
@@ -117,7 +117,7 @@ def _takes(row: Planned) -> str:
     )
 
 
-def _limits(job: Job, best: Planned) -> Iterator[str]:
+def _limits(job: Job, best: PlanRow) -> Iterator[str]:
     limits = " and ".join(
         [
             *([format_duration(job.deadline_s)] if job.deadline_s else []),
@@ -127,17 +127,17 @@ def _limits(job: Job, best: Planned) -> Iterator[str]:
     if not limits or job.tokens is None:
         return
     if best.excess == 1:
-        yield f"Within {limits}: {job.tokens:.3g} useful tokens take {_takes(best)}"
+        yield f"Within {limits}: {job.tokens:.3g} useful tokens take {_time_and_cost(best)}"
     else:
         yield (
-            f"No plan stays within {limits}: the nearest takes {_takes(best)} for {job.tokens:.3g} useful tokens, "
+            f"No plan stays within {limits}: the nearest takes {_time_and_cost(best)} for {job.tokens:.3g} useful tokens, "
             f"and reaches {job.tokens / best.excess:.3g} within them"
         )
 
 
-def _batch(best: Planned) -> Iterator[str]:
+def _batch(best: PlanRow) -> Iterator[str]:
     batch, full = best.candidate.sequences, best.full_batch
-    if full > (1 + TOLD) * batch:
+    if full > (1 + MIN_REPORTED_SHARE) * batch:
         crosses = best.candidate.exchange == "tokens" and len(best.clusters) > 1
         yield (
             f"A batch of {full:,} computes as long as one of {batch:,}, whose micro-batches are not all full: "
@@ -146,12 +146,12 @@ def _batch(best: Planned) -> Iterator[str]:
         )
 
 
-def _recomputation(best: Planned) -> Iterator[str]:
+def _recomputation(best: PlanRow) -> Iterator[str]:
     if best.candidate.recomputes(best.job):
         yield "Recompute layers in backward (model.activation_checkpointing: true): the times here count it"
 
 
-def _rates(best: Planned) -> Iterator[str]:
+def _rates(best: PlanRow) -> Iterator[str]:
     """Whose speed the plan promises."""
     for rate, words in _RATES.items():
         names = [site.name for site in best.fleet.sites if site.rate == rate]
@@ -161,14 +161,14 @@ def _rates(best: Planned) -> Iterator[str]:
         yield f"No FP8 rate is known of {', '.join(names)}: counted as {best.job.dtype}"
 
 
-def travels(row: Planned) -> bool:
+def dispatches_tokens(row: PlanRow) -> bool:
     """Whether tokens cross clusters in every step."""
     c = row.candidate
     return len(row.clusters) > 1 and any(c.pinned) and (c.exchange, c.exchange_every) == ("tokens", 1)
 
 
-def _tokens(best: Planned, rows: Sequence[Planned]) -> Iterator[str]:
-    sending = next((row for row in rows if travels(row)), None)
+def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
+    sending = next((row for row in rows if dispatches_tokens(row)), None)
     if sending is None:
         return
     share = sending.prediction.terms["exchange"] / sending.prediction.step_s
@@ -192,12 +192,12 @@ def _tokens(best: Planned, rows: Sequence[Planned]) -> Iterator[str]:
     always = " in every step" if best.candidate.exchange_every > 1 else ""
     yield (
         f"Do not send tokens between clusters{always}: the best plan that does ({sending.name}, {sending.placement}) "
-        f"takes {_times(times)} times as long to the same loss: its clusters wait {share:.0%} of a step of "
+        f"takes {_format_ratio(times)} times as long to the same loss: its clusters wait {share:.0%} of a step of "
         f"{format_duration(sending.prediction.step_s)} for experts elsewhere; {link}"
     )
 
 
-def _left_out(fleet: Fleet, best: Planned, rows: Sequence[Planned], objective: str) -> Iterator[str]:
+def _left_out(fleet: Fleet, best: PlanRow, rows: Sequence[PlanRow], objective: str) -> Iterator[str]:
     for site in fleet.sites:
         if site.name in best.clusters:
             continue
@@ -206,7 +206,7 @@ def _left_out(fleet: Fleet, best: Planned, rows: Sequence[Planned], objective: s
             yield f"Leave out {site.name}: with it nothing fits"
             continue
         if having.excess > best.excess:
-            yield f"Leave out {site.name}: the plan with it that comes nearest to the limit takes {_takes(having)}"
+            yield f"Leave out {site.name}: the plan with it that comes nearest to the limit takes {_time_and_cost(having)}"
             continue
         if objective == "cheapest":
             yield (
@@ -221,26 +221,26 @@ def _left_out(fleet: Fleet, best: Planned, rows: Sequence[Planned], objective: s
         )
 
 
-def _price(row: Planned) -> str:
+def _price(row: PlanRow) -> str:
     price = row.usd_per_billion_useful_tokens
     return "?" if price is None else format_usd(price)
 
 
-def _together(best: Planned, rows: Sequence[Planned]) -> Iterator[str]:
+def _speedup(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
     alone = next((row for row in rows if len(row.clusters) == 1 and not row.too_full), None)
     if alone is not None and alone is not best and len(best.clusters) > 1:
         times = best.useful_tokens_per_s / alone.useful_tokens_per_s
-        yield f"Together they reach the same loss {_times(times)} times as fast as {alone.clusters[0]} alone"
+        yield f"Together they reach the same loss {_format_ratio(times)} times as fast as {alone.clusters[0]} alone"
 
 
-def _failures(best: Planned) -> Iterator[str]:
+def _failures(best: PlanRow) -> Iterator[str]:
     rate = sum(site.interruptions_per_hour for site in best.fleet.sites)
     if rate:
         lost = f"A cluster is lost every {format_duration(3600 / rate)}"
         leaves = f"which leaves {best.goodput:.1%} of the pace"
         if len(best.clusters) == 1:
             yield f"{lost}; it stops until it is back, {leaves}"
-        elif ends(best.candidate):
+        elif needs_all_clusters(best.candidate):
             yield f"{lost}; all stop until it is back, {leaves}"
         elif best.min_clusters > 1:
             yield (
@@ -251,7 +251,7 @@ def _failures(best: Planned) -> Iterator[str]:
             yield f"{lost}; the others go on until it is back, {leaves} ({best.goodput_stopped:.1%} if all stopped)"
 
 
-def _target(job: Job, best: Planned, rows: Sequence[Planned], objective: str) -> Iterator[str]:
+def _target(job: Job, best: PlanRow, rows: Sequence[PlanRow], objective: str) -> Iterator[str]:
     if job.tokens is not None and not (job.budget_usd or job.deadline_s):
         seconds, price = job.tokens / best.tokens_per_s, best.usd_per_hour
         cost = "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"

@@ -18,20 +18,20 @@ from moe_fragment.planning.cost_model.memory import USABLE_SHARE, Memory, memory
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import (
+    cluster_partition,
+    distinct_stages,
     expert_rows,
     has_frozen_stage,
     micro_batch_tokens,
-    part_of,
     stage_ranks,
     stages,
-    unlike,
 )
 
 MOST_MICRO_BATCHES = 1024
 
 
 @dataclass(frozen=True, kw_only=True)
-class Inside:
+class ClusterCost:
     """One cluster under a candidate."""
 
     step_s: float
@@ -46,7 +46,7 @@ def family(candidate: Candidate) -> object:
     return candidate.zero, candidate.stages > 1, candidate.recompute, candidate.offload
 
 
-def filled(fleet: Fleet, candidate: Candidate) -> tuple[int, ...]:
+def padded_batches(fleet: Fleet, candidate: Candidate) -> tuple[int, ...]:
     """Sequences of each cluster if every micro-batch of every rank were as full as the fullest, which sets the pace."""
     slots = [stage_ranks(site, candidate) * candidate.micro_batches for site in fleet.sites]
     return tuple(math.ceil(batch / each) * each for batch, each in zip(candidate.batches, slots, strict=True))
@@ -63,11 +63,11 @@ class Layouts:
 
     def __init__(self, job: Job, *, recompute: bool | None = None, offload: bool | None = None) -> None:
         self._job, self._recompute, self._offload = job, recompute, offload
-        self._known: dict[tuple[object, ...], Inside] = {}
+        self._known: dict[tuple[object, ...], ClusterCost] = {}
         self._alike: dict[Site, int] = {}
         """Clusters by number, those that differ in name only by the same."""
 
-    def inside(self, fleet: Fleet, candidate: Candidate, cluster: int) -> Inside:
+    def inside(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
         """What a candidate asks of one cluster."""
         c, site = candidate.of(cluster), fleet.sites[cluster]
         number = self._alike.get(site)
@@ -80,7 +80,7 @@ class Layouts:
             (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel, c.defer),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
             # Its layers; it serves the syncer.
-            part_of(self._job.model, c, cluster) if c.strategy == "pipeline" else cluster == 0,
+            cluster_partition(self._job.model, c, cluster) if c.strategy == "pipeline" else cluster == 0,
         )
         if key not in self._known:
             self._known[key] = self._inside(fleet, c, cluster)
@@ -143,7 +143,9 @@ class Layouts:
             least = bisect.bisect_left(counts, True, lo=1, key=fits)
         chosen = counts[least:]
         if chosen and layout.stages == 1:
-            tight = min(chosen, key=lambda count: sum(filled(fleet, replace(layout, micro_batches=count))))
+            tight = min(
+                chosen, key=lambda count: sum(padded_batches(fleet, replace(layout, micro_batches=count)))
+            )
             chosen = sorted({chosen[0], tight})
         return [replace(layout, micro_batches=count) for count in chosen if fits(count)]
 
@@ -165,7 +167,7 @@ class Layouts:
                 break
         return slowest
 
-    def smallest(self, fleet: Fleet, candidate: Candidate) -> tuple[Candidate, list[Inside]]:
+    def smallest(self, fleet: Fleet, candidate: Candidate) -> tuple[Candidate, list[ClusterCost]]:
         """The layout that comes nearest to fitting, and what it asks of each cluster."""
 
         def excess(layout: Candidate) -> float:
@@ -228,14 +230,14 @@ class Layouts:
                 yield (last := needed)
             count *= 2
 
-    def _inside(self, fleet: Fleet, candidate: Candidate, cluster: int) -> Inside:
+    def _inside(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
         job, site = self._job, fleet.sites[cluster]
         held = candidate.replicated + candidate.pinned[cluster]
         used = memory(
             job, site, candidate, experts_held=held, cluster=cluster, rails=min(fleet.rails, site.ranks)
         )
         if not used.fits(site):
-            return Inside(step_s=math.inf, memory=used, fits=False)
+            return ClusterCost(step_s=math.inf, memory=used, fits=False)
         times = layer_times(
             job,
             site,
@@ -248,8 +250,10 @@ class Layouts:
         one = max(
             times.stage_s(dense=stage.dense, sparse=stage.sparse, rows=rows, ends=stage.is_last)
             + (2 + times.recomputes) * stage.sparse * local.experts_s
-            for stage in unlike(stages(job.model, candidate, cluster))
+            for stage in distinct_stages(stages(job.model, candidate, cluster))
         )
         one += 2 * local.stage_s
         compute = one * (candidate.micro_batches + candidate.stages - 1)
-        return Inside(step_s=compute + local.exposed_s(compute) + times.optimizer_s, memory=used, fits=True)
+        return ClusterCost(
+            step_s=compute + local.exposed_s(compute) + times.optimizer_s, memory=used, fits=True
+        )

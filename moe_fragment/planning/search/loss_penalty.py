@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.dispatch_traffic import trips
+from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.strategies import PUBLISHED
+from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY
 
 DATA_PARALLEL = (18.129, -0.0953)
 DILOCO = {1: (18.363, -0.0961), 2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (21.051, -0.1018)}
@@ -57,10 +57,10 @@ class Penalty:
 
 def penalty(job: Job, candidate: Candidate) -> Penalty:
     """The penalty of a candidate."""
-    found = _apart(job, candidate)
+    found = _strategy_penalty(job, candidate)
     if not (job.link_bytes or job.shared_bytes) or candidate.exchange_every > 1:  # which costs far more
         return found
-    asked, taken = (each.sum() for each in trips(job, candidate))
+    asked, taken = (each.sum() for each in dispatch_counts(job, candidate))
     if taken == asked:
         return found
     lost = float(np.interp(taken / asked, [*BUDGET], [*BUDGET.values()]))
@@ -68,7 +68,7 @@ def penalty(job: Job, candidate: Candidate) -> Penalty:
     return replace(found, relative=(1 + found.relative) * (1 + lost) - 1, source=source)
 
 
-def _apart(job: Job, candidate: Candidate) -> Penalty:
+def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
     """Of its strategy and exchange.
 
     Dense models' fits at the job's active parameters, which is itself a judgement: nobody published such a fit for
@@ -80,9 +80,9 @@ def _apart(job: Job, candidate: Candidate) -> Penalty:
         unknown.append("tokens reach only their own cluster's experts")
     if candidate.exchange_every > 1:
         unknown.append(f"tokens reach all experts in one step of {candidate.exchange_every} only")
-    if candidate.strategy not in PUBLISHED or clusters == 1:
+    if candidate.strategy not in HAS_PUBLISHED_PENALTY or clusters == 1:
         return Penalty(relative=0.0, unknown=tuple(unknown), source="gradients are summed in every step")
-    if not PUBLISHED[candidate.strategy]:
+    if not HAS_PUBLISHED_PENALTY[candidate.strategy]:
         unknown.append(f"{candidate.strategy} is taken to be as good as DiLoCo")
     size = count(job.model).active_without_embedding
     found = replicas_penalty(size, clusters) * max(1.0, (candidate.every / FITTED_EVERY) ** EVERY_EXPONENT)

@@ -18,21 +18,24 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.compute import layer_times
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import handed_bytes, micro_batch_tokens
-from moe_fragment.planning.pipeline_partition import cover
+from moe_fragment.planning.layout import boundary_bytes, micro_batch_tokens
+from moe_fragment.planning.pipeline_partition import link_warmup
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.screen import Screen
 
-PROMISING = 0.98
+PRUNE_RATIO = 0.98
 """A layout is looked at if its compute and links alone take less than that part of the best step so far."""
 
 
-def best_chain(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) -> Candidate | None:
+def best_pipeline(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) -> Candidate | None:
     """The candidate with the layout, layers and cover whose step is shortest by closed form; None if none fits."""
-    chains = sorted((Cuts(job, fleet, way, layouts) for way in layouts.every(fleet, start)), key=Cuts.rough_s)
+    chains = sorted(
+        (Partitioner(job, fleet, way, layouts) for way in layouts.every(fleet, start)),
+        key=Partitioner.rough_s,
+    )
     best_s, best = math.inf, None
     for chain in chains:
-        if chain.rough_s() >= PROMISING * best_s:
+        if chain.rough_s() >= PRUNE_RATIO * best_s:
             break
         for way in chain.fitting():
             if (step_s := Screen(job, fleet, way).step_s(way)) < best_s:
@@ -40,7 +43,7 @@ def best_chain(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) -> Ca
     return best
 
 
-class Cuts:
+class Partitioner:
     """Ways to cut one layout.
 
     Args:
@@ -61,7 +64,7 @@ class Cuts:
             whole_s = times.stage_s(dense=dense, sparse=self._count - dense, rows=rows, ends=False)
             self._layer_s_C.append(whole_s / self._count)
         self._head_s = sum(times.ends)
-        there, back = handed_bytes(job, layout)
+        there, back = boundary_bytes(job, layout)
         pairs = [(fleet.paths[at, at + 1], fleet.paths[at + 1, at]) for at in range(len(fleet.sites) - 1)]
         self._links = [
             (
@@ -74,7 +77,7 @@ class Cuts:
         layers = layout.layers or self._cut([self._count] * len(fleet.sites))
         self._period_s = max(self._stage_s(at, count) for at, count in enumerate(layers))
         needed = max(
-            cover(period_s=self._period_s, there_s=there_s, back_s=back_s, rtt_s=rtt_s)
+            link_warmup(period_s=self._period_s, there_s=there_s, back_s=back_s, rtt_s=rtt_s)
             for there_s, back_s, rtt_s in self._links
         )
         self.fastest = replace(layout, layers=layers, cover=min(needed, layout.micro_batches - 1))
@@ -88,19 +91,19 @@ class Cuts:
 
     def fitting(self) -> Iterator[Candidate]:
         """What fits, with ever less cover, as long as memory decides the cut."""
-        bare = self.with_cover(0)
+        bare = self.with_warmup(0)
         if bare is None:
             return
         count = self.fastest.cover
         while count:
-            if (way := self.with_cover(count)) is not None:
+            if (way := self.with_warmup(count)) is not None:
                 yield way
                 if way.layers == bare.layers:
                     return
             count //= 2
         yield bare
 
-    def with_cover(self, count: int) -> Candidate | None:
+    def with_warmup(self, count: int) -> Candidate | None:
         """The fastest cut that fits with so much cover; None if none does."""
         way, most_C = replace(self.fastest, cover=count), [self._count] * len(self._stages_C)
         while full := [

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.planning.architecture import to_transformers
-from moe_fragment.planning.layout import part_of
-from moe_fragment.planning.search.advice import why
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.layout import cluster_partition
+from moe_fragment.planning.search.advice import summarize
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.variants import CODECS
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings.data import PATH_FIELDS, DataConfig
@@ -26,13 +26,13 @@ _STEPS = 10_000
 """Steps of a new recipe if nobody said how many tokens it trains on."""
 
 
-def new_file(path: Path) -> Path:
+def new_file(path: str | Path) -> Path:
     """`path` with the home directory for `~`, if a file can be made there; ask before a search that takes minutes.
 
     Raises:
         ConfigError: there is one already, or no such directory.
     """
-    path = path.expanduser()
+    path = Path(path).expanduser()
     if path.exists():
         raise ConfigError(f"{path}: exists already, expected the name of a new file")
     if not path.parent.is_dir():
@@ -41,9 +41,9 @@ def new_file(path: Path) -> Path:
 
 
 def write_recipe(
-    row: Planned,
+    row: PlanRow,
     topology: Topology,
-    path: Path,
+    path: str | Path,
     recipe: Recipe | None = None,
     *,
     pretrained: str | None = None,
@@ -68,7 +68,11 @@ def write_recipe(
             valid. Nothing is written.
     """
     path = new_file(path)
-    data = _new(row, topology, path.stem, pretrained) if recipe is None else _changed(row, topology, recipe)
+    data = (
+        _new_recipe(row, topology, path.stem, pretrained)
+        if recipe is None
+        else _updated_recipe(row, topology, recipe)
+    )
     written = Recipe.from_dict(copy.deepcopy(data), where=str(path))
     _check_placement(written, row)
     try:
@@ -79,7 +83,7 @@ def write_recipe(
     return path
 
 
-def _changed(row: Planned, topology: Topology, recipe: Recipe) -> dict[str, Any]:
+def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[str, Any]:
     names = row.clusters
     data: dict[str, Any] = parse_yaml(recipe.dump())
     data["name"] = f"{recipe.name}-planned"
@@ -138,7 +142,7 @@ def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tupl
             domain[field] = {reader: domain[field][reader] for reader in readers}
 
 
-def _new(row: Planned, topology: Topology, name: str, pretrained: str | None) -> dict[str, Any]:
+def _new_recipe(row: PlanRow, topology: Topology, name: str, pretrained: str | None) -> dict[str, Any]:
     job = row.job
     model: dict[str, Any] = {"pretrained": pretrained}
     if pretrained is None:
@@ -160,7 +164,7 @@ def _new(row: Planned, topology: Topology, name: str, pretrained: str | None) ->
     }
 
 
-def _check_placement(recipe: Recipe, row: Planned) -> None:
+def _check_placement(recipe: Recipe, row: PlanRow) -> None:
     """Refuse a placement that the model does not fit.
 
     Raises:
@@ -173,12 +177,12 @@ def _check_placement(recipe: Recipe, row: Planned) -> None:
     recipe.place(recipe.fleet(), num_experts=model.num_experts, layers=layers, top_k=model.top_k)
 
 
-def _heading(row: Planned) -> str:
+def _heading(row: PlanRow) -> str:
     """The first lines of the file, which say what it is."""
-    return f"# Written by `moe-fragment plan`: {row.name}, {row.placement}.\n# {why(row)}.\n"
+    return f"# Written by `moe-fragment plan`: {row.name}, {row.placement}.\n# {summarize(row)}.\n"
 
 
-def _sections(row: Planned, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:
+def _sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:
     """`topology`, `placement` and `sync` or `chain`, `experts`, `deepspeed`, and of `train` who takes what.
 
     Args:
@@ -197,7 +201,7 @@ def _sections(row: Planned, topology: Topology, deepspeed: Mapping[str, Any]) ->
         raise ConfigError(f"{row.name} does not fit the memory of {', '.join(row.too_full)}")
     c, names = row.candidate, row.clusters
     if c.strategy == "pipeline":
-        layers = {name: part_of(row.job.model, c, at)[1] for at, name in enumerate(names)}
+        layers = {name: cluster_partition(row.job.model, c, at)[1] for at, name in enumerate(names)}
         chain = {"layers": layers, "rows": row.job.rows, "cover": c.cover}
         across = {"chain": chain, "experts": {"local_parallel": c.local_parallel}}
         saves = {"checkpoint_every": row.job.checkpoint_every}
@@ -216,7 +220,7 @@ def _sections(row: Planned, topology: Topology, deepspeed: Mapping[str, Any]) ->
     }
 
 
-def _topology(topology: Topology, row: Planned) -> dict[str, Any]:
+def _topology(topology: Topology, row: PlanRow) -> dict[str, Any]:
     form = topology.only(row.clusters).to_dict()
     form["rails"] = min(row.fleet.rails, min(site.ranks for site in row.fleet.sites))
     for cluster in form["clusters"]:
@@ -226,7 +230,7 @@ def _topology(topology: Topology, row: Planned) -> dict[str, Any]:
     return form
 
 
-def _experts(row: Planned) -> dict[str, Any]:
+def _experts(row: PlanRow) -> dict[str, Any]:
     c = row.candidate
     exchange = "tokens" if len(row.clusters) == 1 else c.exchange
     found: dict[str, Any] = {"exchange": exchange}
@@ -248,7 +252,7 @@ def _experts(row: Planned) -> dict[str, Any]:
     return found | {"local_parallel": c.local_parallel}
 
 
-def _placement(row: Planned) -> dict[str, Any]:
+def _placement(row: PlanRow) -> dict[str, Any]:
     c = row.candidate
     if len(row.clusters) == 1:
         return {"policy": "even"}
@@ -270,7 +274,7 @@ def _range(first: int, end: int) -> list[str]:
     return [f"{first}-{end - 1}"] if end > first else []
 
 
-def _sync(row: Planned) -> dict[str, Any]:
+def _sync(row: PlanRow) -> dict[str, Any]:
     c = row.candidate
     if len(row.clusters) == 1:
         return {"strategy": ALL_REDUCE}
@@ -281,7 +285,7 @@ def _sync(row: Planned) -> dict[str, Any]:
     return {"strategy": c.strategy, **given, **({"early": True} if c.early else {})}
 
 
-def _deepspeed(config: Mapping[str, Any], row: Planned) -> dict[str, Any]:
+def _deepspeed(config: Mapping[str, Any], row: PlanRow) -> dict[str, Any]:
     """The configuration with the plan's precision, ZeRO stage, offloading and stages."""
     c = row.candidate
     found = copy.deepcopy(dict(config))
@@ -301,3 +305,6 @@ def _deepspeed(config: Mapping[str, Any], row: Planned) -> dict[str, Any]:
     if found.get("bf16", {}).get("enabled") and c.zero == 3:
         found["communication_data_type"] = "fp32"
     return found
+
+
+save_recipe = write_recipe  # Released name.

@@ -13,8 +13,8 @@ from rich.table import Table
 
 from moe_fragment.planning.cost_model.parameters import count, count_trainable, training_flops_per_token
 from moe_fragment.planning.planner import Plan
-from moe_fragment.planning.search.advice import format_usd, travels, waits_for, why
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.advice import dispatches_tokens, format_usd, summarize, wait_label
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.simulator.compatibility import PARAMETER
 from moe_fragment.settings.strategies import ALL_REDUCE
 from moe_fragment.units import format_duration, format_rate, format_size
@@ -40,7 +40,7 @@ def as_json(plan: Plan) -> dict[str, Any]:
     }
 
 
-def _choice_json(plan: Plan, row: Planned) -> dict[str, Any]:
+def _choice_json(plan: Plan, row: PlanRow) -> dict[str, Any]:
     """The best way on some clusters: pace and price per useful token, and what the plan's number of them takes, if it
     has one."""
     price, target = row.usd_per_billion_useful_tokens, plan.job.tokens
@@ -57,7 +57,7 @@ def _choice_json(plan: Plan, row: Planned) -> dict[str, Any]:
     }
 
 
-def row_json(row: Planned) -> dict[str, Any]:
+def row_json(row: PlanRow) -> dict[str, Any]:
     """One row; seconds, bytes, dollars."""
     c, found = row.candidate, row.prediction
     return {
@@ -115,7 +115,7 @@ def row_json(row: Planned) -> dict[str, Any]:
         "fits": not row.too_full,
         "within_limits": row.excess == 1,
         "launch_cannot": list(row.obstacles),
-        "why": why(row),
+        "why": summarize(row),
     }
 
 
@@ -143,10 +143,12 @@ def print_plan(
         ">=: part of the penalty is unknown.",
         style="dim",
     )
-    console.print(f"\n[bold]Best[/]: {escape(_title(plan.best))}: {escape(why(plan.best))}.")
+    console.print(f"\n[bold]Best[/]: {escape(_title(plan.best))}: {escape(summarize(plan.best))}.")
     launched = plan.launched
     if launched is not None and launched is not plan.best:
-        console.print(f"[bold]Best that launch runs[/]: {escape(_title(launched))}: {escape(why(launched))}.")
+        console.print(
+            f"[bold]Best that launch runs[/]: {escape(_title(launched))}: {escape(summarize(launched))}."
+        )
     for sentence in (*plan.advice, *plan.unlaunched):
         console.print(f"- {escape(sentence)}.")
     _choices(plan, console)
@@ -154,7 +156,7 @@ def print_plan(
         _explain(plan, console)
 
 
-def _chosen(plan: Plan, shown: int) -> list[tuple[int, Planned]]:
+def _chosen(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
     """Rank and row: the best of each kind; beyond the first ``shown`` those that people will look for."""
     seen: set[object] = set()
     kinds = []
@@ -172,23 +174,23 @@ def _chosen(plan: Plan, shown: int) -> list[tuple[int, Planned]]:
     return first
 
 
-def _kind(row: Planned) -> object:
+def _kind(row: PlanRow) -> object:
     c = row.candidate
     sync = "apart" if c.strategy in PARAMETER else c.strategy
     return len(row.clusters) == 1, sync, c.exchange, c.exchange_every, any(c.pinned), c.replicated > 0
 
 
-def _known(row: Planned) -> str:
+def _known(row: PlanRow) -> str:
     """What a row stands for when fleets are compared; the empty word for everything else."""
     c = row.candidate
     if len(row.clusters) == 1:
         return "alone"
     if c.strategy in (ALL_REDUCE, "pipeline") and not any(c.pinned):
         return c.strategy
-    return "tokens" if travels(row) else ""
+    return "tokens" if dispatches_tokens(row) else ""
 
 
-def _title(row: Planned) -> str:
+def _title(row: PlanRow) -> str:
     return f"{row.name}, {row.placement}, on {', '.join(row.clusters)}"
 
 
@@ -198,7 +200,7 @@ def _headings(width: int) -> tuple[str, ...]:
     return every if width >= WIDE else tuple(word for word in every if word not in ("tokens/s", "memory"))
 
 
-def _described(row: Planned, width: int) -> str:
+def _described(row: PlanRow, width: int) -> str:
     mark = " (over the limit)" if row.excess > 1 else ""
     lines = [
         f"[bold]{escape(row.name)}{mark}[/]",
@@ -211,7 +213,7 @@ def _described(row: Planned, width: int) -> str:
     return "\n".join(lines)
 
 
-def _cells(row: Planned) -> dict[str, str]:
+def _cells(row: PlanRow) -> dict[str, str]:
     found, price = row.prediction, row.usd_per_billion_tokens
     memory = format_size(max(found.memory, key=lambda used: used.total).total)
     loss = f"+{row.penalty.relative:.1%}" if row.penalty.relative else "0"
@@ -278,7 +280,7 @@ def _explain(plan: Plan, console: Console) -> None:
             ),
             *(
                 (
-                    f"waits {waits_for(row, what)}",
+                    f"waits {wait_label(row, what)}",
                     format_duration(seconds),
                     f"{seconds / row.prediction.step_s:.1%}",
                 )
@@ -321,7 +323,7 @@ def _explain(plan: Plan, console: Console) -> None:
         console.print(f"- {escape(note)}")
 
 
-def _link(row: Planned, i: int, j: int, sent: float) -> tuple[str, ...]:
+def _link(row: PlanRow, i: int, j: int, sent: float) -> tuple[str, ...]:
     path, back = row.fleet.paths[i, j], row.fleet.paths[j, i]
     usd = path.usd_per_gb * sent / row.tokens_per_step  # 1e9 bytes and 1e9 tokens
     return (

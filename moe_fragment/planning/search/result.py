@@ -6,32 +6,32 @@ from dataclasses import dataclass
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.availability import (
-    ends,
-    everyone_stops,
-    is_better_stopped,
-    others_go_on,
+    elastic_goodput,
+    needs_all_clusters,
+    restart_goodput,
+    should_stop_all,
 )
-from moe_fragment.planning.cost_model.dispatch_traffic import in_bytes
+from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import has_frozen_stage, part_of
-from moe_fragment.planning.search.layouts import filled
+from moe_fragment.planning.layout import cluster_partition, has_frozen_stage
+from moe_fragment.planning.search.layouts import padded_batches
 from moe_fragment.planning.search.loss_penalty import Penalty, penalty
-from moe_fragment.planning.search.variants import unlaunched_formats
+from moe_fragment.planning.search.variants import unsupported_dtypes
 from moe_fragment.planning.simulator import Prediction
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 
 SYNCHRONOUS = "synchronous"
 """What plans call an all-reduce in every step, which the others are compared with."""
 MODES = {
-    "tokens": "tokens travel",
-    "weights": "expert weights travel",
-    "local": "tokens stay",
+    "tokens": "token dispatch",
+    "weights": "weight fetching",
+    "local": "local routing",
 }
 
 
 @dataclass(frozen=True, kw_only=True)
-class Planned:
+class PlanRow:
     """A candidate on the clusters it uses, with what it is predicted to do."""
 
     job: Job
@@ -58,7 +58,9 @@ class Planned:
 
         A pipeline waits for a lost cluster by itself.
         """
-        stop = not ends(self.candidate) and is_better_stopped(self.goodput_stopped, self.goodput_apart)
+        stop = not needs_all_clusters(self.candidate) and should_stop_all(
+            self.goodput_stopped, self.goodput_apart
+        )
         return len(self.clusters) if stop else 1
 
     @property
@@ -91,7 +93,7 @@ class Planned:
         if len(self.clusters) == 1:
             return "all here"
         if c.strategy == "pipeline":
-            held = (part_of(self.job.model, c, at)[1] for at in range(len(self.clusters)))
+            held = (cluster_partition(self.job.model, c, at)[1] for at in range(len(self.clusters)))
             return "layers " + "+".join(map(str, held))
         if not any(c.pinned):
             return "all replicated"
@@ -172,7 +174,7 @@ class Planned:
         """The largest batch whose ranks compute no longer than with this one."""
         if self.candidate.strategy == "pipeline":
             return self.candidate.sequences
-        return sum(filled(self.fleet, self.candidate))
+        return sum(padded_batches(self.fleet, self.candidate))
 
     @property
     def too_full(self) -> list[str]:
@@ -184,7 +186,7 @@ class Planned:
         """Accelerators, number formats and layouts that `launch` does not train with."""
         unused = dict.fromkeys(site.accelerator for site in self.fleet.sites if not site.is_launched)
         frozen = ("a fully frozen stage",) if has_frozen_stage(self.job.model, self.candidate) else ()
-        return *unused, *unlaunched_formats(self.job), *frozen
+        return *unused, *unsupported_dtypes(self.job), *frozen
 
     def better(self, objective: str) -> tuple[float, ...]:
         """Sort key: what fits first, then what keeps the limits or comes nearest, then fastest or cheapest per useful
@@ -198,18 +200,21 @@ class Planned:
         return *able, -pace, sent
 
 
-def planned(job: Job, fleet: Fleet, candidate: Candidate, prediction: Prediction) -> Planned:
+def make_row(job: Job, fleet: Fleet, candidate: Candidate, prediction: Prediction) -> PlanRow:
     """Make a row of a candidate and its prediction."""
-    stopped = everyone_stops(fleet, prediction.step_s, job.checkpoint_every)
+    stopped = restart_goodput(fleet, prediction.step_s, job.checkpoint_every)
     alone = len(fleet.sites) == 1
-    apart = stopped if alone else others_go_on(fleet, candidate, prediction.step_s, job)
-    return Planned(
+    apart = stopped if alone else elastic_goodput(fleet, candidate, prediction.step_s, job)
+    return PlanRow(
         job=job,
         fleet=fleet,
         candidate=candidate,
         prediction=prediction,
-        penalty=penalty(in_bytes(job, fleet, prediction.step_s), candidate),
-        goodput=stopped if ends(candidate) or is_better_stopped(stopped, apart) else apart,
+        penalty=penalty(with_byte_budget(job, fleet, prediction.step_s), candidate),
+        goodput=stopped if needs_all_clusters(candidate) or should_stop_all(stopped, apart) else apart,
         goodput_apart=apart,
         goodput_stopped=stopped,
     )
+
+
+Planned = PlanRow  # Released name.

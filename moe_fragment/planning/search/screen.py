@@ -12,7 +12,7 @@ import numpy as np
 
 from moe_fragment.planning import pipeline_partition as chain
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.dispatch_traffic import at_rest
+from moe_fragment.planning.cost_model.dispatch_traffic import with_steady_state_budget
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.compatibility import GRADIENT
@@ -61,7 +61,9 @@ class Screen:
     @classmethod
     def within_budget(cls, job: Job, fleet: Fleet, candidate: Candidate) -> Screen:
         """The same where the job has a `link_share`, which is taken of a step without a sync."""
-        job = at_rest(job, fleet, candidate, lambda tried: cls(tried, fleet, candidate)._passes_s(candidate))
+        job = with_steady_state_budget(
+            job, fleet, candidate, lambda tried: cls(tried, fleet, candidate)._passes_s(candidate)
+        )
         return cls(job, fleet, candidate)
 
     def _chain_s(self, candidate: Candidate, dense_s: np.ndarray, sparse_s: np.ndarray) -> float:
@@ -79,7 +81,7 @@ class Screen:
         away_s = [2 * float(traffic.hop_s[home]) for home in homes[:-1]]
         ends = list(accumulate(candidate.stages_C[:-1]))
         covers = [candidate.cover * (stage in ends) for stage in range(1, len(homes))]
-        behind, serial_s = chain.behind([1] * len(homes), covers), {}
+        behind, serial_s = chain.warmup_counts([1] * len(homes), covers), {}
         for at, end in enumerate(ends):
             ways = (at, at + 1), (at + 1, at)
             serial_s[end] = [

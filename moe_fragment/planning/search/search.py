@@ -15,24 +15,24 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.layout import stage_ranks
 from moe_fragment.planning.search.layouts import Layouts, family
 from moe_fragment.planning.search.loss_penalty import penalty
-from moe_fragment.planning.search.pipelines import best_chain
-from moe_fragment.planning.search.result import Planned, planned
+from moe_fragment.planning.search.pipelines import best_pipeline
+from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.planning.search.screen import Screen
-from moe_fragment.planning.search.shares import line, split
+from moe_fragment.planning.search.shares import split, split_experts
 from moe_fragment.planning.search.variants import REPLICATED, exchanges, strategies
 from moe_fragment.planning.simulator import predict
-from moe_fragment.planning.simulator.compatibility import can_sum_early
+from moe_fragment.planning.simulator.compatibility import can_overlap_reduce
 from moe_fragment.settings.strategies import ALL_REDUCE
 
-WHOLE = 4
+MAX_EXHAUSTIVE = 4
 """Fleets of up to that many clusters are searched with all their subsets, of larger ones so many of the fastest."""
 PROBE_BYTES = 1e9
 """The message by which links are compared when clusters of a large fleet are grouped."""
 SIMULATED = 24
 """Candidates that are simulated, each the best of its kind."""
-TURNS = 16
+MAX_INTERLEAVE = 16
 """Parts of a micro-batch that take turns, at most."""
-REFINED = 3
+BALANCE_ROUNDS = 3
 """Rounds of evening out steps by shares of the batch."""
 
 
@@ -53,7 +53,7 @@ class Screened:
         return -self.excess, self.score
 
 
-COMPARISONS: tuple[Callable[[Screened], bool], ...] = (
+BASELINES: tuple[Callable[[Screened], bool], ...] = (
     lambda one: (
         len(one.fleet.sites) > 1 and one.candidate.strategy == ALL_REDUCE and not any(one.candidate.pinned)
     ),
@@ -97,7 +97,7 @@ class Search:
         self._screened: dict[tuple[int, ...], list[Screened]] = {}
         self._twins: dict[object, tuple[int, ...]] = {}
 
-    def rows(self) -> list[Planned]:
+    def rows(self) -> list[PlanRow]:
         """The simulated rows, the best first; among them every cluster alone, and other kinds for comparison."""
         everyone = tuple(range(len(self._fleet.sites)))
         for chosen in self._subsets(everyone):
@@ -108,7 +108,7 @@ class Search:
         for one in found:
             best.setdefault(self._kind(one), one)
         chosen_kinds = list(best.values())[:SIMULATED]
-        for comparison in COMPARISONS:
+        for comparison in BASELINES:
             first = next(filter(comparison, found), None)
             if first is not None and first not in chosen_kinds:
                 chosen_kinds.append(first)
@@ -123,7 +123,7 @@ class Search:
 
     def _of_clusters(self, found: list[Screened], shown: set[tuple[Site, ...]]) -> Iterator[Screened]:
         """The best candidate on each choice of clusters; of large fleets on each alone and on those that are shown."""
-        few, known = len(self._fleet.sites) <= WHOLE, set()
+        few, known = len(self._fleet.sites) <= MAX_EXHAUSTIVE, set()
         for one in found:
             sites = one.fleet.sites
             if sites not in known and (few or len(sites) == 1 or sites in shown):
@@ -139,11 +139,11 @@ class Search:
         groups that are joined well; and the best of these without one of its worst, as long as that helps.
         """
         fastest = sorted(everyone, key=lambda index: -self._speed(self._fleet.sites[index]))
-        for size in range(min(WHOLE, len(everyone)), 0, -1):
-            yield from itertools.combinations(sorted(fastest[:WHOLE]), size)
-        if len(everyone) <= WHOLE:
+        for size in range(min(MAX_EXHAUSTIVE, len(everyone)), 0, -1):
+            yield from itertools.combinations(sorted(fastest[:MAX_EXHAUSTIVE]), size)
+        if len(everyone) <= MAX_EXHAUSTIVE:
             return
-        yield from ((site,) for site in fastest[WHOLE:])
+        yield from ((site,) for site in fastest[MAX_EXHAUSTIVE:])
         groups = [everyone, tuple(sorted(fastest[:-1])), *self._groups()]
         yield from groups
         now = max(groups, key=self._best)
@@ -210,7 +210,7 @@ class Search:
         for index, start in enumerate(starts):
             self._progress(f"{len(fleet.sites)} of {len(self._fleet.sites)} clusters", index / len(starts))
             for settled in self.settled(fleet, start):
-                with_rails = railed(fleet, settled)
+                with_rails = with_stage_rails(fleet, settled)
                 screen = Screen.within_budget(self._job, with_rails, settled)
                 for candidate in self._strategies(settled):
                     if self._allowed(candidate):
@@ -226,7 +226,7 @@ class Search:
         seen: set[object] = set()
         for replicated in REPLICATED if experts and len(fleet.sites) > 1 else (1.0,):
             for weights in (speeds, memories):
-                pinned, everywhere = line(experts, weights, replicated)
+                pinned, everywhere = split_experts(experts, weights, replicated)
                 start = Candidate(
                     strategy=ALL_REDUCE,
                     batches=split(self._job.batch, speeds),
@@ -255,7 +255,7 @@ class Search:
 
     def _early(self, fleet: Fleet, candidate: Candidate) -> Candidate:
         """With the job's `early`, where it can be had."""
-        if self._job.early and len(fleet.sites) > 1 and can_sum_early(self._job, candidate):
+        if self._job.early and len(fleet.sites) > 1 and can_overlap_reduce(self._job, candidate):
             return self._with_room(fleet, replace(candidate, early=True), candidate)
         return candidate
 
@@ -270,7 +270,7 @@ class Search:
             batch // (stage_ranks(site, candidate) * candidate.micro_batches)
             for batch, site in zip(candidate.batches, fleet.sites, strict=True)
         )
-        return max(1, min(TURNS, *sequences))
+        return max(1, min(MAX_INTERLEAVE, *sequences))
 
     def _strategies(self, candidate: Candidate) -> Iterator[Candidate]:
         tokens = math.inf if self._job.tokens is None else self._job.tokens
@@ -291,7 +291,7 @@ class Search:
         )
         if not self._allowed(start) or len(fleet.sites) > self._job.model.num_layers:
             return
-        if (best := best_chain(self._job, fleet, start, self.layouts)) is not None:
+        if (best := best_pipeline(self._job, fleet, start, self.layouts)) is not None:
             yield self._screened_by(fleet, best, Screen(self._job, fleet, best))
 
     def _even(self, fleet: Fleet, candidate: Candidate) -> Candidate:
@@ -304,7 +304,7 @@ class Search:
         best, best_s = candidate, self.layouts.slowest_s(fleet, candidate)
         for quantum in (quanta, None):
             shares = weights
-            for _ in range(REFINED):
+            for _ in range(BALANCE_ROUNDS):
                 even = replace(candidate, batches=split(self._job.batch, shares, quantum, least=least))
                 took = [self.layouts.inside(fleet, even, i).step_s for i in range(len(fleet.sites))]
                 if max(took) < best_s:
@@ -332,10 +332,13 @@ class Search:
         line_ = "one" if not any(c.pinned) else "half" if c.replicated else "pinned"
         return one.fleet.sites, c.strategy, c.exchange, c.exchange_every, line_
 
-    def _predict(self, fleet: Fleet, candidate: Candidate) -> Planned:
-        return planned(self._job, fleet, candidate, predict(self._job, fleet, candidate))
+    def _predict(self, fleet: Fleet, candidate: Candidate) -> PlanRow:
+        return make_row(self._job, fleet, candidate, predict(self._job, fleet, candidate))
 
 
-def railed(fleet: Fleet, candidate: Candidate) -> Fleet:
+def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:
     """The fleet with as many rails as the stages need: a multiple, so that each stage has some."""
     return replace(fleet, rails=max(1, fleet.rails // candidate.stages) * candidate.stages)
+
+
+WHOLE, TURNS, REFINED = MAX_EXHAUSTIVE, MAX_INTERLEAVE, BALANCE_ROUNDS  # Released names.

@@ -38,7 +38,7 @@ def _multiples(total: int, weights: Sequence[float], quanta: Sequence[int]) -> l
     return counts
 
 
-def line(experts: int, weights: Sequence[float], replicated: float) -> tuple[tuple[int, ...], int]:
+def split_experts(experts: int, weights: Sequence[float], replicated: float) -> tuple[tuple[int, ...], int]:
     """A point on the line from all pinned to all replicated: (pinned per cluster, replicated).
 
     Args:

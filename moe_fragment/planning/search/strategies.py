@@ -17,7 +17,7 @@ FRAGMENTS = (8, 4, 16)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Tried:
+class SearchGrid:
     """Settings of a strategy that are looked at, each with each."""
 
     every: tuple[int, ...] = (1,)
@@ -28,21 +28,21 @@ class Tried:
     overlaps: tuple[int, ...] = (0,)
 
 
-TRIED: Mapping[StrategyName, Tried | None] = {
-    "allreduce": Tried(codecs=(None, "bf16")),
-    "butterfly": Tried(),
-    "local_sgd": Tried(every=(4, 16)),
+SEARCH_GRIDS: Mapping[StrategyName, SearchGrid | None] = {
+    "allreduce": SearchGrid(codecs=(None, "bf16")),
+    "butterfly": SearchGrid(),
+    "local_sgd": SearchGrid(every=(4, 16)),
     "teleport": None,  # how rarely copies may meet depends on the run: its guard finds out
-    "diloco": Tried(every=EVERY, codecs=(None, "bf16", "int8", "int4")),
-    "streaming_diloco": Tried(every=EVERY, codecs=("fp4",), fragments=FRAGMENTS, overlaps=OVERLAPS),
-    "decoupled": Tried(every=(24,), codecs=("int4",), fragments=FRAGMENTS[:1], overlaps=(2,)),
-    "parameter_server": Tried(every=(16,), codecs=("int8",)),
+    "diloco": SearchGrid(every=EVERY, codecs=(None, "bf16", "int8", "int4")),
+    "streaming_diloco": SearchGrid(every=EVERY, codecs=("fp4",), fragments=FRAGMENTS, overlaps=OVERLAPS),
+    "decoupled": SearchGrid(every=(24,), codecs=("int4",), fragments=FRAGMENTS[:1], overlaps=(2,)),
+    "parameter_server": SearchGrid(every=(16,), codecs=("int8",)),
 }
 """What plans try of each strategy; None for one that they leave out."""
-PLANNED = (*(name for name, tried in TRIED.items() if tried), "pipeline")
+PLANNED = (*(name for name, tried in SEARCH_GRIDS.items() if tried), "pipeline")
 """Strategies that a plan can be asked for."""
 
-PUBLISHED: Mapping[str, bool] = {
+HAS_PUBLISHED_PENALTY: Mapping[str, bool] = {
     "local_sgd": False,
     "teleport": False,
     "diloco": True,

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.wire_bytes import described
+from moe_fragment.planning.cost_model.wire_bytes import describe_codec
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.strategies import TRIED
+from moe_fragment.planning.search.strategies import SEARCH_GRIDS
 from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import STRATEGIES
 
-CODECS = {described(codec): codec for codec in (None, "bf16", "int8", "int4", "fp4")}
+CODECS = {describe_codec(codec): codec for codec in (None, "bf16", "int8", "int4", "fp4")}
 """The planner's name of a codec, and a recipe's. None of them costs loss that anybody measured (4 bits in 12B
 parameters: arXiv:2604.21428, arXiv:2501.18512; ours: docs/experiments/compression.md); fewer bits do, and
 are not planned."""
@@ -51,7 +51,7 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
     if len(candidate.batches) == 1:
         yield candidate
         return
-    for name, tried in TRIED.items():
+    for name, tried in SEARCH_GRIDS.items():
         known = STRATEGIES[name]
         if tried is None or (known.asynchronous and candidate.exchange != "local"):
             continue
@@ -68,10 +68,10 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
                     every=every,
                     fragments=parts,
                     overlap=overlap,
-                    codec=described(codec),
+                    codec=describe_codec(codec),
                 )
 
 
-def unlaunched_formats(job: Job) -> tuple[str, ...]:
+def unsupported_dtypes(job: Job) -> tuple[str, ...]:
     """The number format of a job if `launch` does not train in it."""
     return ("fp8",) if job.fp8 else ("fp16",) if job.dtype == "fp16" else ()

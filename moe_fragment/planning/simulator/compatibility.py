@@ -16,7 +16,7 @@ ASYNCHRONOUS = tuple(name for name, known in STRATEGIES.items() if known.acts ==
 """Strategies that push every H steps and wait for no other cluster."""
 
 
-def can_sum_early(job: Job, candidate: Candidate) -> bool:
+def can_overlap_reduce(job: Job, candidate: Candidate) -> bool:
     """Whether the sum of gradients could begin during the last backward."""
     whole_gradients = candidate.zero in (1, 2) and candidate.stages == 1
     return candidate.strategy in GRADIENT and whole_gradients and bool(job.model.num_experts)
@@ -74,7 +74,7 @@ def check(job: Job, candidate: Candidate) -> None:
             exchange != "tokens" or candidate.zero == 3 or candidate.stages > 1
         ):
             raise FieldError(field, "expected tokens that travel, without ZeRO-3 or a pipeline")
-    if candidate.early and not can_sum_early(job, candidate):
+    if candidate.early and not can_overlap_reduce(job, candidate):
         raise FieldError(
             "early",
             "expected a model with experts and a sum of gradients, under ZeRO 1 or 2 without a pipeline",

@@ -14,16 +14,16 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.passes import Pass, Work, passes
-from moe_fragment.planning.simulator.reference import Plain
+from moe_fragment.planning.simulator.reference import ReferenceEngine
 from moe_fragment.planning.simulator.traffic import LayerTraffic
 
 DEFERRED_SHARE = 0.45
 """Of the time that counts as experts' backward of parameters, the products themselves: a step's time is shared out by
 arithmetic, and has much else in it. Measured on a processor, with the model of `benchmarks.experts.slow_links`."""
-_NOTHING = Pass(before=Work(), layers=0, exchanges=(), tail=Work(), after=Work())
+_EMPTY_PASS = Pass(before=Work(), layers=0, exchanges=(), tail=Work(), after=Work())
 
 
-def without_weights(traffic: LayerTraffic) -> LayerTraffic:
+def without_wgrad(traffic: LayerTraffic) -> LayerTraffic:
     """What is left in the micro-batches."""
     kept = np.array([[1.0], [1.0], [1 - DEFERRED_SHARE]])
     return replace(
@@ -34,7 +34,7 @@ def without_weights(traffic: LayerTraffic) -> LayerTraffic:
     )
 
 
-class PutOff:
+class DelayedWgrad:
     """What is not, in a step with or without `exchanges`."""
 
     def __init__(self, traffic: LayerTraffic, candidate: Candidate, fleet: Fleet, *, exchanges: bool) -> None:
@@ -43,8 +43,10 @@ class PutOff:
         self._all_s = candidate.micro_batches * traffic.layers[0][1] * layer_s
         self._most_s = candidate.defer * layer_s
         links = Links(fleet, None)
-        (stage,) = passes(without_weights(traffic), candidate, links, exchanges=exchanges)
-        first_s = Plain([{**stage, "B": _NOTHING}], 1, links, traffic.hop_s).run(np.zeros_like(layer_s))
+        (stage,) = passes(without_wgrad(traffic), candidate, links, exchanges=exchanges)
+        first_s = ReferenceEngine([{**stage, "B": _EMPTY_PASS}], 1, links, traffic.hop_s).run(
+            np.zeros_like(layer_s)
+        )
         forward_s, backward_s = stage["F"].compute_s, stage["B"].compute_s
         self._unfilled_s = first_s - forward_s + candidate.micro_batches * (forward_s + backward_s)
 

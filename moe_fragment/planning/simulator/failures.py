@@ -12,14 +12,14 @@ import numpy as np
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.availability import (
     NOTICE_S,
-    arrival_s,
-    comes_at_once,
-    ends,
-    meets,
-    merges,
-    trains_apart,
-    waits_for_merge,
-    welcome_s,
+    catch_up_s,
+    catches_up_immediately,
+    has_outer_steps,
+    needs_all_clusters,
+    rejoin_stall_s,
+    rejoins_at_outer_step,
+    steps_in_lockstep,
+    takes_local_steps,
 )
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -85,7 +85,7 @@ def simulate(
             from_s = now_s + float(random.exponential(1 / rates[site]))
             yield Absence(site=site, from_s=from_s, until_s=from_s + fleet.sites[site].recovery_s)
 
-    history = _History(job, fleet, candidate, min_clusters, next_absence)
+    history = _Timeline(job, fleet, candidate, min_clusters, next_absence)
     history.run(rounds * candidate.every, math.inf)
     return history.told()
 
@@ -112,14 +112,14 @@ def replay(
     Raises:
         FieldError: see `simulate`.
     """
-    history = _History(job, fleet, candidate, min_clusters, lambda site, now_s: ())
+    history = _Timeline(job, fleet, candidate, min_clusters, lambda site, now_s: ())
     for absence in absences:
         history.expect(absence)
     history.run(math.inf, seconds)
     return history.told()
 
 
-class _History:
+class _Timeline:
     """A fleet over time.
 
     Args:
@@ -137,7 +137,7 @@ class _History:
     ) -> None:
         self._job, self._fleet, self._candidate = job, fleet, candidate
         clusters = len(fleet.sites)
-        self._least = clusters if ends(candidate) else max(1, least)
+        self._least = clusters if needs_all_clusters(candidate) else max(1, least)
         self._next_absence = next_absence
         self._known: dict[object, tuple[float, float]] = {}
         self._changes: list[tuple[float, int, bool]] = []
@@ -162,11 +162,11 @@ class _History:
     def expect(self, absence: Absence) -> None:
         """It will happen."""
         heapq.heappush(self._changes, (absence.from_s, absence.site, False))
-        later_s = 0.0 if self._stops or merges(self._candidate) else self._arrival_s(absence.site)
+        later_s = 0.0 if self._stops or has_outer_steps(self._candidate) else self._arrival_s(absence.site)
         heapq.heappush(self._changes, (absence.until_s + later_s, absence.site, True))
 
     def _arrival_s(self, site: int) -> float:
-        return arrival_s(self._job, self._fleet, self._candidate, site)
+        return catch_up_s(self._job, self._fleet, self._candidate, site)
 
     def _expect_next(self, site: int) -> None:
         for absence in self._next_absence(site, self._now_s):
@@ -224,8 +224,8 @@ class _History:
         """Steps until a cluster that waits is let in."""
         if not self._waiting:
             return math.inf
-        comes = waits_for_merge(self._candidate) or all(site in self._came_s for site in self._waiting)
-        if not (merges(self._candidate) and comes):
+        comes = rejoins_at_outer_step(self._candidate) or all(site in self._came_s for site in self._waiting)
+        if not (has_outer_steps(self._candidate) and comes):
             return 1
         return min((at - self._steps - 1) % self._candidate.every + 1 for at in self._merged_at)
 
@@ -234,10 +234,10 @@ class _History:
         waiting = self._waiting
         if self._trains:
             merged = self._steps % self._candidate.every in self._merged_at
-            if waits_for_merge(self._candidate) and not merged:
+            if rejoins_at_outer_step(self._candidate) and not merged:
                 return
             waiting = [site for site in waiting if self._back_s[site] <= self._now_s]
-            if merges(self._candidate):
+            if has_outer_steps(self._candidate):
                 # It gets the trunk between merges, and reads data from one on, unless that takes no time.
                 ready = [
                     site
@@ -254,11 +254,11 @@ class _History:
             self._came_s.pop(site, None)
             self._since[site] = self._steps
             if trained:  # else all come back to a checkpoint that they have
-                self._now_s += welcome_s(self._job, self._fleet, self._candidate, site)
+                self._now_s += rejoin_stall_s(self._job, self._fleet, self._candidate, site)
             self._expect_next(site)
 
     def _comes_at_once(self, site: int) -> bool:
-        return comes_at_once(self._job, self._fleet, self._candidate, site)
+        return catches_up_immediately(self._job, self._fleet, self._candidate, site)
 
     def _has_trunk(self, site: int) -> bool:
         return site in self._came_s and self._came_s[site] + self._arrival_s(site) <= self._now_s
@@ -281,7 +281,7 @@ class _History:
             self._now_s = max(self._now_s, at_s)
             self._go_back(tokens)
         elif trained:
-            if meets(self._candidate):
+            if steps_in_lockstep(self._candidate):
                 self._now_s = max(self._now_s, at_s)
             self._now_s += NOTICE_S
             self._forget(site)
@@ -294,7 +294,7 @@ class _History:
 
     def _forget(self, site: int) -> None:
         """What a lost cluster has trained since the last merge."""
-        if trains_apart(self._candidate):
+        if takes_local_steps(self._candidate):
             merged = self._steps - self._steps % self._candidate.every
             alone = self._steps - max(merged, self._since[site])
             self._tokens -= alone * self._candidate.batches[site] * self._job.sequence_length
@@ -304,7 +304,7 @@ class _History:
         # Who gets the trunk reads nothing, but its experts serve.
         serving = () if self._candidate.exchange == "local" else self._came_s
         there = tuple(sorted({*reading, *serving}))
-        fleet, left = self._fleet.only(there), _without(self._candidate, there, reading)
+        fleet, left = self._fleet.only(there), _on_survivors(self._candidate, there, reading)
         key = tuple(replace(site, name="") for site in fleet.sites), tuple(fleet.paths.values()), left
         if key not in self._known:
             found: Prediction = predict(self._job, fleet, left)
@@ -322,7 +322,7 @@ class _History:
         )
 
 
-def _without(candidate: Candidate, there: tuple[int, ...], reading: Collection[int]) -> Candidate:
+def _on_survivors(candidate: Candidate, there: tuple[int, ...], reading: Collection[int]) -> Candidate:
     """The candidate on the clusters that are there; experts of others are masked, as if spread over those left."""
     pinned = [candidate.pinned[site] for site in there]
     lost = sum(candidate.pinned) - sum(pinned)

@@ -15,9 +15,9 @@ from typing import NamedTuple
 import numpy as np
 
 from moe_fragment.planning.simulator.links import Links, ticks
-from moe_fragment.planning.simulator.passes import Pass, PassDirection, program
+from moe_fragment.planning.simulator.passes import Pass, PassDirection, schedule_1f1b
 
-_LEAST = 8
+_MIN_LAYERS_TO_SKIP = 8
 """Layers that a stage must have to look for a repetition from layer to layer."""
 
 
@@ -25,7 +25,7 @@ class _StageState:
     """Where a stage is in its program."""
 
     def __init__(self, stage: int, stages: int, micro_batches: int, now: np.ndarray) -> None:
-        self.program = program(stage, stages, micro_batches)
+        self.program = schedule_1f1b(stage, stages, micro_batches)
         self.turns = min(stages - stage - 1, micro_batches)
         """Position from which on forward and backward take turns."""
         self.turns_end = 2 * micro_batches - self.turns
@@ -43,7 +43,7 @@ class _StageState:
         """What the pass's layers do: serial, late, beside, and the compute until the next exchange."""
 
 
-class _Seen(NamedTuple):
+class _Snapshot(NamedTuple):
     """A state that may come again, and what had been counted by then."""
 
     start_s: float
@@ -53,7 +53,7 @@ class _Seen(NamedTuple):
     sent: np.ndarray
 
 
-class _Rest(NamedTuple):
+class _Remainder(NamedTuple):
     """What follows a state until a run ends; seconds are from then on."""
 
     ended_s: np.ndarray
@@ -64,7 +64,7 @@ class _Rest(NamedTuple):
     sent: np.ndarray
 
 
-class Fast:
+class FastEngine:
     """The same simulation as `Plain`, without a trace."""
 
     def __init__(
@@ -87,10 +87,10 @@ class Fast:
         self._done: list[dict[tuple[PassDirection, int], np.ndarray]] = []
         """Passes of each stage that the neighbour who waits for them has not begun with."""
         self._heap: list[tuple[float, int]] = []
-        self._seen: dict[tuple[object, ...], _Seen] = {}
-        self._passed: dict[tuple[object, ...], _Seen] = {}
+        self._seen: dict[tuple[object, ...], _Snapshot] = {}
+        self._passed: dict[tuple[object, ...], _Snapshot] = {}
         """States of this run whose rest will be known when it ends."""
-        self._rests: dict[tuple[object, ...], _Rest] = {}
+        self._rests: dict[tuple[object, ...], _Remainder] = {}
 
     def run(self, now: np.ndarray) -> np.ndarray:
         """[C] when the last stage is done, if all begin at ``now``."""
@@ -130,7 +130,7 @@ class Fast:
         ended = np.asarray(maximum.reduce([stage.clock for stage in running]))
         for state, seen in self._passed.items():
             waits, sent = self.waits - seen.waits, self.links.sent - seen.sent
-            self._rests[state] = _Rest(ended - seen.start_s, own - seen.start_s, waits, sent)
+            self._rests[state] = _Remainder(ended - seen.start_s, own - seen.start_s, waits, sent)
         return ended
 
     def _go_on(self, indices: list[int]) -> None:
@@ -152,7 +152,9 @@ class Fast:
             stage.clock += work.before.seconds
             if work.exchanges:
                 stage.layers, stage.events = work.layers, self._events[index][direction]
-                stage.looks = work.layers >= _LEAST or (direction == "F" and index == self._first)
+                stage.looks = work.layers >= _MIN_LAYERS_TO_SKIP or (
+                    direction == "F" and index == self._first
+                )
                 stage.clock += work.exchanges[0].before.seconds
                 heappush(self._heap, (min(stage.clock.tolist()), index))
             else:
@@ -185,7 +187,7 @@ class Fast:
             state = self._state(start_s)
             if self._skip_rest(start_s, state) or self._skip_turns(start_s, state):
                 return True
-        return work.layers >= _LEAST and self._skip_layers(start_s, index)
+        return work.layers >= _MIN_LAYERS_TO_SKIP and self._skip_layers(start_s, index)
 
     def _skip_layers(self, start_s: float, index: int) -> bool:
         """Whether layers were skipped: of all passes under way, as many as none of them ends with."""
@@ -196,7 +198,7 @@ class Fast:
             self._view(start_s),
         )
         left = tuple(stage.layers for stage in running)
-        seen, self._seen[key] = self._seen.get(key), _Seen(start_s, left, 0.0, _NOTHING)
+        seen, self._seen[key] = self._seen.get(key), _Snapshot(start_s, left, 0.0, _NOTHING)
         if seen is None:
             return False
         period_s = start_s - seen.start_s
@@ -236,7 +238,7 @@ class Fast:
         waits = self._waits_until(start_s)
         rest = self._rests.get((position, *state))
         if rest is None:
-            self._passed[position, *state] = _Seen(start_s, (), waits, links.sent.copy())
+            self._passed[position, *state] = _Snapshot(start_s, (), waits, links.sent.copy())
             return False
         for stage in self._running:
             stage.clock = start_s + rest.ended_s
@@ -252,7 +254,7 @@ class Fast:
         if not all(stage.turns <= stage.position < stage.turns_end for stage in running):
             return False
         seen, waits = self._seen.get(state), self._waits_until(start_s)
-        self._seen[state] = _Seen(start_s, (first.position,), waits, links.sent.copy())
+        self._seen[state] = _Snapshot(start_s, (first.position,), waits, links.sent.copy())
         if seen is None:
             return False
         period_s, moved = start_s - seen.start_s, first.position - seen.counts[0]

@@ -12,12 +12,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from moe_fragment.planning.simulator.fast import Fast
+from moe_fragment.planning.simulator.fast import FastEngine
 from moe_fragment.planning.simulator.passes import LayerExchange, Pass, PassDirection, Work
-from moe_fragment.planning.simulator.reference import Plain
+from moe_fragment.planning.simulator.reference import ReferenceEngine
 
 
-def paired(stage: dict[PassDirection, Pass], parts: int) -> dict[PassDirection, Pass]:
+def overlap_passes(stage: dict[PassDirection, Pass], parts: int) -> dict[PassDirection, Pass]:
     """Passes that take as long, one after the other, as these do side by side; each in so many `parts`."""
     exchanges = [each for work in stage.values() for each in work.exchanges]
     layer = Work(
@@ -39,10 +39,10 @@ def paired(stage: dict[PassDirection, Pass], parts: int) -> dict[PassDirection, 
     }
 
 
-class InOrder:
+class SequentialEngine:
     """Engines, one after the other, as one."""
 
-    def __init__(self, engines: Sequence[Plain | Fast]) -> None:
+    def __init__(self, engines: Sequence[ReferenceEngine | FastEngine]) -> None:
         self._engines = engines
         self.waits = 0.0
         """Seconds of the mean cluster."""

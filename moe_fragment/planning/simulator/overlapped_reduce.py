@@ -11,7 +11,7 @@ import math
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.parameters import above_first_experts, count_trainable
+from moe_fragment.planning.cost_model.parameters import count_overlappable, count_trainable
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.passes import Pass
@@ -31,8 +31,8 @@ def lead_s(job: Job, backward: Pass) -> np.ndarray:
     return np.asarray(max(1, backward.layers - filling) * backward.tail.seconds + backward.after.seconds)
 
 
-def rest_s(job: Job, candidate: Candidate, links: Links) -> np.ndarray:
+def remainder_s(job: Job, candidate: Candidate, links: Links) -> np.ndarray:
     """[C] seconds that the sum of the rest of the trunk takes on links that carry nothing else."""
-    size = 4.0 * (count_trainable(job.model).trunk - above_first_experts(job.model))
+    size = 4.0 * (count_trainable(job.model).trunk - count_overlappable(job.model))
     exchanges = map(links.messages, payloads(candidate, size, len(links.rate)))
     return np.asarray(sum((each.serial_s + each.late_s).max(axis=0, initial=0.0) for each in exchanges))

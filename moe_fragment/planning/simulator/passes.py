@@ -15,11 +15,11 @@ from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic
 
 PassDirection = Literal["F", "B"]
-WORDS: dict[PassDirection, str] = {"F": "forward", "B": "backward"}
-_GUESTS = {"tokens": "guests' experts", "weights": "fetched experts"}
+DIRECTION_NAMES: dict[PassDirection, str] = {"F": "forward", "B": "backward"}
+_REMOTE_WORK = {"tokens": "guests' experts", "weights": "fetched experts"}
 
 
-def program(stage: int, stages: int, micro_batches: int) -> list[tuple[PassDirection, int]]:
+def schedule_1f1b(stage: int, stages: int, micro_batches: int) -> list[tuple[PassDirection, int]]:
     """1F1B of one stage: as many forwards as stages follow, then in turns, then the backwards that are left."""
     ahead = min(stages - stage - 1, micro_batches)
     steps: list[tuple[PassDirection, int]] = [("F", m) for m in range(ahead)]
@@ -120,24 +120,26 @@ def passes(
         exchanges: whether this is a step with exchange.
     """
     mode = candidate.exchange if exchanges else "local"
-    forward, forward_tail = _in_turns(*_forward(traffic, mode, links), candidate.interleave)
-    backward, backward_tail = _in_turns(*_backward(traffic, mode, links), candidate.interleave)
+    forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
+    backward, backward_tail = _interleave(*_backward(traffic, mode, links), candidate.interleave)
     dense, head = traffic.dense_s, traffic.ends_s
-    dense_back = traffic.recomputes * _again("dense layer", dense) + _back("dense layer", dense)
+    dense_back = traffic.recomputes * _recompute_parts("dense layer", dense) + _backward_parts(
+        "dense layer", dense
+    )
     found: list[dict[PassDirection, Pass]] = []
     for stage, (plain, sparse) in enumerate(traffic.layers):
         last = stage == len(traffic.layers) - 1
         found.append(
             {
                 "F": Pass(
-                    before=Work(_ahead("dense layer", dense), plain),
+                    before=Work(_forward_parts("dense layer", dense), plain),
                     layers=sparse,
                     exchanges=forward if sparse else (),
                     tail=forward_tail,
-                    after=Work(last * _ahead("head", head)),
+                    after=Work(last * _forward_parts("head", head)),
                 ),
                 "B": Pass(
-                    before=Work(last * _back("head", head)),
+                    before=Work(last * _backward_parts("head", head)),
                     layers=sparse,
                     exchanges=backward if sparse else (),
                     tail=backward_tail,
@@ -148,26 +150,28 @@ def passes(
     return found
 
 
-def _ahead(what: str, part: np.ndarray) -> Parts:
+def _forward_parts(what: str, part: np.ndarray) -> Parts:
     return ((f"{what}: forward", part[0]),)
 
 
-def _again(what: str, part: np.ndarray) -> Parts:
+def _recompute_parts(what: str, part: np.ndarray) -> Parts:
     return ((f"{what}: forward again", part[0]),)
 
 
-def _back(what: str, part: np.ndarray) -> Parts:
+def _backward_parts(what: str, part: np.ndarray) -> Parts:
     return (f"{what}: backward of activations", part[1]), (f"{what}: backward of parameters", part[2])
 
 
 def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
     """Exchanges of a layer, and what follows them."""
-    trunk = _ahead("trunk", traffic.trunk_s - traffic.shared_s)
-    shared = _ahead("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
-    own = _ahead("own experts", traffic.own_rows_s) + _ranks(traffic)
+    trunk = _forward_parts("trunk", traffic.trunk_s - traffic.shared_s)
+    shared = _forward_parts("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
+    own = _forward_parts("own experts", traffic.own_rows_s) + _all_to_all_parts(traffic)
     if mode == "local":
-        return (), Work(trunk + shared + _ahead("experts", traffic.home_rows_s) + _ranks(traffic))
-    guests = Work(_ahead(_GUESTS[mode], traffic.guest_rows_s))
+        return (), Work(
+            trunk + shared + _forward_parts("experts", traffic.home_rows_s) + _all_to_all_parts(traffic)
+        )
+    guests = Work(_forward_parts(_REMOTE_WORK[mode], traffic.guest_rows_s))
     if mode == "weights":
         return (
             LayerExchange("weights", Work(trunk), links.messages(traffic.weights), Work(own + shared)),
@@ -179,18 +183,18 @@ def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Laye
 
 def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
     """Exchanges of a layer, and what follows them."""
-    trunk, again = _back("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
-    shared = _back("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
-    trunk_again = again * _again("trunk", traffic.trunk_s)
+    trunk, again = _backward_parts("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
+    shared = _backward_parts("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
+    trunk_again = again * _recompute_parts("trunk", traffic.trunk_s)
     if mode == "local":
-        home_again = again * (_again("experts", traffic.home_rows_s) + _ranks(traffic))
-        home = _back("experts", traffic.home_rows_s) + _ranks(traffic)
+        home_again = again * (_recompute_parts("experts", traffic.home_rows_s) + _all_to_all_parts(traffic))
+        home = _backward_parts("experts", traffic.home_rows_s) + _all_to_all_parts(traffic)
         return (), Work(trunk_again + home_again + home + shared + trunk)
-    own = _back("own experts", traffic.own_rows_s) + _ranks(traffic)
-    own_again = again * (_again("own experts", traffic.own_rows_s) + _ranks(traffic))
-    guests = _back(_GUESTS[mode], traffic.guest_rows_s)
+    own = _backward_parts("own experts", traffic.own_rows_s) + _all_to_all_parts(traffic)
+    own_again = again * (_recompute_parts("own experts", traffic.own_rows_s) + _all_to_all_parts(traffic))
+    guests = _backward_parts(_REMOTE_WORK[mode], traffic.guest_rows_s)
     # The layer is recomputed with what came in its forward.
-    recomputed = trunk_again + own_again + again * _again(_GUESTS[mode], traffic.guest_rows_s)
+    recomputed = trunk_again + own_again + again * _recompute_parts(_REMOTE_WORK[mode], traffic.guest_rows_s)
     if mode == "weights":
         back = links.messages(traffic.weights.T)
         return (
@@ -203,7 +207,7 @@ def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Lay
     ), Work(trunk)
 
 
-def _in_turns(
+def _interleave(
     exchanges: tuple[LayerExchange, ...], tail: Work, parts: int
 ) -> tuple[tuple[LayerExchange, ...], Work]:
     """The same where a micro-batch's parts take turns.
@@ -227,5 +231,5 @@ def _in_turns(
     return tuple(found), tail.share(1 / parts)
 
 
-def _ranks(traffic: LayerTraffic) -> Parts:
+def _all_to_all_parts(traffic: LayerTraffic) -> Parts:
     return (("to the experts' ranks and back", traffic.experts_s),)

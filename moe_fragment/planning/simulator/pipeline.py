@@ -10,11 +10,11 @@ import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.simulator.links import Links
-from moe_fragment.planning.simulator.passes import WORDS, Pass, PassDirection, program
+from moe_fragment.planning.simulator.passes import DIRECTION_NAMES, Pass, PassDirection, schedule_1f1b
 from moe_fragment.planning.simulator.trace import Trace
 
 
-class Chain:
+class PipelineEngine:
     """One run of all stages of all clusters.
 
     Args:
@@ -39,7 +39,7 @@ class Chain:
         self._stages = stages
         self._home = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
         places = [stage + home * candidate.cover for stage, home in enumerate(self._home)]
-        self._programs = [program(place, places[-1] + 1, candidate.micro_batches) for place in places]
+        self._programs = [schedule_1f1b(place, places[-1] + 1, candidate.micro_batches) for place in places]
         self._work_s = [
             {way: float(work.compute_s[home]) for way, work in stage.items()}
             for stage, home in zip(stages, self._home, strict=True)
@@ -92,5 +92,5 @@ class Chain:
         for name, seconds in self._stages[stage][direction].parts():
             self.trace.work(name, stage, now, now + seconds * here)
             now = now + seconds * here
-        self.trace.work(f"{WORDS[direction]} {batch}", stage, start * here, now)
+        self.trace.work(f"{DIRECTION_NAMES[direction]} {batch}", stage, start * here, now)
         return float(now.max())

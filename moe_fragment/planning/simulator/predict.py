@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.dispatch_traffic import at_rest
+from moe_fragment.planning.cost_model.dispatch_traffic import with_steady_state_budget
 from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.fleet import Fleet
@@ -50,14 +50,14 @@ def run(simulator: Simulator, begin: int, end: int) -> None:
     index = begin
     while index < end:
         quiet = simulator.quiet_from(index, end)
-        _quiet(simulator, index, index + quiet)
+        _run_sync_free(simulator, index, index + quiet)
         index += quiet
         if index < end:
             simulator.step(index)
             index += 1
 
 
-def _quiet(simulator: Simulator, begin: int, end: int) -> None:
+def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
     """Run steps after which nothing is sent or awaited: once one begins as an earlier one did, they repeat."""
     index, period = begin, simulator.candidate.exchange_every
     seen: dict[tuple[int, bytes], tuple[int, StepState]] = {}
@@ -75,7 +75,7 @@ def _quiet(simulator: Simulator, begin: int, end: int) -> None:
         simulator.step(rest)
 
 
-def _rounds(simulator: Simulator, steps: int) -> tuple[StepState, StepState, int]:
+def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState, int]:
     """Run rounds of so many steps until one begins as an earlier one did; returns both states and the steps between."""
     states, seen = [simulator.state()], {simulator.view(): 0}
     for done in range(1, MOST_ROUNDS + 1):
@@ -95,7 +95,9 @@ def predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     Raises:
         FieldError: the candidate does not fit the job or the fleet, or combines what does not compose.
     """
-    job = at_rest(job, fleet, candidate, lambda tried: _predict(tried, fleet, candidate).step_s)
+    job = with_steady_state_budget(
+        job, fleet, candidate, lambda tried: _predict(tried, fleet, candidate).step_s
+    )
     return _predict(job, fleet, candidate)
 
 
@@ -103,7 +105,7 @@ def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     simulator = Simulator(job, fleet, candidate)
     rare = candidate.strategy in (*PARAMETER, *ASYNCHRONOUS)
     period = math.lcm(candidate.every if rare else 1, candidate.exchange_every)
-    before, after, span = _rounds(simulator, period)
+    before, after, span = _find_cycle(simulator, period)
     traffic = simulator.traffic
     pace = (after.now - before.now) / span
     batches = np.array(candidate.batches, dtype=float)

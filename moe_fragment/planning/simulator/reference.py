@@ -11,11 +11,11 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from moe_fragment.planning.simulator.links import Links
-from moe_fragment.planning.simulator.passes import WORDS, Pass, PassDirection, program
+from moe_fragment.planning.simulator.passes import DIRECTION_NAMES, Pass, PassDirection, schedule_1f1b
 from moe_fragment.planning.simulator.trace import Trace
 
 
-class Plain:
+class ReferenceEngine:
     """One run of all stages.
 
     Args:
@@ -64,7 +64,7 @@ class Plain:
     def _stage(self, stage: int) -> Iterator[float]:
         """Run a stage; yields when it could go on: before each exchange, and ``inf`` while a neighbour is not ready."""
         count, clocks = len(self.stages), self._clocks
-        for direction, batch in program(stage, count, self.micro_batches):
+        for direction, batch in schedule_1f1b(stage, count, self.micro_batches):
             source = stage - 1 if direction == "F" else stage + 1
             if 0 <= source < count:
                 while (direction, batch, source) not in self._done:
@@ -73,7 +73,7 @@ class Plain:
             begun = clocks[stage]
             yield from self._pass(stage, self.stages[stage][direction])
             if self.trace is not None:
-                self.trace.work(f"{WORDS[direction]} {batch}", stage, begun, clocks[stage])
+                self.trace.work(f"{DIRECTION_NAMES[direction]} {batch}", stage, begun, clocks[stage])
             self._done[direction, batch, stage] = clocks[stage]
 
     def _pass(self, stage: int, work: Pass) -> Iterator[float]:

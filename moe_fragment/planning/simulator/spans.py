@@ -17,7 +17,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.predict import run
 from moe_fragment.planning.simulator.step import Simulator, StepState
 
-Doing = Literal["computes", "exchange", "sync", "sends"]
+Activity = Literal["computes", "exchange", "sync", "sends"]
 """``sends``: the busiest link is in use. The others are what the cluster does: it computes (its own collectives among
 it), waits for tokens of others (``exchange``), or for a sync or a verdict with them."""
 
@@ -26,7 +26,7 @@ it), waits for tokens of others (``exchange``), or for a sync or a verdict with 
 class Span:
     """Seconds from the start of the picture."""
 
-    doing: Doing
+    doing: Activity
     start_s: float
     end_s: float
 
@@ -54,17 +54,17 @@ def spans(job: Job, fleet: Fleet, candidate: Candidate, *, before: int, seconds:
         earlier, queued = simulator.state(), simulator.links.free[1].copy()
         simulator.step(index)
         index += 1
-        found += _doing(simulator, earlier, now_s)
-        found += _sending(simulator, earlier, queued)
+        found += _cluster_spans(simulator, earlier, now_s)
+        found += _link_spans(simulator, earlier, queued)
         now_s = float(simulator.now.mean())
-    return _joined(found, begin_s, seconds)
+    return _coalesce(found, begin_s, seconds)
 
 
-def _doing(simulator: Simulator, earlier: StepState, now_s: float) -> list[Span]:
+def _cluster_spans(simulator: Simulator, earlier: StepState, now_s: float) -> list[Span]:
     """What clusters do in one step."""
     end_s, found = float(simulator.now.mean()), []
     waits = {what: seconds - earlier.waits[what] for what, seconds in simulator.waits.items()}
-    waited: dict[Doing, float] = {
+    waited: dict[Activity, float] = {
         "exchange": waits["exchange"],
         "sync": waits["sync"] + waits["meeting"],
     }
@@ -75,7 +75,7 @@ def _doing(simulator: Simulator, earlier: StepState, now_s: float) -> list[Span]
     return found
 
 
-def _sending(simulator: Simulator, earlier: StepState, queued: np.ndarray) -> list[Span]:
+def _link_spans(simulator: Simulator, earlier: StepState, queued: np.ndarray) -> list[Span]:
     """What the busiest link sends in one step: what clusters wait for ends with the step, what they do not begins
     there."""
     links, end_s = simulator.links, float(simulator.now.mean())
@@ -87,9 +87,9 @@ def _sending(simulator: Simulator, earlier: StepState, queued: np.ndarray) -> li
     return [Span("sends", max(float(earlier.now.mean()), end_s - float(busy[link])), end_s)]
 
 
-def _joined(found: list[Span], begin_s: float, seconds: float) -> tuple[Span, ...]:
+def _coalesce(found: list[Span], begin_s: float, seconds: float) -> tuple[Span, ...]:
     """The spans inside the picture; those that follow each other as one."""
-    joined: dict[Doing, list[Span]] = {}
+    joined: dict[Activity, list[Span]] = {}
     for span in found:
         start_s, end_s = span.start_s - begin_s, min(span.end_s - begin_s, seconds)
         if end_s - start_s < seconds * 1e-6:

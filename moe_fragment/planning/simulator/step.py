@@ -10,22 +10,22 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT, PARAMETER
-from moe_fragment.planning.simulator.delayed_wgrad import PutOff, without_weights
-from moe_fragment.planning.simulator.fast import Fast
-from moe_fragment.planning.simulator.forward_backward_overlap import InOrder, paired
+from moe_fragment.planning.simulator.delayed_wgrad import DelayedWgrad, without_wgrad
+from moe_fragment.planning.simulator.fast import FastEngine
+from moe_fragment.planning.simulator.forward_backward_overlap import SequentialEngine, overlap_passes
 from moe_fragment.planning.simulator.links import Links, Messages, ticks
-from moe_fragment.planning.simulator.overlapped_reduce import lead_s, rest_s
+from moe_fragment.planning.simulator.overlapped_reduce import lead_s, remainder_s
 from moe_fragment.planning.simulator.passes import passes
-from moe_fragment.planning.simulator.pipeline import Chain
-from moe_fragment.planning.simulator.reference import Plain
-from moe_fragment.planning.simulator.sync import departures, payloads, pushed, work_s
+from moe_fragment.planning.simulator.pipeline import PipelineEngine
+from moe_fragment.planning.simulator.reference import ReferenceEngine
+from moe_fragment.planning.simulator.sync import payloads, push_bytes, send_schedule, work_s
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
 from moe_fragment.settings.strategies import STRATEGIES
 
-VERDICT_BYTES = 40
+COMMIT_VOTE_BYTES = 40
 """Size of a verdict, per rail: how it went, and four numbers."""
-_PUT_OFF = "experts: backward of parameters"
+_WGRAD_SPAN = "experts: backward of parameters"
 
 
 class StepState(NamedTuple):
@@ -71,18 +71,18 @@ class Simulator:
             for exchanges in {False, candidate.exchange != "local"}
         }
         self._put_off = {
-            exchanges: PutOff(self.traffic, candidate, fleet, exchanges=exchanges)
+            exchanges: DelayedWgrad(self.traffic, candidate, fleet, exchanges=exchanges)
             for exchanges in (self._engines if candidate.defer else ())
         }
         self._lead_s = {
             exchanges: lead_s(job, passes(self.traffic, candidate, self.links, exchanges=exchanges)[0]["B"])
             for exchanges in (self._engines if candidate.early else ())
         }
-        self._rest_s = rest_s(job, candidate, self.links) if candidate.early else 0.0
-        self._departures = departures(candidate)
+        self._rest_s = remainder_s(job, candidate, self.links) if candidate.early else 0.0
+        self._departures = send_schedule(candidate)
         self._known: dict[tuple[object, ...], tuple[np.ndarray, np.ndarray, np.ndarray, float]] = {}
         self._remembers = not plain and trace is None
-        self._verdict = self.links.messages(float(VERDICT_BYTES * self.links.rails))
+        self._verdict = self.links.messages(float(COMMIT_VOTE_BYTES * self.links.rails))
         fragments = [size / self._fragments for size in self.traffic.domains]
         self._parts = [
             [self.links.messages(payload) for payload in payloads(candidate, part, len(self.now))]
@@ -116,19 +116,23 @@ class Simulator:
     def _fragments(self) -> int:
         return 1 if self.candidate.strategy in GRADIENT else self.candidate.fragments
 
-    def _engine(self, exchanges: bool, trace: Trace | None, *, plain: bool) -> InOrder | Chain:
+    def _engine(
+        self, exchanges: bool, trace: Trace | None, *, plain: bool
+    ) -> SequentialEngine | PipelineEngine:
         traffic, batches, links = self.traffic, self.candidate.micro_batches, self.links
         if self.candidate.defer:
-            traffic = without_weights(traffic)
+            traffic = without_wgrad(traffic)
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
         if self.candidate.strategy == "pipeline":
-            return Chain(stages, self.candidate, links, traffic.hop_s, traffic.handed, trace)
+            return PipelineEngine(stages, self.candidate, links, traffic.hop_s, traffic.handed, trace)
         runs = [(stages, batches)]
         if self.candidate.ahead and exchanges and batches > 1 and len(links.rate) > 1:
-            runs = [([paired(stages[0], self.candidate.interleave)], batches - 1), (stages, 1)]
-        return InOrder(
+            runs = [([overlap_passes(stages[0], self.candidate.interleave)], batches - 1), (stages, 1)]
+        return SequentialEngine(
             [
-                Plain(*run, links, traffic.hop_s, trace) if plain else Fast(*run, links, traffic.hop_s)
+                ReferenceEngine(*run, links, traffic.hop_s, trace)
+                if plain
+                else FastEngine(*run, links, traffic.hop_s)
                 for run in runs
             ]
         )
@@ -153,7 +157,7 @@ class Simulator:
         self._spent("local", before)
         before = self.now + left_s
         if self.candidate.defer and self.links.trace is not None:
-            self.links.trace.work(_PUT_OFF, 0, self.now, before)
+            self.links.trace.work(_WGRAD_SPAN, 0, self.now, before)
         if self.candidate.strategy in (*GRADIENT, "pipeline"):
             for domain, (messages, work) in enumerate(zip(self._parts, self._work_s, strict=True)):
                 self.now = self.now + work
@@ -214,13 +218,13 @@ class Simulator:
         filled_s, on_top_s, left_s = self._put_off[exchanges].split(before - begun)
         self.waits["exchange"] -= float(filled_s.mean())
         self.now = before + on_top_s
-        self._show(_PUT_OFF, before)
+        self._show(_WGRAD_SPAN, before)
         return left_s
 
     def _run(self, exchanges: bool) -> tuple[np.ndarray, float]:
         """Run the micro-batches of a step: [C] when they are done, and seconds waited, summed over stages."""
         engine = self._engines[exchanges]
-        if isinstance(engine, Chain):
+        if isinstance(engine, PipelineEngine):
             return engine.run(self.now)
         engine.waits = 0.0
         now = engine.run(self.now)
@@ -272,7 +276,7 @@ class Simulator:
         strategy = self.candidate.strategy
         whole = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].in_parts
         size = sum(self.traffic.domains) / self._fragments
-        up, down = pushed(self.candidate, size, self.links.rails)
+        up, down = push_bytes(self.candidate, size, self.links.rails)
         others = len(self.now) - 1
         for _ in range(self._departures[done % self.candidate.every]):
             self.now = self.now + sum(self._work_s)
@@ -294,3 +298,6 @@ class Simulator:
         """What all stages do together."""
         if self.links.trace is not None:
             self.links.trace.work(what, 0, before, self.now)
+
+
+VERDICT_BYTES = COMMIT_VOTE_BYTES  # Released name.

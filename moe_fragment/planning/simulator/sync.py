@@ -74,13 +74,13 @@ def _butterfly(clusters: int) -> list[np.ndarray]:
     return [fold, *rounds, fold.T]
 
 
-def pushed(candidate: Candidate, size: float, rails: int) -> tuple[float, float]:
+def push_bytes(candidate: Candidate, size: float, rails: int) -> tuple[float, float]:
     """Bytes to the syncer, encoded, and of its answer in fp32, of a vector of ``size`` fp32 bytes."""
     encoded = size / FP32_BITS * bits_per_parameter(candidate.codec)
     return encoded + PUSH_BYTES * rails, size + ANSWER_BYTES * rails
 
 
-def departures(candidate: Candidate) -> Counter[int]:
+def send_schedule(candidate: Candidate) -> Counter[int]:
     """Fragments whose transfer begins once n steps of every H are, by n.
 
     Fragment f of P is to be there after (f + 1) H / P steps and leaves ``overlap`` steps before; a push to a syncer

@@ -9,14 +9,14 @@ import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.compute import layer_times
-from moe_fragment.planning.cost_model.dispatch_traffic import trip_bytes, trips
+from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts, token_bytes
 from moe_fragment.planning.cost_model.local_collectives import local_collectives
 from moe_fragment.planning.cost_model.memory import Memory, memory
 from moe_fragment.planning.cost_model.model_state import ITEM_BYTES
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import handed_bytes, micro_batch_tokens, stage_ranks, stages
+from moe_fragment.planning.layout import boundary_bytes, micro_batch_tokens, stage_ranks, stages
 from moe_fragment.planning.simulator.compatibility import check
 
 
@@ -109,7 +109,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     guests = (
         (batch_tokens.sum() - batch_tokens) * top_k * pinned / experts / width if travels else own - at_home
     )
-    rows, trip = trips(job, candidate)[1] / candidate.micro_batches, trip_bytes(job, candidate)
+    rows, trip = dispatch_counts(job, candidate)[1] / candidate.micro_batches, token_bytes(job, candidate)
     parts = [stages(shape, way, i) for i, _, way in own_C]
     layers = tuple((stage.dense, stage.sparse) for part in parts[: None if joined else 1] for stage in part)
     whole_s = [
@@ -143,7 +143,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         combine_gradient=rows * trip.combine_gradient,
         dispatch_gradient=rows.T * trip.dispatch_gradient,
         weights=pinned[:, None] * (1 - np.eye(len(sites))) * ITEM_BYTES[job.dtype] * counts.one_expert,
-        handed=handed_bytes(job, candidate),
+        handed=boundary_bytes(job, candidate),
         domains=tied if joined else (4.0 * trained.trunk, *((replicated,) if replicated else ())),
         layers=layers,
         memory=tuple(used),

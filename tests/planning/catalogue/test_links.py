@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.planning.catalogue import links, topology_links
-from moe_fragment.planning.catalogue.links import direction
+from moe_fragment.planning.catalogue.links import find_path
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Topology
 
@@ -36,8 +36,8 @@ def test_what_ships() -> None:
 
 def test_directions_differ() -> None:
     rows = links()
-    there = direction(rows, "aws:us-east-1", "aws:ap-northeast-1")
-    back = direction(rows, "aws:ap-northeast-1", "aws:us-east-1")
+    there = find_path(rows, "aws:us-east-1", "aws:ap-northeast-1")
+    back = find_path(rows, "aws:ap-northeast-1", "aws:us-east-1")
     assert there is not None
     assert back is not None
     assert (there.usd_per_gb, back.usd_per_gb) == (0.02, 0.09)
@@ -47,20 +47,20 @@ def test_directions_differ() -> None:
 
 def test_the_best_rate_known_is_taken() -> None:
     rows = links()
-    europe = direction(rows, "gcp:europe", "gcp:us")
+    europe = find_path(rows, "gcp:europe", "gcp:us")
     assert europe is not None
     assert europe.bytes_per_s == 6.22e9 / 8  # not the .21 of a single stream
     assert europe.usd_per_gb is None
-    asia = direction(rows, "gcp:asia", "gcp:us")
+    asia = find_path(rows, "gcp:asia", "gcp:us")
     assert asia is not None
     assert asia.bytes_per_s == 0.133e9 / 8
-    assert direction(rows, "gcp:us", "nowhere") is None
-    assert direction(rows, "gcp:us", "gcp:us") is None
+    assert find_path(rows, "gcp:us", "nowhere") is None
+    assert find_path(rows, "gcp:us", "gcp:us") is None
 
 
 def test_own_rows_win(tmp_path: Path) -> None:
     path = own(tmp_path, "between: [gcp:us, gcp:europe]\nrtt: 90 ms\nsingle_stream: 1 Gbit/s")
-    found = direction(links(path), "gcp:europe", "gcp:us")
+    found = find_path(links(path), "gcp:europe", "gcp:us")
     assert found is not None
     assert (found.name, found.bytes_per_s) == ("ours", 125e6)
 

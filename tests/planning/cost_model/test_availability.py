@@ -10,11 +10,11 @@ from moe_fragment.planning import Absence, predict, replay, simulate
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.availability import (
     NOTICE_S,
-    arrival_s,
     availability,
-    everyone_stops,
-    others_go_on,
-    welcome_s,
+    catch_up_s,
+    elastic_goodput,
+    rejoin_stall_s,
+    restart_goodput,
 )
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.schema import FieldError
@@ -50,16 +50,16 @@ def test_as_simulated(how: Candidate) -> None:
 
 def test_everyone_stops_for_the_recovery_and_half_a_step() -> None:
     clusters = fleet(site("a", interruptions_per_hour=1.0, recovery_s=300.0), site("b"))
-    assert everyone_stops(clusters, 60.0) == pytest.approx(1 / (1 + 330 / 3600))
-    assert everyone_stops(clusters, 60.0, checkpoint_every=20) == pytest.approx(1 / (1 + 900 / 3600))
-    assert everyone_stops(fleet(site("a"), site("b")), 60.0) == 1.0
+    assert restart_goodput(clusters, 60.0) == pytest.approx(1 / (1 + 330 / 3600))
+    assert restart_goodput(clusters, 60.0, checkpoint_every=20) == pytest.approx(1 / (1 + 900 / 3600))
+    assert restart_goodput(fleet(site("a"), site("b")), 60.0) == 1.0
 
 
 def test_others_lose_half_a_step_and_the_notice() -> None:
     clusters = fleet(site("a", interruptions_per_hour=1.0, recovery_s=0.0), site("b"))
     both = {"batches": (4, 4), "pinned": (0, 0)}
     paused = 30 + NOTICE_S
-    assert others_go_on(clusters, way(**both), 60.0) == pytest.approx(1 / (1 + paused / 3600))
+    assert elastic_goodput(clusters, way(**both), 60.0) == pytest.approx(1 / (1 + paused / 3600))
 
 
 def test_work_since_the_last_merge_is_lost_with_a_cluster() -> None:
@@ -67,11 +67,11 @@ def test_work_since_the_last_merge_is_lost_with_a_cluster() -> None:
     both = {"batches": (4, 4), "pinned": (0, 0), "every": 60}
     notice = 1 / (1 + NOTICE_S / 3600)
     # Where tokens stay it comes in at a merge, and nobody else loses a step; the trunk takes no time.
-    stays = others_go_on(clusters, way("diloco", **both), 10.0)
+    stays = elastic_goodput(clusters, way("diloco", **both), 10.0)
     assert stays == pytest.approx((0.5 + 0.5 / (1 + 600 / 3600)) * notice)
-    parts = others_go_on(clusters, way("streaming_diloco", **both, fragments=3), 10.0)
+    parts = elastic_goodput(clusters, way("streaming_diloco", **both, fragments=3), 10.0)
     assert parts == pytest.approx((0.5 + 0.5 / (1 + (300 + 100) / 3600)) * notice)
-    meets = others_go_on(clusters, way("diloco", **both | {"exchange": "tokens"}), 10.0)
+    meets = elastic_goodput(clusters, way("diloco", **both | {"exchange": "tokens"}), 10.0)
     assert meets == pytest.approx((0.5 + 0.5 / (1 + 300 / 3600)) / (1 + (5 + NOTICE_S) / 3600))
 
 
@@ -88,23 +88,23 @@ def test_who_returns_gets_what_others_hold() -> None:
     merged = way("diloco", every=9, pinned=(5, 5, 6), replicated=0, exchange="tokens")
     clusters = fleet(site("a"), site("b"), site("c"), bytes_per_s=1e9, rail_bytes_per_s=1e8, one_way_s=0.5)
     # Nobody waits where gradients are summed: it comes in half of the steps' time.
-    assert arrival_s(job(), clusters, summed, 0) == pytest.approx(parameters.trunk * 12 / 1e9 * 2)
+    assert catch_up_s(job(), clusters, summed, 0) == pytest.approx(parameters.trunk * 12 / 1e9 * 2)
     # Nor where trunks are merged: the global copy and its momentum come between merges.
-    assert arrival_s(job(), clusters, merged, 2) == pytest.approx(parameters.trunk * 8 / 1e9)
-    assert arrival_s(job(), clusters, way("diloco"), 2) == pytest.approx(parameters.total * 8 / 1e9)
+    assert catch_up_s(job(), clusters, merged, 2) == pytest.approx(parameters.trunk * 8 / 1e9)
+    assert catch_up_s(job(), clusters, way("diloco"), 2) == pytest.approx(parameters.total * 8 / 1e9)
     # They stand still while no fragment is under way: 4 of 10 steps.
     parts = way("streaming_diloco", every=10, fragments=2, overlap=3)
-    assert arrival_s(job(), clusters, parts, 2) == pytest.approx(parameters.total * 8 / 1e9 / 0.4)
-    assert [welcome_s(job(), clusters, how, 0) for how in (summed, merged)] == [0, 0]
+    assert catch_up_s(job(), clusters, parts, 2) == pytest.approx(parameters.total * 8 / 1e9 / 0.4)
+    assert [rejoin_stall_s(job(), clusters, how, 0) for how in (summed, merged)] == [0, 0]
     # Clusters that push sum their newest copies when one is lost, if two are left, and when it returns.
     pushed, copy_s = way("decoupled"), parameters.total * 4 / 1e9
-    assert welcome_s(job(), clusters, pushed, 0) == pytest.approx(
+    assert rejoin_stall_s(job(), clusters, pushed, 0) == pytest.approx(
         2 * (0.5 + copy_s / 2) + 2 * (0.5 + copy_s / 3)
     )
     pair = fleet(site("a"), site("b"), bytes_per_s=1e9, one_way_s=0.5)
-    assert welcome_s(job(), pair, pushed, 0) == pytest.approx(2 * (0.5 + copy_s / 2))
-    assert arrival_s(job(), clusters, pushed, 0) == 0
-    assert welcome_s(job(), fleet(site("a")), way(), 0) == 0
+    assert rejoin_stall_s(job(), pair, pushed, 0) == pytest.approx(2 * (0.5 + copy_s / 2))
+    assert catch_up_s(job(), clusters, pushed, 0) == 0
+    assert rejoin_stall_s(job(), fleet(site("a")), way(), 0) == 0
 
 
 @pytest.mark.parametrize(("least", "tokens"), [(1, 2 / 3), (2, 2 / 3), (3, 0.0)])

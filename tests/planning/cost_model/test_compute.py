@@ -11,7 +11,7 @@ import pytest
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model.all_reduce import FABRIC_LATENCY_S, NCCL_DELAYS
-from moe_fragment.planning.cost_model.compute import LayerTimes, layer_times, turning_flops
+from moe_fragment.planning.cost_model.compute import LayerTimes, layer_times, orthogonalization_flops
 from moe_fragment.planning.cost_model.local_collectives import LocalTimes, local_collectives
 from moe_fragment.planning.cost_model.parameters import (
     attention_flops_per_token,
@@ -113,10 +113,10 @@ def test_muon_multiplies_matrices_in_each_step() -> None:
     )
     with FlopCounterMode(display=False) as counter:
         directions(torch.zeros(7, width, width))
-    assert turning_flops(shape) * 7 * width**2 == pytest.approx(counter.get_total_flops(), rel=0.02)
+    assert orthogonalization_flops(shape) * 7 * width**2 == pytest.approx(counter.get_total_flops(), rel=0.02)
     asked = Job(model=shape, sequence_length=1, batch=1, optimizer="muon")
     more = layer_times(asked, HERE, tokens=0, updated_parameters=3e9).optimizer_s - 30 * 3e9 / 3e12
-    assert more == pytest.approx(turning_flops(shape) * 3e9 / HERE.flops)
+    assert more == pytest.approx(orthogonalization_flops(shape) * 3e9 / HERE.flops)
 
 
 @pytest.mark.parametrize(

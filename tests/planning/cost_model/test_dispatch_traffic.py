@@ -12,9 +12,9 @@ from benchmarks.planning import dispatch_cost as travel
 from moe_fragment.models import FragmentMoeConfig
 from moe_fragment.models.router import FragmentMoeRouter
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.dispatch_traffic import trips
+from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts
 from moe_fragment.planning.search.loss_penalty import penalty
-from moe_fragment.planning.search.result import planned
+from moe_fragment.planning.search.result import make_row
 from moe_fragment.planning.simulator import predict
 from moe_fragment.sweep import Sweep
 from moe_fragment.train.preflight.dry_run import candidate_of
@@ -26,7 +26,7 @@ from tests.planning.search.fleets import fleet, site
 @pytest.mark.parametrize("groups", [(1, 1), (4, 1), (4, 2), (8, 2)])
 def test_groups_spare_the_trips_that_a_router_does(groups: tuple[int, int]) -> None:
     job = travel.JOB.model_copy(update={"groups": groups})
-    asked, _ = trips(job, Candidate(strategy="allreduce", batches=(1,) * 4, pinned=(32,) * 4))
+    asked, _ = dispatch_counts(job, Candidate(strategy="allreduce", batches=(1,) * 4, pinned=(32,) * 4))
     config = FragmentMoeConfig(
         num_experts=128, num_experts_per_tok=8, n_group=groups[0], topk_group=groups[1]
     )
@@ -68,7 +68,7 @@ def test_a_share_is_taken_of_each_link_and_of_the_step_that_results(every: int) 
     for pair, slower_way in {(0, 1): 1e9, (2, 0): 2e8, (0, 2): 2e8}.items():
         assert found.wan_bytes[pair] / found.step_s == pytest.approx(0.4 * slower_way, rel=0.02)
     if every == 1:
-        assert "of their trips" in planned(job, sites, how, found).penalty.source
+        assert "of their trips" in make_row(job, sites, how, found).penalty.source
     plenty, free = sites.at(1e14), job.model_copy(update={"link_share": None})
     assert predict(job, plenty, how) == predict(free, plenty, how)
 

@@ -11,11 +11,11 @@ from moe_fragment.optim import distributed_muon as turning
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model import activations
-from moe_fragment.planning.cost_model.memory import TURNED, Memory, memory
+from moe_fragment.planning.cost_model.memory import MUON_CHUNK, Memory, memory
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import expert_rows, rows_sent, stages
+from moe_fragment.planning.layout import dispatched_tokens, expert_rows, stages
 from moe_fragment.planning.shape import ModelShape, from_transformers
 from moe_fragment.schema import FieldError
 
@@ -102,7 +102,7 @@ def test_muon_keeps_one_moment_of_what_is_inside_the_layers(spread: bool) -> Non
     inside = counts.total - counts.embedding - counts.head - counts.last_norm
     assert found["adamw"].states - found["muon"].states == pytest.approx(4 * inside / 8)
     assert found["muon"].step_workspace < found["adamw"].step_workspace
-    assert TURNED == turning.ROUND_ELEMENTS
+    assert MUON_CHUNK == turning.ROUND_ELEMENTS
 
 
 def test_zero_2_is_within_deepspeeds_estimate() -> None:
@@ -317,11 +317,11 @@ def test_vectors_that_cross() -> None:
     job = Job(model=SMALL, sequence_length=100, batch=16)
     even = Candidate(strategy="allreduce", batches=(12, 4), pinned=(4, 4))
     uses_other = 1 - (4 * 3) / (8 * 7)
-    sent, arrived = rows_sent(job, site(2), even, experts_held=4, cluster=0)
+    sent, arrived = dispatched_tokens(job, site(2), even, experts_held=4, cluster=0)
     assert sent == pytest.approx(600 * uses_other)
     assert arrived == pytest.approx(200 * uses_other)
     for other in (replace(even, exchange="local"), replace(even, pinned=(0, 0), replicated=8)):
-        assert rows_sent(job, site(2), other, experts_held=8, cluster=0) == (0, 0)
+        assert dispatched_tokens(job, site(2), other, experts_held=8, cluster=0) == (0, 0)
 
 
 def test_spread_experts_are_divided_once() -> None:

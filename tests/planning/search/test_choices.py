@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from moe_fragment.planning import Plan, plan, predict
-from moe_fragment.planning.search.advice import why
-from moe_fragment.planning.search.layouts import filled
+from moe_fragment.planning.search.advice import summarize
+from moe_fragment.planning.search.layouts import padded_batches
 from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.deepspeed import offloads
@@ -44,7 +44,7 @@ def test_a_budget_leaves_out_the_dear(takes: dict[tuple[str, ...], tuple[float, 
     assert found.launched is found.best
     assert found.advice[0].startswith("Within ")
     both = next(row for row in found.rows if len(row.clusters) == 2)
-    assert "over the limit" in why(both)
+    assert "over the limit" in summarize(both)
     assert asked(budget_usd=1.1 * takes["cheap", "dear"][1]).best.clusters == ("cheap", "dear")
 
 
@@ -100,7 +100,7 @@ def test_the_optimizer_is_offloaded_where_nothing_else_fits() -> None:
     best = plan(job(), fleet(small)).best
     assert best.candidate.offload
     assert not best.obstacles
-    assert "of host memory per rank" in why(best)
+    assert "of host memory per rank" in summarize(best)
     assert best.prediction.step_s > plan(job(), fleet(site("a", ranks=1))).best.prediction.step_s
     with pytest.raises(FieldError, match="do not fit: at best a rank of a needs"):
         plan(job(), fleet(small), offload=False)
@@ -126,7 +126,7 @@ def test_a_batch_that_wastes_is_said() -> None:
     best = found.best
     assert best.full_batch == 56
     assert any("A batch of 56 computes as long as one of 50" in sentence for sentence in found.advice)
-    full = replace(best.candidate, batches=filled(best.fleet, best.candidate))
+    full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
     assert predict(job(batch=56), best.fleet, full).step_s == pytest.approx(best.prediction.step_s)
     assert not any("--batch" in sentence for sentence in plan(job(batch=56), fleet(site("a"))).advice)
 

@@ -14,10 +14,10 @@ from moe_fragment.planning.cost_model.compute import layer_times
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.layout import stages
-from moe_fragment.planning.pipeline_partition import behind, step_s
+from moe_fragment.planning.pipeline_partition import step_s, warmup_counts
 from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.planning.search.render import row_json
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.simulator.links import FRAME_BYTES
 from moe_fragment.schema import FieldError
@@ -37,7 +37,7 @@ def chain(*layers: int, **changes: Any) -> Candidate:
     )
 
 
-def row_of(clusters: Fleet, asked: Job = JOB) -> Planned:
+def row_of(clusters: Fleet, asked: Job = JOB) -> PlanRow:
     (row,) = plan(asked, clusters, strategies=["pipeline"], together=True).rows
     return row
 
@@ -101,7 +101,9 @@ def test_the_simulator_agrees_with_the_formula(layers: tuple[int, ...], micro_ba
         passes.append((forward_s, times.stage_s(dense=0, sparse=held, rows=rows, ends=last) - forward_s))
     away_s = 2 * ((tokens * JOB.model.hidden_size * 2 + FRAME_BYTES) / 1e11 + 0.01)
     links = len(layers) - 1
-    expected_s = step_s(passes, [away_s] * links, behind([1] * len(layers), [2] * links), micro_batches)
+    expected_s = step_s(
+        passes, [away_s] * links, warmup_counts([1] * len(layers), [2] * links), micro_batches
+    )
     assert predict(JOB, clusters, way).step_s == pytest.approx(expected_s, rel=0.005)
 
 

@@ -10,7 +10,7 @@ import pytest
 from moe_fragment.planning import Job, plan
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.search.recipe_writer import write_recipe
-from moe_fragment.planning.search.result import planned
+from moe_fragment.planning.search.result import make_row
 from moe_fragment.planning.simulator import predict
 from moe_fragment.settings.recipe import Recipe, split_batch
 from moe_fragment.topology import Topology
@@ -27,7 +27,7 @@ def test_rows_stay_as_they_are_if_tokens_travel(tmp_path: Path, exchange: Any, r
     how = Candidate(
         strategy="allreduce", batches=recipe.batches(topology), pinned=tuple(held), exchange=exchange
     )
-    row = planned(job, sites, how, predict(job, sites, how))
+    row = make_row(job, sites, how, predict(job, sites, how))
     written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
     experts = Recipe.load(written).experts
     assert (experts.exchange, experts.rows) == (exchange, rows)
@@ -74,6 +74,6 @@ def test_a_recipe_that_requires_all_clusters_still_does(tmp_path: Path, clusters
     how = Candidate(
         strategy="allreduce", batches=batches, pinned=(0,) * clusters, replicated=8, exchange="local"
     )
-    row = planned(job, sites, how, predict(job, sites, how))
+    row = make_row(job, sites, how, predict(job, sites, how))
     written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
     assert Recipe.load(written).fabric.min_clusters == clusters

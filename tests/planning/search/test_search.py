@@ -13,12 +13,12 @@ import pytest
 from moe_fragment.planning import Plan, plan
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.fleet import Fleet, Path, Site
-from moe_fragment.planning.search.advice import travels, why
+from moe_fragment.planning.search.advice import dispatches_tokens, summarize
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.planning.search.render import as_json
 from moe_fragment.planning.search.screen import Screen
-from moe_fragment.planning.search.search import Search, railed
+from moe_fragment.planning.search.search import Search, with_stage_rails
 from moe_fragment.planning.search.strategies import PLANNED
 from moe_fragment.planning.simulator import predict
 from moe_fragment.schema import FieldError
@@ -158,7 +158,7 @@ def test_an_old_cluster_on_a_bad_link_is_left_out() -> None:
 
 
 def test_tokens_are_not_sent_across_a_slow_link(ordinary: Plan) -> None:
-    assert not travels(ordinary.best)
+    assert not dispatches_tokens(ordinary.best)
     assert ordinary.advice[0].startswith("Do not send tokens between clusters")
 
 
@@ -167,7 +167,7 @@ def test_tokens_are_sent_where_the_model_is_too_large_and_the_link_is_not_slow()
     large = job(model=LARGE, sequence_length=4096)
     assert plan(large, near).launched.candidate.strategy == "pipeline"  # type: ignore[union-attr]
     found = plan(large, near, strategies=[name for name in PLANNED if name != "pipeline"])  # type: ignore[misc]
-    assert travels(found.best)
+    assert dispatches_tokens(found.best)
     assert found.advice[0].startswith("Send tokens to their experts: ")
     assert all(len(row.clusters) == 2 for row in found.rows if not row.too_full)
 
@@ -244,7 +244,7 @@ def test_rows_that_do_not_fit_come_last_and_say_so() -> None:
     full = [bool(row.too_full) for row in found.rows]
     assert full == sorted(full)
     assert any(full)
-    assert "of host memory" in why(found.rows[-1])
+    assert "of host memory" in summarize(found.rows[-1])
 
 
 def test_screening_is_near_the_simulation() -> None:
@@ -255,7 +255,7 @@ def test_screening_is_near_the_simulation() -> None:
         if start.exchange not in ("tokens", "local") or start.exchange_every > 1:
             continue
         for layout in Layouts(job()).best(clusters, start):
-            lanes = railed(clusters, layout)
+            lanes = with_stage_rails(clusters, layout)
             coarse = Screen(job(), lanes, layout).step_s(layout)
             assert coarse == pytest.approx(predict(job(), lanes, layout).step_s, rel=0.35)
             tried += 1

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.planning.search.shares import line, split
+from moe_fragment.planning.search.shares import split, split_experts
 
 WEIGHTS = st.lists(st.floats(0.01, 100), min_size=1, max_size=9)
 
@@ -32,11 +32,11 @@ def test_split_prefers_multiples(total: int, weights: list[float], quantum: int)
     ("replicated", "expected"), [(0.0, ((12, 4), 0)), (0.5, ((6, 2), 8)), (1.0, ((0, 0), 16))]
 )
 def test_line(replicated: float, expected: tuple[tuple[int, ...], int]) -> None:
-    assert line(16, [3.0, 1.0], replicated) == expected
+    assert split_experts(16, [3.0, 1.0], replicated) == expected
 
 
 def test_one_cluster_holds_everything() -> None:
-    assert line(16, [3.0], 1.0) == ((16,), 0)
+    assert split_experts(16, [3.0], 1.0) == ((16,), 0)
 
 
 def test_everybody_gets_the_least_from_who_has_most() -> None:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.parameters import above_first_experts, count
+from moe_fragment.planning.cost_model.parameters import count, count_overlappable
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.step import Simulator
 from moe_fragment.schema import FieldError
@@ -31,7 +31,7 @@ def test_the_same_bytes_are_waited_for_less(exchange: Any, rate: float) -> None:
     late, early = (step(replace(LATE, exchange=exchange, early=early), rate) for early in (False, True))
     np.testing.assert_allclose(early.links.sent, late.links.sent)
     assert early.now.max() >= early.links.sent.max() / rate
-    rest = 1 - above_first_experts(JOB.model) / count(JOB.model).trunk
+    rest = 1 - count_overlappable(JOB.model) / count(JOB.model).trunk
     assert rest * late.waits["sync"] <= early.waits["sync"] < late.waits["sync"]
     assert early.waits["local"] > late.waits["local"], "the cluster sums them twice"
 
@@ -46,7 +46,7 @@ def test_where_tokens_stay_more_hides() -> None:
 
 def test_every_rank_has_these_gradients_whole() -> None:
     late, early = (step(replace(LATE, early=early), 1e9).traffic.memory[0] for early in (False, True))
-    assert early.total - late.total == pytest.approx(4 * above_first_experts(JOB.model))
+    assert early.total - late.total == pytest.approx(4 * count_overlappable(JOB.model))
 
 
 @pytest.mark.parametrize("other", [{"zero": 3}, {"stages": 2}, {"strategy": "diloco", "every": 4}])

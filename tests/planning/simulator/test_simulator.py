@@ -18,7 +18,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator import Prediction, predict, simulate
 from moe_fragment.planning.simulator import failures as rounds
 from moe_fragment.planning.simulator.links import FRAME_BYTES, Links
-from moe_fragment.planning.simulator.passes import program
+from moe_fragment.planning.simulator.passes import schedule_1f1b
 from moe_fragment.planning.simulator.step import Simulator
 from moe_fragment.planning.simulator.sync import DECODE_S, ENCODE_S, ROUND_S, SUM_S, work_s
 from moe_fragment.schema import FieldError
@@ -77,7 +77,7 @@ def test_bubble_of_equal_stages(stages: int, micro_batches: int) -> None:
 
 def test_program_runs_every_micro_batch_forward_then_backward() -> None:
     for stage in range(3):
-        steps = program(stage, 3, 5)
+        steps = schedule_1f1b(stage, 3, 5)
         assert sorted(steps) == sorted((way, m) for way in "FB" for m in range(5))
         for m in range(5):
             assert steps.index(("F", m)) < steps.index(("B", m))  # type: ignore[arg-type]
