@@ -52,8 +52,8 @@ class Setting:
     def behind(self, *, covered: bool) -> tuple[int, ...]:
         """With the cover that a run chooses, or without any."""
         period_s, each_s = 3 * FORWARD_S * max(self.layers), self.transfer_s
-        cover = chain.cover(period_s=period_s, there_s=each_s, back_s=each_s, rtt_s=self.rtt_ms / 1e3)
-        return chain.behind([1] * len(self.layers), [cover * covered] * (len(self.layers) - 1))
+        cover = chain.link_warmup(period_s=period_s, there_s=each_s, back_s=each_s, rtt_s=self.rtt_ms / 1e3)
+        return chain.warmup_counts([1] * len(self.layers), [cover * covered] * (len(self.layers) - 1))
 
 
 SETTINGS = (

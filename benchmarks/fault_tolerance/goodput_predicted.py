@@ -11,7 +11,7 @@ from benchmarks.fault_tolerance.goodput_fleet import SAVE_EVERY, Away
 from benchmarks.fleet import NAMES
 from moe_fragment.planning import Absence, Job, predict, replay
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.availability import everyone_stops, others_go_on
+from moe_fragment.planning.cost_model.availability import elastic_goodput, restart_goodput
 from moe_fragment.planning.fleet import Fleet, Path, Site
 
 SEQUENCE = 32
@@ -125,4 +125,6 @@ def formula(asked: Asked) -> float:
     """Goodput, by the closed form."""
     fleet, way = asked.fleet, asked.way
     step_s = predict(asked.job, fleet, way).step_s
-    return everyone_stops(fleet, step_s, SAVE_EVERY) if asked.all_stop else others_go_on(fleet, way, step_s)
+    return (
+        restart_goodput(fleet, step_s, SAVE_EVERY) if asked.all_stop else elastic_goodput(fleet, way, step_s)
+    )

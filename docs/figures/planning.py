@@ -20,8 +20,8 @@ from matplotlib.figure import Figure
 
 from moe_fragment.planning import Plan, predict
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.query import Question
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.query import PlanQuery
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.viz.figures.planning import COLOURS, kind
 
 HERE = Path(__file__).parent
@@ -43,7 +43,7 @@ class Example:
 
     def plan(self) -> Plan:
         """What `moe-fragment plan` answers."""
-        question = Question(
+        question = PlanQuery(
             model=self.model,
             topology=TOPOLOGIES / f"{self.name}.yaml",
             sequence_length=self.sequence_length,
@@ -59,17 +59,17 @@ EXAMPLES = (
 )
 
 
-def described(row: Planned) -> str:
+def described(row: PlanRow) -> str:
     """Strategy, and what crosses for experts."""
     every = row.candidate.exchange_every
     also = f" every {every} steps" if every > 1 else ""
     return row.name if len(row.clusters) == 1 else f"{row.name}: {kind(row)}{also}"
 
 
-def firsts(rows: Sequence[Planned]) -> list[Planned]:
+def firsts(rows: Sequence[PlanRow]) -> list[PlanRow]:
     """The best row of each kind, and then of each kind and strategy, up to ``MOST``; best first."""
     fitting = [row for row in rows if not row.too_full]
-    found: dict[object, Planned] = {}
+    found: dict[object, PlanRow] = {}
     for key in (kind, lambda row: (kind(row), row.candidate.strategy, len(row.clusters))):
         for row in fitting:
             if row not in found.values() and len(found) < MOST:
@@ -77,7 +77,7 @@ def firsts(rows: Sequence[Planned]) -> list[Planned]:
     return sorted(found.values(), key=fitting.index)
 
 
-def paces(axes: Axes, rows: Sequence[Planned]) -> None:
+def paces(axes: Axes, rows: Sequence[PlanRow]) -> None:
     """Useful tokens per second."""
     places = range(len(rows), 0, -1)
     for place, row in zip(places, rows, strict=True):
@@ -100,9 +100,9 @@ def paces(axes: Axes, rows: Sequence[Planned]) -> None:
     axes.set_axisbelow(True)
 
 
-def curves(axes: Axes, job: Job, rows: Sequence[Planned]) -> None:
+def curves(axes: Axes, job: Job, rows: Sequence[PlanRow]) -> None:
     """Utilisation of compute over the bandwidth between clusters, of the best way of each kind."""
-    best: dict[str, Planned] = {}
+    best: dict[str, PlanRow] = {}
     for row in rows:
         if len(row.clusters) > 1:
             best.setdefault(kind(row), row)

@@ -28,7 +28,7 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.placement import place_experts
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
-from moe_fragment.planning.pipeline_partition import behind, cover, least_of_the_largest
+from moe_fragment.planning.pipeline_partition import link_warmup, minimax_partition, warmup_counts
 from moe_fragment.run_directory import CheckpointError, checkpoint_path, saved_steps
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
@@ -163,7 +163,7 @@ class _Choice:
                 self.settled = [0, *accumulate(counts)]
 
     def cut(self, bounds: Sequence[int], covers: Sequence[int]) -> Cut:
-        more = (min(count, self._micro_batches - 1) for count in behind(self._stages_C, covers))
+        more = (min(count, self._micro_batches - 1) for count in warmup_counts(self._stages_C, covers))
         counts = tuple(high - low for low, high in pairwise(bounds))
         return Cut(tuple(offer.cluster for offer in self._offers), counts, tuple(more))
 
@@ -194,7 +194,7 @@ class _Choice:
         memory_bytes, stages = self._offers[at].memory_bytes, self._stages_C[at]
         if memory_bytes is None:
             return 0.0
-        flying = min(stages + behind(self._stages_C, covers)[at], self._micro_batches)
+        flying = min(stages + warmup_counts(self._stages_C, covers)[at], self._micro_batches)
         taken = sum(cost.state_bytes + flying * cost.activation_bytes for cost in self._costs(at, low, high))
         return taken / stages / (USABLE_SHARE * memory_bytes)
 
@@ -208,7 +208,7 @@ class _Choice:
     def _best(self, cost: Callable[[int, int, int], float]) -> tuple[float, list[int]]:
         if self.settled is not None:
             return max(cost(at, *held) for at, held in enumerate(pairwise(self.settled))), self.settled
-        return least_of_the_largest(
+        return minimax_partition(
             self._layers,
             len(self._offers),
             lambda at, low, high: cost(at, low, high) if high - low >= self._stages_C[at] else math.inf,
@@ -223,7 +223,7 @@ def _cover(recipe: Recipe, pair: tuple[str, str], period_s: float, hidden_size: 
     rows = math.ceil(recipe.train.batch / recipe.train.accumulation) * recipe.data.sequence_length
     item_bytes = 2 if is_bf16(recipe.deepspeed_config(pair[0])) else 4
     forward, backward = ROW_LEVELS[recipe.chain.rows].row_bytes(hidden_size, item_bytes)
-    needed = cover(
+    needed = link_warmup(
         period_s=period_s,
         there_s=rows * forward / there.bandwidth_bytes_per_s,
         back_s=rows * backward / back.bandwidth_bytes_per_s,

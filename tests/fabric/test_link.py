@@ -11,7 +11,7 @@ import torch
 
 from moe_fragment.fabric.link import Link, LinkError, move
 from moe_fragment.fabric.wire import Frame
-from moe_fragment.planning.cost_model.tcp_streams import MOST, streams_between
+from moe_fragment.planning.cost_model.tcp_streams import MAX_STREAMS, streams_between
 from moe_fragment.topology import Topology
 from tests.patience import patient
 
@@ -76,7 +76,7 @@ def test_one_connection_of_several_breaks() -> None:
         ({"bandwidth": "1 Gbit/s", "rtt": "80 ms"}, 1, 8),
         ({"bandwidth": "1 Gbit/s", "rtt": "80 ms"}, 4, 2),
         ({"bandwidth": "1 Gbit/s", "rtt": "0.2 ms"}, 1, 1),
-        ({"bandwidth": "100 Gbit/s", "rtt": "30 ms"}, 4, MOST),
+        ({"bandwidth": "100 Gbit/s", "rtt": "30 ms"}, 4, MAX_STREAMS),
         ({"bandwidth": "100 Mbit/s", "rtt": "100 ms", "loss": "0.01 %"}, 1, 7),
     ],
 )

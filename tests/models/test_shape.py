@@ -12,7 +12,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from moe_fragment.models.shape import shape_of, shape_of_dict
 from moe_fragment.planning.cost_model.parameters import count
-from moe_fragment.planning.query import Question
+from moe_fragment.planning.query import PlanQuery
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Topology
 
@@ -83,7 +83,7 @@ def test_a_plan_says_how_a_configuration_was_counted(tmp_path: Path) -> None:
     for family in ("qwen3_next", "somebody_elses"):
         path = tmp_path / f"{family}.json"
         path.write_text(json.dumps({"model_type": family, **SMALL}))
-        question = Question(
+        question = PlanQuery(
             model=str(path), fleet=fleet, sequence_length=1024, batch=64, describe=shape_of_dict
         )
         plans[family] = question.plan(objective="fastest", strategies=["allreduce"], exchange=["local"])

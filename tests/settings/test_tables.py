@@ -9,8 +9,8 @@ import pytest
 
 from moe_fragment.codecs import parse_codec
 from moe_fragment.codecs.stage import STAGES as ENCODERS
-from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, described
-from moe_fragment.planning.search.strategies import PUBLISHED, TRIED
+from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, describe_codec
+from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY, SEARCH_GRIDS
 from moe_fragment.settings.codec_stages import STAGES, BlockScaledOptions, FloatOptions
 from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.strategies import PRESETS, STRATEGIES, StrategyName
@@ -41,13 +41,13 @@ def test_a_strategy_has_its_defaults(name: StrategyName) -> None:
 
 
 def test_plans_know_every_strategy() -> None:
-    assert TRIED.keys() == STRATEGIES.keys()
-    assert PUBLISHED.keys() == {name for name, known in STRATEGIES.items() if known.apart}
+    assert SEARCH_GRIDS.keys() == STRATEGIES.keys()
+    assert HAS_PUBLISHED_PENALTY.keys() == {name for name, known in STRATEGIES.items() if known.apart}
 
 
-@pytest.mark.parametrize("name", [name for name, tried in TRIED.items() if tried])
+@pytest.mark.parametrize("name", [name for name, tried in SEARCH_GRIDS.items() if tried])
 def test_what_is_planned_is_what_recipes_can_say(name: StrategyName) -> None:
-    tried = TRIED[name]
+    tried = SEARCH_GRIDS[name]
     assert tried is not None
     known = STRATEGIES[name].options
     for field, values, plain in (
@@ -80,7 +80,7 @@ def test_options_say_what_the_codec_does(spec: Any) -> None:
 def test_plans_count_the_same_bits() -> None:
     for name, stage in STAGES.items():
         if issubclass(stage, (FloatOptions, BlockScaledOptions)):
-            assert bits_per_parameter(described(name)) == read_codec(name).bits
+            assert bits_per_parameter(describe_codec(name)) == read_codec(name).bits
 
 
 def test_presets_are_valid() -> None:

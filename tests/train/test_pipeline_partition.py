@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost
-from moe_fragment.planning.pipeline_partition import behind, cover, step_s
+from moe_fragment.planning.pipeline_partition import link_warmup, step_s, warmup_counts
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.model_builder import check_model
@@ -83,15 +83,15 @@ def test_what_does_not_seem_to_fit_is_said():
 @pytest.mark.parametrize("stages", [2, 3, 5])
 @pytest.mark.parametrize("micro_batches", [1, 2, 3, 16])
 def test_the_formula_has_the_bubble_of_equal_stages(stages, micro_batches):
-    more = behind([1] * stages, [0] * (stages - 1))
+    more = warmup_counts([1] * stages, [0] * (stages - 1))
     assert step_s([(1, 2)] * stages, [0] * (stages - 1), more, micro_batches) == 3 * (
         micro_batches + stages - 1
     )
 
 
 def test_a_link_that_is_slower_than_the_stages_needs_no_more_cover_for_that():
-    assert cover(period_s=0.001, there_s=1.0, back_s=1.0, rtt_s=0.1) == 3
-    assert cover(period_s=1.0, there_s=0.0, back_s=0.0, rtt_s=0.0) == 0
+    assert link_warmup(period_s=0.001, there_s=1.0, back_s=1.0, rtt_s=0.1) == 3
+    assert link_warmup(period_s=1.0, there_s=0.0, back_s=0.0, rtt_s=0.0) == 0
 
 
 @pytest.mark.parametrize(

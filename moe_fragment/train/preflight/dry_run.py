@@ -19,7 +19,7 @@ from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.layouts import Layouts
-from moe_fragment.planning.search.pipelines import Cuts
+from moe_fragment.planning.search.pipelines import Partitioner
 from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.deepspeed import offloads
@@ -172,10 +172,10 @@ def _chain_of(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
         layers=tuple(given[name] for name in topology.names) if given else (),
         engines=_engines(recipe),
     )
-    cuts = Cuts(job, _comparable(recipe, job), layout, Layouts(job))
+    cuts = Partitioner(job, _comparable(recipe, job), layout, Layouts(job))
     if cover is None:
         return next(cuts.fitting(), replace(cuts.fastest, cover=0))
-    return cuts.with_cover(cover) or replace(cuts.fastest, cover=cover)
+    return cuts.with_warmup(cover) or replace(cuts.fastest, cover=cover)
 
 
 def _comparable(recipe: Recipe, job: Job) -> Fleet:

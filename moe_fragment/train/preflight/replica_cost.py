@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from moe_fragment.planning.cost_model.model_state import own, partitioned
+from moe_fragment.planning.cost_model.model_state import expert_parallel_state, zero_state
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.placement import CopyCost
 from moe_fragment.planning.simulator.sync import payloads
@@ -29,9 +29,11 @@ def copy_cost(recipe: Recipe) -> CopyCost:
     memory_bytes, turned = [], float(job.optimizer == "muon")
     for name, ranks in zip(topology.names, topology.sizes, strict=True):
         if recipe.local_shares(topology, name) is not None:
-            state = own(parameters, job.dtype, turned=turned)
+            state = expert_parallel_state(parameters, job.dtype, muon_share=turned)
         else:
-            state = partitioned(parameters, job.dtype, candidate.zero, ranks // recipe.stages, turned=turned)
+            state = zero_state(
+                parameters, job.dtype, candidate.zero, ranks // recipe.stages, muon_share=turned
+            )
         memory_bytes.append(state.weights + state.gradients + state.masters + state.moments)
 
     def sync_bytes(copies: int) -> float:

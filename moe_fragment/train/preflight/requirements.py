@@ -9,7 +9,7 @@ from moe_fragment.planning.cost_model.model_state import MASTER_BYTES, moments_b
 from moe_fragment.planning.cost_model.outer_state import outer_state
 from moe_fragment.planning.cost_model.parameters import count, count_synced, count_trainable
 from moe_fragment.planning.fleet import Site
-from moe_fragment.planning.layout import part_of, stages
+from moe_fragment.planning.layout import cluster_partition, stages
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.dry_run import candidate_of
 from moe_fragment.train.preflight.planner_inputs import job_of
@@ -47,7 +47,7 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
         parts = stages(job.model, candidate.of(at), at)
         used = memory(job, site, candidate.of(at), experts_held=held, cluster=at, rails=topology.num_rails)
         outer = outer_state(candidate, synced, cluster=at, rails=1)
-        first, layers, _ = part_of(job.model, candidate.of(at), at)
+        first, layers, _ = cluster_partition(job.model, candidate.of(at), at)
         trained = count_trainable(job.model, range(first, first + layers))
         inside = sum(
             part.layer_parameters(trained, held) + part.is_last * trained.last_norm for part in parts
@@ -59,6 +59,8 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
             "accelerator": used.total,
             "host": used.total if used.unified else used.host,
             "least": max(used.start, used.states if used.unified else 0.0),
-            "checkpoint": _saved(inside, turned=float(job.optimizer == "muon")) + _saved(ends) + outer.copies,
+            "checkpoint": _saved(inside, muon_share=float(job.optimizer == "muon"))
+            + _saved(ends)
+            + outer.copies,
         }
     return found

@@ -14,13 +14,18 @@ import numpy as np
 
 from moe_fragment.planning import Plan, plan, predict
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.dispatch_traffic import in_bytes
+from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.method_comparison import METHODS, needed, settle, utilisation_at
+from moe_fragment.planning.method_comparison import (
+    METHODS,
+    choose_layouts,
+    required_bandwidth,
+    utilisation_at,
+)
 from moe_fragment.planning.planner import PlanObjective
-from moe_fragment.planning.search.result import Planned, planned
-from moe_fragment.planning.search.search import railed
+from moe_fragment.planning.search.result import PlanRow, make_row
+from moe_fragment.planning.search.search import with_stage_rails
 from moe_fragment.planning.simulator.spans import Span, spans
 from moe_fragment.planning.sites import fleet_of
 from moe_fragment.topology import Topology
@@ -85,7 +90,7 @@ class UtilisationCurve:
 class Methods:
     """The methods that fit, under one question and H, in the order of `methods.METHODS`."""
 
-    rows: dict[str, Planned]
+    rows: dict[str, PlanRow]
     """Plans by name of the method."""
     curves: dict[str, UtilisationCurve]
     spans: dict[str, tuple[Span, ...]]
@@ -100,7 +105,8 @@ class Methods:
     def needed(self) -> Floats:
         """[methods, targets] bytes per second for each of `TARGETS`; ``inf`` where no bandwidth is enough."""
         found = [
-            [needed(curve.rates, curve.used, target) for target in TARGETS] for curve in self.curves.values()
+            [required_bandwidth(curve.rates, curve.used, target) for target in TARGETS]
+            for curve in self.curves.values()
         ]
         return np.array(found).reshape(len(self.curves), len(TARGETS))
 
@@ -122,11 +128,11 @@ class Comparison:
         """
         if len(self._known) > _REMEMBERED:
             self._known.clear()
-        settled = self._once(("settled", job, fleet.sites), lambda: settle(job, fleet))
+        settled = self._once(("settled", job, fleet.sites), lambda: choose_layouts(job, fleet))
         found = {}
         for name, start in settled.items():
             candidate = METHODS[name].at(every, start, job.model.num_layers)
-            if row := self._row(job, railed(fleet, candidate), candidate, check):
+            if row := self._row(job, with_stage_rails(fleet, candidate), candidate, check):
                 found[name] = row
         computes_s = [row.prediction.step_s * row.prediction.compute_utilisation for row in found.values()]
         seconds = LOOKED_AT * max(computes_s, default=0.0)
@@ -141,13 +147,13 @@ class Comparison:
 
     def _row(
         self, job: Job, fleet: Fleet, candidate: Candidate, check: Callable[[], None] | None
-    ) -> Planned | None:
+    ) -> PlanRow | None:
         key = "row", job, _key(fleet), candidate
         if check is None and _takes_seconds(candidate) and key not in self._known:
             return None
-        return self._once(key, lambda: planned(job, fleet, candidate, predict(job, fleet, candidate)))
+        return self._once(key, lambda: make_row(job, fleet, candidate, predict(job, fleet, candidate)))
 
-    def _curve(self, row: Planned, check: Callable[[], None] | None) -> UtilisationCurve:
+    def _curve(self, row: PlanRow, check: Callable[[], None] | None) -> UtilisationCurve:
         """Utilisation over bandwidth, worked out once: it does not depend on what the bandwidth is now."""
         rates = RATES[::_COARSE] if _takes_seconds(row.candidate) else RATES
 
@@ -161,11 +167,11 @@ class Comparison:
 
         return self._once(("curve", row.job, _key(row.fleet.at(1.0)), row.candidate), curve)
 
-    def _spans(self, row: Planned, seconds: float) -> tuple[Span, ...]:
+    def _spans(self, row: PlanRow, seconds: float) -> tuple[Span, ...]:
         return self._once(
             ("spans", row.job, _key(row.fleet), row.candidate, seconds),
             lambda: spans(
-                in_bytes(row.job, row.fleet, row.prediction.step_s),
+                with_byte_budget(row.job, row.fleet, row.prediction.step_s),
                 row.fleet,
                 row.candidate,
                 before=BEFORE,
@@ -194,9 +200,9 @@ def _key(fleet: Fleet) -> object:
     return fleet.sites, fleet.rails, tuple(paths)
 
 
-def ranked(found: Plan | None, own: Sequence[Planned], objective: PlanObjective) -> tuple[Planned, ...]:
+def ranked(found: Plan | None, own: Sequence[PlanRow], objective: PlanObjective) -> tuple[PlanRow, ...]:
     """The best first: the best of each kind that a search found, and a reader's own rows where it has none alike."""
-    kinds: dict[object, Planned] = {}
+    kinds: dict[object, PlanRow] = {}
     for row in () if found is None else found.rows:
         kinds.setdefault(_kind(row), row)
     alike = {(kind, row.candidate.every) for kind, row in kinds.items()}
@@ -205,6 +211,6 @@ def ranked(found: Plan | None, own: Sequence[Planned], objective: PlanObjective)
     return tuple(sorted(rows, key=lambda row: row.better(objective)))
 
 
-def _kind(row: Planned) -> object:
+def _kind(row: PlanRow) -> object:
     candidate = row.candidate
     return row.method, candidate.exchange, candidate.exchange_every, any(candidate.pinned)

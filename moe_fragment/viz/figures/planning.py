@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from moe_fragment.planning.method_comparison import METHODS, utilisation
-from moe_fragment.planning.search.result import MODES, Planned
+from moe_fragment.planning.search.result import MODES, PlanRow
 from moe_fragment.units import format_duration, format_rate, format_size
 from moe_fragment.viz.charts import (
     Axis,
@@ -26,9 +26,9 @@ from moe_fragment.viz.render import palette
 COLOURS = dict(
     zip(
         (
-            "tokens travel",
-            "expert weights travel",
-            "tokens stay",
+            "token dispatch",
+            "weight fetching",
+            "local routing",
             "all replicated",
             "layers split",
             "one cluster",
@@ -48,7 +48,7 @@ DOING = {
 NOTHING = "nothing fits: see the sentence above"
 
 
-def kind(row: Planned) -> str:
+def kind(row: PlanRow) -> str:
     """What crosses between clusters, in two words."""
     if len(row.clusters) == 1:
         return "one cluster"
@@ -57,7 +57,7 @@ def kind(row: Planned) -> str:
     return MODES[row.candidate.exchange] if any(row.candidate.pinned) else "all replicated"
 
 
-def ranked_plans(rows: Sequence[Planned], words: str) -> Bars:
+def ranked_plans(rows: Sequence[PlanRow], words: str) -> Bars:
     """Useful tokens per second of each plan, coloured by what crosses for experts.
 
     Args:
@@ -79,7 +79,7 @@ def ranked_plans(rows: Sequence[Planned], words: str) -> Bars:
     )
 
 
-def plan_table(rows: Sequence[Planned], chosen: int | None, words: str) -> TableChart:
+def plan_table(rows: Sequence[PlanRow], chosen: int | None, words: str) -> TableChart:
     """A table of the ranked plans.
 
     Args:
@@ -107,7 +107,7 @@ def plan_table(rows: Sequence[Planned], chosen: int | None, words: str) -> Table
     )
 
 
-def _cells(place: int, row: Planned) -> tuple[str, ...]:
+def _cells(place: int, row: PlanRow) -> tuple[str, ...]:
     found, price = row.prediction, row.usd_per_billion_tokens
     used, site = max(
         zip(found.memory, row.fleet.sites, strict=True), key=lambda pair: pair[0].total / pair[1].memory_bytes

@@ -16,9 +16,9 @@ from moe_fragment.planning import Plan
 from moe_fragment.planning.catalogue import accelerators, find_accelerator, models
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.planner import PlanObjective, check
-from moe_fragment.planning.search.advice import why
+from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.recipe_writer import write_recipe
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.topology import Topology
 from moe_fragment.units import exact_duration, exact_rate, parse_duration, parse_rate
@@ -84,10 +84,10 @@ class PlanView(View):
             self._comparison = Comparison()
             self._answer: tuple[SearchQuestion | None, Plan | str] = None, ""
             self._missing = False
-            self._listed: tuple[Planned, ...] = ()
-            self._about: Planned | None = None
+            self._listed: tuple[PlanRow, ...] = ()
+            self._about: PlanRow | None = None
             self._place = 0
-            self.rows: tuple[Planned, ...] = ()
+            self.rows: tuple[PlanRow, ...] = ()
             """Plans of the ranking, the best first."""
             self.told: tuple[str, ...] = ()
             """What the plan says in words."""
@@ -153,7 +153,7 @@ class PlanView(View):
         return found
 
     @property
-    def chosen(self) -> Planned:
+    def chosen(self) -> PlanRow:
         """The row that the control `plan` points at.
 
         Raises:
@@ -231,7 +231,7 @@ class PlanView(View):
         told = []
         if self.rows:
             row = self.chosen
-            told.append(f"{row.name}, {row.placement}, on {', '.join(row.clusters)}: {why(row)}")
+            told.append(f"{row.name}, {row.placement}, on {', '.join(row.clusters)}: {summarize(row)}")
         self.told = (*told, *(() if plan is None else (*plan.advice, *plan.unlaunched)))
         self._words.value = "".join(
             f'<div style="line-height: 1.5">{html.escape(text)}.</div>' for text in self.told
@@ -321,7 +321,7 @@ class PlanView(View):
         return _slider("round trip", _RTTS, given, key=parse_duration)
 
 
-def _found_again(about: Planned | None, rows: Sequence[Planned]) -> int:
+def _found_again(about: PlanRow | None, rows: Sequence[PlanRow]) -> int:
     """Place of a plan in another ranking, or of one of its kind; else of the best."""
     if about is not None:
         for place, row in enumerate(rows):

@@ -11,7 +11,7 @@ import yaml
 from benchmarks.planning.generated_recipes import Row, rows_of, trained
 from moe_fragment.observe import RunLog
 from moe_fragment.planning.simulator.links import FRAME_BYTES
-from moe_fragment.planning.simulator.step import VERDICT_BYTES
+from moe_fragment.planning.simulator.step import COMMIT_VOTE_BYTES
 from moe_fragment.train.preflight.dry_run import rehearse
 from tests.fleet.harness import Fleets
 from tests.fleet.train.test_cross_cluster_pipeline import TIED, Case
@@ -50,7 +50,7 @@ def test_a_chain_sends_what_is_predicted(fleets: Fleets, tmp_path: Path, rows: s
     sent_CC = RunLog(tmp_path / "run").wan_bytes()[0, ..., 0].sum(axis=-1)
     expected = [
         sent_CC[source, target]
-        + VERDICT_BYTES
+        + COMMIT_VOTE_BYTES
         + FRAME_BYTES * (3 + case.accumulation * (abs(source - target) == 1))
         for source in range(3)
         for target in range(3)

@@ -18,7 +18,7 @@ from moe_fragment.data.batch import Batch
 from moe_fragment.models.fragment import expert_layers
 from moe_fragment.models.loss import token_losses
 from moe_fragment.placement import Placement
-from moe_fragment.planning.pipeline_partition import least_of_the_largest
+from moe_fragment.planning.pipeline_partition import minimax_partition
 from moe_fragment.settings.deepspeed import is_bf16
 
 _REPEATS = 3
@@ -149,8 +149,8 @@ def balance(costs_CN: Sequence[Sequence[Cost]], stages: int, micro_batches: int)
             for costs_N in costs_CN
         )
 
-    bound = (1 + _SLACK) * least_of_the_largest(count, stages, seconds)[0]
-    return least_of_the_largest(
+    bound = (1 + _SLACK) * minimax_partition(count, stages, seconds)[0]
+    return minimax_partition(
         count,
         stages,
         lambda stage, low, high: (
