@@ -13,6 +13,7 @@ SHIPPED = (
     "recipes/**/*.yaml",
     "recipes/**/*.json",
     "recipes/**/*.jsonl",
+    "recipes/examples/*.py",
     "ds_configs/*.json",
     "notebooks/*.ipynb",
     "notebooks/recorded/**/*",

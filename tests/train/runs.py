@@ -134,12 +134,11 @@ _lives = itertools.count()
 
 
 @contextlib.contextmanager
-def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
-    """A `RecipeTrainer` on the test fleet's fabric, which it neither joins nor leaves."""
+def shared_world(rank: Rank) -> Iterator[Any]:
+    """Yield a `World` whose `FleetManager` uses the test fleet's fabric instead of connecting."""
     from moe_fragment.fault_tolerance.watchdog import Peer
     from moe_fragment.runtime import manager as running
     from moe_fragment.runtime.process_group import World
-    from moe_fragment.train.trainer import RecipeTrainer
 
     fabric, number = rank.fabric, next(_lives)
     gather = fabric.gather
@@ -164,6 +163,15 @@ def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
         mock.patch.object(fabric, "close"),
     ):
         fabric.meter.drain()
+        yield world
+
+
+@contextlib.contextmanager
+def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
+    """Yield a prepared `RecipeTrainer` on the test fleet."""
+    from moe_fragment.train.trainer import RecipeTrainer
+
+    with shared_world(rank) as world:
         run: Any = RecipeTrainer(load(recipe), world)
         with run.fleet:
             run.prepare()
