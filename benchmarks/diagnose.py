@@ -1,11 +1,11 @@
-"""Whether `moe-fragment diagnose` names planted causes first, and stays silent on healthy runs.
+"""Measures how often `moe-fragment diagnose` ranks an injected fault first, and its false positives on healthy runs.
 
-Twelve causes (`tests/diagnosis/planted.py`) are planted in five real runs each, and ten runs in ten ways have none. A
-seed decides weights and data, the fleet (2 + 1 ranks, or three clusters), how it trains, who is hit and when. A cause
-counts as named if it is the first finding, with the right cluster, link or rank.
+Each of twelve faults (`tests/diagnosis/fault_injection.py`) is injected into five real runs; ten runs with different
+settings are healthy. The seed determines weights, data, the fleet (2 + 1 ranks or three clusters), the sync settings,
+and the fault's target and step. A diagnosis is correct if its first finding has the right cause and location.
 
-Runs stay in the directory: the same command goes on where it was interrupted, and diagnoses all of them anew.
-Thresholds were set on seeds below 100, those of links, pushes, text and norms on those up to 4009 too.
+Runs are kept, so repeating the command resumes the benchmark and diagnoses all runs again. Thresholds were tuned on
+seeds below 100; those for links, stale updates, data and gradient norms also on seeds up to 4009.
 """
 
 from __future__ import annotations
@@ -20,76 +20,77 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks import fleet
-from moe_fragment.diagnosis import diagnose
-from tests.diagnosis.planted import (
-    PLANTS,
-    Blow,
-    is_named,
+from tests.diagnosis.fault_injection import (
+    SCENARIOS,
+    FaultTarget,
+    is_correct,
+    mode_of,
     recipe_of,
-    run_planted,
+    run_with_fault,
     sizes_of,
     train_with,
-    way_of,
 )
+
+from benchmarks import fleet
+from moe_fragment.diagnosis import diagnose
 from tests.fleet.harness import Fleets, Rank
 from tests.train.runs import run_on
 
-RUNS, NEEDED = 5, 0.8
+RUNS, MIN_ACCURACY = 5, 0.8
 HEALTHY = "none"
-STORY = (
-    ("bad_data", Blow(2, 0, 30, 1)),
-    ("slow_link", Blow(0, 0, 52, 1)),
-    ("wrong_arithmetic", Blow(1, 0, 85, 1)),
+NOTEBOOK_FAULTS = (
+    ("bad_data", FaultTarget(2, 0, 30, 1)),
+    ("slow_link", FaultTarget(0, 0, 52, 1)),
+    ("wrong_arithmetic", FaultTarget(1, 0, 85, 1)),
 )
-"""What happens to the run of the notebook."""
-COLUMNS = """cause      what was planted
-right      runs in which it was named first, in its place; of healthy ones those without any finding
-alone      runs in which nothing else was found
-otherwise  seed and first finding of the other runs"""
+"""The faults injected into the run that the diagnosis notebook shows."""
+COLUMNS = """cause      the injected fault
+right      runs whose first finding had the right cause and location; for healthy runs, those without findings
+alone      correct runs without additional findings
+otherwise  seed and first finding of the incorrect runs"""
 
 
-def trial(fleets: Fleets, home: Path, cause: str, seed: int) -> dict[str, Any]:
-    """Train, unless that was done, and diagnose."""
-    run, done = home / f"{cause}-{seed}", home / f"{cause}-{seed}.done"
+def trial(fleets: Fleets, out: Path, cause: str, seed: int) -> dict[str, Any]:
+    """Train one run with an injected fault, unless it already exists, and check its diagnosis."""
+    run, done = out / f"{cause}-{seed}", out / f"{cause}-{seed}.done"
     if not done.exists():
         shutil.rmtree(run, ignore_errors=True)
-        run_planted(fleets, home, cause, seed)
+        run_with_fault(fleets, out, cause, seed)
         done.touch()
     findings = diagnose(run).findings
-    right = not findings if cause == HEALTHY else bool(findings) and is_named(findings[0], cause, seed)
-    found = [each.cause for each in findings]
+    right = not findings if cause == HEALTHY else bool(findings) and is_correct(findings[0], cause, seed)
+    result = [item.cause for item in findings]
     fleet.say(
-        f"{run.name} ({way_of(cause, seed)}): {', '.join(found) or 'nothing'}{'' if right else ' (wrong)'}"
+        f"{run.name} ({mode_of(cause, seed)}): {', '.join(result) or 'nothing'}{'' if right else ' (wrong)'}"
     )
-    return {"cause": cause, "seed": seed, "way": way_of(cause, seed), "found": found, "right": right}
+    return {"cause": cause, "seed": seed, "way": mode_of(cause, seed), "found": result, "right": right}
 
 
-def row_of(cause: str, trials: list[dict[str, Any]]) -> dict[str, Any]:
-    """A line of the table."""
-    own = [each for each in trials if each["cause"] == cause]
-    right = [each for each in own if each["right"]]
+def summary_row(cause: str, trials: list[dict[str, Any]]) -> dict[str, Any]:
+    """Summarize the trials of one cause as a table row."""
+    matching = [item for item in trials if item["cause"] == cause]
+    right = [item for item in matching if item["right"]]
     return {
         "cause": cause,
-        "runs": len(own),
+        "runs": len(matching),
         "right": len(right),
-        "alone": sum(len(each["found"]) <= 1 for each in right),
+        "alone": sum(len(item["found"]) <= 1 for item in right),
         "otherwise": ", ".join(
-            f"{each['seed']}: {[*each['found'], 'nothing'][0]}" for each in own if not each["right"]
+            f"{item['seed']}: {[*item['found'], 'nothing'][0]}" for item in matching if not item["right"]
         ),
-        "holds": len(right) >= len(own) * (1 if cause == HEALTHY else NEEDED),
+        "holds": len(right) >= len(matching) * (1 if cause == HEALTHY else MIN_ACCURACY),
     }
 
 
-def record_story(fleets: Fleets, home: Path) -> None:
-    """The run of the notebook, without checkpoints and paths."""
+def record_notebook_run(fleets: Fleets, out: Path) -> None:
+    """Record the run for the diagnosis notebook, removing checkpoints and files that contain local paths."""
     sizes = (1, 1, 1)
     longer = {
         "train": {"steps": 120, "eval_every": 20, "checkpoint_every": 0, "batch": 48},
         "sync": {"codec": "int8"},
     }
-    fleets(*sizes).run(train_with, recipe_of(home.resolve(), "eventful", sizes, 1, longer), STORY)
-    for cluster in (home / "eventful").iterdir():
+    fleets(*sizes).run(train_with, recipe_of(out.resolve(), "eventful", sizes, 1, longer), NOTEBOOK_FAULTS)
+    for cluster in (out / "eventful").iterdir():
         for name in ("checkpoints", "tokenizer"):
             shutil.rmtree(cluster / name)
         for name in (".lock", "recipe.yaml", "chosen.bin", "notice"):
@@ -97,17 +98,17 @@ def record_story(fleets: Fleets, home: Path) -> None:
 
 
 def time_the_evidence(rank: Rank, recipe: dict[str, Any]) -> tuple[float, float, int]:
-    """Case: seconds that this rank's thread computes for evidence in a step, and for all of it; its parameters."""
+    """Return this rank's CPU seconds per step for integrity checks and in total, and its parameter count."""
     spent_s, shares = [0.0], []
 
-    def timed(act: Callable[[], Any]) -> Callable[[], Any]:
-        def acting() -> Any:
+    def timed(function: Callable[[], Any]) -> Callable[[], Any]:
+        def wrapper() -> Any:
             began_s = time.thread_time()
-            found = act()
+            result = function()
             spent_s[0] += time.thread_time() - began_s
-            return found
+            return result
 
-        return acting
+        return wrapper
 
     with run_on(rank, recipe) as run:
         witness, shards = run._recorder.witness, run.trained.stepper.shards
@@ -121,7 +122,7 @@ def time_the_evidence(rank: Rank, recipe: dict[str, Any]) -> tuple[float, float,
 
 
 def cost(fleets: Fleets) -> dict[str, Any]:
-    """What evidence takes of a step of 2,048 tokens a rank."""
+    """Measure the overhead of integrity checks in a step of 2,048 tokens per rank."""
     config = {
         "hidden_size": 256,
         "head_dim": 64,
@@ -146,21 +147,27 @@ def cost(fleets: Fleets) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Run it; ends with 1 unless every cause is named in four of five runs and all healthy ones are silent."""
+    """Run the benchmark. Exit with 1 if any fault is diagnosed in under 80 % of runs or a healthy run has findings."""
     parser = fleet.command_line("diagnose", __doc__, COLUMNS)
-    parser.add_argument("--out", type=Path, default=Path("runs/diagnose"), help="where runs stay")
-    parser.add_argument("--seed", type=int, default=1000, help="the first of those that follow each other")
+    parser.add_argument("--out", type=Path, default=Path("runs/diagnose"), help="directory for the runs")
+    parser.add_argument("--seed", type=int, default=1000, help="first of the consecutive seeds")
     parser.add_argument(
-        "--only", nargs="+", choices=[*PLANTS, HEALTHY], metavar="CAUSE", help="some causes, or none"
+        "--only",
+        nargs="+",
+        choices=[*SCENARIOS, HEALTHY],
+        metavar="CAUSE",
+        help="faults to inject; `none` is healthy",
     )
     parser.add_argument(
         "--story", action="store_true", help="record the notebook's run instead, as OUT/eventful"
     )
-    parser.add_argument("--runs", type=int, default=RUNS, help="of each cause; twice as many healthy ones")
-    parser.add_argument("--cost", action="store_true", help="measure what evidence takes of a step instead")
+    parser.add_argument("--runs", type=int, default=RUNS, help="runs per fault; doubled for healthy runs")
+    parser.add_argument(
+        "--cost", action="store_true", help="measure the overhead of integrity checks instead"
+    )
     options = parser.parse_args()
     os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1")
-    causes = options.only or [*PLANTS, HEALTHY]
+    causes = options.only or [*SCENARIOS, HEALTHY]
     wanted = [
         (cause, options.seed + number)
         for cause in causes
@@ -169,20 +176,22 @@ def main() -> None:
     fleets = Fleets()
     try:
         if options.cost:
-            found = cost(fleets)
-            text = "{parameters:,} parameters a rank: {evidence_s:.4f} s of a step of {step_s:.3f} s, {share:.2%}"
-            fleet.answer("diagnose", found, text.format(**found), as_json=options.json)
+            result = cost(fleets)
+            text = (
+                "{parameters:,} parameters per rank: {evidence_s:.4f} s of a {step_s:.3f} s step, {share:.2%}"
+            )
+            fleet.answer("diagnose", result, text.format(**result), as_json=options.json)
             return
         if options.story:
-            record_story(fleets, options.out)
+            record_notebook_run(fleets, options.out)
             return
         trials = [
-            trial(fleets, options.out.resolve(), *each)
-            for each in sorted(wanted, key=lambda one: sizes_of(one[1]))
+            trial(fleets, options.out.resolve(), *item)
+            for item in sorted(wanted, key=lambda one: sizes_of(one[1]))
         ]
     finally:
         fleets.close()
-    rows = [row_of(cause, trials) for cause in causes]
+    rows = [summary_row(cause, trials) for cause in causes]
     columns = {name: f"{{{name}}}" for name in ("cause", "runs", "right", "alone", "otherwise")}
     fleet.answer(
         "diagnose", {"causes": rows, "runs": trials}, fleet.table(columns, rows), as_json=options.json

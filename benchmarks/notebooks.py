@@ -1,10 +1,8 @@
-"""How long a large run takes to open in a notebook, and to answer a moved slider; how much memory following one takes.
+"""Measures the time to open and redraw a notebook view of a large run, and the memory needed to follow a run.
 
-    python -m benchmarks.notebooks --browser
-
-writes the log of a run of 10,000 steps, 8 clusters, 64 MoE layers and 64 experts, opens it as a reader would and moves
-the step slider. Then it follows a run of 8 clusters for as many steps as `--follow` says. With `--browser` the first
-part in JupyterLab too, until all figures in sight are drawn.
+The benchmark writes a synthetic log (10,000 steps, 8 clusters, 64 MoE layers, 64 experts), opens it and moves the step
+slider. It then follows an 8-cluster run for `--follow` steps. With `--browser`, opening and redrawing are also measured
+in JupyterLab, until all visible figures have rendered.
 """
 
 from __future__ import annotations
@@ -23,9 +21,9 @@ from benchmarks.fleet import command_line
 from tests.viz.recorded import Recorded
 
 
-def write(home: Path, *, steps: int, clusters: int, layers: int, experts: int) -> None:
-    """The log that a fleet of that size leaves behind; its first 100 steps over and over."""
-    run = Recorded(home, clusters=clusters, layers=layers, experts=experts).write(100)
+def write(run_dir: Path, *, steps: int, clusters: int, layers: int, experts: int) -> None:
+    """Write a synthetic run log of the given size by repeating its first 100 steps."""
+    run = Recorded(run_dir, clusters=clusters, layers=layers, experts=experts).write(100)
     for writer in run.writers:
         writer.close()
         directory = writer.directory
@@ -44,21 +42,21 @@ def write(home: Path, *, steps: int, clusters: int, layers: int, experts: int) -
                     block[: steps - first].tofile(file)
 
 
-def opened(home: Path, moves: int) -> dict[str, float]:
-    """Seconds, and bytes that only this process holds (the log itself stays in the page cache)."""
+def measure_open(run_dir: Path, moves: int) -> dict[str, float]:
+    """Measure open and redraw times, and private memory, which excludes the memory-mapped log."""
     from moe_fragment.viz import TrafficView
 
     began = time.perf_counter()
-    view = TrafficView(home)
-    found = {"open_s": time.perf_counter() - began}
+    view = TrafficView(run_dir)
+    results = {"open_s": time.perf_counter() - began}
     steps = np.random.default_rng(0).integers(1, view.run.log.step_numbers[-1], moves)
-    took = []
+    elapsed = []
     for step in steps:
         began = time.perf_counter()
         view.set(step=int(step))
-        took.append(time.perf_counter() - began)
-    found |= {"redraw_s": statistics.median(took), "slowest_redraw_s": max(took)}
-    return {**found, "memory_bytes": _memory()}
+        elapsed.append(time.perf_counter() - began)
+    results |= {"redraw_s": statistics.median(elapsed), "slowest_redraw_s": max(elapsed)}
+    return {**results, "memory_bytes": _memory()}
 
 
 def _memory() -> int:
@@ -66,21 +64,21 @@ def _memory() -> int:
     return int(memory.rss - memory.shared)
 
 
-def followed(home: Path, steps: int) -> dict[str, float]:
-    """Bytes that this process holds after the first half of a run that is followed, and after all of it; last look."""
+def measure_follow(run_dir: Path, steps: int) -> dict[str, float]:
+    """Measure private memory halfway through and after following a run, and the duration of the last refresh."""
     from moe_fragment.viz import TrafficView
 
-    run, held = Recorded(home, clusters=8, layers=1), []
+    run, memory = Recorded(run_dir, clusters=8, layers=1), []
     view = TrafficView(run.write(10).home)
     for _ in range(2):
         for _ in range(steps // 1000):
             run.write(500)
             began = time.perf_counter()
-            view.look()
-            took = time.perf_counter() - began
-        held.append(_memory())
+            view.refresh()
+            elapsed = time.perf_counter() - began
+        memory.append(_memory())
     run.close()
-    return {"followed_half_bytes": held[0], "followed_bytes": held[1], "last_look_s": took}
+    return {"followed_half_bytes": memory[0], "followed_bytes": memory[1], "last_look_s": elapsed}
 
 
 _WATCH = """() => {
@@ -90,11 +88,11 @@ _WATCH = """() => {
       .observe(plot, { subtree: true, childList: true, attributes: true });
   addEventListener("keydown", () => { window.moved = performance.now(); window.drawn = new Map(); }, true);
 }"""
-"""Notes when each figure last changed before the eyes of a reader: after the frame that shows it."""
+"""JavaScript that records when each figure's latest change was painted."""
 
 
-def in_browser(home: Path, moves: int) -> dict[str, float]:
-    """Seconds in JupyterLab, measured in the page: until the figures in sight are drawn, and drawn anew after a key."""
+def measure_browser(run_dir: Path, moves: int) -> dict[str, float]:
+    """Measure in JupyterLab the seconds to render the visible figures, and to redraw them after a key press."""
     from tests.notebooks.lab import Lab
 
     with tempfile.TemporaryDirectory() as folder:
@@ -102,7 +100,7 @@ def in_browser(home: Path, moves: int) -> dict[str, float]:
         try:
             notebook = lab.open(
                 "import time\nimport matplotlib.pyplot\nfrom moe_fragment.viz import TrafficView",
-                f"print(time.time())\nTrafficView({str(home)!r})",
+                f"print(time.time())\nTrafficView({str(run_dir)!r})",
             )
             page = notebook.page
             page.evaluate(
@@ -114,41 +112,49 @@ def in_browser(home: Path, moves: int) -> dict[str, float]:
             notebook.run()
             page.wait_for_function("() => window.opened")
             began = float(page.locator(".jp-OutputArea-output pre").first.inner_text())
-            found = {"browser_open_s": page.evaluate("() => window.opened") - began}
+            results = {"browser_open_s": page.evaluate("() => window.opened") - began}
             page.wait_for_timeout(2000)
             page.evaluate(_WATCH)
-            took = []
+            elapsed = []
             for _ in range(moves):
                 notebook.drag("step", -1)
                 page.wait_for_timeout(1000)
-                took.append(page.evaluate("() => Math.max(...window.drawn.values()) - window.moved") / 1000)
+                elapsed.append(
+                    page.evaluate("() => Math.max(...window.drawn.values()) - window.moved") / 1000
+                )
             return {
-                **found,
-                "browser_redraw_s": statistics.median(took),
-                "slowest_browser_redraw_s": max(took),
+                **results,
+                "browser_redraw_s": statistics.median(elapsed),
+                "slowest_browser_redraw_s": max(elapsed),
             }
         finally:
             lab.close()
 
 
 def main() -> None:
-    """Measure, and print one JSON object."""
+    """Run the measurements and print them as one JSON object."""
     parser = command_line("notebooks", __doc__)
     for name, default in (("steps", 10_000), ("clusters", 8), ("layers", 64), ("experts", 64), ("moves", 30)):
         parser.add_argument(f"--{name}", type=int, default=default)
-    parser.add_argument("--follow", type=int, default=100_000, help="steps")
+    parser.add_argument("--follow", type=int, default=100_000, help="number of steps to follow")
     parser.add_argument("--browser", action="store_true", help="measure in JupyterLab too")
-    asked = parser.parse_args()
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        home = Path(folder) / "large"
+        run_dir = Path(folder) / "large"
         sys.stderr.write("writing the run\n")
-        write(home, steps=asked.steps, clusters=asked.clusters, layers=asked.layers, experts=asked.experts)
-        found = opened(home, asked.moves)
+        write(
+            run_dir,
+            steps=options.steps,
+            clusters=options.clusters,
+            layers=options.layers,
+            experts=options.experts,
+        )
+        results = measure_open(run_dir, options.moves)
         sys.stderr.write("following a run\n")
-        found |= followed(Path(folder) / "followed", asked.follow)
-        if asked.browser:
-            found |= in_browser(home, asked.moves)
-    print(json.dumps(found, indent=2))
+        results |= measure_follow(Path(folder) / "followed", options.follow)
+        if options.browser:
+            results |= measure_browser(run_dir, options.moves)
+    print(json.dumps(results, indent=2))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Draws the figures of docs/experiments/compression.md from notebooks/recorded/compression.
+"""Draws the figures of the compression experiment from notebooks/recorded/compression.
 
     python docs/figures/compression.py [--data DIRECTORY] [--out DIRECTORY]
 
@@ -28,13 +28,13 @@ STRATEGIES = {
     "local_sgd": ("local SGD", BLUE, "o"),
     "diloco": ("DiLoCo", OCHRE, "^"),
     "streaming_diloco": ("streaming DiLoCo", GREEN, "v"),
-    "teleport": ("teleport (guarded)", VIOLET, "X"),
+    "teleport": ("guarded local SGD", VIOLET, "X"),
 }
 LOSS = "evaluation loss (nats per byte)"
 
 
 class Data:
-    """The three files, and what the figures ask of them."""
+    """The three result tables of the compression sweep."""
 
     def __init__(self, folder: Path) -> None:
         self.table = pd.read_csv(folder / "table.csv")
@@ -47,13 +47,6 @@ class Data:
             loss=losses.mean(), low=losses.min(), high=losses.max(), seeds=losses.count()
         )
         """One row per run: `loss` is the mean over seeds, `low` and `high` their range."""
-
-    def pick(self, **equal: object) -> pd.DataFrame:
-        """Runs whose columns are these; dots are written as two underscores."""
-        runs = self.runs
-        for name, value in equal.items():
-            runs = runs[runs[name.replace("__", ".")] == value]
-        return runs
 
 
 NAMED = (
@@ -70,7 +63,7 @@ NAMED = (
 
 
 def by_ratio(data: Data, figure: Figure) -> None:
-    """Loss against how many times fewer trunk bytes, all runs where tokens stay and experts are replicated."""
+    """Plot loss against trunk compression ratio for the runs with replicated experts."""
     axes = figure.subplots()
     local = data.runs[(data.runs["placement.policy"] == "replicated") & ~data.runs.index.str.startswith("lr")]
     _reference(axes, data)
@@ -78,20 +71,20 @@ def by_ratio(data: Data, figure: Figure) -> None:
         for coded, face in ((False, colour), (True, "white")):
             chosen = local[(local["sync.strategy"] == name) & (local["sync.codec"].notna() == coded)]
             if len(chosen):
-                said = f"{label}, with a codec" if coded else label
-                _points(axes, chosen, "compression", colour=colour, marker=marker, label=said, face=face)
+                caption = f"{label}, with a codec" if coded else label
+                _points(axes, chosen, "compression", colour=colour, marker=marker, label=caption, face=face)
     for run in NAMED:
-        side = "right" if run == "sign-ef" else "left"  # its neighbour's name is on its other side
+        side = "right" if run == "sign-ef" else "left"  # avoids the neighbouring label
         _name(axes, run, local.loc[run, "compression"], local.loc[run, "loss"], side)
     _logarithmic(axes)
-    axes.set_xlabel("times fewer trunk bytes than a plain fp32 all-reduce of every step")
+    axes.set_xlabel("trunk traffic reduction relative to fp32 all-reduce")
     axes.set_ylabel(LOSS)
     axes.legend(fontsize=8, loc="upper left")
 
 
 def by_round(data: Data, figure: Figure) -> None:
-    """Loss against H, and how far apart the copies were before a merge."""
-    loss, apart = figure.subplots(1, 2)
+    """Plot loss and replica distance against the sync interval H."""
+    loss, distance = figure.subplots(1, 2)
     _reference(loss, data)
     plain = data.runs[data.runs["sync.codec"].isna() & ~data.runs.index.str.contains("^lr|-lr|-m0|tokens")]
     for name in ("local_sgd", "diloco", "streaming_diloco"):
@@ -100,22 +93,22 @@ def by_round(data: Data, figure: Figure) -> None:
             chosen = plain[(plain["sync.strategy"] == name) & (plain["placement.policy"] == where)]
             if not len(chosen):
                 continue
-            said = label if where == "replicated" else f"{label}, experts pinned"
-            _by_h(loss, chosen, "loss", colour=colour, marker=marker, label=said, style=style)
+            caption = label if where == "replicated" else f"{label}, experts pinned"
+            _by_h(loss, chosen, "loss", colour=colour, marker=marker, label=caption, style=style)
             merges = data.merges[data.merges["run"].isin(chosen.index) & (data.merges["seed"] == 0)]
             largest = merges.groupby("run")["trunk_distance"].max().reindex(chosen.index)
             _by_h(
-                apart,
+                distance,
                 chosen.assign(largest=largest),
                 "largest",
                 colour=colour,
                 marker=marker,
-                label=said,
+                label=caption,
                 style=style,
             )
     loss.set_ylabel(LOSS)
-    apart.set_ylabel("largest distance of the copies before a merge,\nrelative to their norm")
-    for axes in (loss, apart):
+    distance.set_ylabel("maximum relative replica distance")
+    for axes in (loss, distance):
         axes.legend(fontsize=8)
 
 
@@ -137,7 +130,7 @@ def _by_h(
     axes.set_xscale("log", base=2)
     axes.set_xticks([4, 16, 64, 150, 300], ["4", "16", "64", "150", "300"])
     axes.minorticks_off()
-    axes.set_xlabel("H, steps between two merges")
+    axes.set_xlabel("sync interval H (steps)")
 
 
 CODECS = {
@@ -154,28 +147,30 @@ CODECS = {
 
 
 def codecs(data: Data, figure: Figure) -> None:
-    """H = 16: what each codec loses in a merge, and what that costs in loss under two strategies."""
+    """Plot each codec's compression error and final loss under local SGD and DiLoCo at H = 16."""
     error, *losses = figure.subplots(1, 3, sharey=True, width_ratios=(1, 1.2, 1.2))
     base = data.runs.loc["local_sgd-16"]
     names = []
-    for row, (codec, said) in enumerate(CODECS.items()):
+    for row, (codec, caption) in enumerate(CODECS.items()):
         runs = {f"{codec}{end}": FEEDBACK[has] for end, has in ENDS.items()}
         sent = [
             data.runs.loc[f"local-{run}", "trunk_bytes"] for run in runs if f"local-{run}" in data.runs.index
         ]
-        names.append(f"{said}  ({base['trunk_bytes'] / sent[0]:.0f}x)")
+        names.append(f"{caption}  ({base['trunk_bytes'] / sent[0]:.0f}x)")
         for run, (colour, marker, _, shift) in runs.items():
             if f"local-{run}" in data.runs.index:
-                lost = data.runs.loc[f"local-{run}", "codec_error"]
-                error.scatter(lost, row + shift, color=colour, marker=marker, s=22)
+                codec_error = data.runs.loc[f"local-{run}", "codec_error"]
+                error.scatter(codec_error, row + shift, color=colour, marker=marker, s=22)
             for axes, start in zip(losses, ("local-", ""), strict=True):
                 seeds = data.table.loc[data.table["run"] == start + run, "eval_loss"]
                 axes.scatter(seeds, [row + shift] * len(seeds), color=colour, marker=marker, s=22)
     for axes, plain, title in zip(
         losses, ("local_sgd-16", "diloco-16"), ("local SGD", "DiLoCo"), strict=True
     ):
-        own = data.runs.loc[plain]
-        axes.axvspan(own["low"], own["high"], color=GREY, alpha=0.25, linewidth=0, label="no codec, 3 seeds")
+        selected = data.runs.loc[plain]
+        axes.axvspan(
+            selected["low"], selected["high"], color=GREY, alpha=0.25, linewidth=0, label="no codec, 3 seeds"
+        )
         axes.axvline(first_seed(data, plain), color=GREY, label="no codec, seed 0")
         axes.set_title(f"{title}, H 16", fontsize=9)
         axes.set_xlabel(LOSS)
@@ -188,19 +183,19 @@ def codecs(data: Data, figure: Figure) -> None:
         ha="right",
         va="center",
     )
-    for colour, marker, said, _ in FEEDBACK.values():
-        error.scatter([], [], color=colour, marker=marker, label=said)
+    for colour, marker, caption, _ in FEEDBACK.values():
+        error.scatter([], [], color=colour, marker=marker, label=caption)
     for axes in (error, *losses):
         axes.grid(axis="y", alpha=0.3)
     error.set_yticks(range(len(names)), names)
     error.invert_yaxis()
-    error.set_xlabel("relative error of what is sent")
+    error.set_xlabel("relative compression error")
     error.legend(fontsize=8)
     losses[0].legend(fontsize=8)
 
 
-def owed(data: Data, figure: Figure) -> None:
-    """What error feedback owes after each merge of local SGD, H = 16."""
+def residual(data: Data, figure: Figure) -> None:
+    """Plot the error-feedback residual after each outer step of local SGD at H = 16."""
     axes = figure.subplots()
     colours = (BLUE, TEAL, OCHRE, GREEN, VIOLET, BROWN)
     for codec, colour in zip(("int2", "sigma2", "sign", "top25", "top6", "top1.6"), colours, strict=True):
@@ -210,21 +205,21 @@ def owed(data: Data, figure: Figure) -> None:
     axes.set_yscale("log")
     axes.yaxis.set_major_formatter("{x:g}")
     axes.set_xlabel("step")
-    axes.set_ylabel("owed after a merge, relative to\nwhat was trained since the last")
+    axes.set_ylabel("error-feedback residual,\nrelative to the update")
     axes.legend(fontsize=8, ncols=2)
 
 
 ENDS = {"": False, "-ef0": False, "-ef": True}
-"""Whether a run has error feedback, by the end of its name."""
+"""Whether a run uses error feedback, by the suffix of its name."""
 FEEDBACK = {
     False: (BLUE, "o", "without error feedback", -0.12),
     True: (BROWN, "D", "with (decay .95)", 0.12),
 }
-"""Colour, marker, legend and place beside the row."""
+"""Colour, marker, legend label and vertical offset for runs without and with error feedback."""
 
 
 def first_seed(data: Data, run: str) -> float:
-    """Loss of a run's seed 0, which runs with one seed compare with: same weights, same samples."""
+    """Return a run's loss for seed 0, which shares its initial weights and data with the single-seed runs."""
     rows = data.table[(data.table["run"] == run) & (data.table["seed"] == 0)]
     return float(rows["eval_loss"].iloc[0])
 
@@ -241,7 +236,7 @@ CURVES = {
 
 
 def curves(data: Data, figure: Figure) -> None:
-    """Loss against bytes sent, and against measured seconds over the emulated link."""
+    """Plot loss against bytes sent and against training time over the emulated link."""
     sent, seconds = figure.subplots(1, 2, sharey=True)
     for run, (label, colour, style) in CURVES.items():
         curve = data.curves[(data.curves["run"] == run) & (data.curves["seed"] == 0)]
@@ -255,37 +250,37 @@ def curves(data: Data, figure: Figure) -> None:
                 label=label,
             )
     _logarithmic(sent)
-    sent.set_xlabel("MB sent over the WAN so far (both clusters)")
-    seconds.set_xlabel("seconds of training so far (emulated link, two cores)")
+    sent.set_xlabel("cumulative WAN traffic (MB, both clusters)")
+    seconds.set_xlabel("training time (s; emulated link, two cores)")
     sent.set_ylabel(LOSS)
     seconds.legend(fontsize=8)
 
 
 def teleport(data: Data, figure: Figure) -> None:
-    """Distance of the trunk copies at every attempt to merge, what the guard made of it, and what it was worth."""
-    apart, loss = figure.subplots(1, 2, width_ratios=(1.3, 1))
+    """Plot replica distance, the divergence guard's decisions and final loss for guarded local SGD."""
+    distance, loss = figure.subplots(1, 2, width_ratios=(1.3, 1))
     for every, colour in {"16": TEAL, "64": BLUE, "150": VIOLET, "300": BROWN}.items():
         rows = data.merges[data.merges["run"] == f"pinned-teleport-{every}"]
-        apart.plot(rows["step"], rows["trunk_distance"], color=colour, label=f"H {every} at first")
+        distance.plot(rows["step"], rows["trunk_distance"], color=colour, label=f"initial H {every}")
         for refused, marker, size in ((False, "o", 18), (True, "X", 60)):
             chosen = rows[rows["refused"] == refused]
-            apart.scatter(chosen["step"], chosen["trunk_distance"], color=colour, marker=marker, s=size)
-    for bound, said in ((0.1, "warn"), (0.45, "refuse")):
-        apart.axhline(bound, color=GREY, linestyle=":", linewidth=1)
+            distance.scatter(chosen["step"], chosen["trunk_distance"], color=colour, marker=marker, s=size)
+    for bound, caption in ((0.1, "warn"), (0.45, "refuse")):
+        distance.axhline(bound, color=GREY, linestyle=":", linewidth=1)
         where = {"xycoords": ("axes fraction", "data"), "textcoords": "offset points"}
-        apart.annotate(said, (0.02, bound), xytext=(0, 3), fontsize=8, color=GREY, **where)
-    apart.set_xlabel("step")
-    apart.set_ylabel("distance of the trunk copies before the merge")
-    apart.set_title("experts pinned: the trunk alone (cross: refused)", fontsize=9)
-    apart.legend(fontsize=8)
+        distance.annotate(caption, (0.02, bound), xytext=(0, 3), fontsize=8, color=GREY, **where)
+    distance.set_xlabel("step")
+    distance.set_ylabel("trunk replica distance before sync")
+    distance.set_title("pinned experts (cross: outer step refused)", fontsize=9)
+    distance.legend(fontsize=8)
     _reference(loss, data)
     for start, style, where in (("", "-", "replicated"), ("pinned-", "--", "pinned")):
         for name in ("local_sgd", "teleport"):
             label, colour, marker = STRATEGIES[name]
-            own = data.runs[data.runs.index.str.fullmatch(rf"{start}{name}-\d+")]
+            selected = data.runs[data.runs.index.str.fullmatch(rf"{start}{name}-\d+")]
             _by_h(
                 loss,
-                own,
+                selected,
                 "loss",
                 colour=colour,
                 marker=marker,
@@ -340,14 +335,14 @@ FIGURES: dict[str, tuple[Callable[[Data, Figure], None], tuple[float, float]]] =
     "loss-by-ratio": (by_ratio, (8, 4.8)),
     "loss-by-round": (by_round, (9.5, 4)),
     "codecs": (codecs, (9.5, 4.4)),
-    "owed": (owed, (6.5, 3.4)),
+    "owed": (residual, (6.5, 3.4)),
     "curves": (curves, (9.5, 4.2)),
     "teleport": (teleport, (9.5, 4.2)),
 }
 
 
 def draw(data_folder: Path, out: Path) -> list[Path]:
-    """Draw all figures; returns their files."""
+    """Draw all figures and return their paths."""
     mpl.use("agg")
     mpl.rcParams.update(
         {
@@ -370,12 +365,11 @@ def draw(data_folder: Path, out: Path) -> list[Path]:
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--data", type=Path, default=DATA, help="where the three CSV files are")
-    parser.add_argument("--out", type=Path, default=HERE, help="where the figures go")
+    parser.add_argument("--data", type=Path, default=DATA, help="directory with the three CSV files")
+    parser.add_argument("--out", type=Path, default=HERE, help="output directory")
     options = parser.parse_args()
     draw(options.data, options.out)
 

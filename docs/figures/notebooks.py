@@ -1,4 +1,4 @@
-"""Pictures of the notebooks' views as JupyterLab shows them: `python -m docs.figures.notebooks [NOTEBOOK ...]`."""
+"""Takes screenshots of the notebook views in JupyterLab: `python -m docs.figures.notebooks [NOTEBOOK ...]`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.notebooks.lab import Lab
 
 FIGURES = Path(__file__).parent
 VIEWS = {"2-routing-traffic": 0, "8-diagnose": 2}
-"""Which view a picture is of, where it is not the last."""
+"""Index of the view to capture per notebook. The default is the last view."""
 
 
 def main() -> None:
-    """Run each notebook in the browser and take a picture of one of its views."""
+    """Run each notebook in the browser and take a screenshot of one of its views."""
     wanted = sys.argv[1:] or sorted(path.stem for path in HOME.glob("*.ipynb"))
     with tempfile.TemporaryDirectory() as parent:
-        lab = Lab(Path(parent), cold=True)  # one of them looks for the processes of its run
+        lab = Lab(Path(parent), cold=True)  # notebook 7 needs the ranks to descend from its launcher
         try:
             folder(Path(parent))
             for name in wanted:
@@ -29,7 +29,7 @@ def main() -> None:
                 path = FIGURES / f"notebook-{name}.png"
                 notebook.screenshot(path, view=VIEWS.get(name, -1))
                 pixels = Image.open(path).convert("RGB")
-                # The method that keeps the colours of thin lines.
+                # MAXCOVERAGE preserves the colours of thin lines.
                 pixels.quantize(256, method=Image.Quantize.MAXCOVERAGE).save(path, optimize=True)
                 notebook.close()
         finally:

@@ -1,9 +1,9 @@
-"""Draws the figures of docs/planning/examples.md: plans of three fleets, and of the same with other links.
+"""Draws the planner's predictions for three example fleets.
 
     python docs/figures/planning.py [--out DIRECTORY]
 
-Left in each figure: useful tokens per second of the best way of each kind. Right: utilisation of compute if every link
-between clusters had another bandwidth, the placement and layout of the left kept.
+Left: useful tokens per second of the best plan of each kind. Right: compute utilisation of the same plans as the
+bandwidth of all cross-cluster links is scaled.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from moe_fragment.viz.figures.planning import COLOURS, kind
 HERE = Path(__file__).parent
 TOPOLOGIES = HERE.parents[1] / "recipes" / "topologies"
 FACTORS = np.logspace(-2, 4, 37)
-MOST, DECADE = 10, 10
+MAX_PLANS, DECADE = 10, 10
 
 
 @dataclass(frozen=True)
 class Example:
-    """A fleet, and what is trained on it: `moe-fragment plan` with these options."""
+    """The `moe-fragment plan` options for one example fleet."""
 
     name: str
     """Name of the topology."""
@@ -42,7 +42,7 @@ class Example:
     sequence_length: int = 4096
 
     def plan(self) -> Plan:
-        """What `moe-fragment plan` answers."""
+        """Run the planner for this example."""
         question = Question(
             model=self.model,
             topology=TOPOLOGIES / f"{self.name}.yaml",
@@ -53,40 +53,45 @@ class Example:
 
 
 EXAMPLES = (
-    Example("metro", "Two halls, 40 km apart", "DeepSeek-V3", 2048),
-    Example("three-regions", "Three regions, an ocean between", "Qwen3-30B-A3B", 512),
-    Example("campus-and-spot", "A campus and what a cloud rents out", "DeepSeek-V2-Lite", 512),
+    Example("metro", "Two data centres, 40 km apart", "DeepSeek-V3", 2048),
+    Example("three-regions", "Three regions across an ocean", "Qwen3-30B-A3B", 512),
+    Example("campus-and-spot", "A campus cluster and cloud spot instances", "DeepSeek-V2-Lite", 512),
 )
 
 
-def described(row: Planned) -> str:
-    """Strategy, and what crosses for experts."""
+def plan_label(row: Planned) -> str:
+    """Return a label with the plan's sync strategy and expert exchange mode."""
     every = row.candidate.exchange_every
     also = f" every {every} steps" if every > 1 else ""
     return row.name if len(row.clusters) == 1 else f"{row.name}: {kind(row)}{also}"
 
 
-def firsts(rows: Sequence[Planned]) -> list[Planned]:
-    """The best row of each kind, and then of each kind and strategy, up to ``MOST``; best first."""
+def best_plans(rows: Sequence[Planned]) -> list[Planned]:
+    """Select the best plan per kind, then per kind and strategy, up to `MAX_PLANS` in ranking order."""
     fitting = [row for row in rows if not row.too_full]
-    found: dict[object, Planned] = {}
+    result: dict[object, Planned] = {}
     for key in (kind, lambda row: (kind(row), row.candidate.strategy, len(row.clusters))):
         for row in fitting:
-            if row not in found.values() and len(found) < MOST:
-                found.setdefault(key(row), row)
-    return sorted(found.values(), key=fitting.index)
+            if row not in result.values() and len(result) < MAX_PLANS:
+                result.setdefault(key(row), row)
+    return sorted(result.values(), key=fitting.index)
 
 
-def paces(axes: Axes, rows: Sequence[Planned]) -> None:
-    """Useful tokens per second."""
+def plot_throughput(axes: Axes, rows: Sequence[Planned]) -> None:
+    """Plot the useful tokens per second of each plan."""
     places = range(len(rows), 0, -1)
     for place, row in zip(places, rows, strict=True):
-        colour, pace = COLOURS[kind(row)], row.useful_tokens_per_s
-        axes.plot(pace, place, "o", color=colour, markersize=7)
+        colour, throughput = COLOURS[kind(row)], row.useful_tokens_per_s
+        axes.plot(throughput, place, "o", color=colour, markersize=7)
         axes.annotate(
-            f"{pace:,.0f}", (pace, place), (8, 0), textcoords="offset points", va="center", fontsize=8
+            f"{throughput:,.0f}",
+            (throughput, place),
+            (8, 0),
+            textcoords="offset points",
+            va="center",
+            fontsize=8,
         )
-    names = [f"{described(row)}\n{', '.join(row.clusters)}" for row in rows]
+    names = [f"{plan_label(row)}\n{', '.join(row.clusters)}" for row in rows]
     axes.set_yticks(list(places), names, fontsize=8)
     slowest, fastest = rows[-1].useful_tokens_per_s, rows[0].useful_tokens_per_s
     if fastest > DECADE * slowest:
@@ -100,8 +105,8 @@ def paces(axes: Axes, rows: Sequence[Planned]) -> None:
     axes.set_axisbelow(True)
 
 
-def curves(axes: Axes, job: Job, rows: Sequence[Planned]) -> None:
-    """Utilisation of compute over the bandwidth between clusters, of the best way of each kind."""
+def plot_utilisation(axes: Axes, job: Job, rows: Sequence[Planned]) -> None:
+    """Plot compute utilisation against cross-cluster bandwidth for the best plan of each kind."""
     best: dict[str, Planned] = {}
     for row in rows:
         if len(row.clusters) > 1:
@@ -109,42 +114,41 @@ def curves(axes: Axes, job: Job, rows: Sequence[Planned]) -> None:
     for name, row in best.items():
         rate = row.fleet.slowest_bytes_per_s
         slowest = 8e-9 * rate
-        found = [
+        result = [
             100 * predict(job, row.fleet.at(factor * rate), row.candidate).compute_utilisation
             for factor in FACTORS
         ]
-        axes.plot(slowest * FACTORS, found, color=COLOURS[name], label=name)
-        axes.plot(slowest, np.interp(1.0, FACTORS, found), "o", color=COLOURS[name])
+        axes.plot(slowest * FACTORS, result, color=COLOURS[name], label=name)
+        axes.plot(slowest, np.interp(1.0, FACTORS, result), "o", color=COLOURS[name])
     axes.set_xscale("log")
     axes.set_ylim(0, 102)
-    axes.set_xlabel("bandwidth of its slowest link (Gbit/s); dots: as it is")
+    axes.set_xlabel("slowest link (Gbit/s); dots: actual bandwidth")
     axes.set_ylabel("compute utilisation (%)")
     axes.grid(color="#DDDDDD")
     axes.legend(fontsize=8, loc="upper center", bbox_to_anchor=(0.5, -0.13), ncols=2, frameon=False)
 
 
 def draw(example: Example) -> Figure:
-    """One figure."""
-    found = example.plan()
-    rows = firsts(found.rows)
+    """Draw the throughput and utilisation figure for one example."""
+    result = example.plan()
+    rows = best_plans(result.rows)
     figure = Figure(figsize=(12, 5.4), layout="constrained")
     left, right = figure.subplots(1, 2)
     figure.suptitle(example.title)
-    paces(left, rows)
-    curves(right, found.job, rows)
+    plot_throughput(left, rows)
+    plot_utilisation(right, result.job, rows)
     return figure
 
 
 def figures() -> Iterator[tuple[str, Figure]]:
-    """File name and figure of each."""
+    """Yield the file name and figure of each example."""
     for example in EXAMPLES:
         yield f"plan-{example.name}", draw(example)
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--out", type=Path, default=HERE, help="where the .png files go")
+    parser.add_argument("--out", type=Path, default=HERE, help="output directory")
     options = parser.parse_args()
     mpl.use("agg")
     for name, figure in figures():

@@ -1,4 +1,4 @@
-"""`moe-fragment diagnose`. Heavy imports happen inside, so that `--help` is immediate."""
+"""The `moe-fragment diagnose` command. Slow imports are deferred so that `--help` responds immediately."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import typer
 from moe_fragment.commands import Json, Quiet, Run, print_json
 
 
-class How(StrEnum):
-    """Ways to take a step again."""
+class ReplayChoice(StrEnum):
+    """Values of `--how`, which selects what changes when a training step is replayed."""
 
     exact = "exact"
     uncompressed = "uncompressed"
@@ -22,27 +22,27 @@ def diagnose(
     run: Run,
     replay: Annotated[
         int | None,
-        typer.Option(metavar="STEP", help="Have the run's fleet take this step again, and say what changes."),
+        typer.Option(metavar="STEP", help="Rerun this training step and compare it with the original."),
     ] = None,
     how: Annotated[
-        How | None,
+        ReplayChoice | None,
         typer.Option(
             case_sensitive=False,
-            help="Of a replay: as it was (the default), without compression, or with each cluster's micro-batches on "
-            "another cluster.",
+            help="Replay mode: exact (the default), uncompressed (without codecs or quantization), or elsewhere (each "
+            "cluster's micro-batches run on another cluster).",
         ),
     ] = None,
     as_json: Json = False,
     quiet: Quiet = False,
 ) -> None:
-    """Say what went wrong in a run, and why.
+    """Find anomalies in a training run and report their likely causes.
 
-    It finds spikes of loss and gradient norm, trunk copies that drift apart, steps that took long, experts that starve
-    and clusters that contribute little. For each it names the likely cause (data, memory, arithmetic, learning rate,
-    codec, merge, disk, link or host), the evidence, and what to do. It reads the log alone, also of a run that goes on.
+    Detects loss and gradient norm spikes, replica drift, slow steps, starved experts and clusters that contribute
+    little. Each finding gives the likely cause (data, memory, arithmetic, learning rate, codec, outer step, disk, link
+    or host), the evidence and a remedy. Only the run log is read, so the run may still be training.
 
-    A replay trains from the last checkpoint before the step, in a directory beside the run, which stays as it is. Start
-    it where the run was launched.
+    --replay retrains from the last checkpoint before the step in a separate directory and leaves the run unchanged.
+    Call it from the directory in which the run was launched.
 
     \b
       moe-fragment diagnose runs/demo
@@ -50,7 +50,7 @@ def diagnose(
       moe-fragment diagnose runs/demo --replay 230 --how elsewhere
     """
     from moe_fragment import diagnosis
-    from moe_fragment.diagnosis import replay_comparison as replayed
+    from moe_fragment.diagnosis import replay_comparison
     from moe_fragment.diagnosis.render import print_diagnosis, print_replay
     from moe_fragment.observe import RunLog
     from moe_fragment.schema import ConfigError
@@ -59,17 +59,19 @@ def diagnose(
         raise ConfigError("--how: has no effect without --replay STEP")
     log = RunLog(run)
     if replay is None:
-        found = diagnosis.diagnose(log)
+        result = diagnosis.diagnose(log)
         if as_json:
-            print_json(found.to_dict())
+            print_json(result.to_dict())
         else:
-            print_diagnosis(found)
+            print_diagnosis(result)
         return
-    from moe_fragment.launch.replay import replay as take_again
+    from moe_fragment.launch.replay import replay as run_replay
 
-    way: replayed.How = (how or How.exact).value
-    compared = replayed.compare(log, RunLog(take_again(log, replay, way, quiet=quiet)), replay, way)
+    mode: replay_comparison.ReplayMode = (how or ReplayChoice.exact).value
+    comparison = replay_comparison.compare(
+        log, RunLog(run_replay(log, replay, mode, quiet=quiet)), replay, mode
+    )
     if as_json:
-        print_json(compared.to_dict())
+        print_json(comparison.to_dict())
     else:
-        print_replay(compared)
+        print_replay(comparison)

@@ -1,4 +1,4 @@
-"""`moe-fragment notebooks`: the shipped notebooks in a directory of one's own, open in JupyterLab."""
+"""The `moe-fragment notebooks` command, which copies the bundled notebooks and opens them in JupyterLab."""
 
 from __future__ import annotations
 
@@ -13,39 +13,38 @@ import typer
 
 from moe_fragment.shipped import home
 
-FIRST = "1-first-training.ipynb"
+FIRST_NOTEBOOK = "1-first-training.ipynb"
 
 
 def notebooks(
     directory: Annotated[
-        Path, typer.Argument(metavar="DIRECTORY", help="Where to write them; made if missing.")
+        Path, typer.Argument(metavar="DIRECTORY", help="Destination directory; created if missing.")
     ] = Path("notebooks"),
     write_only: Annotated[bool, typer.Option("--write-only", help="Do not open JupyterLab.")] = False,
 ) -> None:
-    """Write the notebooks and open them in JupyterLab.
+    """Copy the example notebooks to a directory and open them in JupyterLab.
 
-    Eight notebooks, with the recorded runs that they show: a first training, where tokens go, what compression costs, a
-    planner, runs side by side, your own model, a lost cluster, and a diagnosis. Called again it opens them as you left
-    them.
+    The eight notebooks cover a first run, routing traffic, compression, planning, comparing runs, fine-tuning, fault
+    tolerance and diagnosis. Their recorded runs are copied too. Existing files are never overwritten.
 
     \b
       moe-fragment notebooks
     """
     written = write_notebooks(directory)
-    print(f"wrote {written} files to {directory}" if written else f"{directory} has them already", flush=True)
+    print(f"wrote {written} files to {directory}" if written else f"{directory} is up to date", flush=True)
     if write_only:
         return
     if find_spec("jupyterlab") is None:
         from moe_fragment.schema import ConfigError
 
-        raise ConfigError("JupyterLab is missing: pip install 'moe_fragment[notebooks]'")
+        raise ConfigError("JupyterLab is not installed: pip install jupyterlab ipywidgets plotly anywidget")
     root = ["--allow-root"] if os.getuid() == 0 else []
     os.chdir(directory)
-    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *root, FIRST])
+    os.execv(sys.executable, [sys.executable, "-m", "jupyterlab", *root, FIRST_NOTEBOOK])
 
 
 def write_notebooks(directory: Path) -> int:
-    """Copy what is not there yet; says how many files that were."""
+    """Copy the notebooks and recorded runs that `directory` lacks, and return the number of files copied."""
     source, written = home() / "notebooks", 0
     for pattern in ("*.ipynb", "recorded/**/*"):
         for path in source.glob(pattern):

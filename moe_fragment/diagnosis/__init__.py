@@ -1,7 +1,7 @@
-"""What went wrong in a run, and why: from its log alone, without torch.
+"""Root-cause analysis of training anomalies. It needs only the run log and does not import torch.
 
-`anomalies` says what was unusual, `suspects` and `delays` for which causes there is evidence, and `findings` which of
-them explains what. All are measured against the run itself: nothing here knows what a good loss or a fast step is.
+`anomalies` detects symptoms, `detectors` and `stragglers` collect evidence for causes, and `findings` matches the two.
+All baselines come from the run itself; there is no absolute notion of a good loss or a fast step.
 """
 
 from moe_fragment.diagnosis.findings import Diagnosis, Finding, diagnose

@@ -1,6 +1,6 @@
-"""What was unusual in a run, whatever its cause; steps that took long are in `delays`.
+"""Detection of anomalies in a run's metrics, regardless of cause. Slow steps are handled in `stragglers`.
 
-A value counts when it is both far outside the noise of the steps around it and large enough to matter.
+A value is anomalous if it is far outside the local noise and also large enough to matter.
 """
 
 from __future__ import annotations
@@ -12,31 +12,37 @@ from typing import Literal
 import numpy as np
 import pandas as pd
 
-from moe_fragment.diagnosis.evidence import Evidence, before, episodes, listed, noise, where
+from moe_fragment.diagnosis.evidence import (
+    Evidence,
+    join_names,
+    local_std,
+    step_ranges,
+    trailing_median,
+    true_steps,
+)
 from moe_fragment.observe import STEP_SKIPPED, SYNC_POISONED, SYNC_REFUSED
 
 Kind = Literal["loss", "norm", "drift", "not_finite", "starving", "little", "slow"]
 
 SIGMAS = 6.0
-"""How far outside the noise is far."""
+"""Standard deviations from the baseline beyond which a value is an outlier."""
 _LOSS_RISE = 0.15
-_NORM_TIMES, _DRIFT_TIMES, _LITTLE_TIMES = 10.0, 3.0, 4.0
-_STARVES, _FED = 0.02, 200
-"""An expert starves with less than this part of an even share, of which it would have had so many tokens."""
-_WINDOW_STEPS, _STARVES_STEPS = 10, 30
+_NORM_RATIO, _DRIFT_RATIO, _CONTRIBUTION_RATIO = 10.0, 3.0, 4.0
+_STARVED_FRACTION, _MIN_TOKENS = 0.02, 200
+"""An expert is starved below this fraction of a balanced load, provided that load is at least this many tokens."""
+_WINDOW_STEPS, _STARVED_STEPS = 10, 30
 _CHUNK_STEPS = 200 * _WINDOW_STEPS
 
 
 @dataclass(frozen=True)
 class Anomaly:
-    """Something unusual.
+    """An unusual observation over an inclusive range of steps.
 
     Attributes:
-        kind: `loss` and `norm` spikes, `drift` between trunk copies, numbers that are `not_finite`, a `starving`
-            expert, a cluster that contributes `little`, `slow` steps.
-        first_step, last_step: when.
-        clusters: in whose logs; empty for the fleet as a whole.
-        text: what, with its numbers.
+        kind: a `loss` or gradient `norm` spike, `drift` between trunk replicas, `not_finite` values, a `starving`
+            expert, a cluster that contributes `little`, or `slow` steps.
+        clusters: the affected clusters; empty for the whole fleet.
+        text: a description with the measured values.
     """
 
     kind: Kind
@@ -46,107 +52,114 @@ class Anomaly:
     text: str
 
 
-def anomalies(evidence: Evidence) -> list[Anomaly]:
-    """All but slow steps, by their first step."""
-    finders = (_loss, _norm, _drift, _unequal, _not_finite, _starving, _little)
-    return sorted((each for find in finders for each in find(evidence)), key=lambda each: each.first_step)
+def find_anomalies(evidence: Evidence) -> list[Anomaly]:
+    """Return all anomalies except slow steps, sorted by first step."""
+    detectors = (_loss, _norm, _drift, _mismatch, _not_finite, _starving, _low_contribution)
+    return sorted(
+        (anomaly for detect in detectors for anomaly in detect(evidence)),
+        key=lambda anomaly: anomaly.first_step,
+    )
 
 
-def usual_loss(loss: pd.Series) -> pd.Series:
-    """The lowest that a cluster's loss has been for some steps, before each."""
-    return before(loss).cummin()
+def baseline_loss(loss: pd.Series) -> pd.Series:
+    """Return, for each step, the lowest rolling median that the loss reached before that step."""
+    return trailing_median(loss).cummin()
 
 
 def _loss(evidence: Evidence) -> Iterator[Anomaly]:
     table = evidence.table("loss")
-    usual = table.apply(lambda own: usual_loss(own.dropna())).reindex(table.index)
-    spread = table.apply(lambda own: noise(own.dropna())).reindex(table.index)
-    rise = table - usual
-    high = (_lasts(rise > SIGMAS * spread, 2) | (rise > 2 * SIGMAS * spread)) & (rise > _LOSS_RISE * usual)
-    yield from _peaks("loss", "loss", table, usual, high)
+    baseline = table.apply(lambda series: baseline_loss(series.dropna())).reindex(table.index)
+    spread = table.apply(lambda series: local_std(series.dropna())).reindex(table.index)
+    rise = table - baseline
+    high = (_sustained(rise > SIGMAS * spread, 2) | (rise > 2 * SIGMAS * spread)) & (
+        rise > _LOSS_RISE * baseline
+    )
+    yield from _peaks("loss", "loss", table, baseline, high)
 
 
 def _norm(evidence: Evidence) -> Iterator[Anomaly]:
     table = evidence.table("grad_norm")
     logs = np.log(table.where(table > 0))
-    usual = np.exp(logs.apply(before))
-    far = logs - np.log(usual) > SIGMAS * logs.apply(noise)
-    high = (_lasts(far, 3) & (table > _NORM_TIMES * usual)) | (far & (table > _NORM_TIMES**2 * usual))
-    yield from _peaks("norm", "gradient norm", table, usual, high)
+    baseline = np.exp(logs.apply(trailing_median))
+    outlier = logs - np.log(baseline) > SIGMAS * logs.apply(local_std)
+    high = (_sustained(outlier, 3) & (table > _NORM_RATIO * baseline)) | (
+        outlier & (table > _NORM_RATIO**2 * baseline)
+    )
+    yield from _peaks("norm", "gradient norm", table, baseline, high)
 
 
-def passes(evidence: Evidence, anomaly: Anomaly) -> bool:
-    """Whether it is a spike of the norm as healthy runs have them now and then: short, and not of a hundred times."""
+def is_benign_spike(evidence: Evidence, anomaly: Anomaly) -> bool:
+    """Return whether the anomaly is a brief gradient norm spike of at most 100x, which healthy runs also have."""
     if anomaly.kind != "norm":
         return False
     table, first = evidence.table("grad_norm"), anomaly.first_step
     since = table.loc[first : max(anomaly.last_step, first + _WINDOW_STEPS - 1)]
-    times = (since / table.apply(before).loc[first]).max(axis=1)
-    return bool(times.max() <= _NORM_TIMES**2 and times.median() < _NORM_TIMES / 3)
+    ratio = (since / table.apply(trailing_median).loc[first]).max(axis=1)
+    return bool(ratio.max() <= _NORM_RATIO**2 and ratio.median() < _NORM_RATIO / 3)
 
 
-def _lasts(far: pd.DataFrame, steps: int) -> pd.DataFrame:
-    """Where it holds for so many steps on end: now and then any text has one batch that is harder than most."""
-    ends = far.rolling(steps).min().fillna(0.0)
+def _sustained(outlier: pd.DataFrame, steps: int) -> pd.DataFrame:
+    """Keep only outliers that last `steps` consecutive steps; any dataset has an occasional hard batch."""
+    ends = outlier.rolling(steps).min().fillna(0.0)
     return ends[::-1].rolling(steps, min_periods=1).max()[::-1] > 0
 
 
 def _drift(evidence: Evidence) -> Iterator[Anomaly]:
     table, rate = evidence.table("trunk_distance"), evidence.table("learning_rate").max(axis=1)
-    merges = table.where(table > 0).dropna(how="all")
-    # Fragments take turns, each with a distance of its own; and in a warm-up copies come further apart by right.
-    usual = merges.apply(lambda own: own.dropna().rolling(8, min_periods=2).max().shift())
-    warms = (rate[merges.index] / rate[merges.index].shift()).clip(lower=1.0, upper=2.0).fillna(1.0)
-    high = merges > _DRIFT_TIMES * usual.reindex_like(merges).mul(warms, axis=0)
-    yield from _peaks("drift", "distance between trunk copies", merges, usual, high)
+    distances = table.where(table > 0).dropna(how="all")
+    # Streaming fragments alternate and differ in distance. Drift also grows during learning rate warm-up.
+    baseline = distances.apply(lambda series: series.dropna().rolling(8, min_periods=2).max().shift())
+    warmup_factor = (
+        (rate[distances.index] / rate[distances.index].shift()).clip(lower=1.0, upper=2.0).fillna(1.0)
+    )
+    high = distances > _DRIFT_RATIO * baseline.reindex_like(distances).mul(warmup_factor, axis=0)
+    yield from _peaks("drift", "trunk replica distance", distances, baseline, high)
     if refused := evidence.events(SYNC_REFUSED):
         yield Anomaly("drift", refused[0].step, refused[-1].step, (), refused[0].message)
 
 
 def _peaks(
-    kind: Kind, name: str, table: pd.DataFrame, usual: pd.DataFrame, high: pd.DataFrame
+    kind: Kind, name: str, table: pd.DataFrame, baseline: pd.DataFrame, high: pd.DataFrame
 ) -> Iterator[Anomaly]:
-    """An anomaly for each series of steps in which any cluster's value is high."""
-    for first, last in episodes(where(high.any(axis=1)), gap=5):
+    """Yield one anomaly per range of steps in which `high` is set for any cluster."""
+    for first, last in step_ranges(true_steps(high.any(axis=1)), gap=5):
         part = table.loc[first:last].where(high.loc[first:last])
         clusters = tuple(part.columns[part.notna().any()])
         worst = part.max().idxmax()
         step = part[worst].idxmax()
-        whose = "" if len(clusters) == len(table.columns) else f" on {listed(clusters)}"
-        text = f"{name} {part[worst][step]:.3g}{whose}, where {usual[worst][step]:.3g} was usual"
+        location = "" if len(clusters) == len(table.columns) else f" on {join_names(clusters)}"
+        text = f"{name} {part[worst][step]:.3g}{location} (baseline {baseline[worst][step]:.3g})"
         yield Anomaly(kind, first, last, clusters, text)
 
 
-def _unequal(evidence: Evidence) -> Iterator[Anomaly]:
-    """Where gradients are summed in every step, trunk copies are equal to the bit."""
+def _mismatch(evidence: Evidence) -> Iterator[Anomaly]:
+    """Detect trunk replicas whose checksums differ although gradient all-reduce should keep them bit-identical."""
     trunks: dict[int, dict[str, str]] = {}
     for event in evidence.events("evaluation"):
         if event.fields.get("kept_equal") is True:
             trunks.setdefault(event.step, {})[event.cluster] = str(event.fields.get("trunk"))
-    steps = [step for step, found in trunks.items() if len(set(found.values())) > 1]
+    steps = [step for step, hashes in trunks.items() if len(set(hashes.values())) > 1]
     if steps:
-        found = trunks[steps[0]]
-        odd = tuple(name for name, own in found.items() if [*found.values()].count(own) == 1)
-        text = (
-            f"the trunk of {listed(odd or found)} is not that of the others, though all take the same steps"
-        )
-        yield Anomaly("drift", steps[0], steps[-1], odd, text)
+        hashes = trunks[steps[0]]
+        outliers = tuple(name for name, value in hashes.items() if [*hashes.values()].count(value) == 1)
+        text = f"the trunk of {join_names(outliers or hashes)} differs from other replicas despite identical updates"
+        yield Anomaly("drift", steps[0], steps[-1], outliers, text)
 
 
 def _not_finite(evidence: Evidence) -> Iterator[Anomaly]:
     events = evidence.events(STEP_SKIPPED, SYNC_POISONED)
     lost = evidence.table("loss").isna() & (evidence.table("tokens") > 0)
-    for first, last in episodes({*(event.step for event in events), *where(lost.any(axis=1))}, gap=5):
+    for first, last in step_ranges({*(event.step for event in events), *true_steps(lost.any(axis=1))}, gap=5):
         clusters = tuple(lost.columns[lost.loc[first:last].any()])
-        said = [event.message for event in events if first <= event.step <= last]
-        text = said[0] if said else "the loss is not finite"
+        messages = [event.message for event in events if first <= event.step <= last]
+        text = messages[0] if messages else "the loss is not finite"
         yield Anomaly(
-            "not_finite", first, last, clusters, text + (f" on {listed(clusters)}" * bool(clusters))
+            "not_finite", first, last, clusters, text + (f" on {join_names(clusters)}" * bool(clusters))
         )
 
 
-def loads(evidence: Evidence, layer: int) -> pd.DataFrame:
-    """Tokens of the fleet that each expert of a layer got, in windows of some steps, by the first step of each."""
+def expert_loads(evidence: Evidence, layer: int) -> pd.DataFrame:
+    """Return fleet-wide token counts per expert of one layer, summed over windows and indexed by their first step."""
     steps, parts = evidence.steps.to_numpy(), []
     for start in range(0, len(steps), _CHUNK_STEPS):
         load_SE = evidence.log.load(layer, steps[start : start + _CHUNK_STEPS]).sum(axis=1, dtype=np.int64)
@@ -154,44 +167,50 @@ def loads(evidence: Evidence, layer: int) -> pd.DataFrame:
     return pd.DataFrame(np.concatenate(parts), index=steps[::_WINDOW_STEPS])
 
 
-def starved(evidence: Evidence) -> list[tuple[int, int, int]]:
-    """Since which step, layer and number of each expert that was not fed again until the end."""
-    found = []
+def starved_experts(evidence: Evidence) -> list[tuple[int, int, int]]:
+    """Return (first step, layer, expert) for each expert that receives almost no tokens until the end of the run."""
+    experts = []
     for layer in range(evidence.log.layers):
-        load = loads(evidence, layer)
+        load = expert_loads(evidence, layer)
         even = load.mean(axis=1)
-        hungry = load.le(_STARVES * even, axis=0)[::-1].cummin()[::-1]
-        for expert in hungry.columns[hungry.iloc[-1]]:
-            since = int(hungry[expert].idxmax())
-            if evidence.last - since + 1 >= _STARVES_STEPS and even.loc[since:].sum() >= _FED:
-                found.append((since, layer, int(expert)))
-    return sorted(found)
+        starving = load.le(_STARVED_FRACTION * even, axis=0)[::-1].cummin()[::-1]
+        for expert in starving.columns[starving.iloc[-1]]:
+            since = int(starving[expert].idxmax())
+            if evidence.last - since + 1 >= _STARVED_STEPS and even.loc[since:].sum() >= _MIN_TOKENS:
+                experts.append((since, layer, int(expert)))
+    return sorted(experts)
 
 
 def _starving(evidence: Evidence) -> Iterator[Anomaly]:
-    found = starved(evidence)
-    for first, last in episodes((since for since, *_ in found), gap=2 * _WINDOW_STEPS):
-        names = [f"{expert} of MoE layer {layer}" for since, layer, expert in found if first <= since <= last]
-        shown = listed([*names[:4], *[f"{len(names) - 4} more"] * (len(names) > 4)])
+    experts = starved_experts(evidence)
+    for first, last in step_ranges((since for since, *_ in experts), gap=2 * _WINDOW_STEPS):
+        names = [
+            f"{expert} of MoE layer {layer}" for since, layer, expert in experts if first <= since <= last
+        ]
+        shown = join_names([*names[:4], *[f"{len(names) - 4} more"] * (len(names) > 4)])
         subject = f"expert {shown} gets" if len(names) == 1 else f"experts {shown} get"
-        text = f"{subject} less than {_STARVES:.0%} of an even share of tokens"
+        text = f"{subject} less than {_STARVED_FRACTION:.0%} of a balanced token load"
         yield Anomaly("starving", first, evidence.last, (), text)
 
 
-def _little(evidence: Evidence) -> Iterator[Anomaly]:
-    """A cluster that is away, whose share of the tokens has shrunk, or that hardly moves its trunk."""
+def _low_contribution(evidence: Evidence) -> Iterator[Anomaly]:
+    """Detect clusters that are absent, train on far fewer tokens than before, or barely update their trunk."""
     tokens, change = evidence.table("tokens"), evidence.table("trunk_change")
-    for cluster, away in evidence.log.absent.groupby("cluster", observed=True):
-        for first, last in episodes(away["step"], gap=1):
-            yield Anomaly("little", first, last, (str(cluster),), f"cluster {cluster} takes no part")
+    for cluster, absences in evidence.log.absent.groupby("cluster", observed=True):
+        for first, last in step_ranges(absences["step"], gap=1):
+            yield Anomaly("little", first, last, (str(cluster),), f"cluster {cluster} is absent")
     for cluster in evidence.clusters:
-        own = tokens[cluster].dropna()
-        most = before(own).cummax()
-        for first, last in episodes(where((own > 0) & (own < most / _LITTLE_TIMES))):
+        series = tokens[cluster].dropna()
+        peak = trailing_median(series).cummax()
+        for first, last in step_ranges(true_steps((series > 0) & (series < peak / _CONTRIBUTION_RATIO))):
             if last - first >= _WINDOW_STEPS:
-                text = f"cluster {cluster} trains on {own[first]:,.0f} tokens a step, of {most[first]:,.0f} before"
+                text = (
+                    f"cluster {cluster} drops from {peak[first]:,.0f} to {series[first]:,.0f} tokens per step"
+                )
                 yield Anomaly("little", first, last, (cluster,), text)
         part = change[cluster] / change.drop(columns=cluster).min(axis=1)
-        if len(steps := where(part < 1 / _LITTLE_TIMES)) > 1:
-            text = f"cluster {cluster} brings {part[steps].median():.0%} as much to merges as any other"
+        if len(steps := true_steps(part < 1 / _CONTRIBUTION_RATIO)) > 1:
+            text = (
+                f"the pseudo-gradient of cluster {cluster} is {part[steps].median():.0%} of the next smallest"
+            )
             yield Anomaly("little", steps[0], steps[-1], (cluster,), text)

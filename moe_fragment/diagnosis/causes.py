@@ -1,4 +1,4 @@
-"""The causes that a diagnosis knows, and a suspect: one of them for which a run has evidence."""
+"""The catalogue of root causes that a diagnosis can report, with a remedy for each."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from moe_fragment.diagnosis.anomalies import Anomaly, Kind
 
-_NUMBERS: tuple[Kind, ...] = ("loss", "norm", "drift", "not_finite", "starving")
+_NUMERICAL: tuple[Kind, ...] = ("loss", "norm", "drift", "not_finite", "starving")
 
 
 @dataclass(frozen=True)
 class Cause:
-    """What it is called, which kinds of anomalies it can bring about, and what helps."""
+    """A root cause: its display title, the anomaly kinds it can explain, and the recommended remedy."""
 
     title: str
     explains: tuple[Kind, ...]
@@ -20,102 +20,102 @@ class Cause:
 
 CAUSES = {
     "flipped_bit": Cause(
-        "Weights changed in memory",
-        _NUMBERS,
-        "Go on from a checkpoint before that step, and have the memory of that device tested.",
+        "Weight corruption in memory",
+        _NUMERICAL,
+        "Resume from a checkpoint before that step, and run a memory test on that device.",
     ),
     "wrong_rate": Cause(
-        "A wrong learning rate on one cluster",
-        (*_NUMBERS, "little"),
-        "Look for what else sets the rate on that cluster, and go on from a checkpoint before it.",
+        "Wrong learning rate on one cluster",
+        (*_NUMERICAL, "little"),
+        "Find what overrides the learning rate on that cluster, and resume from an earlier checkpoint.",
     ),
     "lost_cluster": Cause(
-        "A cluster was away",
+        "Cluster outage",
         ("loss", "norm", "drift", "starving", "little", "slow"),
-        "Its launcher.log says why it ended. Copies of its experts on other clusters keep the loss down meanwhile.",
+        "Check the cluster's launcher.log. Replicating its experts on other clusters limits the loss increase.",
     ),
     "bad_data": Cause(
-        "Data unlike the rest",
+        "Out-of-distribution data",
         ("loss", "norm", "drift", "not_finite"),
-        "Look at what that cluster read in those steps; a replay elsewhere shows whether the loss goes with the data.",
+        "Inspect the cluster's batches in those steps. Use --replay with --how elsewhere to rule out the host.",
     ),
     "wrong_arithmetic": Cause(
-        "A host computes other numbers",
-        _NUMBERS,
-        "Take that device out of the topology, and go on from a checkpoint before the last evaluation that agreed.",
+        "Faulty arithmetic on a host",
+        _NUMERICAL,
+        "Remove that device from the topology, and resume from before the last evaluation at which it agreed.",
     ),
     "raised_rate": Cause(
-        "The learning rate jumped",
-        _NUMBERS,
-        "Go on from a checkpoint before it with a lower train.learning_rate.",
+        "Learning rate jump",
+        _NUMERICAL,
+        "Resume from a checkpoint before the jump with a lower learning rate.",
     ),
     "stale_merge": Cause(
-        "A stale merge",
+        "Stale asynchronous update",
         ("loss", "norm", "drift", "little"),
-        "Look at that cluster's link and pace; sync.by_pace or a higher sync.quorum keep pushes fresh.",
+        "Check the cluster's link and speed. Set sync.scale_interval_by_speed or raise sync.quorum.",
     ),
     "coarse_codec": Cause(
-        "The codec is too coarse",
+        "Excessive compression error",
         ("loss", "norm", "drift", "starving"),
-        "Give sync.codec more bits, or set sync.error_feedback; a replay without compression shows what it costs.",
+        "Give sync.codec more bits or set sync.error_feedback. Use --replay with --how uncompressed to compare.",
     ),
     "harmful_merge": Cause(
-        "Merges do harm",
+        "Unstable outer steps",
         ("loss", "norm", "drift", "starving"),
-        "Lower sync.outer.learning_rate or its momentum (sync.outer.fit does), or merge more often (sync.every).",
+        "Lower sync.outer.learning_rate or the outer momentum, set sync.outer.auto_scale, or lower sync.every.",
     ),
     "overflow": Cause(
-        "Numbers overflowed",
+        "Numerical overflow",
         ("not_finite", "loss", "norm"),
-        "Replay the step: if it overflows again, lower train.learning_rate; if it does not, suspect the hardware.",
+        "Replay the step. If it overflows again, lower the learning rate; otherwise suspect the hardware.",
     ),
     "starved_expert": Cause(
-        "The router starves an expert",
+        "Expert starvation",
         ("starving",),
-        "Raise the balance loss (router_aux_loss_coef), or let a selection bias follow the load (router_bias).",
+        "Raise the load-balancing loss (router_aux_loss_coef), or enable bias-based balancing (router_bias).",
     ),
     "failing_link": Cause(
-        "Exchanges failed",
+        "Cross-cluster communication failure",
         ("slow", "drift"),
-        "Test the link with `moe-fragment doctor`; if it is only slow at times, raise fabric.exchange_timeout.",
+        "Test the link with `moe-fragment doctor`. If it is only intermittently slow, raise "
+        "fabric.exchange_timeout.",
     ),
     "slow_disk": Cause(
-        "A slow disk",
+        "Slow disk",
         ("slow",),
-        "Put data.cache_dir and out on a local disk of that cluster, or save less often.",
+        "Put the data (data.cache_dir) and the run directory (out) on a local disk, or checkpoint less often.",
     ),
     "slow_link": Cause(
-        "A throttled link",
+        "Slow link",
         ("slow",),
-        "Measure it with `moe-fragment profile`; a codec or rarer syncs need less of it.",
+        "Measure the link with `moe-fragment profile`. A codec or a longer sync interval reduces traffic.",
     ),
     "slow_host": Cause(
-        "A cluster computes slowly",
+        "Straggler cluster",
         ("slow", "little"),
-        "Look for throttled devices or other jobs there; train.shares: auto gives it less to do meanwhile.",
+        "Look for throttled devices or competing jobs. Set train.shares: auto to give the cluster smaller "
+        "batches.",
     ),
     "unknown": Cause(
-        "No cause is in evidence",
+        "Unknown cause",
         (),
-        "Replay the first step: what comes again is in the model, its data or its learning rate, not the hardware.",
+        "Replay the first step. An anomaly that recurs is due to the model, data or learning rate, not the "
+        "hardware.",
     ),
 }
-"""By name. Of two that could explain the same the earlier one does: its evidence is more direct."""
+"""Causes by name, most direct evidence first. If two causes could explain an anomaly, the earlier one wins."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Suspect:
-    """A cause for which there is evidence.
+    """A candidate cause for which the run log has evidence over an inclusive range of steps.
 
     Attributes:
-        cause: one of `CAUSES`.
-        first_step, last_step: when it was at work.
-        place: where, in words; empty for the whole fleet.
-        clusters: the same by name.
-        evidence: sentences.
-        by_itself: whether it is worth telling even if nothing came of it.
-        anomalies: what is known to be its doing.
-        lost_s: time that it took.
+        cause: a key of `CAUSES`.
+        place: the affected cluster, rank or link as display text; empty for the whole fleet.
+        standalone: whether to report the cause even if it explains no anomaly.
+        anomalies: the anomalies attributed to the cause.
+        lost_s: training time lost, in seconds.
     """
 
     cause: str
@@ -124,6 +124,6 @@ class Suspect:
     place: str = ""
     clusters: tuple[str, ...] = ()
     evidence: tuple[str, ...]
-    by_itself: bool = True
+    standalone: bool = True
     anomalies: tuple[Anomaly, ...] = ()
     lost_s: float = 0.0

@@ -1,6 +1,6 @@
-"""Evidence for what changes a run's numbers: memory, arithmetic, data, learning rates, codecs, merges, lost clusters.
+"""Detectors for causes that change a run's numerics, such as memory corruption, bad data or compression error.
 
-Each function looks at what tells its cause from all others, and not at the loss, which looks alike for most of them.
+Each detector uses a signal specific to its cause, because the loss curve looks similar for most causes.
 """
 
 from __future__ import annotations
@@ -15,126 +15,141 @@ import pandas as pd
 
 from moe_fragment.diagnosis.anomalies import SIGMAS
 from moe_fragment.diagnosis.causes import Suspect
-from moe_fragment.diagnosis.evidence import Event, Evidence, before, episodes, listed, noise, number, where
+from moe_fragment.diagnosis.evidence import (
+    Event,
+    Evidence,
+    as_float,
+    join_names,
+    local_std,
+    step_ranges,
+    trailing_median,
+    true_steps,
+)
 from moe_fragment.observe import STEP_DISCARDED, SYNC_FAILED, SYNC_REFUSED
 from moe_fragment.observe.layout import WEIGHTS_CHANGED
 
-_ROUNDING = {32: 1e-3, 16: 3e-2}
-"""How far losses of the same sequence may be apart on different devices, relative, by the bits that they compute in."""
-_LOSES, _LOSES_WITH_FEEDBACK, _OWES = 0.5, 0.995, 20.0
-"""Error of a codec that is too coarse; with error feedback runs end at the exact loss that lose 0.98 and owe 9."""
+_LOSS_RTOL = {32: 1e-3, 16: 3e-2}
+"""Relative tolerance for the loss of the same sequence on different devices, by floating-point width in bits."""
+_MAX_ERROR, _MAX_ERROR_WITH_EF, _MAX_RESIDUAL = 0.5, 0.995, 20.0
+"""Limits on relative codec error and residual. With error feedback, 0.98 and 9 still matched the uncompressed loss."""
 _STALE_ROUNDS, _STALE_STEPS = 4, 16
-_ORDER = 0.3
-"""Nats of order that a shuffled text loses at least; random tokens have none to lose."""
+_MIN_ORDER_DROP = 0.3
+"""Minimum drop in `data_order`, in nats, that indicates shuffled text. Random tokens have no order to lose."""
 _RATE_JUMP = 2.5
-"""More than from the first step of a warm-up to the second."""
+"""Step-to-step learning rate ratio that counts as a jump. Linear warm-up at most doubles the rate."""
 
 
-def suspects(evidence: Evidence) -> list[Suspect]:
-    """All that there is evidence for."""
-    finders = (_memory, _rates, _away, _data, _arithmetic, _raised, _stale, _codec, _merges, _failures)
-    return [suspect for find in finders for suspect in find(evidence)]
+def find_suspects(evidence: Evidence) -> list[Suspect]:
+    """Run all detectors and return the candidate causes that they find."""
+    detectors = (_memory, _rates, _outages, _data, _arithmetic, _lr_jump, _stale, _codec, _outer, _failures)
+    return [suspect for detect in detectors for suspect in detect(evidence)]
 
 
 def _memory(evidence: Evidence) -> Iterator[Suspect]:
     by_rank: dict[tuple[str, int], list[Event]] = {}
     for event in evidence.events(WEIGHTS_CHANGED):
-        if math.isfinite(rank := number(event.fields.get("rank"))):
+        if math.isfinite(rank := as_float(event.fields.get("rank"))):
             by_rank.setdefault((event.cluster, int(rank)), []).append(event)
-    for (cluster, own), events in by_rank.items():
+    for (cluster, rank_id), events in by_rank.items():
         first = events[0]
-        bit = number(first.fields.get("bit"))
-        how = "more than one bit" if math.isnan(bit) else f"bit {bit:.0f} of one number"
-        said = f"{how} of {first.fields.get('weights')} changed in step {first.step}, while nothing wrote to them"
+        bit = as_float(first.fields.get("bit"))
+        how = "more than one bit" if math.isnan(bit) else f"bit {bit:.0f} of one element"
+        detail = f"{how} of {first.fields.get('weights')} changed in step {first.step} outside any update"
         yield Suspect(
             cause="flipped_bit",
             first_step=first.step,
             last_step=events[-1].step,
-            place=evidence.rank(cluster, own),
+            place=evidence.rank(cluster, rank_id),
             clusters=(cluster,),
-            evidence=(said, *[f"that happened in {len(events)} steps"] * (len(events) > 1)),
+            evidence=(detail, *[f"corruption occurred in {len(events)} steps"] * (len(events) > 1)),
         )
 
 
 def _rates(evidence: Evidence) -> Iterator[Suspect]:
-    """What an optimizer had against its schedule; and schedules against each other, which is all that old logs have."""
+    """Detect clusters whose applied learning rate (in old logs, the scheduled rate) differs from the fleet median."""
     scheduled = evidence.table("learning_rate")
     applied = evidence.table("applied_learning_rate").fillna(scheduled)
     agreed = scheduled.median(axis=1)
     for cluster in evidence.clusters:
-        own = applied[cluster]
-        if steps := where((own - agreed).abs() > 0.01 * agreed):
+        series = applied[cluster]
+        if steps := true_steps((series - agreed).abs() > 0.01 * agreed):
             first = steps[0]
-            said = [
-                f"its optimizer had {own[first]:.3g} in step {first}, where the schedule says {agreed[first]:.3g}"
+            detail = [
+                f"the optimizer used {series[first]:.3g} in step {first} (scheduled: {agreed[first]:.3g})"
             ]
             change = evidence.table("trunk_change").loc[first : steps[-1]]
-            times = (change[cluster] / change.drop(columns=cluster).mean(axis=1)).dropna()
-            if len(times):
-                said.append(f"it brought {times.median():.2g} times as much to merges as the others")
-            yield _of(cluster, "wrong_rate", first, steps[-1], *said)
+            ratio = (change[cluster] / change.drop(columns=cluster).mean(axis=1)).dropna()
+            if len(ratio):
+                detail.append(f"its pseudo-gradient norm was {ratio.median():.2g} times that of its peers")
+            yield _cluster_suspect(cluster, "wrong_rate", first, steps[-1], *detail)
 
 
-def _away(evidence: Evidence) -> Iterator[Suspect]:
+def _outages(evidence: Evidence) -> Iterator[Suspect]:
     gone = evidence.events("gone")
-    for cluster, away in evidence.log.absent.groupby("cluster", observed=True):
-        for first, last in episodes(away["step"], gap=1):
-            told = [
-                each.message
-                for each in gone
-                if abs(each.step - first) <= 1 and f" {cluster} " in each.message
+    for cluster, absences in evidence.log.absent.groupby("cluster", observed=True):
+        for first, last in step_ranges(absences["step"], gap=1):
+            messages = [
+                event.message
+                for event in gone
+                if abs(event.step - first) <= 1 and f" {cluster} " in event.message
             ]
-            said = told[0] if told else f"the others took {last - first + 1} steps without it"
-            yield _of(str(cluster), "lost_cluster", first, last, said)
+            detail = messages[0] if messages else f"the cluster missed {last - first + 1} steps"
+            yield _cluster_suspect(str(cluster), "lost_cluster", first, last, detail)
 
 
 def _data(evidence: Evidence) -> Iterator[Suspect]:
     for cluster, column in evidence.table("data_surprise").items():
-        own = column.dropna()
-        order = evidence.table("data_order")[cluster][own.index]
-        usual, ordered, shuffled = before(own, 31), before(order, 31), _is_shuffled(own, order)
-        for first, last in episodes(where(_is_odd(own) | shuffled)):
-            if steps := where(shuffled.loc[first:last]):
-                said = (
-                    f"it read the usual tokens in no order: neighbours fit {order[steps[0]]:.1f} nats better than "
-                    f"tokens paired by chance in step {steps[0]}, where {ordered[steps[0]]:.1f} is usual"
+        series = column.dropna()
+        order = evidence.table("data_order")[cluster][series.index]
+        baseline, ordered, shuffled = (
+            trailing_median(series, 31),
+            trailing_median(order, 31),
+            _is_shuffled(series, order),
+        )
+        for first, last in step_ranges(true_steps(_is_outlier(series) | shuffled)):
+            if steps := true_steps(shuffled.loc[first:last]):
+                detail = (
+                    f"the tokens look shuffled: adjacent pairs score {order[steps[0]]:.1f} nats better than "
+                    f"random pairs in step {steps[0]} (baseline {ordered[steps[0]]:.1f})"
                 )
             else:
-                how = "rarer" if own[first] > usual[first] else "more common"
-                said = (
-                    f"its pairs of tokens were {how} than in what it had read before: a surprise of {own[first]:.1f} "
-                    f"nats in step {first}, where {usual[first]:.1f} is usual, whatever the model makes of them"
+                how = "rarer" if series[first] > baseline[first] else "more common"
+                detail = (
+                    f"token bigrams were {how} than in earlier batches: model-independent surprisal of "
+                    f"{series[first]:.1f} nats in step {first} (baseline {baseline[first]:.1f})"
                 )
-            yield _of(str(cluster), "bad_data", first, last, said, by_itself=bool(steps))
+            yield _cluster_suspect(str(cluster), "bad_data", first, last, detail, standalone=bool(steps))
 
 
-def _is_odd(surprise: pd.Series) -> pd.Series:
-    usual = before(surprise, 31)
-    return (surprise - usual).abs() > np.maximum(SIGMAS * noise(surprise), 0.1 * usual)
+def _is_outlier(surprise: pd.Series) -> pd.Series:
+    baseline = trailing_median(surprise, 31)
+    return (surprise - baseline).abs() > np.maximum(SIGMAS * local_std(surprise), 0.1 * baseline)
 
 
 def _is_shuffled(surprise: pd.Series, order: pd.Series) -> pd.Series:
-    """The usual tokens in no order are no other topic or language, and do harm before a young model's loss shows it.
+    """Flag steps with normal token frequencies but random token order, which harms a model before its loss shows it.
 
-    A step of few tokens may have read one ruled line: it takes two on end.
+    Two consecutive steps are required, because one small batch may consist of a line of repeated characters.
     """
-    usual = before(order, 31)
-    lost = (order < usual / 3) & (usual - order > np.maximum(SIGMAS / 2 * noise(order), _ORDER))
-    lost &= ~_is_odd(surprise + order)
+    baseline = trailing_median(order, 31)
+    lost = (order < baseline / 3) & (
+        baseline - order > np.maximum(SIGMAS / 2 * local_std(order), _MIN_ORDER_DROP)
+    )
+    lost &= ~_is_outlier(surprise + order)
     return lost & (lost.shift(fill_value=False) | lost.shift(-1, fill_value=False))
 
 
 def recomputations(evidence: Evidence) -> Iterator[tuple[int, dict[tuple[str, int], float], float]]:
-    """Step, loss by cluster and rank, and what rounding explains, for all who computed the same with the same trunk."""
-    apart = bool(evidence.events(SYNC_REFUSED))  # copies of experts may differ where trunks do not
+    """Yield (step, loss by cluster and rank, tolerance) for ranks that scored one sequence with identical trunks."""
+    diverged = bool(evidence.events(SYNC_REFUSED))  # expert replicas may differ even if trunks match
     for step, events in groupby(evidence.events("evaluation"), key=lambda event: event.step):
         groups: dict[str, dict[tuple[str, int], float]] = {}
         rounding = 0.0
         for event in events:
             losses = event.fields.get("recomputed")
-            rounding = max(rounding, _ROUNDING[32 if number(event.fields.get("bits")) >= 32 else 16])
-            group = groups.setdefault(f"{event.fields.get('trunk')} {event.cluster * apart}", {})
-            for rank, loss in enumerate(map(number, losses if isinstance(losses, list) else [])):
+            rounding = max(rounding, _LOSS_RTOL[32 if as_float(event.fields.get("bits")) >= 32 else 16])
+            group = groups.setdefault(f"{event.fields.get('trunk')} {event.cluster * diverged}", {})
+            for rank, loss in enumerate(map(as_float, losses if isinstance(losses, list) else [])):
                 if math.isfinite(loss):
                     group[event.cluster, rank] = loss
         yield from ((step, group, rounding) for group in groups.values() if len(group) > 1)
@@ -142,127 +157,128 @@ def recomputations(evidence: Evidence) -> Iterator[tuple[int, dict[tuple[str, in
 
 def _arithmetic(evidence: Evidence) -> Iterator[Suspect]:
     agreed: dict[tuple[str, int], int] = {}
-    found: dict[tuple[str, int], tuple[int, int, str]] = {}
+    faults: dict[tuple[str, int], tuple[int, int, str]] = {}
     for step, losses, rounding in recomputations(evidence):
-        most = median_low(losses.values())  # of two the better one: what goes wrong seldom lowers a loss
+        reference = median_low(losses.values())  # of two, trust the lower: faults rarely reduce loss
         for rank, loss in losses.items():
-            if abs(loss - most) <= rounding * most:
+            if abs(loss - reference) <= rounding * reference:
                 agreed[rank] = step
                 continue
-            others = (
-                f"the other {len(losses) - 1} ranks find" if len(losses) > 2 else "the only other rank finds"
-            )
-            said = (
-                f"after step {step} it finds a loss of {loss:.4f} for a sequence for which {others} {most:.4f} with "
-                f"the same weights"
-                + (f"; after step {agreed[rank]} it still agreed" if rank in agreed else "")
-            )
-            first, _, said = found.get(rank, (agreed.get(rank, 0) + 1, step, said))
-            found[rank] = first, step, said
-    for (cluster, own), (first, last, said) in found.items():
+            detail = (
+                f"after step {step} the rank computed a loss of {loss:.4f}, against {reference:.4f} on "
+                f"{len(losses) - 1} other rank(s) with the same sequence and weights"
+            ) + (f"; it last agreed after step {agreed[rank]}" if rank in agreed else "")
+            first, _, detail = faults.get(rank, (agreed.get(rank, 0) + 1, step, detail))
+            faults[rank] = first, step, detail
+    for (cluster, rank_id), (first, last, detail) in faults.items():
         yield Suspect(
             cause="wrong_arithmetic",
             first_step=first,
             last_step=last,
-            place=evidence.rank(cluster, own),
+            place=evidence.rank(cluster, rank_id),
             clusters=(cluster,),
-            evidence=(said,),
+            evidence=(detail,),
         )
 
 
-def _raised(evidence: Evidence) -> Iterator[Suspect]:
+def _lr_jump(evidence: Evidence) -> Iterator[Suspect]:
     rate = evidence.table("learning_rate").median(axis=1).dropna()
     earlier, resumed = rate.shift(), {event.step + 1 for event in evidence.events("resumed")}
-    for step in where(rate > _RATE_JUMP * earlier):
-        said = f"it went from {earlier[step]:.3g} to {rate[step]:.3g} on all clusters"
-        said += ", when the run was resumed" * (step in resumed)
-        yield Suspect(cause="raised_rate", first_step=step, last_step=step, evidence=(said,), by_itself=False)
+    for step in true_steps(rate > _RATE_JUMP * earlier):
+        detail = f"the learning rate rose from {earlier[step]:.3g} to {rate[step]:.3g} on all clusters"
+        detail += ", when the run was resumed" * (step in resumed)
+        yield Suspect(
+            cause="raised_rate", first_step=step, last_step=step, evidence=(detail,), standalone=False
+        )
 
 
 def _stale(evidence: Evidence) -> Iterator[Suspect]:
-    """Merges missed say as much of the clusters' paces as of a push: a quick one misses few however long its push lies,
-    and one that pauses for a moment misses several. So its own steps in the meantime count too.
+    """Detect stale asynchronous updates, counting both missed outer steps and local steps since the last sync.
+
+    Missed outer steps alone are unreliable: a fast cluster misses few, and one that pauses briefly misses several.
     """
     others, behind = max(1, len(evidence.log.clusters) - 1), evidence.table("trunk_behind")
     trained = (evidence.table("tokens") > 0).cumsum()
     for cluster, column in behind.items():
-        own = column.dropna()
-        gaps = trained[cluster][own.index].diff()
-        lay = (gaps >= max(_STALE_ROUNDS * gaps.quantile(0.5), _STALE_STEPS)) & (own >= others)
-        if steps := where(lay | (own >= _STALE_ROUNDS * others)):
-            worst = int(own[steps].idxmax())
-            said = [
-                f"what it had pushed came back after step {worst}, {own[worst]:.0f} merges of the others behind, where "
-                f"{behind.stack().median():.0f} is usual"
+        series = column.dropna()
+        gaps = trained[cluster][series.index].diff()
+        delayed = (gaps >= max(_STALE_ROUNDS * gaps.quantile(0.5), _STALE_STEPS)) & (series >= others)
+        if steps := true_steps(delayed | (series >= _STALE_ROUNDS * others)):
+            worst = int(series[steps].idxmax())
+            detail = [
+                f"the update that completed after step {worst} was {series[worst]:.0f} outer steps stale (baseline "
+                f"{behind.stack().median():.0f})"
             ]
-            if lay.any():
-                said.append(
-                    f"it trained {gaps[lay].max():.0f} steps without a merge, usually {gaps.median():.0f}"
+            if delayed.any():
+                detail.append(
+                    f"{gaps[delayed].max():.0f} steps passed without a sync (baseline {gaps.median():.0f})"
                 )
-            said += [f"{len(steps)} of its {len(own)} pushes were that late"] * (len(steps) > 1)
-            since = max((int(step) for step in own.index if step < steps[0]), default=0) + 1
-            by_itself = bool(lay.any() or own[worst] >= 2 * _STALE_ROUNDS * others)
-            yield _of(str(cluster), "stale_merge", since, steps[-1], *said, by_itself=by_itself)
+            detail += [f"{len(steps)} of {len(series)} updates were stale"] * (len(steps) > 1)
+            since = max((int(step) for step in series.index if step < steps[0]), default=0) + 1
+            standalone = bool(delayed.any() or series[worst] >= 2 * _STALE_ROUNDS * others)
+            yield _cluster_suspect(
+                str(cluster), "stale_merge", since, steps[-1], *detail, standalone=standalone
+            )
 
 
 def _codec(evidence: Evidence) -> Iterator[Suspect]:
     error = evidence.table("codec_error").max(axis=1)
-    owed = evidence.table("error_feedback_norm").max(axis=1)
-    made_up = owed > error / 2  # else its decay forgets most
-    coarse = (error >= np.where(made_up, _LOSES_WITH_FEEDBACK, _LOSES)) | (owed >= _OWES)
-    sudden = (error.dropna() > np.maximum(3 * before(error.dropna()), 0.2)).reindex(
+    residual = evidence.table("error_feedback_norm").max(axis=1)
+    compensated = residual > error / 2  # otherwise the decay discards most of the residual
+    coarse = (error >= np.where(compensated, _MAX_ERROR_WITH_EF, _MAX_ERROR)) | (residual >= _MAX_RESIDUAL)
+    sudden = (error.dropna() > np.maximum(3 * trailing_median(error.dropna()), 0.2)).reindex(
         error.index, fill_value=False
     )
-    for steps, by_itself in ((where(coarse), True), (where(sudden & ~coarse), False)):
+    for steps, standalone in ((true_steps(coarse), True), (true_steps(sudden & ~coarse), False)):
         if not steps:
             continue
-        said = []
+        detail = []
         if error[steps].notna().any():
-            lost = f"it lost {error[steps].median():.0%} of what it was given (L2 norm)"
-            said.append(f"{lost} in {len(steps)} of {error.count()} syncs")
-        if owed[steps].notna().any():
-            said.append(f"error feedback owed up to {owed[steps].max():.2g} times what a round changes")
+            lost = f"the relative L2 error was {error[steps].median():.0%}"
+            detail.append(f"{lost} in {len(steps)} of {error.count()} syncs")
+        if residual[steps].notna().any():
+            detail.append(f"the error-feedback residual reached {residual[steps].max():.2g} times the update")
         else:
-            said.append("no error feedback makes up for it")
-        for first, last in [(steps[0], steps[-1])] if by_itself else episodes(steps):
+            detail.append("error feedback is disabled")
+        for first, last in [(steps[0], steps[-1])] if standalone else step_ranges(steps):
             yield Suspect(
                 cause="coarse_codec",
                 first_step=first,
                 last_step=last,
-                evidence=tuple(said),
-                by_itself=by_itself,
+                evidence=tuple(detail),
+                standalone=standalone,
             )
 
 
-def _merges(evidence: Evidence) -> Iterator[Suspect]:
-    """Merges after which every cluster's loss is higher than before, and those that the guard refused."""
+def _outer(evidence: Evidence) -> Iterator[Suspect]:
+    """Detect outer steps that raised every cluster's loss or that the divergence guard rejected."""
     loss, distance = evidence.table("loss"), evidence.table("trunk_distance").mean(axis=1)
     earlier = loss.rolling(3).median()
     rise = loss.shift(-1) - earlier
-    harmed = (rise > np.maximum(SIGMAS / 2 * loss.apply(noise), 0.05 * earlier)).all(axis=1)
-    if steps := where(harmed & distance.notna()):
+    harmed = (rise > np.maximum(SIGMAS / 2 * loss.apply(local_std), 0.05 * earlier)).all(axis=1)
+    if steps := true_steps(harmed & distance.notna()):
         worst = int(rise.loc[steps].mean(axis=1).idxmax())
-        was, cosine = earlier.loc[worst].mean(), evidence.table("trunk_cosine").loc[worst].mean()
-        said = (
-            f"the loss of all clusters rose right after {len(steps)} of {distance.count()} merges: from {was:.3g} to "
-            f"{was + rise.loc[worst].mean():.3g} after that of step {worst}",
-            f"copies were {distance[worst]:.2g} of their norm apart then, the cosine of their changes {cosine:.2f}",
+        previous, cosine = earlier.loc[worst].mean(), evidence.table("trunk_cosine").loc[worst].mean()
+        detail = (
+            f"the loss of all clusters rose after {len(steps)} of {distance.count()} outer steps, from {previous:.3g} "
+            f"to {previous + rise.loc[worst].mean():.3g} at step {worst}",
+            f"the relative replica distance was {distance[worst]:.2g} and the pseudo-gradient cosine {cosine:.2f}",
         )
         yield Suspect(
-            cause="harmful_merge", first_step=steps[0], last_step=steps[-1], evidence=said, by_itself=False
+            cause="harmful_merge", first_step=steps[0], last_step=steps[-1], evidence=detail, standalone=False
         )
     if refused := evidence.events(SYNC_REFUSED):
         yield Suspect(
             cause="harmful_merge",
             first_step=refused[0].step,
             last_step=refused[-1].step,
-            evidence=(f"the guard refused {len({event.step for event in refused})} merges",),
-            by_itself=False,
+            evidence=(f"the divergence guard rejected {len({event.step for event in refused})} outer steps",),
+            standalone=False,
         )
 
 
 def _failures(evidence: Evidence) -> Iterator[Suspect]:
-    """Failed exchanges, but for those that come with a cluster's loss."""
+    """Detect failed cross-cluster exchanges that do not coincide with the loss of a cluster."""
     lost = pd.Series([event.step for event in evidence.events("gone")], dtype=float)
     events = [
         event
@@ -271,20 +287,24 @@ def _failures(evidence: Evidence) -> Iterator[Suspect]:
     ]
     if events:
         steps = sorted({event.step + (event.kind == STEP_DISCARDED) for event in events})
-        said = dict.fromkeys(
-            f"{each.cluster}: {each.message}" for each in events if each.step == events[0].step
+        detail = dict.fromkeys(
+            f"{event.cluster}: {event.message}" for event in events if event.step == events[0].step
         )
-        more = [f"so it went in steps {listed(map(str, steps[:8]))}"] * (len(steps) > 1)
-        yield Suspect(cause="failing_link", first_step=steps[0], last_step=steps[-1], evidence=(*said, *more))
+        more = [f"failures occurred in steps {join_names(map(str, steps[:8]))}"] * (len(steps) > 1)
+        yield Suspect(
+            cause="failing_link", first_step=steps[0], last_step=steps[-1], evidence=(*detail, *more)
+        )
 
 
-def _of(cluster: str, cause: str, first: int, last: int, *said: str, by_itself: bool = True) -> Suspect:
+def _cluster_suspect(
+    cluster: str, cause: str, first: int, last: int, *detail: str, standalone: bool = True
+) -> Suspect:
     return Suspect(
         cause=cause,
         first_step=first,
         last_step=last,
         place=f"cluster {cluster}",
         clusters=(cluster,),
-        evidence=said,
-        by_itself=by_itself,
+        evidence=detail,
+        standalone=standalone,
     )

@@ -1,6 +1,6 @@
-"""A run's log as tables of steps by clusters, and the few statistics that tell the unusual from noise.
+"""The run log as step-by-cluster tables, with robust statistics for separating outliers from noise.
 
-What a log does not have, because an older version wrote it or a line is damaged, is NaN or left out, never an error.
+Values that are missing from an old or corrupt log become NaN or are skipped; they never raise an error.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from moe_fragment.topology import Topology
 
 @dataclass(frozen=True)
 class Event:
-    """One of a cluster's events."""
+    """An entry of one cluster's event log."""
 
     step: int
     cluster: str
@@ -31,10 +31,10 @@ class Event:
 
 
 class Evidence:
-    """What a run has recorded.
+    """Cached access to the metrics and events of a run, for use by the detectors.
 
     Raises:
-        RunLogError: it has not finished a step.
+        RunLogError: if the run has not completed a step.
     """
 
     def __init__(self, log: RunLog) -> None:
@@ -53,11 +53,11 @@ class Evidence:
         self._tables: dict[str, pd.DataFrame] = {}
 
     def has(self, scalar: str) -> bool:
-        """Whether any step has it."""
+        """Return whether the metric was recorded in any step."""
         return scalar in self._rows and bool(self._rows[scalar].notna().any())
 
     def table(self, scalar: str) -> pd.DataFrame:
-        """A scalar by step and cluster."""
+        """Return a metric as a table of steps by clusters, with NaN for missing and infinite values."""
         if scalar not in self._tables:
             values_SC = np.full((len(self.steps), len(self.clusters)), np.nan)
             if scalar in self._rows:
@@ -67,78 +67,78 @@ class Evidence:
         return self._tables[scalar]
 
     def events(self, *kinds: str) -> list[Event]:
-        """Those of some kinds by step, without those of steps that a later life has taken again."""
-        return [event for event in self._standing if event.kind in kinds]
+        """Return events of the given kinds in step order, excluding steps that were rolled back by a resume."""
+        return [event for event in self._valid_events if event.kind in kinds]
 
     @cached_property
-    def _standing(self) -> list[Event]:
-        standing, kept = [], dict.fromkeys(self.clusters, math.inf)
+    def _valid_events(self) -> list[Event]:
+        valid, kept = [], dict.fromkeys(self.clusters, math.inf)
         for row in self.log.events[::-1].itertuples():
             if row.step <= kept[row.cluster]:
-                standing.append(Event(int(row.step), row.cluster, row.kind, row.message, row.fields))
+                valid.append(Event(int(row.step), row.cluster, row.kind, row.message, row.fields))
             if row.kind == "resumed":
                 kept[row.cluster] = min(kept[row.cluster], row.step)
-        standing.reverse()
-        return sorted(standing, key=lambda event: event.step)
+        valid.reverse()
+        return sorted(valid, key=lambda event: event.step)
 
     @cached_property
     def topology(self) -> Topology | None:
-        """The fleet; None where no cluster's file of it can be read."""
+        """The run's topology, or None if no cluster has a readable `topology.yaml`."""
         for directory in self.log.directories:
             try:
-                found = Topology.load(directory / "topology.yaml")
+                topology = Topology.load(directory / "topology.yaml")
             except ConfigError:
                 continue
-            if found.names == self.log.clusters:
-                return found
+            if topology.names == self.log.clusters:
+                return topology
         return None
 
     def rank(self, cluster: str, rank: int) -> str:
-        """A rank in words, with its host if the topology has one."""
+        """Format a rank for display, including its host if the topology lists one."""
         hosts = self.topology.clusters[self.topology.index(cluster)].hosts if self.topology else ()
         ends = np.cumsum([host.slots for host in hosts])
         on = [f" (host {host.host})" for host, end in zip(hosts, ends, strict=True) if rank < end]
         return f"rank {rank} of cluster {cluster}{on[0] if on else ''}"
 
 
-def number(value: Any) -> float:
-    """A field of an event as a number; NaN for anything else."""
+def as_float(value: Any) -> float:
+    """Convert an event field to a float, or to NaN if it is not a finite number."""
     return float(value) if type(value) in (int, float) and abs(value) < 1e300 else math.nan
 
 
-def noise(values: pd.Series) -> pd.Series:
-    """Standard deviation of a series from step to step, around each; robust, so that spikes and trends do not count."""
+def local_std(values: pd.Series) -> pd.Series:
+    """Estimate the local standard deviation from median step-to-step differences, which ignore spikes and trends."""
     jumps = values.diff().abs().rolling(101, center=True, min_periods=8).median()
     return jumps * 1.4826 / math.sqrt(2)
 
 
-def before(values: pd.Series, count: int = 15) -> pd.Series:
-    """Median of the values before each; NaN for the first few."""
+def trailing_median(values: pd.Series, count: int = 15) -> pd.Series:
+    """Return the median of the `count` values preceding each value, or NaN where fewer than five precede it."""
     return values.rolling(count, min_periods=5).median().shift()
 
 
-def episodes(steps: Iterable[int], gap: int = 3) -> list[tuple[int, int]]:
-    """First and last of each series of steps that are at most `gap` apart."""
-    found: list[tuple[int, int]] = []
+def step_ranges(steps: Iterable[int], gap: int = 3) -> list[tuple[int, int]]:
+    """Group steps that are at most `gap` apart into inclusive (first, last) ranges."""
+    ranges: list[tuple[int, int]] = []
     for step in sorted(map(int, steps)):
-        if found and step - found[-1][1] <= gap:
-            found[-1] = (found[-1][0], step)
+        if ranges and step - ranges[-1][1] <= gap:
+            ranges[-1] = (ranges[-1][0], step)
         else:
-            found.append((step, step))
-    return found
+            ranges.append((step, step))
+    return ranges
 
 
-def where(chosen: pd.Series) -> list[int]:
-    """The steps at which a series is true."""
-    return [int(step) for step in chosen.index[chosen.to_numpy(dtype=bool)]]
+def true_steps(mask: pd.Series) -> list[int]:
+    """Return the steps at which a boolean series is true."""
+    return [int(step) for step in mask.index[mask.to_numpy(dtype=bool)]]
 
 
-def span(first: int, last: int) -> str:
-    """Steps in words."""
+def format_steps(first: int, last: int) -> str:
+    """Format an inclusive range as `step 3` or `steps 3 to 7`."""
     return f"step {first}" if first == last else f"steps {first} to {last}"
 
 
-def listed(names: Iterable[str]) -> str:
-    """`a, b and c`."""
+def join_names(names: Iterable[str]) -> str:
+    """Join names as `a, b and c`."""
     *first, last = [*names] or [""]
     return f"{', '.join(first)} and {last}" if first else last

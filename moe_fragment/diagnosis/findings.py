@@ -1,8 +1,8 @@
-"""Which suspect explains which anomaly, and in which order they are told.
+"""Attribution of anomalies to candidate causes, and ranking of the resulting findings.
 
-A suspect explains what begins while it is at work or shortly after, if it can bring that kind about. What harms the
-model comes first, the earliest before what may follow from it; then what only took time, the longest first;
-last what has neither a cause nor an effect on the loss.
+A cause explains an anomaly of a matching kind that starts while the cause is active or shortly afterwards. Findings
+that harm the model come first, earliest first, because later ones may be consequences. Slowdowns follow, longest first.
+Unexplained anomalies that did not affect the loss come last.
 """
 
 from __future__ import annotations
@@ -12,31 +12,29 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.diagnosis.anomalies import Anomaly, anomalies, passes
+from moe_fragment.diagnosis.anomalies import Anomaly, find_anomalies, is_benign_spike
 from moe_fragment.diagnosis.causes import CAUSES, Suspect
-from moe_fragment.diagnosis.detectors import recomputations, suspects
-from moe_fragment.diagnosis.evidence import Evidence, listed
-from moe_fragment.diagnosis.stragglers import delays
+from moe_fragment.diagnosis.detectors import find_suspects, recomputations
+from moe_fragment.diagnosis.evidence import Evidence, join_names
+from moe_fragment.diagnosis.stragglers import find_stragglers
 from moe_fragment.observe import RunLog
 
 _AFTERMATH_STEPS = 12
-_LASTING = ("flipped_bit", "wrong_rate")
-"""Causes that leave copies apart, which may be noticed at any later merge or evaluation."""
+_PERSISTENT_CAUSES = ("flipped_bit", "wrong_rate")
+"""Causes that leave replicas different, so that the drift may be detected at any later outer step or evaluation."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Finding:
-    """A likely cause, with what it brought about.
+    """A likely root cause, the steps in which it was active, and the anomalies that it explains.
 
     Attributes:
-        cause: its name in `CAUSES`; `title` is for people.
-        place: where, in words; `clusters` by name. Empty for the whole fleet.
-        first_step, last_step: when it was at work.
-        anomalies: what it explains; none if nothing has come of it so far.
-        evidence: what speaks for it.
-        ruled_out: what speaks against other causes.
-        lost_s: time that it took, where that is all it did.
-        advice: what to do.
+        cause: a key of `CAUSES`; `title` is its display name.
+        place: the affected cluster, rank or link as display text. Like `clusters`, it is empty for the whole fleet.
+        anomalies: empty if the cause has had no visible effect yet.
+        evidence: observations that support this cause.
+        ruled_out: observations that exclude other causes.
+        lost_s: training time lost in seconds, for causes that only slow the run down.
     """
 
     cause: str
@@ -54,7 +52,7 @@ class Finding:
 
 @dataclass(frozen=True)
 class Diagnosis:
-    """Of a run; `findings` are empty for a healthy one, and `unseen` says what its log has no evidence about."""
+    """The result of `diagnose`. A healthy run has no `findings`; `unseen` lists checks the log has no data for."""
 
     run: str
     steps: int
@@ -63,64 +61,69 @@ class Diagnosis:
     unseen: tuple[str, ...]
 
     def to_dict(self) -> dict[str, Any]:
-        """What `--json` prints."""
+        """Return the diagnosis in the format of `diagnose --json`."""
         return asdict(self)
 
 
 def diagnose(run: RunLog | str | Path | Sequence[str | Path]) -> Diagnosis:
-    """Every anomaly of a run, finished or not, with its likely cause.
+    """Find the anomalies of a finished or ongoing run and attribute each to a likely cause.
 
     Args:
-        run: its directory, those of some of its clusters, or its log.
+        run: a run directory, some of its cluster directories, or an open log.
 
     Raises:
-        RunLogError: there is no readable run, or it has not finished a step.
+        RunLogError: if the run is unreadable or has not completed a step.
     """
     evidence = Evidence(run if isinstance(run, RunLog) else RunLog(run))
-    holding_up, slow = delays(evidence)
-    known = sorted([*suspects(evidence), *holding_up], key=lambda each: [*CAUSES].index(each.cause))
-    for anomaly in [*anomalies(evidence), *slow]:
-        at = next((at for at, suspect in enumerate(known) if _explains(suspect, anomaly)), len(known))
-        if at == len(known):
-            known.append(_by_default(anomaly))
-        known[at] = replace(known[at], anomalies=(*known[at].anomalies, anomaly))
-    told = sorted((each for each in known if _is_told(evidence, each)), key=_gravity)
-    findings = tuple(_finding(evidence, suspect, known) for suspect in told)
-    return Diagnosis(evidence.log.name, evidence.last, evidence.log.emulated, findings, (*_unseen(evidence),))
+    stragglers, slow = find_stragglers(evidence)
+    candidates = sorted([*find_suspects(evidence), *stragglers], key=lambda item: [*CAUSES].index(item.cause))
+    for anomaly in [*find_anomalies(evidence), *slow]:
+        index = next(
+            (index for index, suspect in enumerate(candidates) if _explains(suspect, anomaly)),
+            len(candidates),
+        )
+        if index == len(candidates):
+            candidates.append(_default_suspect(anomaly))
+        candidates[index] = replace(candidates[index], anomalies=(*candidates[index].anomalies, anomaly))
+    reported = sorted((item for item in candidates if _should_report(evidence, item)), key=_severity)
+    findings = tuple(_finding(evidence, suspect, candidates) for suspect in reported)
+    return Diagnosis(
+        evidence.log.name, evidence.last, evidence.log.emulated, findings, (*_limitations(evidence),)
+    )
 
 
-def _is_told(evidence: Evidence, suspect: Suspect) -> bool:
+def _should_report(evidence: Evidence, suspect: Suspect) -> bool:
     if suspect.cause == "unknown":
-        return not all(passes(evidence, anomaly) for anomaly in suspect.anomalies)
-    return suspect.by_itself or bool(suspect.anomalies)
+        return not all(is_benign_spike(evidence, anomaly) for anomaly in suspect.anomalies)
+    return suspect.standalone or bool(suspect.anomalies)
 
 
 def _explains(suspect: Suspect, anomaly: Anomaly) -> bool:
     if anomaly.kind not in CAUSES[suspect.cause].explains:
         return suspect.cause == "unknown" and _follows(suspect, anomaly)
     if anomaly.kind == "slow" and suspect.lost_s:
-        return False  # it has named its steps itself
+        return False  # straggler suspects already list their slow steps
     if anomaly.kind == "little" and not set(anomaly.clusters) & set(suspect.clusters):
         return False
-    if anomaly.kind == "drift" and suspect.cause in _LASTING:
+    if anomaly.kind == "drift" and suspect.cause in _PERSISTENT_CAUSES:
         return anomaly.first_step >= suspect.first_step
     return _follows(suspect, anomaly)
 
 
 def _follows(suspect: Suspect, anomaly: Anomaly) -> bool:
-    """Whether it begins while the suspect is at work, or while the run still recovers from that."""
-    spikes = [each.last_step for each in suspect.anomalies if each.kind in ("loss", "norm", "not_finite")]
+    """Return whether the anomaly starts while the suspected cause is active or the run is still recovering from it."""
+    spikes = [item.last_step for item in suspect.anomalies if item.kind in ("loss", "norm", "not_finite")]
     return suspect.first_step <= anomaly.first_step <= max([suspect.last_step, *spikes]) + _AFTERMATH_STEPS
 
 
-def _by_default(anomaly: Anomaly) -> Suspect:
-    """What is left where no other cause was at work."""
+def _default_suspect(anomaly: Anomaly) -> Suspect:
+    """Return the fallback cause for an anomaly that no detector explains."""
     cause = {"starving": "starved_expert", "not_finite": "overflow"}.get(anomaly.kind, "unknown")
-    said = ("its cluster was there, and nothing else happened when it began",) * (cause == "starved_expert")
-    return Suspect(cause=cause, first_step=anomaly.first_step, last_step=anomaly.last_step, evidence=said)
+    detail = ("no outage or other fault coincided with the onset",) * (cause == "starved_expert")
+    return Suspect(cause=cause, first_step=anomaly.first_step, last_step=anomaly.last_step, evidence=detail)
 
 
-def _gravity(suspect: Suspect) -> tuple[int, float]:
+def _severity(suspect: Suspect) -> tuple[int, float]:
     kinds = {anomaly.kind for anomaly in suspect.anomalies}
     if suspect.cause == "unknown" and kinds <= {"norm", "slow"}:
         return 3, suspect.first_step
@@ -130,7 +133,7 @@ def _gravity(suspect: Suspect) -> tuple[int, float]:
     return int(suspect.cause in ("unknown", "starved_expert")), began
 
 
-def _finding(evidence: Evidence, suspect: Suspect, known: Sequence[Suspect]) -> Finding:
+def _finding(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]) -> Finding:
     cause = CAUSES[suspect.cause]
     return Finding(
         cause=suspect.cause,
@@ -141,46 +144,46 @@ def _finding(evidence: Evidence, suspect: Suspect, known: Sequence[Suspect]) -> 
         last_step=suspect.last_step,
         anomalies=suspect.anomalies,
         evidence=suspect.evidence,
-        ruled_out=(*_ruled_out(evidence, suspect, known),),
+        ruled_out=(*_ruled_out(evidence, suspect, candidates),),
         lost_s=suspect.lost_s,
         advice=cause.advice,
     )
 
 
-def _ruled_out(evidence: Evidence, suspect: Suspect, known: Sequence[Suspect]) -> Iterator[str]:
-    """What the log has on other causes of the same anomalies, where none of it points to them at that time."""
+def _ruled_out(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]) -> Iterator[str]:
+    """Yield observations that exclude alternative causes during the suspect's range of steps."""
     if not suspect.anomalies:
         return
     first, last = suspect.first_step, max(suspect.last_step, suspect.anomalies[0].first_step)
     error = evidence.table("codec_error").loc[first - 1 : last].max().max()
     later = any(step >= first for step, *_ in recomputations(evidence))
-    watched = evidence.has("read_s")
+    monitored = evidence.has("read_s")
     cleared = {
-        "flipped_bit": "no weight changed by itself" * watched,
-        "bad_data": "the data was as usual"
+        "flipped_bit": "no weight corruption was detected" * monitored,
+        "bad_data": "data statistics were normal"
         * bool(evidence.table("data_surprise").loc[first:last].count().sum()),
-        "wrong_arithmetic": "ranks agree when they compute the same sequence" * later,
-        "wrong_rate": "learning rates were those of the schedule" * watched,
-        "coarse_codec": f"the codec lost {error:.1%} at most" if error >= 0 else "",
+        "wrong_arithmetic": "ranks computed the same loss for the same sequence" * later,
+        "wrong_rate": "learning rates matched the schedule" * monitored,
+        "coarse_codec": f"the codec error was at most {error:.1%}" if error >= 0 else "",
     }
     if all(anomaly.kind == "slow" for anomaly in suspect.anomalies):
         cleared = {
-            "slow_disk": "no disk was slow" * watched,
-            "slow_link": "no link was slower than usual" * (watched and len(evidence.log.clusters) > 1),
-            "slow_host": "no cluster computed more slowly than the others",
+            "slow_disk": "no disk was slow" * monitored,
+            "slow_link": "no link was slower than usual" * (monitored and len(evidence.log.clusters) > 1),
+            "slow_host": "no cluster was a straggler",
         }
-    at_work = {each.cause for each in known if each.first_step <= last and each.last_step >= first - 1}
-    yield from (said for cause, said in cleared.items() if said and cause not in at_work)
+    active = {item.cause for item in candidates if item.first_step <= last and item.last_step >= first - 1}
+    yield from (detail for cause, detail in cleared.items() if detail and cause not in active)
 
 
-def _unseen(evidence: Evidence) -> Iterator[str]:
+def _limitations(evidence: Evidence) -> Iterator[str]:
     if missing := [name for name in evidence.log.clusters if name not in evidence.clusters]:
-        yield f"The log of {listed(missing)} is not here."
+        yield f"The log of {join_names(missing)} is missing."
     if not evidence.has("read_s"):
-        yield "An earlier version wrote this log: it has no evidence on memory, arithmetic, data, disks and links."
+        yield "This log is from an earlier version and has no data on memory, arithmetic, data, disk or link faults."
     elif evidence.events("chain"):
-        yield "The clusters of a chain have no layer in common, so that nobody checks their arithmetic."
+        yield "Arithmetic was not cross-checked, because the clusters of a cross-cluster pipeline share no layers."
     elif not any(recomputations(evidence)):
-        yield "No two ranks have computed the same sequence with the same trunk yet; they do at evaluations."
+        yield "Arithmetic was not cross-checked; that needs an evaluation by two ranks with identical trunks."
     if len(evidence.steps) < 20:
-        yield "So few steps do not tell a spike from noise."
+        yield "The run has too few steps to distinguish spikes from noise."

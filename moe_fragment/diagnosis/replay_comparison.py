@@ -1,4 +1,4 @@
-"""What changed when a step was taken again: two logs side by side."""
+"""Comparison of a replayed training step with the same step in the original run."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import math
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from moe_fragment.diagnosis.evidence import Evidence, listed, where
+from moe_fragment.diagnosis.evidence import Evidence, join_names, true_steps
 from moe_fragment.observe import RunLog
 
-How = Literal["exact", "uncompressed", "elsewhere"]
-_ROUNDING = 1e-4
-"""Relative: sums in another order."""
+ReplayMode = Literal["exact", "uncompressed", "elsewhere"]
+_RTOL = 1e-4
+"""Relative tolerance that allows for a different summation order."""
 
 
 @dataclass(frozen=True)
-class Compared:
-    """A number of a cluster's step, in the run and in the replay; None where it was not finite, or not recorded."""
+class MetricComparison:
+    """One metric (`what`) in the original run (`was`) and the replay (`now`); None if missing or not finite."""
 
     step: int
     what: str
@@ -27,62 +27,65 @@ class Compared:
 
     @property
     def differs(self) -> bool:
-        """By more than rounding."""
+        """Whether the original and replayed values differ by more than rounding error."""
         if self.was is None or self.now is None:
             return self.was != self.now
-        return not math.isclose(self.was, self.now, rel_tol=_ROUNDING)
+        return not math.isclose(self.was, self.now, rel_tol=_RTOL)
 
 
 @dataclass(frozen=True)
-class Replayed:
-    """A replay against its run.
+class ReplayResult:
+    """The result of comparing a replay with the original run.
 
     Attributes:
-        step, how: what was asked for.
-        directory: of the replay's own log.
-        from_step: of the checkpoint that it began with; 0 for none.
-        parted_at: first step before `step` whose loss was not that of the run; None if all were.
-        numbers: of the step and the next.
-        verdict: what follows, in a sentence.
+        directory: the replay's own run directory.
+        from_step: the step of the checkpoint that the replay started from; 0 if it started from scratch.
+        parted_at: the first step before `step` whose loss differs from the original, if any.
+        numbers: metrics of the replayed step and the next step.
+        verdict: the conclusion as display text.
     """
 
     step: int
-    how: How
+    how: ReplayMode
     directory: str
     from_step: int
     parted_at: int | None
-    numbers: tuple[Compared, ...]
+    numbers: tuple[MetricComparison, ...]
     verdict: str
 
     def to_dict(self) -> dict[str, Any]:
-        """What `--json` prints."""
-        numbers = [{**asdict(each), "differs": each.differs} for each in self.numbers]
+        """Return the comparison in the format of `diagnose --replay STEP --json`."""
+        numbers = [{**asdict(item), "differs": item.differs} for item in self.numbers]
         return {**asdict(self), "numbers": numbers}
 
 
-def compare(run: RunLog, replay: RunLog, step: int, how: How) -> Replayed:
-    """What a replay of a step has found.
+def compare(run: RunLog, replay: RunLog, step: int, how: ReplayMode) -> ReplayResult:
+    """Compare loss, gradient norm and codec error at `step` between a run and its replay.
 
     Raises:
-        RunLogError: one of the logs has no step.
+        RunLogError: if either log has no steps.
     """
-    was, now = Evidence(run), Evidence(replay)
+    original, replayed = Evidence(run), Evidence(replay)
     names = run.clusters
     numbers = []
     for at, what in ((step, "loss"), (step, "grad_norm"), (step, "codec_error"), (step + 1, "loss")):
-        for cluster in was.clusters:
+        for cluster in original.clusters:
             by = (
                 names[names.index(cluster) - 1] if (how, at, what) == ("elsewhere", step, "loss") else cluster
             )
-            found = Compared(at, what, cluster, by, _value(was, what, at, cluster), _value(now, what, at, by))
-            if at in was.steps and (found.was, found.now) != (None, None):
-                numbers.append(found)
-    again = now.table("loss").loc[: step - 1]
-    first = was.table("loss").reindex_like(again)
-    parted = where(((again - first).abs() > _ROUNDING * first).any(axis=1))
-    parted_at = parted[0] if parted else None
-    verdict = _verdict(numbers, step, how, parted_at)
-    return Replayed(step, how, str(replay.paths[0]), int(now.steps[0]) - 1, parted_at, (*numbers,), verdict)
+            comparison = MetricComparison(
+                at, what, cluster, by, _value(original, what, at, cluster), _value(replayed, what, at, by)
+            )
+            if at in original.steps and (comparison.was, comparison.now) != (None, None):
+                numbers.append(comparison)
+    replay_loss = replayed.table("loss").loc[: step - 1]
+    original_loss = original.table("loss").reindex_like(replay_loss)
+    diverged = true_steps(((replay_loss - original_loss).abs() > _RTOL * original_loss).any(axis=1))
+    parted_at = diverged[0] if diverged else None
+    verdict = _conclusion(numbers, step, how, parted_at)
+    return ReplayResult(
+        step, how, str(replay.paths[0]), int(replayed.steps[0]) - 1, parted_at, (*numbers,), verdict
+    )
 
 
 def _value(evidence: Evidence, scalar: str, step: int, cluster: str) -> float | None:
@@ -90,36 +93,39 @@ def _value(evidence: Evidence, scalar: str, step: int, cluster: str) -> float | 
     return None if math.isnan(value) else value
 
 
-def _verdict(numbers: list[Compared], step: int, how: How, parted_at: int | None) -> str:
+def _conclusion(numbers: list[MetricComparison], step: int, how: ReplayMode, parted_at: int | None) -> str:
     if parted_at is not None:
         return (
-            f"The replay parts from the run in step {parted_at} already: something happened there or just before that "
-            f"recipe, checkpoint and data do not bring about, such as a fault, a lost cluster or another recipe."
+            f"The replay already diverges from the run at step {parted_at}. The recipe, checkpoint and data do "
+            "not reproduce that step; suspect a fault, a lost cluster or a recipe change at or just before it."
         )
-    differing = [each for each in numbers if each.differs and each.what != "codec_error"]
-    own = [each for each in differing if (each.step, each.what) == (step, "loss")]
+    differing = [item for item in numbers if item.differs and item.what != "codec_error"]
+    changed_losses = [item for item in differing if (item.step, item.what) == (step, "loss")]
     if how == "uncompressed":
-        after = [each.now - each.was for each in numbers if each.step > step and each.was and each.now]
+        after = [item.now - item.was for item in numbers if item.step > step and item.was and item.now]
         if not differing:
-            return "Without compression nothing changes: it has no part in this step."
+            return "Without compression nothing changes, so compression did not affect this step."
         if not after:
-            return "Without compression the step has other numbers; no later one shows what its update did."
+            return "Without compression the metrics differ, but there is no later step to show the effect on the loss."
         change = sum(after) / len(after)
         return (
             f"Without compression the loss of the next step is {abs(change):.2g} "
             f"{'lower' if change < 0 else 'higher'}, on average over the clusters."
         )
     if how == "elsewhere":
-        if not own:
-            return "Every micro-batch has the same loss on another cluster: it goes with the data, not with the host."
-        pairs = listed(f"those of {each.cluster} on {each.computed_by}" for each in own)
-        return (
-            f"Micro-batches have another loss elsewhere ({pairs}): it goes with the host, not with the data."
-        )
+        if not changed_losses:
+            return (
+                "Every micro-batch has the same loss on another cluster, so the loss is due to the data, not the "
+                "host."
+            )
+        pairs = join_names(f"batches of {item.cluster} on {item.computed_by}" for item in changed_losses)
+        return f"The loss changes on another cluster ({pairs}), so it is due to the host, not the data."
     if not differing:
-        return "The step comes again as it was: what happened in it follows from weights, data and hosts as they are."
-    whose = listed(dict.fromkeys(each.cluster for each in own or differing))
+        return (
+            "The step is reproducible: its result follows from the weights, the data and the current hosts."
+        )
+    clusters = join_names(dict.fromkeys(item.cluster for item in changed_losses or differing))
     return (
-        f"The step does not come again on {whose}: what happened in it is not in the checkpoint or the data, but was a "
-        f"passing fault."
+        f"The step is not reproducible on {clusters}. The cause was a transient fault, not the checkpoint or the "
+        "data."
     )

@@ -1,10 +1,10 @@
-"""Steps that took long, and who held them up.
+"""Detection of slow steps and of the disk, link or cluster that caused them.
 
-Everybody waits for the slowest, so the time of a step says nothing about where it went. The parts do that nobody else
-has a hand in: a cluster's reading, computing and saving, and the time from a message's first byte to its last.
+All clusters wait for the slowest, so step time does not identify a straggler. The detectors use timings that are
+independent of peers: data loading, compute, checkpointing, and the time from a message's first byte to its last.
 
-Usual is the quick quarter of the steps that do the same: those with a merge are not held against those without. A link
-or a processor that is slow from the first step to the last is no anomaly; `moe-fragment profile` measures it.
+The baseline is the 25th percentile of comparable steps; steps with and without a sync are treated separately. A link or
+device that is slow for the entire run is not an anomaly; `moe-fragment profile` measures that.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ import pandas as pd
 
 from moe_fragment.diagnosis.anomalies import Anomaly
 from moe_fragment.diagnosis.causes import Suspect
-from moe_fragment.diagnosis.evidence import Evidence, episodes, number, where
+from moe_fragment.diagnosis.evidence import Evidence, as_float, step_ranges, true_steps
 from moe_fragment.units import format_duration, format_rate
 
-_SLOW_TIMES, _SLOW_S = 1.5, 0.1
-"""A step is slow that takes so many times the usual, and so much longer."""
-_MATTERS, _MATTERS_S = 0.05, 1.5
-"""Part of the run, and seconds, that a cause must take to be told."""
-_STALL_TIMES, _STALL_S = 10.0, 5.0
-"""The same for a single step."""
-_UNEXPLAINED = 6.0
-"""How many times as much it takes without a cause: any machine has its slow moments."""
+_SLOW_RATIO, _SLOW_S = 1.5, 0.1
+"""A step is slow if it exceeds the baseline by both this factor and this many seconds."""
+_MIN_FRACTION, _MIN_LOST_S = 0.05, 1.5
+"""Minimum fraction of the run time, and minimum seconds, that a slowdown must cost to be reported."""
+_STALL_RATIO, _STALL_S = 10.0, 5.0
+"""A single step is reported as a stall if it loses both this multiple of the baseline and this many seconds."""
+_UNEXPLAINED_FACTOR = 6.0
+"""Factor on the reporting thresholds for slowdowns without a known cause, since every machine has some jitter."""
 _COLD_STEPS = 2
-"""At the beginning of a life, in which caches fill."""
+"""Steps ignored after each start, resume or rejoin, while caches warm up."""
 
 
-class Pace:
-    """Seconds of a run's steps, by step and cluster: `took`, `usual`, and whether they were `slow`."""
+class StepTimes:
+    """Step-by-cluster tables of step `duration`, its `baseline` and `excess` in seconds, and a `slow` mask."""
 
     def __init__(self, evidence: Evidence) -> None:
         self.evidence = evidence
@@ -43,146 +43,150 @@ class Pace:
             received_SCCK = evidence.log.wan_bytes(part)[..., 1]
             self.received_SCC[part] = received_SCCK.sum(axis=3)
             kinds[part] = received_SCCK.any(axis=2) @ 2 ** np.arange(received_SCCK.shape[3])
-        away = evidence.log.absent.groupby("step").size().reindex(evidence.steps, fill_value=0)
+        absences = evidence.log.absent.groupby("step").size().reindex(evidence.steps, fill_value=0)
         table = pd.DataFrame(kinds, evidence.steps, list(evidence.log.clusters))[list(evidence.clusters)]
         merges = evidence.table("trunk_distance").notna()
-        self._kinds = (2 * table + merges).add(1024 * away, axis=0)
-        self.took = evidence.table("step_s").copy()
+        self._kinds = (2 * table + merges).add(1024 * absences, axis=0)
+        self.duration = evidence.table("step_s").copy()
         for start in (0, *(event.step for event in evidence.events("resumed", "joined"))):
-            self.took.loc[start + 1 : start + _COLD_STEPS] = np.nan
-        if evidence.has("trunk_behind"):  # in their last step asynchronous clusters wait for the slowest
-            self.took.loc[evidence.last] = np.nan
-        self.usual = self.usual_of(self.took)
-        self.over = self.took - self.usual
-        self.slow = (self.took > _SLOW_TIMES * self.usual) & (self.over > _SLOW_S)
-        self.whole_s = float(self.took.sum().max())
+            self.duration.loc[start + 1 : start + _COLD_STEPS] = np.nan
+        if evidence.has("trunk_behind"):  # asynchronous clusters wait for each other in the last step
+            self.duration.loc[evidence.last] = np.nan
+        self.baseline = self.baseline_of(self.duration)
+        self.excess = self.duration - self.baseline
+        self.slow = (self.duration > _SLOW_RATIO * self.baseline) & (self.excess > _SLOW_S)
+        self.total_s = float(self.duration.sum().max())
 
-    def usual_of(self, seconds: pd.DataFrame) -> pd.DataFrame:
-        """What they are in quick steps of the same kind."""
-        counted = seconds.where(self.took.notna())
-        return counted.apply(lambda own: own.groupby(self._kinds[own.name]).transform("quantile", 0.25))
+    def baseline_of(self, seconds: pd.DataFrame) -> pd.DataFrame:
+        """Return, for each step, the 25th percentile of `seconds` over steps with the same kind of communication."""
+        counted = seconds.where(self.duration.notna())
+        return counted.apply(
+            lambda column: column.groupby(self._kinds[column.name]).transform("quantile", 0.25)
+        )
 
-    def matters(self, lost: pd.Series, times: float = 1.0) -> bool:
-        """Whether seconds lost by step are worth telling."""
-        stall = (lost >= _STALL_S * times) & (lost >= _STALL_TIMES * self.usual.max(axis=1)[lost.index])
-        return bool(stall.any() or lost.sum() >= times * max(_MATTERS_S, _MATTERS * self.whole_s))
+    def is_significant(self, lost: pd.Series, factor: float = 1.0) -> bool:
+        """Return whether the seconds lost per step exceed the reporting thresholds scaled by `factor`."""
+        stall = (lost >= _STALL_S * factor) & (lost >= _STALL_RATIO * self.baseline.max(axis=1)[lost.index])
+        return bool(stall.any() or lost.sum() >= factor * max(_MIN_LOST_S, _MIN_FRACTION * self.total_s))
 
     def anomaly(self, lost: pd.Series, clusters: Sequence[str]) -> Anomaly:
-        """The steps in which seconds were lost."""
+        """Build a `slow` anomaly that covers the steps in the index of `lost`."""
         steps = lost.index
-        took, usual = (
-            each.loc[steps, list(clusters)].max(axis=1).median() for each in (self.took, self.usual)
+        duration, baseline = (
+            frame.loc[steps, list(clusters)].max(axis=1).median() for frame in (self.duration, self.baseline)
         )
         count = "the step" if len(steps) == 1 else f"{len(steps)} steps"
-        text = f"{count} took {format_duration(took)}, where {format_duration(usual)} is usual"
+        text = f"{count} took {format_duration(duration)} (baseline {format_duration(baseline)})"
         return Anomaly("slow", int(steps[0]), int(steps[-1]), tuple(clusters), text)
 
 
-def delays(evidence: Evidence) -> tuple[list[Suspect], list[Anomaly]]:
-    """Who held steps up; and slow steps that none of them explains."""
+def find_stragglers(evidence: Evidence) -> tuple[list[Suspect], list[Anomaly]]:
+    """Return the suspected causes of slow steps, and anomalies for the slow steps that remain unexplained."""
     if not evidence.has("step_s"):
         return [], []
-    pace = Pace(evidence)
-    found = [suspect for find in (_reading, _saving, _links, _computing) for suspect in find(pace)]
-    lost = pace.over.where(pace.slow).max(axis=1)
-    merges = where(evidence.table("trunk_distance").notna().any(axis=1))
-    for suspect in found:  # where clusters train apart, the others wait for it at the next merge
+    timing = StepTimes(evidence)
+    suspects = [suspect for find in (_reading, _saving, _links, _computing) for suspect in find(timing)]
+    lost = timing.excess.where(timing.slow).max(axis=1)
+    merges = true_steps(evidence.table("trunk_distance").notna().any(axis=1))
+    for suspect in suspects:  # with local steps, peers wait for a straggler at the next outer step
         until = next((step for step in merges if step > suspect.last_step), suspect.last_step + 1)
         lost.loc[suspect.first_step : until] = np.nan
     lost = lost.dropna()
-    series = [lost.loc[first:last] for first, last in episodes(lost.index)]
-    return found, [
-        pace.anomaly(part, evidence.clusters) for part in series if pace.matters(part, _UNEXPLAINED)
+    series = [lost.loc[first:last] for first, last in step_ranges(lost.index)]
+    return suspects, [
+        timing.anomaly(part, evidence.clusters)
+        for part in series
+        if timing.is_significant(part, _UNEXPLAINED_FACTOR)
     ]
 
 
-def _reading(pace: Pace) -> Iterator[Suspect]:
-    """Reading takes next to nothing from a disk that is well, so it needs nothing to be held against."""
-    for cluster, own in pace.evidence.table("read_s").items():
-        took = pace.took[cluster]
-        lost = own[(own > _SLOW_S) & (own > took / 4)]
-        if pace.matters(lost):
-            said = f"it read its sequences for {format_duration(lost.median())} in each of them"
-            text = f"{len(lost)} steps waited for data, for {(lost / took).median():.0%} of their time"
+def _reading(timing: StepTimes) -> Iterator[Suspect]:
+    """Detect slow data loading. No baseline is needed, because loading from a healthy disk takes negligible time."""
+    for cluster, column in timing.evidence.table("read_s").items():
+        duration = timing.duration[cluster]
+        lost = column[(column > _SLOW_S) & (column > duration / 4)]
+        if timing.is_significant(lost):
+            detail = f"data loading took {format_duration(lost.median())} per step"
+            text = f"{len(lost)} steps waited for data, for {(lost / duration).median():.0%} of their time"
             slow = Anomaly("slow", int(lost.index[0]), int(lost.index[-1]), (str(cluster),), text)
-            yield _suspect("slow_disk", f"cluster {cluster}", slow, lost, said)
+            yield _suspect("slow_disk", f"cluster {cluster}", slow, lost, detail)
 
 
-def _saving(pace: Pace) -> Iterator[Suspect]:
-    saves = pd.DataFrame(np.nan, pace.evidence.steps, list(pace.evidence.clusters))
-    for event in pace.evidence.events("checkpoint"):
+def _saving(timing: StepTimes) -> Iterator[Suspect]:
+    saves = pd.DataFrame(np.nan, timing.evidence.steps, list(timing.evidence.clusters))
+    for event in timing.evidence.events("checkpoint"):
         if event.step in saves.index:
-            saves.loc[event.step, event.cluster] = number(event.fields.get("took_s"))
-    for cluster, own in saves.items():
-        usual = np.fmin(own.quantile(0.25), saves.drop(columns=cluster).median().median())
-        lost = (own - usual)[(own > 5 * usual) & (own > _MATTERS_S / 2)]
-        if (len(lost) > 1 or lost.sum() > _STALL_S) and pace.matters(lost):
-            text = f"{len(lost)} of its {own.count()} checkpoints held the run up"
-            said = f"saving took {format_duration(own[lost.index].median())}, where {format_duration(usual)} is usual"
+            saves.loc[event.step, event.cluster] = as_float(event.fields.get("took_s"))
+    for cluster, column in saves.items():
+        baseline = np.fmin(column.quantile(0.25), saves.drop(columns=cluster).median().median())
+        lost = (column - baseline)[(column > 5 * baseline) & (column > _MIN_LOST_S / 2)]
+        if (len(lost) > 1 or lost.sum() > _STALL_S) and timing.is_significant(lost):
+            text = f"{len(lost)} of {column.count()} checkpoints stalled training"
+            detail = f"saves took {format_duration(column[lost.index].median())} (baseline {format_duration(baseline)})"
             slow = Anomaly("slow", int(lost.index[0]), int(lost.index[-1]), (str(cluster),), text)
-            yield _suspect("slow_disk", f"cluster {cluster}", slow, lost, said)
+            yield _suspect("slow_disk", f"cluster {cluster}", slow, lost, detail)
 
 
-def _links(pace: Pace) -> Iterator[Suspect]:
-    """A busy machine hardly changes this evidence, so that less of it will do than makes a step slow."""
-    least = np.maximum(pace.usual / 10, _SLOW_S / 2)
-    names = pace.evidence.log.clusters
-    ways: dict[tuple[str, ...], list[tuple[str, pd.Series, str]]] = {}
-    for index, source in enumerate(names if (pace.over > least).any(axis=None) else ()):
-        seconds = pace.evidence.table(f"link_{index}_s")
-        usual = pace.usual_of(seconds)
-        over = seconds - usual
-        held = (seconds > 2 * usual) & (np.minimum(over, pace.over) > least) & (over > pace.over / 3)
-        for target in held.columns[held.any()]:
-            lost = np.minimum(over[target], pace.over[target])[held[target]]
-            if pace.matters(lost, 0.5):
-                size = pd.Series(pace.received_SCC[:, names.index(target), index], pace.evidence.steps)
-                now, was = (
-                    float(size[lost.index].sum() / max(each[target][lost.index].sum(), 1e-6))
-                    for each in (seconds, usual)
+def _links(timing: StepTimes) -> Iterator[Suspect]:
+    """Detect slow links. Transfer times are insensitive to host load, so the thresholds are lower than for steps."""
+    threshold = np.maximum(timing.baseline / 10, _SLOW_S / 2)
+    names = timing.evidence.log.clusters
+    links: dict[tuple[str, ...], list[tuple[str, pd.Series, str]]] = {}
+    for index, source in enumerate(names if (timing.excess > threshold).any(axis=None) else ()):
+        seconds = timing.evidence.table(f"link_{index}_s")
+        baseline = timing.baseline_of(seconds)
+        excess = seconds - baseline
+        delayed = (
+            (seconds > 2 * baseline)
+            & (np.minimum(excess, timing.excess) > threshold)
+            & (excess > timing.excess / 3)
+        )
+        for target in delayed.columns[delayed.any()]:
+            lost = np.minimum(excess[target], timing.excess[target])[delayed[target]]
+            if timing.is_significant(lost, 0.5):
+                size = pd.Series(timing.received_SCC[:, names.index(target), index], timing.evidence.steps)
+                rate, normal_rate = (
+                    float(size[lost.index].sum() / max(frame[target][lost.index].sum(), 1e-6))
+                    for frame in (seconds, baseline)
                 )
-                said = (
-                    f"messages from {source} came in to {target} at {format_rate(now)}, from their first byte to their "
-                    f"last, where {format_rate(was)} is usual"
+                detail = f"link {source} to {target} ran at {format_rate(rate)} (baseline {format_rate(normal_rate)})"
+                links.setdefault(tuple(sorted({source, target}, key=names.index)), []).append(
+                    (target, lost, detail)
                 )
-                ways.setdefault(tuple(sorted({source, target}, key=names.index)), []).append(
-                    (target, lost, said)
-                )
-    for pair, found in ways.items():
-        targets, losses, sentences = zip(*found, strict=True)
+    for pair, suspects in links.items():
+        targets, losses, details = zip(*suspects, strict=True)
         lost = pd.concat(losses, axis=1).max(axis=1).sort_index()
         place = f"between {pair[0]} and {pair[-1]}"
-        yield _suspect("slow_link", place, pace.anomaly(lost, targets), lost, *sentences, clusters=pair)
+        yield _suspect("slow_link", place, timing.anomaly(lost, targets), lost, *details, clusters=pair)
 
 
-def _computing(pace: Pace) -> Iterator[Suspect]:
-    """One that is slower for some steps on end, or stands still, while the others are not."""
-    evidence = pace.evidence
-    before_sync = pace.took - evidence.table("sync_s").fillna(
-        0.0
-    )  # not every wait in a merge is booked as one
+def _computing(timing: StepTimes) -> Iterator[Suspect]:
+    """Detect a cluster that stalls, or computes slowly for several steps, while its peers run normally."""
+    evidence = timing.evidence
+    # Some waiting during an outer step is recorded as compute time.
+    before_sync = timing.duration - evidence.table("sync_s").fillna(0.0)
     seconds = np.minimum(evidence.table("compute_s"), before_sync) - evidence.table("read_s").fillna(0.0)
     tokens = evidence.table("tokens").where(lambda table: table > 0)
-    usual = pace.usual_of(seconds / tokens) * tokens
-    over, times = seconds - usual, seconds / usual
+    baseline = timing.baseline_of(seconds / tokens) * tokens
+    excess, factor = seconds - baseline, seconds / baseline
     for cluster in evidence.clusters:
-        others = times.drop(columns=cluster).median(axis=1).fillna(1.0).clip(lower=1.0)
-        held = (
-            (times[cluster] > 2 * others)
-            & (over[cluster] > _SLOW_S)
-            & (over[cluster] > pace.over[cluster] / 2)
+        others = factor.drop(columns=cluster).median(axis=1).fillna(1.0).clip(lower=1.0)
+        delayed = (
+            (factor[cluster] > 2 * others)
+            & (excess[cluster] > _SLOW_S)
+            & (excess[cluster] > timing.excess[cluster] / 2)
         )
-        lasts = held.rolling(7, center=True, min_periods=1).sum() >= 4
-        lost = over[cluster][held & (lasts | (over[cluster] >= _STALL_S))]
-        if pace.matters(lost):
+        sustained = delayed.rolling(7, center=True, min_periods=1).sum() >= 4
+        lost = excess[cluster][delayed & (sustained | (excess[cluster] >= _STALL_S))]
+        if timing.is_significant(lost):
             steps = lost.index
-            said = f"it computed {times[cluster][steps].median():.1f} times as long for a token as it usually does"
-            said += f", the others {others[steps].median():.1f} times" * (len(evidence.clusters) > 1)
-            yield _suspect("slow_host", f"cluster {cluster}", pace.anomaly(lost, [cluster]), lost, said)
+            detail = f"compute time per token was {factor[cluster][steps].median():.1f} times the baseline"
+            detail += f", against {others[steps].median():.1f} on its peers" * (len(evidence.clusters) > 1)
+            yield _suspect("slow_host", f"cluster {cluster}", timing.anomaly(lost, [cluster]), lost, detail)
 
 
 def _suspect(
-    cause: str, place: str, slow: Anomaly, lost: pd.Series, *said: str, clusters: tuple[str, ...] = ()
+    cause: str, place: str, slow: Anomaly, lost: pd.Series, *detail: str, clusters: tuple[str, ...] = ()
 ) -> Suspect:
     return Suspect(
         cause=cause,
@@ -190,7 +194,7 @@ def _suspect(
         last_step=slow.last_step,
         place=place,
         clusters=clusters or slow.clusters,
-        evidence=said,
+        evidence=detail,
         anomalies=(slow,),
         lost_s=float(lost.sum()),
     )

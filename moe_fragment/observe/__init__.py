@@ -1,6 +1,6 @@
-"""The run log: what a cluster measures while it trains, and how people and programs read it.
+"""The run log: writing and reading the metrics and events that each cluster records during training.
 
-Most names are loaded when they are first used: whoever watches a run for days needs no pandas for it.
+Most names are imported lazily, so that a long-lived launcher does not have to load pandas.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from moe_fragment.observe.report import print_report, render, report  # light, and named like its module
+from moe_fragment.observe.report import print_report, render, report  # eager: shadows its module's name
 
 if TYPE_CHECKING:
     from moe_fragment.observe.layout import (
@@ -39,11 +39,11 @@ __all__ = [
     "render",
     "report",
 ]
-_HOMES = {"RunLog": "runlog", "RunWriter": "writer"}
-"""Modules of what is not in `layout`."""
+_MODULES = {"RunLog": "runlog", "RunWriter": "writer"}
+"""The defining module of each lazily imported name that is not in `layout`."""
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_HOMES.get(name, 'layout')}"), name)
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES.get(name, 'layout')}"), name)

@@ -1,4 +1,4 @@
-"""What runs are compared by: loss against steps, bytes and seconds, and how far apart copies were at each merge."""
+"""Loss curves and per-outer-step statistics, extracted from a run log for comparing runs."""
 
 from __future__ import annotations
 
@@ -8,15 +8,21 @@ import pandas as pd
 from moe_fragment.observe.layout import SYNC_REFUSED
 from moe_fragment.observe.runlog import RunLog
 
-MERGE = ("step", "trunk_distance", "trunk_cosine", "codec_error", "error_feedback_norm", "refused")
-"""Columns of `merges`."""
+OUTER_STEP_COLUMNS = (
+    "step",
+    "trunk_distance",
+    "trunk_cosine",
+    "codec_error",
+    "error_feedback_norm",
+    "refused",
+)
 
 
 def loss_curve(log: RunLog) -> pd.DataFrame:
-    """`step`, `wan_bytes` and `seconds` so far, and `eval_loss` (nats per token), by evaluation.
+    """Return one row per evaluation: `step`, cumulative `wan_bytes` and `seconds`, and `eval_loss` (nats per token).
 
-    Bytes are payload that training sent, summed over clusters. Seconds are the wall clock of the steps, of the slowest
-    cluster in each, syncs included; evaluations and the start of the run are not in them.
+    Bytes are training payload summed over clusters. Seconds are the wall-clock step times of the slowest cluster,
+    including syncs but excluding evaluation and startup.
     """
     steps = log.step_numbers
     seconds = log.steps.groupby("step")["step_s"].max().reindex(steps).cumsum().to_numpy()
@@ -29,13 +35,10 @@ def loss_curve(log: RunLog) -> pd.DataFrame:
     )
 
 
-def merges(log: RunLog) -> pd.DataFrame:
-    """Every step in which trunk copies were compared: how far apart they were, and whether the guard refused.
-
-    What was not measured is not a number.
-    """
-    fleet = log.steps.drop_duplicates("step")  # the first cluster that was there speaks for all
+def outer_steps(log: RunLog) -> pd.DataFrame:
+    """Return replica distance, codec error and the guard's decision for each outer step; NaN where not measured."""
+    fleet = log.steps.drop_duplicates("step")  # these metrics are identical on all clusters
     compared = fleet[fleet["trunk_distance"].notna()] if "trunk_distance" in fleet else fleet.iloc[:0]
     refused = log.events.loc[log.events["kind"] == SYNC_REFUSED, "step"]
-    frame = compared.reindex(columns=list(MERGE)).reset_index(drop=True)
+    frame = compared.reindex(columns=list(OUTER_STEP_COLUMNS)).reset_index(drop=True)
     return frame.assign(refused=frame["step"].isin(refused))

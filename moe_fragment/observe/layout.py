@@ -1,19 +1,18 @@
-"""What a run directory looks like, shared by the writer and the reader.
+"""The on-disk format of the run log, shared by the writer and the reader.
 
-Problem: clusters share no file system; a run is watched while it is written, interrupted and resumed.
-Method: each cluster owns one directory of append-only files. Scalars are JSON lines; the big arrays are
-fixed-size binary records (`traffic.bin`, `load.bin`, `wan.bin`, `chosen.bin`) described by `schema.json`. A step is
-recorded when its line in `metrics.jsonl` is complete; its binary records are written before that line.
-Anything after the last newline, or after the last whole record, is not there yet.
+Clusters share no file system, and a log is read while the run is training or resuming. Each cluster therefore owns a
+directory of append-only files. Scalars are JSON lines; arrays are fixed-size binary records (`traffic.bin`, `load.bin`,
+`wan.bin`, `chosen.bin`) described by `schema.json`. A step exists once its line in `metrics.jsonl` is complete; its
+binary records are written first. Readers ignore an incomplete last line or record.
 
-The rule for several lives of one run: *the later life wins, in file order*. A resumed writer appends
-`{"resume_step": s}`, which drops the earlier rows beyond step s, and a row of step t drops the earlier rows
-of step t and later. Nothing that a reader may hold is ever rewritten. Events are never dropped.
+Later attempts supersede earlier ones, in file order. A resumed writer appends `{"resume_step": s}`, which invalidates
+earlier rows after step s, and a row for step t invalidates earlier rows from step t on. Data that a reader may hold is
+never rewritten, and events are never invalidated.
 
-Clusters that took no part in a step are named in the rows of those that did, in the list `absent`, which is left out
-when all were there. Who is named may have written the step too, just before it was lost: what the others say holds.
+A row's optional `absent` list names the clusters that missed the step. It takes precedence over a row that an absent
+cluster wrote for the same step just before it failed.
 
-L MoE layers, C clusters, E experts, K channels; of `chosen.bin` S tokens, K experts per token.
+Shapes: L MoE layers, C clusters, E experts, K channels. In `chosen.bin`: S tokens, K experts per token.
 """
 
 from __future__ import annotations
@@ -35,22 +34,22 @@ EVALUATIONS_FILE = "evaluations.jsonl"
 EVENTS_FILE = "events.jsonl"
 CHANNELS = ("dispatch", "combine", "trunk", "heal")
 SAMPLED = 32
-"""Tokens of a cluster whose choices are recorded in each step and layer: about as many bytes as the loads take."""
+"""Tokens per cluster, step and layer whose expert choices are logged; takes about as much space as expert loads."""
 ABSENT = "absent"
-"""Field of a step's row that names the clusters that took no part."""
+"""Key in a metrics row that lists the clusters that missed the step."""
 
 STEP_DISCARDED = "step_discarded"
-"""Kind of the event that says: this step failed somewhere in the fleet and was undone everywhere."""
+"""Event kind: the step failed on some cluster and was discarded on all clusters."""
 STEP_SKIPPED = "step_skipped"
-"""Kind of the event that says: this step overflowed numerically and was not applied."""
+"""Event kind: the optimizer step was skipped because of numerical overflow."""
 SYNC_POISONED = "sync_poisoned"
-"""Kind of the event that says: a cluster's contribution to a merge was not finite and was left out."""
+"""Event kind: a cluster's contribution to an outer step was not finite and was excluded."""
 SYNC_FAILED = "sync_failed"
-"""Kind of the event that says: a merge did not arrive everywhere and is tried again."""
+"""Event kind: an outer step did not complete on all clusters and will be retried."""
 SYNC_REFUSED = "sync_refused"
-"""Kind of the event that says: trunk copies were too far apart to be merged."""
+"""Event kind: the divergence guard rejected an outer step because the trunk replicas were too far apart."""
 WEIGHTS_CHANGED = "weights_changed"
-"""Kind of the event that says: weights of a rank changed while nothing wrote to them."""
+"""Event kind: a rank's weights changed outside any update, which indicates memory corruption."""
 
 SCALARS = (
     "loss",  # mean over this cluster's loss-bearing tokens of the step, nats
@@ -61,53 +60,52 @@ SCALARS = (
     "compute_s",
     "local_wait_s",  # waiting for ranks of the same cluster
     "wan_wait_s",  # waiting for another cluster with nothing left to compute
-    "wan_hidden_s",  # WAN transfers that flew while something was computed
-    "remote_rows",  # activation rows sent to other clusters (one for each token and remote cluster)
+    "wan_hidden_s",  # WAN transfer time overlapped with compute
+    "remote_rows",  # token activations dispatched to other clusters, once per token and destination
     "local_pairs",  # (token, expert) pairs computed in this cluster for its own tokens
     "remote_pairs",  # (token, expert) pairs of this cluster's tokens computed elsewhere
-    "rows_without_dedup",  # rows that one row for each pair would have sent
-    "dropped_pairs",  # (token, expert) pairs left out because the expert is elsewhere and tokens stay
-    "exchange_every",  # steps from one in which tokens travel to the next; only if not all are
+    "rows_without_dedup",  # activations that would have been sent without deduplication
+    "dropped_pairs",  # (token, expert) pairs dropped because the expert is remote and routing is local
+    "exchange_every",  # steps between cross-cluster dispatches; only if greater than 1
     "sync_s",  # wall clock of the syncs after the step, seconds, part of step_s
-    "trunk_distance",  # RMS distance of trunk copies before a merge, relative to the trunk; only in steps with one
-    "trunk_cosine",  # mean cosine between the clusters' pseudo-gradients; only in steps with one
-    "bubble",  # part of a pipeline's time in which its stages were idle; only with one
-    "bubble_expected",  # the same if all stages took the same time
-    "codec_error",  # relative L2 error of what a codec sent; only in steps in which it did
-    "error_feedback_norm",  # L2 norm of what error feedback adds to the next merge, relative to what the clusters had
-    # to contribute to this one by themselves; only in steps with a merge and error feedback
-    "trunk_change",  # L2 norm of what this cluster brought to a merge, relative to the trunk; only in steps with one
-    "trunk_behind",  # merges of the others that this cluster's push had missed; only of asynchronous merges
-    "read_s",  # longest that a rank took to read its sequences, seconds, part of compute_s
-    "data_surprise",  # how unlike those read before the step's pairs of tokens are, nats; not in a life's first steps
-    "data_order",  # how much more of it the same tokens would bring if they were paired by chance, nats
-    "applied_learning_rate",  # what the optimizers had when they stepped; of the rank that is furthest off
+    "trunk_distance",  # RMS distance between trunk replicas relative to the trunk; outer steps only
+    "trunk_cosine",  # mean cosine between the clusters' pseudo-gradients; outer steps only
+    "bubble",  # idle fraction of the pipeline stages; pipeline parallelism only
+    "bubble_expected",  # idle fraction expected with perfectly balanced stages
+    "codec_error",  # relative L2 compression error; only in steps that use a codec
+    "error_feedback_norm",  # L2 norm of the residual relative to the pseudo-gradients; outer steps only
+    "trunk_change",  # L2 norm of this cluster's pseudo-gradient relative to the trunk; outer steps only
+    "trunk_behind",  # staleness of this cluster's update in outer steps; asynchronous sync only
+    "read_s",  # data loading time of the slowest rank, part of compute_s
+    "data_surprise",  # bigram surprisal of the batch given earlier batches, nats; missing early in an attempt
+    "data_order",  # additional surprisal if the same tokens were paired at random, nats
+    "applied_learning_rate",  # rate the optimizer actually used, on the rank furthest from the schedule
 )
-"""What the training loop writes; others may be added freely, `loss` and `tokens` may not be missing.
+"""Per-step metrics that the training loop writes. `loss` and `tokens` are required, and other names are allowed.
 
-Of each stage of a pipeline also `stage_<number>_idle_s` and `stage_<number>_wan_wait_s`, seconds. Of each other
-cluster `link_<its index>_s`: seconds from the first byte of its messages to the last, on a rail on average.
+Each pipeline stage adds `stage_<number>_idle_s` and `stage_<number>_wan_wait_s`. Each peer cluster adds
+`link_<index>_s`: seconds from the first to the last byte of its messages, averaged over rails.
 """
 
 
 class RunLogError(ValueError):
-    """A run directory cannot be read; the message is one sentence for people."""
+    """Raised when a run directory cannot be read. The message is suitable for display to the user."""
 
     def _render_traceback_(self) -> list[str]:
-        """What IPython shows in place of a stack trace."""
+        """Return the lines that IPython shows instead of a traceback."""
         return [f"moe_fragment: {self}"]
 
 
 class DamagedSchemaError(RunLogError):
-    """A `schema.json` that is not as it was written."""
+    """Raised when `schema.json` is corrupt or incomplete."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Schema:
-    """Contents of `schema.json`: how to read the files next to it."""
+    """The contents of `schema.json`, which describes the log files in a cluster's directory."""
 
     version: int
-    """Layout version; a reader refuses one it does not know."""
+    """Log format version. Readers reject unknown versions."""
     cluster: str
     """The cluster that wrote this directory."""
     clusters: tuple[str, ...]
@@ -117,36 +115,32 @@ class Schema:
     experts: int
     """Experts in each MoE layer, E."""
     channels: tuple[str, ...]
-    """What WAN bytes are counted under: the K axis of `wan.bin`."""
+    """Traffic categories under which WAN bytes are counted: the K axis of `wan.bin`."""
     emulated: bool
-    """Whether the links between clusters were emulated, which every report must say."""
+    """Whether the cross-cluster links were emulated. Every report must disclose this."""
     top_k: int = 0
-    """Experts that a token chooses; 0 where no choices are recorded."""
+    """Experts selected per token; 0 if expert choices are not logged."""
     sampled: int = 0
-    """Tokens whose choices are recorded."""
+    """Tokens per step and layer whose expert choices are logged."""
 
     def records(self) -> dict[str, np.dtype[Any]]:
-        """Record type of each binary file: the step number, then the values (little endian)."""
+        """Return the little-endian record dtype of each binary file: the step number followed by the values."""
         clusters = len(self.clusters)
         records = {
             # tokens of this cluster sent to each cluster (itself included)
             "traffic.bin": _record("<i8", (self.layers, clusters)),
-            # tokens of this cluster routed to each expert, wherever it lives (the largest: 4 bytes)
+            # tokens of this cluster routed to each expert; int32 because this is the largest array
             "load.bin": _record("<i4", (self.layers, self.experts)),
             # payload bytes to and from each peer: [..., 0] sent, [..., 1] received
             "wan.bin": _record("<i8", (clusters, len(self.channels), 2)),
         }
         if self.top_k:
-            # experts that some tokens of this cluster chose, by number from 1; 0 where no token was looked at
+            # 1-based ids of the experts that the sampled tokens selected; 0 for unused slots
             records["chosen.bin"] = _record("<u2", (self.layers, self.sampled, self.top_k))
         return records
 
     def check_matches(self, directory: Path, **fields: object) -> None:
-        """Check that a run with these fields can append to the log in `directory`.
-
-        Raises:
-            ValueError: a field differs.
-        """
+        """Raise ValueError unless a run with these fields can append to the log in `directory`."""
         for field, value in fields.items():
             if (stored := getattr(self, field)) != value:
                 raise ValueError(
@@ -175,8 +169,8 @@ class Schema:
         """Read `schema.json` of one cluster directory.
 
         Raises:
-            DamagedSchemaError: it is.
-            RunLogError: the file is missing, or of a version this package does not know.
+            DamagedSchemaError: if the file is corrupt.
+            RunLogError: if the file is missing or has an unknown version.
         """
         path = directory / SCHEMA_FILE
         try:
@@ -189,7 +183,7 @@ class Schema:
         if version != VERSION:
             raise RunLogError(f"{path}: schema version {version!r}, but this package reads version {VERSION}")
         try:
-            found = cls(
+            schema = cls(
                 version=version,
                 cluster=str(document["cluster"]),
                 clusters=tuple(str(name) for name in document["clusters"]),
@@ -200,21 +194,18 @@ class Schema:
                 top_k=int(document.get("top_k", 0)),
                 sampled=int(document.get("sampled", 0)),
             )
-            found.records()
+            schema.records()
         except (KeyError, TypeError, ValueError, OverflowError) as error:
             raise DamagedSchemaError(f"{path}: a field is missing or has the wrong type ({error})") from None
-        return found
+        return schema
 
 
 def surviving(steps: npt.NDArray[np.int64], cuts: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
-    """Which rows the later lives of a run leave standing.
+    """Return a mask of the rows that no later attempt supersedes. Resume markers are masked out.
 
     Args:
-        steps: [n] step of each row in file order; -1 for a resume marker.
-        cuts: [n] what row i does to the rows before it: drops those with a step >= cuts[i].
-
-    Returns:
-        [n] mask of the rows to keep (markers are not kept).
+        steps: [n] the step of each row in file order; -1 for a resume marker.
+        cuts: [n] row i invalidates all earlier rows with a step >= cuts[i].
     """
     import numpy as np
 

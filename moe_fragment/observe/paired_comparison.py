@@ -1,7 +1,7 @@
-"""What the runs of a sweep lose against its first: differences of runs of equal seed, whose mean has an interval.
+"""Paired comparison of each sweep run with the baseline (the first run), with confidence intervals.
 
-Seeds move a loss by more than most settings do. Two runs of one seed begin with the same weights and read the same
-text, so that much of that is in both.
+The seed affects the loss more than most settings do. Runs with the same seed share initial weights and data order, so
+pairing them cancels much of that variance.
 """
 
 from __future__ import annotations
@@ -14,42 +14,42 @@ from dataclasses import dataclass
 import pandas as pd
 
 _T = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365)
-"""Student's t for 95 % on both sides, by degrees of freedom from 1."""
+"""Two-sided 95 % critical values of Student's t distribution for 1, 2, ... degrees of freedom."""
 
 
 @dataclass(frozen=True)
-class Paired:
-    """One run against another."""
+class PairedLoss:
+    """The loss of one run relative to the baseline run, paired by seed."""
 
     by_seed: Mapping[int, float]
-    """Per cent by which its last evaluation loss is higher, for two seeds or more."""
+    """Percent by which the final evaluation loss exceeds the baseline's, for each of at least two seeds."""
 
     @property
     def mean(self) -> float:
-        """Per cent."""
+        """The mean loss increase over seeds, in percent."""
         return statistics.fmean(self.by_seed.values())
 
     @property
     def interval(self) -> tuple[float, float]:
-        """Of the mean, 95 %."""
-        free = len(self.by_seed) - 1
-        t = _T[free - 1] if free <= len(_T) else 1.96 + 2.372 / free + 2.823 / free**2 + 2.556 / free**3
-        half = t * statistics.stdev(self.by_seed.values()) / math.sqrt(free + 1)
+        """The 95 % confidence interval of the mean loss increase, in percent."""
+        dof = len(self.by_seed) - 1
+        t = _T[dof - 1] if dof <= len(_T) else 1.96 + 2.372 / dof + 2.823 / dof**2 + 2.556 / dof**3
+        half = t * statistics.stdev(self.by_seed.values()) / math.sqrt(dof + 1)
         return self.mean - half, self.mean + half
 
     def __str__(self) -> str:
         return "{:+.2f} % ({:+.2f} to {:+.2f})".format(self.mean, *self.interval)
 
 
-def paired(rows: pd.DataFrame) -> dict[str, Paired]:
-    """Of the table of a sweep, by name: the other runs that are complete with two of the first one's seeds or more."""
+def paired(rows: pd.DataFrame) -> dict[str, PairedLoss]:
+    """Compare each run in a sweep table with the first run, if they share at least two completed seeds."""
     losses: dict[str, dict[int, float]] = {str(name): {} for name in rows["run"]}
     for row in rows.to_dict("records"):
         if row["status"] == "complete" and 0 < row["eval_loss"] < math.inf:
             losses[str(row["run"])][row["seed"]] = row["eval_loss"]
-    first = losses.pop(next(iter(losses), ""), {})
-    found = {
-        name: {seed: 100 * (loss / first[seed] - 1) for seed, loss in own.items() if seed in first}
-        for name, own in losses.items()
+    baseline = losses.pop(next(iter(losses), ""), {})
+    differences = {
+        name: {seed: 100 * (loss / baseline[seed] - 1) for seed, loss in by_seed.items() if seed in baseline}
+        for name, by_seed in losses.items()
     }
-    return {name: Paired(by_seed) for name, by_seed in found.items() if len(by_seed) > 1}
+    return {name: PairedLoss(by_seed) for name, by_seed in differences.items() if len(by_seed) > 1}

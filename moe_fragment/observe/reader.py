@@ -1,7 +1,7 @@
-"""Reads the run directory of one cluster, a piece at a time and while it is being written.
+"""Incremental reader for one cluster's log directory, safe to use while the log is being written.
 
-Lines are parsed by arrow in bulk; binary records stay in the page cache behind a memory map. Nothing is read
-before it is asked for, and a refresh reads only what was appended.
+JSON lines are parsed in bulk by Arrow, and binary records are memory-mapped. Files are read on first use, and a refresh
+reads only the appended data.
 """
 
 from __future__ import annotations
@@ -31,25 +31,28 @@ from moe_fragment.observe.layout import (
 log = logging.getLogger(__name__)
 
 _BLOCK_BYTES = 1 << 20
-_LAST_STEP = 2**53
-"""No run has more, and a float holds them all."""
-_EVENT: dict[str, Any] = {"time": (int, float), "step": int, "kind": str, "message": str, "fields": dict}
-"""What an event has, and of which type."""
+_MAX_STEP = 2**53
+"""Upper bound on step numbers; float64 represents all integers up to it exactly."""
+_EVENT_FIELDS: dict[str, Any] = {
+    "time": (int, float),
+    "step": int,
+    "kind": str,
+    "message": str,
+    "fields": dict,
+}
+"""Required fields of a logged event and their types."""
 _HEAD_BYTES = 64
-"""Size of the beginning by which a file is known again; times are in them."""
-_Names = tuple[npt.NDArray[np.int64], npt.NDArray[Any]]
-"""Numbers of rows or steps, and a name for each."""
-_NOBODY: _Names = (np.zeros(0, dtype=np.int64), np.zeros(0, dtype=object))
+"""Length of the file prefix used to detect that a log was replaced. The prefix contains a timestamp."""
+_Absences = tuple[npt.NDArray[np.int64], npt.NDArray[Any]]
+"""Parallel arrays of row or step numbers and the names of the clusters that were absent from them."""
+_NO_ABSENCES: _Absences = (np.zeros(0, dtype=np.int64), np.zeros(0, dtype=object))
 
 
 class ClusterLog:
-    """The log of one cluster: what its files hold so far, later lives applied.
-
-    Args:
-        directory: the directory that holds `schema.json`.
+    """The log in one cluster's directory, excluding rows that a later attempt superseded.
 
     Raises:
-        RunLogError: no schema, a damaged one, or one of an unknown version.
+        RunLogError: if `schema.json` is missing, corrupt or of an unknown version.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -61,25 +64,25 @@ class ClusterLog:
         self._binary = self._records()
 
     def refresh(self) -> bool:
-        """Read what was appended; True when there was something."""
+        """Read newly appended log data and return whether there was any."""
         before = self._metrics.replaced
-        grown = [rows.refresh() for rows in (self._metrics, self._evaluations, self._events)]
+        changed = [rows.refresh() for rows in (self._metrics, self._evaluations, self._events)]
         if self._metrics.replaced != before:
             self._binary = self._records()
         for records in self._binary.values():
             records.stale = True
-        return any(grown)
+        return any(changed)
 
     def _records(self) -> dict[str, _Records]:
         return {name: _Records(self.directory / name, dtype) for name, dtype in self.schema.records().items()}
 
     def forget(self, before: int) -> None:
-        """Let go of the rows of earlier steps."""
+        """Release the cached metrics of steps earlier than `before`."""
         self._metrics.forget(before)
 
     @property
-    def lives(self) -> int:
-        """How many starts of the run have written this log, as far as it was read."""
+    def attempts(self) -> int:
+        """The number of attempts (starts and resumes) seen in the log so far."""
         return 1 + self._metrics.resumed + self._metrics.replaced
 
     @property
@@ -88,8 +91,8 @@ class ClusterLog:
         return self._metrics.frame()
 
     @property
-    def absent(self) -> _Names:
-        """Who took no part in this cluster's steps: numbers of steps, and the name of a cluster for each."""
+    def absent(self) -> _Absences:
+        """The absences that this cluster recorded, as parallel arrays of step numbers and cluster names."""
         return self._metrics.absent()
 
     @property
@@ -105,31 +108,29 @@ class ClusterLog:
     def values(
         self, name: str, steps: npt.NDArray[np.int64], out: npt.NDArray[Any], index: Any = ...
     ) -> None:
-        """Copy binary records into `out`; a step that this cluster did not record is left as it is.
+        """Copy the binary records of `steps` into `out`, leaving the entries of unrecorded steps unchanged.
 
         Args:
-            name: `traffic.bin`, `load.bin` or `wan.bin`.
-            steps: [n] step numbers wanted.
-            out: [n, ...] where they go.
-            index: selects a part of each record, e.g. one layer.
+            name: the record file, such as `traffic.bin`.
+            index: selects part of each record, such as one layer.
         """
-        recorded = self.steps["step"].to_numpy()  # first: a step's records are written before its row
+        recorded = self.steps["step"].to_numpy()  # read first: records are written before their row
         records = self._binary[name]
         records.refresh()
-        place = records.locate(steps)
-        place[_last(recorded, steps) < 0] = -1
-        found = place >= 0
-        if not found.any():
+        position = records.locate(steps)
+        position[_last_index(recorded, steps) < 0] = -1
+        exists = position >= 0
+        if not exists.any():
             return
-        rows: Any = place[found]
+        rows: Any = position[exists]
         if rows[-1] - rows[0] + 1 == len(rows) and (np.diff(rows) == 1).all():
             rows = slice(int(rows[0]), int(rows[-1]) + 1)
         values = records.values[rows]
-        out[found] = values if index is ... else values[:, index]
+        out[exists] = values if index is ... else values[:, index]
 
 
 class _Tail:
-    """Hands out the complete lines that were appended to a file since the last time."""
+    """Incremental reader that returns the complete lines appended to a file since the previous read."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -138,7 +139,7 @@ class _Tail:
         self._head = b""
 
     def read(self) -> tuple[bytes, bool]:
-        """The new complete lines, and whether another file took the place of the old one."""
+        """Return the new complete lines, and whether the file was replaced since the previous read."""
         if not self.path.exists():
             return b"", False
         with open(self.path, "rb") as file:
@@ -157,16 +158,16 @@ class _Tail:
 
 
 class _StepRows:
-    """A file of JSON lines with steps and resume markers, as a frame of numbers."""
+    """A JSON Lines file of per-step rows and resume markers, exposed as a numeric DataFrame."""
 
     def __init__(self, path: Path) -> None:
         self._tail = _Tail(path)
         self._frame: pd.DataFrame | None = None
-        self._absent = _NOBODY
+        self._absent = _NO_ABSENCES
         self.resumed = 0
-        """How often a later life went on here, as far as was read."""
+        """Number of resume markers read so far."""
         self.replaced = 0
-        """How often another file took the place of the one before."""
+        """Number of times the file was replaced by a different file."""
 
     def frame(self) -> pd.DataFrame:
         if self._frame is None:
@@ -177,16 +178,16 @@ class _StepRows:
     def forget(self, before: int) -> None:
         frame = self.frame()
         self._frame = frame[frame["step"] >= before].reset_index(drop=True)
-        self._absent = _those(self._absent, self._absent[0] >= before)
+        self._absent = _select(self._absent, self._absent[0] >= before)
 
-    def absent(self) -> _Names:
+    def absent(self) -> _Absences:
         self.frame()
         return self._absent
 
     def refresh(self) -> bool:
         data, replaced = self._tail.read()
         if self._frame is None or replaced:
-            self._frame, self._absent = pd.DataFrame({"step": np.zeros(0, dtype=np.int64)}), _NOBODY
+            self._frame, self._absent = pd.DataFrame({"step": np.zeros(0, dtype=np.int64)}), _NO_ABSENCES
             self.replaced += replaced
         if not data:
             return replaced
@@ -201,49 +202,48 @@ class _StepRows:
         fresh = pd.DataFrame(
             {"step": steps[keep], **{name: values[keep] for name, values in columns.items()}}
         )
-        # All new rows cut the old ones too, those that a later row has cut included.
+        # Every new row can invalidate old rows, even if a later new row invalidates it in turn.
         old = self._frame[self._frame["step"].to_numpy() < cuts.min()]
         frame = pd.concat([old, fresh], ignore_index=True) if len(old) else fresh
         self._frame = frame.sort_values("step", ignore_index=True, kind="stable")
-        before = _those(self._absent, self._absent[0] < cuts.min())
-        now = _those((steps[rows], names), keep[rows])
+        before = _select(self._absent, self._absent[0] < cuts.min())
+        now = _select((steps[rows], names), keep[rows])
         self._absent = np.concatenate([before[0], now[0]]), np.concatenate([before[1], now[1]])
         return True
 
-    def _parse(self, data: bytes) -> tuple[dict[str, npt.NDArray[Any]], _Names]:
-        """Columns of numbers; and who took no part, with the row that says so."""
+    def _parse(self, data: bytes) -> tuple[dict[str, npt.NDArray[Any]], _Absences]:
+        """Parse JSON lines into numeric columns and absences, skipping corrupt lines."""
         try:
             return self._columns(data)
         except ValueError:
-            return self._columns(_whole_lines(self._tail, data))
+            return self._columns(_valid_lines(self._tail, data))
 
-    def _columns(self, data: bytes) -> tuple[dict[str, npt.NDArray[Any]], _Names]:
-        """The same.
-
-        Raises:
-            ValueError: a line is no row.
-        """
+    def _columns(self, data: bytes) -> tuple[dict[str, npt.NDArray[Any]], _Absences]:
+        """Parse JSON lines into numeric columns and absences, raising ValueError if any line is corrupt."""
         if not data:
-            return {"step": np.zeros(0, dtype=np.int64), "resume_step": np.zeros(0, dtype=np.int64)}, _NOBODY
+            return {
+                "step": np.zeros(0, dtype=np.int64),
+                "resume_step": np.zeros(0, dtype=np.int64),
+            }, _NO_ABSENCES
         options = pa.json.ReadOptions(block_size=max(_BLOCK_BYTES, _longest_line(data)))
         table = pa.json.read_json(io.BytesIO(data), read_options=options)  # ArrowInvalid is a ValueError
-        absent = _listed(table[ABSENT]) if ABSENT in table.column_names else None
+        absent = _flatten_names(table[ABSENT]) if ABSENT in table.column_names else None
         if absent is not None:
             table = table.drop_columns(ABSENT)
         columns = {name: _numbers(table[name]) for name in table.column_names}
         for name in ("step", "resume_step"):
             column = columns.get(name, np.full(len(table), np.nan))
             column = np.where(np.isnan(column), -1, column)
-            if (column > _LAST_STEP).any() or (column % 1).any():
-                raise ValueError("a step is no number of steps")
+            if (column > _MAX_STEP).any() or (column % 1).any():
+                raise ValueError("a step number is fractional or too large")
             columns[name] = column.astype(np.int64)
         if ((columns["step"] < 0) & (columns["resume_step"] < 0)).any():
             raise ValueError("a row has no step")
-        return columns, absent or _NOBODY
+        return columns, absent or _NO_ABSENCES
 
 
 class _Events:
-    """A file of events: few, nested, and never dropped."""
+    """Incremental reader of the event log. Unlike metrics, events are kept when a run rolls back."""
 
     def __init__(self, path: Path) -> None:
         self._tail = _Tail(path)
@@ -264,11 +264,11 @@ class _Events:
             self._tail.lines_read += 1
             try:
                 row = json.loads(line)
-                if not all(isinstance(row[key], kind) for key, kind in _EVENT.items()):
+                if not all(isinstance(row[key], kind) for key, kind in _EVENT_FIELDS.items()):
                     raise ValueError("a field has the wrong type")
-                self._rows.append({key: row[key] for key in _EVENT})
+                self._rows.append({key: row[key] for key in _EVENT_FIELDS})
             except (ValueError, KeyError, TypeError, RecursionError):
-                log.warning("%s: line %d is damaged and left out", self._tail.path, self._tail.lines_read)
+                log.warning("%s: skipping corrupt line %d", self._tail.path, self._tail.lines_read)
         return bool(data) or replaced
 
 
@@ -281,11 +281,11 @@ class _Records:
         self.stale = True
         self._steps = np.zeros(0, dtype=np.int64)
         self._order: npt.NDArray[np.int64] | None = None
-        """Order of the records by step; None as long as that is how they were written."""
+        """Indices that sort the records by step; None if the file is already sorted."""
         self.values: npt.NDArray[Any] = np.zeros((0, *record["values"].shape), dtype=record["values"].base)
 
     def refresh(self) -> None:
-        """Map what the file holds, if that is not known to be done: a figure asks a hundred times."""
+        """Memory-map the file again if it is marked stale. The flag avoids a hundred stat calls per figure."""
         if not self.stale:
             return
         self.stale = False
@@ -296,33 +296,33 @@ class _Records:
         records = np.memmap(self._path, dtype=self._record, mode="r", shape=(count,))
         first = known if count > known else 0  # fewer: the file was replaced
         self._steps = np.concatenate([self._steps[:first], records["step"][first:]])
-        tidy = bool((self._steps[1:] >= self._steps[:-1]).all())
-        self._order = None if tidy else np.argsort(self._steps, kind="stable")
+        is_sorted = bool((self._steps[1:] >= self._steps[:-1]).all())
+        self._order = None if is_sorted else np.argsort(self._steps, kind="stable")
         self.values = records["values"]
 
     def locate(self, steps: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Index of the last record of each step, -1 where there is none."""
+        """Return the index of the last record of each step, or -1 if the step has none."""
         if self._order is None:
-            return _last(self._steps, steps)
-        place = _last(self._steps[self._order], steps)
-        place[place >= 0] = self._order[place[place >= 0]]
-        return place
+            return _last_index(self._steps, steps)
+        position = _last_index(self._steps[self._order], steps)
+        position[position >= 0] = self._order[position[position >= 0]]
+        return position
 
 
-def _last(ordered: npt.NDArray[np.int64], steps: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-    """Where in `ordered` each step stands last, -1 where it does not."""
-    place = np.searchsorted(ordered, steps, side="right") - 1
-    found = place >= 0
-    found[found] = ordered[place[found]] == steps[found]
-    return np.where(found, place, -1)
+def _last_index(ordered: npt.NDArray[np.int64], steps: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    """Return the last index of each step in the sorted array `ordered`, or -1 if it does not occur."""
+    position = np.searchsorted(ordered, steps, side="right") - 1
+    exists = position >= 0
+    exists[exists] = ordered[position[exists]] == steps[exists]
+    return np.where(exists, position, -1)
 
 
-def _those(names: _Names, chosen: npt.NDArray[np.bool_]) -> _Names:
-    return names[0][chosen], names[1][chosen]
+def _select(names: _Absences, mask: npt.NDArray[np.bool_]) -> _Absences:
+    return names[0][mask], names[1][mask]
 
 
-def _listed(column: pa.ChunkedArray) -> _Names | None:
-    """What the lists in a column hold; None for a column of something else."""
+def _flatten_names(column: pa.ChunkedArray) -> _Absences | None:
+    """Flatten a column of string lists into (row indices, strings). Return None for any other column type."""
     if not (pa.types.is_list(column.type) and pa.types.is_string(column.type.value_type)):
         return None
     lists = column.combine_chunks()
@@ -331,43 +331,42 @@ def _listed(column: pa.ChunkedArray) -> _Names | None:
 
 
 def _numbers(column: pa.ChunkedArray) -> npt.NDArray[Any]:
-    """A JSON column as int64, or as float64 when it has fractions or holes."""
+    """Convert an Arrow column to int64, or to float64 if it contains fractions or nulls."""
     if pa.types.is_boolean(column.type) or pa.types.is_null(column.type):
         column = pc.cast(column, pa.float64())
     if not (pa.types.is_integer(column.type) or pa.types.is_floating(column.type)):
-        return np.full(len(column), np.nan)  # not a number: nothing this version knows how to show
+        return np.full(len(column), np.nan)  # ignore non-numeric fields
     return column.to_numpy()
 
 
 def _longest_line(data: bytes) -> int:
-    """Arrow needs every line to fit in a block; ours do unless something else wrote the file."""
+    """Return an upper bound on the line length, because Arrow requires each line to fit into one block."""
     if len(data) <= _BLOCK_BYTES:
         return len(data)
     return max(map(len, data.split(b"\n"))) + 1
 
 
-def _whole_lines(tail: _Tail, data: bytes) -> bytes:
-    """The lines that are rows, with the numbers and names in them; says which others there are."""
-    whole = []
+def _valid_lines(tail: _Tail, data: bytes) -> bytes:
+    """Return `data` without corrupt lines and mistyped fields, logging a warning for each line dropped."""
+    valid = []
     for number, line in enumerate(data.splitlines(keepends=True), start=tail.lines_read + 1):
         try:
             row = json.loads(line)
             good = isinstance(row, dict) and any(
-                type(row.get(name)) is int and 0 <= row[name] <= _LAST_STEP
-                for name in ("step", "resume_step")
+                type(row.get(name)) is int and 0 <= row[name] <= _MAX_STEP for name in ("step", "resume_step")
             )
         except (ValueError, RecursionError):
             good = False
         if good:
-            plain = {name: value for name, value in row.items() if _is_shown(name, value)}
-            whole.append(json.dumps(plain).encode() + b"\n")
+            plain = {name: value for name, value in row.items() if _has_valid_type(name, value)}
+            valid.append(json.dumps(plain).encode() + b"\n")
         else:
-            log.warning("%s: line %d is damaged and left out", tail.path, number)
-    return b"".join(whole)
+            log.warning("%s: skipping corrupt line %d", tail.path, number)
+    return b"".join(valid)
 
 
-def _is_shown(name: str, value: Any) -> bool:
-    """Whether a field of a row is what other rows have there; Arrow reads no column of several types."""
+def _has_valid_type(name: str, value: Any) -> bool:
+    """Return whether a metrics field has the expected type. Arrow cannot read columns of mixed types."""
     if name == ABSENT:
         return isinstance(value, list) and all(isinstance(one, str) for one in value)
-    return type(value) in (int, float) and abs(value) <= _LAST_STEP
+    return type(value) in (int, float) and abs(value) <= _MAX_STEP

@@ -14,10 +14,10 @@ from moe_fragment.observe import tables
 
 
 def report(run_path: str | Path | Sequence[str | Path]) -> dict[str, Any]:
-    """The summary of a run, safe to write as JSON (keys: `moe_fragment.observe.summary.summarise`).
+    """Return the JSON-serializable summary of a run; `observe.summary.summarise` documents the keys.
 
     Raises:
-        RunLogError: there is no readable run, or it has not finished a step.
+        RunLogError: if the run is unreadable or has not completed a step.
     """
     from moe_fragment.observe.runlog import RunLog
 
@@ -25,26 +25,26 @@ def report(run_path: str | Path | Sequence[str | Path]) -> dict[str, Any]:
 
 
 def print_report(summary: Mapping[str, Any], console: Console | None = None) -> None:
-    """Print a summary for people."""
+    """Print a run summary to the terminal as tables."""
     (console or Console()).print(render(summary))
 
 
 def render(summary: Mapping[str, Any]) -> RenderableType:
-    """A summary as rich tables; emulated links are named as such wherever a number depends on them."""
-    shown = (tables.overview, tables.absences, tables.seconds, tables.stages)
-    made = [table(summary) for table in shown]
-    parts: list[RenderableType] = [_drawn(table) for table in made if table.rows]
+    """Render a run summary as rich tables. Figures that depend on emulated links are labelled as such."""
+    builders = (tables.overview, tables.absences, tables.time_breakdown, tables.stages)
+    built = [table(summary) for table in builders]
+    parts: list[RenderableType] = [_to_rich(table) for table in built if table.rows]
     if missing := tables.missing(summary):
         parts.append(Text(missing))
     parts += [Text(f"Warning: {warning}", style="yellow") for warning in summary.get("warnings", ())]
     return Group(*parts)
 
 
-def _drawn(table: tables.TextTable) -> rich_table.Table:
-    drawn = rich_table.Table(title=Text(table.caption), show_header=bool(table.headings))
+def _to_rich(table: tables.TextTable) -> rich_table.Table:
+    rendered = rich_table.Table(title=Text(table.caption), show_header=bool(table.headings))
     for column in range(len(table.rows[0])):
         heading = table.headings[column] if table.headings else ""
-        drawn.add_column(heading, justify="left" if column < table.words else "right")
+        rendered.add_column(heading, justify="left" if column < table.text_columns else "right")
     for row in table.rows:
-        drawn.add_row(*map(Text, row))  # of names, nothing is markup
-    return drawn
+        rendered.add_row(*map(Text, row))  # Text keeps names from being parsed as markup
+    return rendered

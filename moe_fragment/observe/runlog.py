@@ -1,8 +1,8 @@
-"""A run as pandas and numpy: the logs of its clusters put side by side.
+"""The combined logs of all clusters of a run, as pandas DataFrames and numpy arrays.
 
-Axes of the arrays: steps (`step_numbers`, the union over clusters), C clusters in topology order, L MoE
-layers, E experts, K channels. A step that a cluster did not record is zero in arrays and absent from frames. So is one
-that the others did without it, also if it had written it before it was lost.
+Array axes: steps (`step_numbers`, the union over clusters), C clusters in topology order, L MoE layers, E experts, K
+channels. A step that a cluster missed is zero in arrays and omitted from DataFrames, even if the cluster logged it just
+before failing.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ StepSelection = slice | Sequence[int] | npt.NDArray[np.int64] | None
 
 
 class RunLog:
-    """Reads one run, finished or still being written.
+    """Reader for the metrics and events of a finished or ongoing run.
 
-    Opening reads only the schemas; everything else is read when it is first asked for and kept. `refresh`
-    picks up what was appended since, and clusters that appeared since.
+    The constructor reads only the schemas; other data is loaded on first use and cached. `refresh` picks up appended
+    data and new clusters.
 
     Args:
-        path: a run directory, one cluster's directory, or several of either (of the same run).
+        path: a run directory, a cluster directory, or several such directories of the same run.
 
     Raises:
-        RunLogError: nothing there, a damaged or unknown schema, or directories of different fleets.
+        RunLogError: if there is no log, a schema is corrupt or unknown, or the directories belong to different fleets.
     """
 
     def __init__(self, path: str | Path | Sequence[str | Path]) -> None:
@@ -41,11 +41,11 @@ class RunLog:
         self.paths = [Path(item) for item in paths]
         self._logs: dict[str, ClusterLog] = {}
         self._cache: dict[str, Any] = {}
-        self._find()
+        self._discover()
 
     @property
     def name(self) -> str:
-        """Name of the run: that of its directory."""
+        """The name of the run, taken from its directory."""
         first = self.paths[0].resolve()
         return first.parent.name if (first / SCHEMA_FILE).exists() else first.name
 
@@ -76,7 +76,7 @@ class RunLog:
 
     @property
     def channels(self) -> tuple[str, ...]:
-        """What WAN bytes are counted under: the K axis."""
+        """The traffic categories under which WAN bytes are counted: the K axis."""
         return self._schema.channels
 
     @property
@@ -87,119 +87,117 @@ class RunLog:
     @property
     def steps(self) -> pd.DataFrame:
         """One row per step and cluster: `step`, `cluster`, `time` and every scalar, in step order."""
-        return self._kept(
-            "steps", lambda: self._side_by_side({name: self._taken(name) for name in self._logs})
+        return self._cached(
+            "steps", lambda: self._concat({name: self._participated(name) for name in self._logs})
         )
 
     @property
     def absent(self) -> pd.DataFrame:
-        """Who took no part in which steps: `step`, `cluster`, in step order."""
-        return self._kept("absent", self._absent_frame)
+        """One row (`step`, `cluster`) for each step that a cluster missed, in step order."""
+        return self._cached("absent", self._absent_frame)
 
     @property
-    def whole(self) -> int:
-        """The last step that all who took part have recorded, as far as their logs are present; 0 before the first."""
-        told = pd.concat([self.steps[["step", "cluster"]], self.absent])
-        lasts = told.groupby("cluster", observed=False)["step"].max().reindex(self.present)
+    def last_complete_step(self) -> int:
+        """The last step recorded by every participating cluster whose log is available; 0 if there is none."""
+        reported = pd.concat([self.steps[["step", "cluster"]], self.absent])
+        lasts = reported.groupby("cluster", observed=False)["step"].max().reindex(self.present)
         return int(lasts.fillna(0).min())
 
     @property
     def evaluations(self) -> pd.DataFrame:
         """One row per evaluated step and cluster: `step`, `cluster`, `loss`, `tokens`, `time`."""
         frames = {name: log.evaluations for name, log in self._logs.items()}
-        return self._kept(
+        return self._cached(
             "evaluations",
-            lambda: self._side_by_side(frames).reindex(columns=["step", "cluster", "loss", "tokens", "time"]),
+            lambda: self._concat(frames).reindex(columns=["step", "cluster", "loss", "tokens", "time"]),
         )
 
     @property
     def events(self) -> pd.DataFrame:
-        """What happened, by time: `time`, `step`, `cluster`, `kind`, `message`, `fields` (a dict)."""
+        """All events in time order, with columns `time`, `step`, `cluster`, `kind`, `message` and `fields` (a dict)."""
 
         def build() -> pd.DataFrame:
             rows = [{**row, "cluster": name} for name in self.present for row in self._logs[name].events]
             frame = pd.DataFrame(rows, columns=["time", "step", "cluster", "kind", "message", "fields"])
             return frame.sort_values("time", kind="stable", ignore_index=True)
 
-        return self._kept("events", build)
+        return self._cached("events", build)
 
     @property
     def wan(self) -> pd.DataFrame:
-        """Payload bytes, long: `step`, `cluster`, `peer`, `channel`, `sent_bytes`, `received_bytes`.
+        """WAN traffic in long format: `step`, `cluster`, `peer`, `channel`, `sent_bytes`, `received_bytes`.
 
         One row per recorded step, cluster, peer and channel, for the channels that carried anything.
         """
-        return self._kept("wan", self._wan_frame)
+        return self._cached("wan", self._wan_frame)
 
     @property
     def step_numbers(self) -> npt.NDArray[np.int64]:
         """The steps that any cluster recorded, ascending: the first axis of every array."""
-        return self._kept("step_numbers", lambda: np.unique(self.steps["step"].to_numpy()))
+        return self._cached("step_numbers", lambda: np.unique(self.steps["step"].to_numpy()))
 
     def traffic(self, layer: int | None = None, steps: StepSelection = None) -> npt.NDArray[np.int64]:
-        """Tokens sent from cluster to cluster.
+        """Return dispatched token counts as [steps, L, C source, C target], without the L axis if `layer` is given.
 
         Args:
-            layer: one MoE layer, or None for all.
-            steps: step numbers wanted, a slice of `step_numbers`, or None for all.
-
-        Returns:
-            [steps, L, C source, C target], without the L axis when `layer` is given.
+            steps: step numbers, a slice of `step_numbers`, or None for all steps.
         """
         by_source = self._array("traffic.bin", steps, np.int64, self._layer(layer))
         return np.moveaxis(by_source, 1, -2)
 
     def load(self, layer: int | None = None, steps: StepSelection = None) -> npt.NDArray[np.int32]:
-        """Tokens of each cluster routed to each expert: [steps, C, L, E], without L when `layer` is given."""
+        """Return tokens routed to each expert per cluster as [steps, C, L, E], without L if `layer` is given."""
         return self._array("load.bin", steps, np.int32, self._layer(layer))
 
     def chosen(self, layer: int, steps: StepSelection = None) -> npt.NDArray[np.int64]:
-        """Experts that some tokens of each cluster chose: [steps, C, S, K], -1 where no token was looked at.
+        """Return the top-K expert ids of S sampled tokens per cluster as [steps, C, S, K], with -1 in unused slots.
 
-        S and K are 0 where choices were not recorded.
+        S and K are 0 if expert choices were not logged.
         """
         if not any(log.schema.top_k for log in self._logs.values()):
-            return np.zeros((len(self._wanted(steps)), len(self.clusters), 0, 0), dtype=np.int64)
+            return np.zeros((len(self._select_steps(steps)), len(self.clusters), 0, 0), dtype=np.int64)
         return self._array("chosen.bin", steps, np.int64, self._layer(layer)) - 1
 
     def wan_bytes(self, steps: StepSelection = None) -> npt.NDArray[np.int64]:
-        """Payload bytes: [steps, C, C peer, K, 2], the last axis being sent and received."""
+        """Return WAN payload bytes as [steps, C, C peer, K channels, 2]. The last axis is (sent, received)."""
         return self._array("wan.bin", steps, np.int64, ...)
 
     def refresh(self) -> bool:
-        """Read what was appended since the last look; True when there was anything."""
-        found = self._find()
-        grown = [log.refresh() for log in self._logs.values()]
-        if found or any(grown):
+        """Read newly appended log data and return whether there was any."""
+        found = self._discover()
+        changed = [log.refresh() for log in self._logs.values()]
+        if found or any(changed):
             self._cache.clear()
             return True
         return False
 
     @property
-    def lives(self) -> int:
-        """How many starts of the run have written the logs, as far as they were read, summed over clusters.
+    def attempts(self) -> int:
+        """The number of attempts (starts and resumes) seen so far, summed over clusters.
 
-        One more after a `refresh` means that the run was resumed, and steps that were read before may be gone.
+        An increase after `refresh` means that the run resumed, so previously read steps may have been rolled back.
         """
-        return sum(log.lives for log in self._logs.values())
+        return sum(log.attempts for log in self._logs.values())
+
+    whole, lives = last_complete_step, attempts  # backward-compatible aliases
 
     def forget(self, before: int) -> None:
-        """Let go of the rows of earlier steps, so that a run can be followed for days in the same memory.
+        """Release the metrics of steps earlier than `before`, so that a long run can be followed in bounded memory.
 
-        From then on frames and arrays begin there; evaluations and events stay.
+        DataFrames and arrays then start at that step. Evaluations and events are kept.
         """
         for log in self._logs.values():
             log.forget(before)
         self._cache.clear()
 
     def summary(self) -> dict[str, Any]:
-        """What `moe-fragment report` shows; see `moe_fragment.observe.summary.summarise`."""
+        """Return the summary that `moe-fragment report` prints; `observe.summary.summarise` documents the keys."""
         from moe_fragment.observe.summary import summarise
 
         return summarise(self)
 
-    def _find(self) -> bool:
-        """Open the cluster directories not seen yet; True when there was one."""
+    def _discover(self) -> bool:
+        """Open cluster directories that have appeared since the last call, and return whether there were any."""
         found = False
         opened = {log.directory for log in self._logs.values()}
         for path in self.paths:
@@ -213,7 +211,7 @@ class RunLog:
         name = log.schema.cluster
         if name not in log.schema.clusters:
             raise RunLogError(
-                f"{log.directory / SCHEMA_FILE}: cluster {name!r} is not among its own clusters"
+                f"{log.directory / SCHEMA_FILE}: cluster {name!r} is not in the file's cluster list"
             )
         if name in self._logs:
             raise RunLogError(
@@ -232,12 +230,12 @@ class RunLog:
     def _schema(self) -> Any:
         return next(iter(self._logs.values())).schema
 
-    def _kept(self, key: str, build: Any) -> Any:
+    def _cached(self, key: str, build: Any) -> Any:
         if key not in self._cache:
             self._cache[key] = build()
         return self._cache[key]
 
-    def _side_by_side(self, frames: dict[str, pd.DataFrame]) -> pd.DataFrame:
+    def _concat(self, frames: dict[str, pd.DataFrame]) -> pd.DataFrame:
         parts = []
         for name in self.present:
             part = frames[name]
@@ -250,26 +248,26 @@ class RunLog:
         return frame[["step", "cluster", *rest]]
 
     def _array(self, name: str, steps: StepSelection, dtype: Any, index: Any) -> npt.NDArray[Any]:
-        wanted = self._wanted(steps)
+        wanted = self._select_steps(steps)
         written = {cluster: log.schema.records().get(name) for cluster, log in self._logs.items()}
-        record = next(found for found in written.values() if found is not None)
+        record = next(candidate for candidate in written.values() if candidate is not None)
         shape = record["values"].shape
         if index is not ...:
             shape = shape[1:]
         array = np.zeros((len(wanted), len(self.clusters), *shape), dtype=dtype)
         for cluster, log in self._logs.items():
-            if written[cluster] != record:  # by a version that recorded less
+            if written[cluster] != record:  # written by an older version without this file
                 continue
-            own = array[:, self.clusters.index(cluster)]
-            log.values(name, wanted, own, index)
+            target = array[:, self.clusters.index(cluster)]
+            log.values(name, wanted, target, index)
             if cluster in self._missed:
-                own[np.isin(wanted, self._missed[cluster])] = 0
+                target[np.isin(wanted, self._missed[cluster])] = 0
         return array
 
     @property
     def _missed(self) -> dict[str, npt.NDArray[np.int64]]:
-        """Steps that the others did without a cluster, by its name; of those that missed any."""
-        return self._kept(
+        """The steps that each cluster missed, for clusters that missed any."""
+        return self._cached(
             "missed",
             lambda: {
                 str(name): part["step"].to_numpy()
@@ -277,27 +275,29 @@ class RunLog:
             },
         )
 
-    def _taken(self, cluster: str) -> pd.DataFrame:
-        """What a cluster recorded of the steps that it took part in."""
+    def _participated(self, cluster: str) -> pd.DataFrame:
+        """Return a cluster's metrics, excluding steps for which its peers reported it absent."""
         steps, missed = self._logs[cluster].steps, self._missed.get(cluster)
         return steps if missed is None else steps[~np.isin(steps["step"], missed)]
 
     def _absent_frame(self) -> pd.DataFrame:
         count = len(self.clusters)
-        named, by = [], []
-        for speaker, log in self._logs.items():
+        named, reporters = [], []
+        for reporter, log in self._logs.items():
             steps, names = log.absent
             for index, name in enumerate(self.clusters):
-                those = steps[names == name] * count
-                named.append(those + index)
-                by.append(those + self.clusters.index(speaker))
-        # Who is called absent itself has no say: it was lost, and the others did the step again.
-        told = np.concatenate(named)
-        found = np.unique(told[~np.isin(np.concatenate(by), told)])
-        absent = pd.Categorical.from_codes((found % count).astype(np.int8), categories=list(self.clusters))
-        return pd.DataFrame({"step": found // count, "cluster": absent})
+                keys = steps[names == name] * count
+                named.append(keys + index)
+                reporters.append(keys + self.clusters.index(reporter))
+        # Ignore reports by a cluster that was itself reported absent: it failed, and its peers retried the step.
+        reported = np.concatenate(named)
+        confirmed = np.unique(reported[~np.isin(np.concatenate(reporters), reported)])
+        absent = pd.Categorical.from_codes(
+            (confirmed % count).astype(np.int8), categories=list(self.clusters)
+        )
+        return pd.DataFrame({"step": confirmed // count, "cluster": absent})
 
-    def _wanted(self, steps: StepSelection) -> npt.NDArray[np.int64]:
+    def _select_steps(self, steps: StepSelection) -> npt.NDArray[np.int64]:
         if steps is None:
             return self.step_numbers
         if isinstance(steps, slice):
@@ -314,7 +314,7 @@ class RunLog:
     def _wan_frame(self) -> pd.DataFrame:
         carried: list[tuple[str, npt.NDArray[np.int64], npt.NDArray[np.int64]]] = []
         for cluster in self.present:
-            steps = self._taken(cluster)["step"].to_numpy()
+            steps = self._participated(cluster)["step"].to_numpy()
             values = np.zeros((len(steps), len(self.clusters), len(self.channels), 2), dtype=np.int64)
             self._logs[cluster].values("wan.bin", steps, values)
             carried.append((cluster, steps, values))
@@ -323,12 +323,12 @@ class RunLog:
             n: [] for n in ("step", "cluster", "peer", "channel", "sent", "got")
         }
         for cluster, steps, values in carried:
-            own = self.clusters.index(cluster)
-            peers = np.delete(np.arange(len(self.clusters)), own)
+            index = self.clusters.index(cluster)
+            peers = np.delete(np.arange(len(self.clusters)), index)
             part = values[:, peers][:, :, used].reshape(-1, 2)
-            each = len(peers) * len(used)
-            columns["step"].append(np.repeat(steps, each))
-            columns["cluster"].append(np.full(len(part), own, dtype=np.int8))
+            rows_per_step = len(peers) * len(used)
+            columns["step"].append(np.repeat(steps, rows_per_step))
+            columns["cluster"].append(np.full(len(part), index, dtype=np.int8))
             columns["peer"].append(np.tile(np.repeat(peers, len(used)), len(steps)).astype(np.int8))
             columns["channel"].append(np.tile(used, len(steps) * len(peers)).astype(np.int8))
             columns["sent"].append(part[:, 0])
@@ -350,12 +350,12 @@ def _cluster_directories(path: Path) -> list[Path]:
     if not path.exists():
         raise RunLogError(f"{path}: no such run directory")
     if not path.is_dir():
-        raise RunLogError(f"{path}: a file, but a run directory was expected")
+        raise RunLogError(f"{path}: expected a run directory, but this is a file")
     if (path / SCHEMA_FILE).exists():
         return [path]
-    found = sorted(child for child in path.iterdir() if (child / SCHEMA_FILE).exists())
-    if not found:
+    directories = sorted(child for child in path.iterdir() if (child / SCHEMA_FILE).exists())
+    if not directories:
         if (path / METRICS_FILE).exists():
-            raise RunLogError(f"{path}: metrics without {SCHEMA_FILE} (half-written or half-collected)")
+            raise RunLogError(f"{path}: {SCHEMA_FILE} is missing; copy the complete cluster directory")
         raise RunLogError(f"{path}: holds no run log (expected {SCHEMA_FILE} in it or one level below)")
-    return found
+    return directories

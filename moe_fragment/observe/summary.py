@@ -1,4 +1,4 @@
-"""The numbers that describe a run in one screen, computed from its log and safe to write as JSON."""
+"""The JSON-serializable summary statistics of a run, computed from its log."""
 
 from __future__ import annotations
 
@@ -20,35 +20,32 @@ _PER_CLUSTER_SECONDS = ("compute_s", "local_wait_s", "wan_wait_s", "wan_hidden_s
 
 
 def summarise(log: RunLog) -> dict[str, Any]:
-    """Summary of a run, over the clusters whose logs are present.
+    """Summarize a run over the clusters whose logs are available. Values that were not measured are None.
 
     Returns:
-        `run`, `clusters` (names in topology order), `missing_clusters`, `emulated`, `steps` (how many were
-        recorded), `last_step`, `tokens`, `final_loss` (nats; token-weighted over clusters at the last step that is
-        whole), `eval_loss` (same, at the last evaluation), `elapsed_s` (sum over steps of the slowest cluster),
-        `tokens_per_second`, `wan_bytes` (channel to bytes sent), `remote_fraction`, `exchange_every` (tokens
-        travelled in one step of so many; None where in all or none), `dedup_ratio`,
-        `merges` (steps with one), `failed_merges`, `refused_merges`, `trunk_distance`, `codec_error` and
-        `error_feedback_norm` (means over the steps in which they were measured), `per_cluster` (name to seconds and
-        tokens; of a pipeline also `bubble`, `bubble_expected` and, by stage, the seconds in `stages`), `absences` (see
-        below), `events`, `discarded_steps`, `skipped_steps`, `warnings` (about untrained or stale experts).
-        What was not measured is None.
-
-        An absence is a time in which the others went on without a cluster: `cluster`, `first_step`, `last_step`,
-        `back` (whether it took part again) and `experts_step` (how far its own experts were when it came back).
+        A dict with `run`, `clusters` (in topology order), `missing_clusters`, `emulated`, `steps` (the number
+        recorded), `last_step`, `tokens`, `final_loss` and `eval_loss` (token-weighted nats at the last complete step
+        and the last evaluation), `elapsed_s` (summed step times of the slowest cluster), `tokens_per_second`,
+        `wan_bytes` (sent, by channel), `remote_fraction`, `exchange_every` (steps between cross-cluster dispatches;
+        None if always or never), `dedup_ratio`, `merges`, `failed_merges` and `refused_merges` (outer step counts),
+        mean `trunk_distance`, `codec_error` and `error_feedback_norm`, `per_cluster` (seconds and tokens; for pipelines
+        also `bubble`, `bubble_expected` and `stages`), `absences`, `events`, `discarded_steps`, `skipped_steps` and
+        `warnings` (about untrained or stale experts).
+        Each absence has `cluster`, `first_step`, `last_step`, `back` (whether the cluster rejoined) and `experts_step`
+        (the step from which its experts were restored).
 
     Raises:
-        RunLogError: no step was recorded yet.
+        RunLogError: if no step has been recorded yet.
     """
     steps = log.steps
     if steps.empty:
         raise RunLogError(f"{log.paths[0]}: the run has not finished its first step")
-    last = steps[steps["step"] == (log.whole or steps["step"].iloc[-1])]
+    last = steps[steps["step"] == (log.last_complete_step or steps["step"].iloc[-1])]
     evaluations = log.evaluations
     final = evaluations[evaluations["step"] == evaluations["step"].max()]
     remote, local, rows = (_total(steps, name) for name in ("remote_pairs", "local_pairs", "remote_rows"))
     elapsed = steps.groupby("step")["step_s"].max().sum() if "step_s" in steps else math.nan
-    fleet = steps.drop_duplicates("step")  # the first cluster that was there speaks for all
+    fleet = steps.drop_duplicates("step")  # fleet-wide metrics are identical on all clusters
     absences = _absences(log)
     tokens = int(steps["tokens"].sum())
     sent_K = log.wan_bytes()[..., 0].sum(axis=(0, 1, 2))
@@ -92,40 +89,40 @@ def summarise(log: RunLog) -> dict[str, Any]:
 
 def _warnings(log: RunLog) -> list[str]:
     step, clusters = int(log.step_numbers[-1]), log.events.groupby("cluster", observed=True)
-    found = (cluster_warning(str(name), events.to_dict("records"), step) for name, events in clusters)
-    return [warning for warning in found if warning]
+    warnings = (cluster_warning(str(name), events.to_dict("records"), step) for name, events in clusters)
+    return [warning for warning in warnings if warning]
 
 
 def _absences(log: RunLog) -> list[dict[str, Any]]:
-    """Each time that a cluster was missing, in the order of their first steps."""
-    steps, found = log.step_numbers, []
+    """Return one record per cluster outage, sorted by first step."""
+    steps, absences = log.step_numbers, []
     healed = log.events[log.events["kind"] == "healed"]
     for name, missed in log.absent.groupby("cluster", observed=True)["step"]:
         places = np.searchsorted(steps, missed)
-        own = log.steps.loc[log.steps["cluster"] == name, "step"].to_numpy()
-        for time in np.split(places, np.flatnonzero(np.diff(places) > 1) + 1):
-            last = int(steps[time[-1]])
-            # Where clusters train apart, the others notice at their next merge only.
-            before = own[own < steps[time[0]]]
-            first = int(steps[np.searchsorted(steps, before[-1]) + 1] if len(before) else steps[time[0]])
-            told = healed[(healed["cluster"] == name) & (healed["step"] == last)]["fields"]
-            found.append(
+        recorded = log.steps.loc[log.steps["cluster"] == name, "step"].to_numpy()
+        for outage in np.split(places, np.flatnonzero(np.diff(places) > 1) + 1):
+            last = int(steps[outage[-1]])
+            # With local steps, peers only notice an outage at their next outer step.
+            before = recorded[recorded < steps[outage[0]]]
+            first = int(steps[np.searchsorted(steps, before[-1]) + 1] if len(before) else steps[outage[0]])
+            rejoins = healed[(healed["cluster"] == name) & (healed["step"] == last)]["fields"]
+            absences.append(
                 {
                     "cluster": str(name),
                     "first_step": first,
                     "last_step": last,
                     "back": last < int(steps[-1]),
-                    # Where others have copies of its experts, it took these.
-                    "experts_step": told.iloc[-1].get("experts_step", last) if len(told) else None,
+                    # Experts restored from live replicas are up to date.
+                    "experts_step": rejoins.iloc[-1].get("experts_step", last) if len(rejoins) else None,
                 }
             )
-    return sorted(found, key=lambda absence: absence["first_step"])
+    return sorted(absences, key=lambda absence: absence["first_step"])
 
 
 def _pipeline(part: pd.DataFrame) -> dict[str, Any]:
-    """The pipeline's figures of a cluster that ran one."""
+    """Return a cluster's pipeline bubble and per-stage wait times, or an empty dict if it has no pipeline."""
     names = [name for name in part.columns if part[name].notna().any()]
-    numbers = sorted(int(found[1]) for name in names if (found := _STAGE.fullmatch(name)))
+    numbers = sorted(int(match[1]) for name in names if (match := _STAGE.fullmatch(name)))
     if not numbers:
         return {}
     return {
@@ -156,16 +153,18 @@ def _weighted_loss(rows: pd.DataFrame) -> float | None:
 
 
 def _fleet_count(events: pd.DataFrame, kind: str, absences: list[dict[str, Any]]) -> int:
-    """Every cluster reports what befell the fleet; the one that saw most of it is right, until others are there."""
-    changes = sorted(step for one in absences for step in (one["first_step"], one["last_step"] + 1))
-    those = events[events["kind"] == kind]
-    since = np.searchsorted(changes, those["step"], side="right")
-    counts = those.groupby([since, "cluster"]).size()
+    """Count fleet-wide events once, taking the maximum over clusters within each period of constant membership."""
+    changes = sorted(
+        step for absence in absences for step in (absence["first_step"], absence["last_step"] + 1)
+    )
+    matching = events[events["kind"] == kind]
+    since = np.searchsorted(changes, matching["step"], side="right")
+    counts = matching.groupby([since, "cluster"]).size()
     return int(counts.groupby(level=0).max().sum())
 
 
-def _ratio(over: float, under: float) -> float | None:
-    return _or_none(over / under) if under else None
+def _ratio(numerator: float, denominator: float) -> float | None:
+    return _or_none(numerator / denominator) if denominator else None
 
 
 def _or_none(value: float) -> float | None:

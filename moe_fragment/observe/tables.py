@@ -1,4 +1,4 @@
-"""The summary of a run in tables of plain text: made once, for the terminal and for the page."""
+"""Plain-text tables of a run summary, shared by the terminal and HTML reports."""
 
 from __future__ import annotations
 
@@ -12,118 +12,114 @@ TIMES = {
     "compute_s": "compute (s)",
     "local_wait_s": "local wait (s)",
     "wan_wait_s": "WAN wait (s)",
-    "wan_hidden_s": "WAN hidden (s)",
+    "wan_hidden_s": "WAN overlapped (s)",
 }
-"""Seconds of a cluster in a summary, and their headings."""
+"""Column heading for each per-cluster timing field of a run summary."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TextTable:
-    """Texts in rows and columns."""
+    """A table of preformatted strings."""
 
     caption: str = ""
     headings: tuple[str, ...]
-    """Names of the columns; empty where each row begins with a name of its own."""
+    """Column headings; empty for a table of key-value rows."""
     rows: tuple[tuple[str, ...], ...]
-    words: int = 1
-    """Columns from the left that hold words; the others hold numbers."""
-    rest: str = ""
-    """A sentence about rows that are not shown."""
+    text_columns: int = 1
+    """Number of leading columns that hold text. The remaining columns are numeric and right-aligned."""
+    footnote: str = ""
+    """A note about omitted rows, shown below the table."""
 
 
-def links_made(emulated: bool) -> str:
-    """What every title says whose numbers depend on links that were emulated."""
+def emulated_suffix(emulated: bool) -> str:
+    """Return the title suffix that marks results measured over emulated links."""
     return " (emulated links)" if emulated else ""
 
 
 def overview(summary: Mapping[str, Any]) -> TextTable:
-    """The whole run in one table: steps, tokens, losses, speed, bytes, merges, events."""
-    emulated = links_made(summary["emulated"])
+    """Build the overview table: steps, tokens, loss, throughput, traffic, outer steps and events."""
+    emulated = emulated_suffix(summary["emulated"])
     wan = {name: sent for name, sent in summary["wan_bytes"].items() if sent}
-    merges = [
-        ("merges / failed / refused", "{merges} / {failed_merges} / {refused_merges}".format(**summary)),
-        ("distance of trunk copies before a merge", number(summary["trunk_distance"], "{:.3f}")),
+    outer_steps = [
+        ("outer steps / failed / refused", "{merges} / {failed_merges} / {refused_merges}".format(**summary)),
+        ("trunk replica distance before sync", format_number(summary["trunk_distance"], "{:.3f}")),
     ]
-    codec = [("relative error of the codec", number(summary["codec_error"], "{:.4f}"))]
-    every = summary.get("exchange_every")  # which older summaries lack
-    owed = number(summary["error_feedback_norm"], "{:.3f}")
+    codec = [("relative codec error", format_number(summary["codec_error"], "{:.4f}"))]
+    every = summary.get("exchange_every")  # missing from older summaries
+    residual = format_number(summary["error_feedback_norm"], "{:.3f}")
     rows = [
         ("clusters", ", ".join(summary["clusters"])),
         ("steps", f"{summary['steps']:,}"),
         ("tokens", f"{summary['tokens']:,}"),
-        ("final loss (nats per token)", number(summary["final_loss"], "{:.4f}")),
-        ("evaluation loss (nats per token)", number(summary["eval_loss"], "{:.4f}")),
-        (f"tokens per second{emulated}", number(summary["tokens_per_second"], "{:,.0f}")),
-        ("remote fraction of (token, expert) pairs", number(summary["remote_fraction"], "{:.1%}")),
-        *([("steps in which tokens travelled", f"1 in {every:.0f}")] if every else []),
-        ("pairs per row sent (deduplication)", number(summary["dedup_ratio"], "{:.2f}")),
+        ("final loss (nats per token)", format_number(summary["final_loss"], "{:.4f}")),
+        ("evaluation loss (nats per token)", format_number(summary["eval_loss"], "{:.4f}")),
+        (f"tokens per second{emulated}", format_number(summary["tokens_per_second"], "{:,.0f}")),
+        ("remote fraction of (token, expert) pairs", format_number(summary["remote_fraction"], "{:.1%}")),
+        *([("steps with cross-cluster dispatch", f"1 in {every:.0f}")] if every else []),
+        ("experts per dispatched token (deduplication)", format_number(summary["dedup_ratio"], "{:.2f}")),
         *((f"WAN payload sent, {name}", format_size(sent)) for name, sent in wan.items()),
         ("WAN payload sent, all", format_size(sum(wan.values()))),
-        *(merges if summary["merges"] or summary["failed_merges"] else []),
+        *(outer_steps if summary["merges"] or summary["failed_merges"] else []),
         *(codec if summary["codec_error"] else []),
-        *(
-            [("owed by error feedback (1 = what a round changes)", owed)]
-            if summary["error_feedback_norm"]
-            else []
-        ),
+        *([("relative error-feedback residual", residual)] if summary["error_feedback_norm"] else []),
         ("steps discarded / skipped", f"{summary['discarded_steps']} / {summary['skipped_steps']}"),
         ("events", str(summary["events"])),
     ]
     return TextTable(caption=f"Run {summary['run']}{emulated}", headings=(), rows=tuple(rows))
 
 
-def seconds(summary: Mapping[str, Any]) -> TextTable:
-    """Where each cluster's time went, and how much it read meanwhile."""
+def time_breakdown(summary: Mapping[str, Any]) -> TextTable:
+    """Build the table of compute time, wait times and tokens per cluster."""
     return TextTable(
-        caption=f"Where the seconds went{links_made(summary['emulated'])}",
+        caption=f"Time breakdown{emulated_suffix(summary['emulated'])}",
         headings=("cluster", *TIMES.values(), "tokens"),
         rows=tuple(
-            (name, *(number(own[field], "{:,.1f}") for field in TIMES), f"{own['tokens']:,}")
-            for name, own in summary["per_cluster"].items()
+            (name, *(format_number(stats[field], "{:,.1f}") for field in TIMES), f"{stats['tokens']:,}")
+            for name, stats in summary["per_cluster"].items()
         ),
     )
 
 
 def stages(summary: Mapping[str, Any]) -> TextTable:
-    """What the stages of each cluster's pipeline waited; no rows where there is none."""
+    """Build the table of idle time per pipeline stage. It has no rows without pipeline parallelism."""
     rows = []
-    for name, own in summary["per_cluster"].items():
-        bubbles = [number(own.get(field), "{:.1%}") for field in ("bubble", "bubble_expected")]
-        for place, stage in enumerate(own.get("stages", ())):
-            waits = [number(stage[field], "{:,.1f}") for field in ("idle_s", "wan_wait_s")]
-            rows.append((f"{name}, stage {place}", *waits, *(["", ""] if place else bubbles)))
+    for name, stats in summary["per_cluster"].items():
+        bubbles = [format_number(stats.get(field), "{:.1%}") for field in ("bubble", "bubble_expected")]
+        for index, stage in enumerate(stats.get("stages", ())):
+            waits = [format_number(stage[field], "{:,.1f}") for field in ("idle_s", "wan_wait_s")]
+            rows.append((f"{name}, stage {index}", *waits, *(["", ""] if index else bubbles)))
     return TextTable(
-        caption=f"What the stages of the pipelines waited{links_made(summary['emulated'])}",
-        headings=("pipeline", "idle (s)", "WAN wait (s)", "bubble of the cluster", "of equal stages"),
+        caption=f"Pipeline idle time{emulated_suffix(summary['emulated'])}",
+        headings=("pipeline", "idle (s)", "WAN wait (s)", "measured bubble", "ideal bubble"),
         rows=tuple(rows),
     )
 
 
 def absences(summary: Mapping[str, Any]) -> TextTable:
-    """Which clusters the others went on without, and how old their experts were when they came back."""
+    """Build the table of cluster outages, with the staleness of each cluster's experts when it rejoined."""
     rows = []
-    for one in summary["absences"]:
-        first, last, experts = one["first_step"], one["last_step"], one["experts_step"]
-        if not one["back"]:
-            returned = "has not come back"
+    for absence in summary["absences"]:
+        first, last, experts = absence["first_step"], absence["last_step"], absence["experts_step"]
+        if not absence["back"]:
+            returned = "has not rejoined"
         elif experts is None:
             returned = "not recorded"
         else:
             returned = f"{last - experts:,} steps old" if experts < last else "up to date"
-        rows.append((one["cluster"], f"{first:,}", f"{last:,}", returned))
+        rows.append((absence["cluster"], f"{first:,}", f"{last:,}", returned))
     return TextTable(
-        caption="Clusters that were missing",
-        headings=("cluster", "from step", "to step", "its own experts at its return"),
+        caption="Cluster outages",
+        headings=("cluster", "from step", "to step", "experts at rejoin"),
         rows=tuple(rows),
     )
 
 
 def missing(summary: Mapping[str, Any]) -> str:
-    """What to do about clusters whose logs are not there; empty if all are."""
+    """Return a notice about clusters whose logs are missing, or an empty string if none are."""
     names = ", ".join(summary["missing_clusters"])
-    return f"Without the logs of {names}: copy their run directories beside this one." if names else ""
+    return f"The logs of {names} are missing. Copy their directories into this run." if names else ""
 
 
-def number(value: float | None, form: str) -> str:
-    """A number of a summary, which has None for what nobody measured."""
+def format_number(value: float | None, form: str) -> str:
+    """Format a summary value, showing None as "not measured"."""
     return "not measured" if value is None else form.format(value)

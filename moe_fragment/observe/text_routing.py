@@ -1,4 +1,4 @@
-"""Which experts the tokens of one text chose, as plain numbers that need no model to be looked at.
+"""The routing decisions for one text, stored as arrays so that they can be displayed without the model.
 
 Legend: L MoE layers, T tokens, K experts per token.
 """
@@ -12,25 +12,25 @@ import numpy.typing as npt
 
 
 class RoutingError(ValueError):
-    """A text that cannot be routed; the message is one sentence."""
+    """Raised when a text cannot be passed through the model to record its routing."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class RoutedText:
-    """What a model's routers made of a text."""
+    """The experts and routing weights that a model selected for each token of a text."""
 
     tokens: tuple[str, ...]
-    """[T] as text. One that is only a part of a character is that character with the number of the part: `é₁`, `é₂`."""
+    """[T] display strings. Tokens that are parts of one character carry a subscript index: `é₁`, `é₂`."""
     layers: tuple[int, ...]
     """[L] decoder layers that have experts, ascending."""
     num_experts: int
-    """Experts in each of these layers."""
+    """Number of experts per MoE layer."""
     ids_LTK: npt.NDArray[np.int64]
     """Ids of the chosen experts, the one with the largest weight first."""
     weights_LTK: npt.NDArray[np.float64]
-    """Their routing weights, as the model multiplies them into the experts' outputs."""
+    """Routing weights by which the model multiplies the outputs of the selected experts."""
     left_out: int = 0
-    """Tokens at the end of the text that the model's context has no room for."""
+    """Number of trailing tokens that were truncated to fit the model's context."""
 
     def __post_init__(self) -> None:
         shape = (len(self.layers), len(self.tokens), self.ids_LTK.shape[-1])

@@ -1,7 +1,7 @@
-"""Writes the run log of one cluster (layout.py says what it looks like and why).
+"""Writer for one cluster's run log; `layout` describes the format.
 
-One process of a cluster owns the writer. Every step is handed to the operating system before `step` returns,
-so a reader on the same machine sees it at once and a killed process loses only the step it was writing.
+One process per cluster owns the writer. Writes are unbuffered, so local readers see each step immediately and a killed
+process loses at most the step it was writing.
 """
 
 from __future__ import annotations
@@ -36,22 +36,20 @@ WanBytes = Mapping[str, Mapping[str, Mapping[str, int]]]
 
 
 class RunWriter:
-    """Appends the measurements of one cluster to its run directory.
+    """Appends the metrics and events of one cluster to its log directory.
 
     Args:
-        directory: the cluster's own directory, `runs/<run>/<cluster>`; made when missing.
-        cluster: name of this cluster.
-        clusters: all clusters in topology order.
-        layers: number of MoE layers.
-        experts: experts in each MoE layer.
-        emulated: whether the links between clusters are emulated.
-        resume_step: the last step to keep when the directory already holds a log (0 keeps none); None for a
-            new run.
-        channels: names that WAN bytes are counted under.
-        top_k: experts that a token chooses; 0 if no choices are recorded.
+        directory: the cluster's directory, `runs/<run>/<cluster>`; created if missing.
+        clusters: the names of all clusters in topology order.
+        layers: the number of MoE layers.
+        experts: the number of experts per MoE layer.
+        emulated: whether the cross-cluster links are emulated.
+        resume_step: the last step to keep from an existing log (0 keeps none); None for a new run.
+        channels: traffic categories under which WAN bytes are counted.
+        top_k: experts selected per token; 0 disables logging of expert choices.
 
     Raises:
-        ValueError: the directory holds a log and `resume_step` is None, or it was written for another fleet.
+        ValueError: if a log exists and either `resume_step` is None or the log belongs to a different fleet.
     """
 
     def __init__(
@@ -86,8 +84,8 @@ class RunWriter:
             sampled=SAMPLED if top_k else 0,
         )
         self.directory.mkdir(parents=True, exist_ok=True)
-        self._damage = ""
-        self._check_earlier_life(resume_step)
+        self._schema_error = ""
+        self._check_existing_log(resume_step)
         self.schema.write(self.directory)
         self._last_step = -1 if resume_step is None else resume_step
         self._records = self.schema.records()
@@ -106,8 +104,8 @@ class RunWriter:
             _append(self._metrics, marker)
             _append(self._evaluations, marker)
             self.event("resumed", f"resumed after step {resume_step}", step=resume_step)
-        if self._damage:
-            self.event("damaged", f"{self._damage}; it is written anew")
+        if self._schema_error:
+            self.event("damaged", f"{self._schema_error}; the file was rewritten")
 
     def step(
         self,
@@ -122,18 +120,17 @@ class RunWriter:
         """Record one committed step.
 
         Args:
-            step: its number, greater than that of the step before.
-            scalars: name to number; `loss` and `tokens` at least. What is not finite is recorded as missing.
-            wan_bytes: payload bytes by peer, channel and direction; what is left out is zero.
+            step: must be greater than the previously recorded step.
+            scalars: metrics by name, including `loss` and `tokens`. Non-finite values are recorded as null.
+            wan_bytes: payload bytes by peer, channel and direction; omitted entries are zero.
             traffic_LC: [L, C] integers, tokens sent from this cluster to each cluster, by MoE layer.
             load_LE: [L, E] integers, tokens of this cluster routed to each expert, by MoE layer.
-            absent: names of the clusters that took no part in it.
-            chosen_LSK: [L, S, K] experts that S tokens chose, by number from 1, by MoE layer; 0 where there was no
-                token. Needs `top_k`; None for no token at all.
+            absent: the clusters that missed this step.
+            chosen_LSK: [L, S, K] 1-based expert ids of S sampled tokens, with 0 in unused slots. Requires `top_k`.
 
         Raises:
-            KeyError: a scalar that must be there is missing, or a peer, channel or direction is unknown.
-            ValueError: an array has a wrong shape or is not integer, a scalar no number, or the step is old.
+            KeyError: if a required metric is missing, or a peer, channel or direction is unknown.
+            ValueError: if an array has the wrong shape or dtype, a metric is not a number, or `step` did not increase.
         """
         if step <= self._last_step:
             raise ValueError(f"step: {step} is not after step {self._last_step}, which is already recorded")
@@ -149,22 +146,26 @@ class RunWriter:
             records["chosen.bin"] = self._pack("chosen.bin", step, chosen_LSK, "chosen_LSK")
         for name, record in records.items():
             _write(self._binary[name], record)
-        _append(self._metrics, line)  # last: this line is what makes the step exist
+        _append(self._metrics, line)  # written last, because this line commits the step
         self._last_step = step
 
     def event(self, kind: str, message: str, *, step: int | None = None, **fields: Any) -> None:
-        """Record something that happened, at the last recorded step unless `step` says otherwise.
+        """Record an event at `step`, which defaults to the last recorded step.
 
         Args:
-            kind: a short word that programs group by, such as `resumed` or `step_discarded`.
-            message: one sentence for people.
-            step: the step it belongs to.
-            fields: anything JSON can hold.
+            kind: a machine-readable category, such as `resumed` or `step_discarded`.
+            fields: additional JSON-serializable data.
         """
-        where = max(self._last_step, 0) if step is None else step
+        event_step = max(self._last_step, 0) if step is None else step
         _append(
             self._events,
-            {"time": time.time(), "step": where, "kind": kind, "message": message, "fields": _finite(fields)},
+            {
+                "time": time.time(),
+                "step": event_step,
+                "kind": kind,
+                "message": message,
+                "fields": _finite(fields),
+            },
         )
 
     def evaluation(self, step: int, loss: float, tokens: int) -> None:
@@ -186,7 +187,7 @@ class RunWriter:
     ) -> None:
         self.close()
 
-    def _check_earlier_life(self, resume_step: int | None) -> None:
+    def _check_existing_log(self, resume_step: int | None) -> None:
         if not (self.directory / SCHEMA_FILE).exists():
             return
         if resume_step is None:
@@ -195,13 +196,13 @@ class RunWriter:
             )
         try:
             earlier = Schema.read(self.directory)
-        except DamagedSchemaError as error:  # whoever resumes has looked whether the run is the same
-            self._damage = str(error)
+        except DamagedSchemaError as error:  # resume has already verified that this is the same run
+            self._schema_error = str(error)
             return
         fields = ("cluster", "clusters", "layers", "experts", "channels")
         earlier.check_matches(self.directory, **{field: getattr(self.schema, field) for field in fields})
         if (earlier.top_k, earlier.sampled) != (self.schema.top_k, self.schema.sampled):
-            (self.directory / "chosen.bin").unlink(missing_ok=True)  # of records of another size
+            (self.directory / "chosen.bin").unlink(missing_ok=True)  # the record size changed
 
     def _line(self, step: int, scalars: Mapping[str, float]) -> dict[str, Any]:
         for name in ("loss", "tokens"):
@@ -210,7 +211,7 @@ class RunWriter:
         line: dict[str, Any] = {"step": int(step), "time": time.time()}
         for name, value in scalars.items():
             if name in ("step", "time", "resume_step", "cluster", ABSENT):
-                raise ValueError(f"scalars: the name {name!r} is taken by the log itself")
+                raise ValueError(f"scalars: the name {name!r} is reserved; rename the metric")
             try:
                 number = value if isinstance(value, int) else float(value)
             except (TypeError, ValueError):
@@ -258,7 +259,7 @@ class RunWriter:
 
 
 def _finite(value: Any) -> Any:
-    """`value` with every number that JSON cannot hold replaced by None."""
+    """Replace NaN and infinity with None recursively, because JSON cannot represent them."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
@@ -269,7 +270,7 @@ def _finite(value: Any) -> Any:
 
 
 def _append(file: BinaryIO, row: Mapping[str, Any]) -> None:
-    """One write for one line, so that a reader sees all of it or a torn tail."""
+    """Append a JSON line in a single write, so that only the last line of a file can be incomplete."""
     _write(file, json.dumps(row, separators=(",", ":"), allow_nan=False).encode() + b"\n")
 
 
@@ -279,25 +280,25 @@ def _write(file: BinaryIO, data: bytes) -> None:
         raise OSError(f"{file.name}: only {written} of {len(data)} bytes were written (is the disk full?)")
 
 
-# A torn tail is what an interrupted life left after its last newline or whole record. Readers never consume
-# it, so cutting it off takes nothing from them; without the cut the next row would be glued to it.
+# An interrupted attempt may leave an incomplete last line or record. It must be truncated before appending, which is
+# safe because readers never consume it.
 
 
 def _open_lines(path: Path) -> BinaryIO:
     file = open(path, "ab", buffering=0)  # noqa: SIM115 (kept open, `close` closes it)
     size = file.tell()
-    whole = size
+    valid_size = size
     with open(path, "rb") as reader:
-        while whole > 0:
-            start = max(0, whole - 65536)
+        while valid_size > 0:
+            start = max(0, valid_size - 65536)
             reader.seek(start)
-            newline = reader.read(whole - start).rfind(b"\n")
+            newline = reader.read(valid_size - start).rfind(b"\n")
             if newline >= 0:
-                whole = start + newline + 1
+                valid_size = start + newline + 1
                 break
-            whole = start
-    if whole != size:
-        file.truncate(whole)
+            valid_size = start
+    if valid_size != size:
+        file.truncate(valid_size)
     return file
 
 

@@ -1,7 +1,6 @@
-"""A sweep file: one recipe, the changes that make its runs, and their seeds.
+"""The sweep file format: a base recipe, per-run overrides and seeds.
 
-Everything is expanded and every run's recipe is checked before anything is started, so that the last run of a night
-cannot fail for a typing error. Not here: running them, and what they measured.
+All runs are expanded and validated before the first starts, so that a typo cannot fail a run hours into the sweep.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.shipped import find
 from moe_fragment.train.model_builder import check_model
 
-_SEEDED = ("model.seed", "train.seed", "data.seed")
-_OWN = ("name", "out")
+_SEED_FIELDS = ("model.seed", "train.seed", "data.seed")
+_NAME_FIELDS = ("name", "out")
 _UNCHECKED: Any = {
     "name": True,
     "out": True,
@@ -32,44 +31,43 @@ _UNCHECKED: Any = {
     "train": True,
     "fabric": True,
 }
-"""Fields of a recipe that `check_model` does not read: runs that differ in nothing else are checked once."""
+"""Recipe fields that `check_model` ignores. Runs that differ only in these fields share one check."""
 
 Seeds = Annotated[tuple[Annotated[int, Field(strict=True, ge=0, lt=2**31)], ...], Field(min_length=1)]
 Changes = dict[str, Any]
-"""Dotted field of a recipe to its value."""
+"""Recipe overrides as a mapping from dotted field name to value."""
 
 
 class RunConfig(Section):
-    """One entry of `runs`."""
+    """One named run in the `runs` list of a sweep file."""
 
     name: str = Field(pattern=NAME)
     """Name of the run in the table; its directory is `out`/SWEEP/NAME-sSEED."""
     changes: Changes = Field(default_factory=dict, alias="set")
-    """Changes to the recipe, over those of the sweep. Default none."""
+    """Recipe overrides for this run, applied after the sweep-wide overrides. Default: none."""
     seeds: Seeds | None = None
     """Seeds of this run. Default: the sweep's."""
 
 
 class SweepConfig(Section):
-    """A sweep file."""
+    """The schema of a sweep YAML file."""
 
     name: str = Field(pattern=NAME)
     """Name of the sweep; its directory is `out`/`name`."""
     out: str = "runs"
-    """Where sweep directories go. Default `runs`."""
+    """Parent directory of the sweep directory. Default: `runs`."""
     recipe: str
-    """The recipe all runs start from, looked up beside the sweep file."""
+    """The base recipe of all runs, resolved relative to the sweep file."""
     changes: Changes = Field(default_factory=dict, alias="set")
-    """Changes to the recipe in all runs, dotted field to value. Default none."""
+    """Recipe overrides for all runs, by dotted field name. Default: none."""
     runs: tuple[RunConfig, ...] = ()
-    """Runs by name. Default none: then `grid` makes them."""
+    """Explicitly named runs. Default: none, in which case `grid` is required."""
     grid: dict[str, Annotated[list[Any], Field(min_length=1)]] = Field(default_factory=dict)
-    """Dotted field to values: a run for each combination, beside `runs`. Default none."""
+    """Lists of values by dotted field name. Each combination adds a run to those in `runs`. Default: none."""
     seeds: Seeds = (0,)
-    """What `model.seed` (weights), `data.seed` (order of the samples) and `train.seed` are set to, a run for each.
-    Default 0 alone."""
+    """Seeds to repeat each run with; each sets `model.seed`, `data.seed` and `train.seed`. Default: [0]."""
     target_loss: float | None = Field(default=None, gt=0, allow_inf_nan=False)
-    """Evaluation loss, nats per token; the table says when each run came below it. Default none."""
+    """Evaluation loss in nats per token. If set, the results include when each run first reached it."""
 
     @model_validator(mode="after")
     def _has_runs(self) -> SweepConfig:
@@ -80,62 +78,63 @@ class SweepConfig(Section):
         return self
 
     @model_validator(mode="after")
-    def _sets_no_field_of_its_own(self) -> SweepConfig:
-        """What a sweep sets in every run itself would be ignored elsewhere."""
+    def _reject_reserved_fields(self) -> SweepConfig:
+        """Reject overrides of the seed, name and output fields, which the sweep would overwrite."""
         runs = ((f"runs.{run.name}.set", run.changes) for run in self.runs)
         for where, changes in (("set", self.changes), ("grid", self.grid), *runs):
             for dotted in changes:
-                if dotted in _SEEDED:
-                    raise FieldError(where, f"{dotted} is set by `seeds`")
-                if dotted in _OWN:
-                    raise FieldError(where, f"{dotted} of a run is made from the sweep's own")
+                if dotted in _SEED_FIELDS:
+                    raise FieldError(where, f"{dotted} is set by `seeds`; remove this override")
+                if dotted in _NAME_FIELDS:
+                    raise FieldError(
+                        where, f"{dotted} is derived from the sweep's {dotted}; remove this override"
+                    )
         return self
 
 
 @dataclass(frozen=True, kw_only=True)
 class SweepJob:
-    """One run with one seed."""
+    """A single training job of a sweep: one run configuration with one seed."""
 
     name: str
     seed: int
     overrides: tuple[str, ...]
-    """What the job changes, as `launch` takes it."""
+    """Recipe overrides in the `section.field=value` form that `launch` accepts."""
     recipe: Recipe
-    """The recipe with these overrides."""
+    """The base recipe with the job's overrides applied."""
 
     @property
     def label(self) -> str:
-        """Name of its run directory."""
+        """The name of the job's run directory."""
         return f"{self.name}-s{self.seed}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sweep:
-    """A sweep file, expanded and checked. Read it with `Sweep.load`."""
+    """A sweep expanded into validated jobs. Create one with `Sweep.load`."""
 
     path: Path
     config: SweepConfig
     recipe: Path
     jobs: tuple[SweepJob, ...]
     varied: tuple[str, ...]
-    """Dotted fields that differ by run, in the order of the file."""
+    """Dotted names of the recipe fields that vary between runs, in file order."""
 
     @property
     def directory(self) -> Path:
-        """`out`/`name`, the home directory's `~` expanded."""
+        """The sweep's output directory, `out`/`name`, with `~` expanded."""
         return Path(self.config.out).expanduser() / self.config.name
 
     @classmethod
     def load(cls, path: str | Path, overrides: Sequence[str] = ()) -> Sweep:
-        """Read a sweep file and check the recipe of every run.
+        """Read a sweep file and validate the recipe of every run.
 
         Args:
-            path: YAML file, or the name of a shipped sweep.
-            overrides: `section.field=value` for the recipe of every run, over the file's; `name=` and `out=` are the
-                sweep's.
+            path: a YAML file, or the name of a bundled sweep.
+            overrides: `section.field=value` strings applied last to every run. `name=` and `out=` apply to the sweep.
 
         Raises:
-            ConfigError: one sentence that names the file, the run and the field.
+            ConfigError: if a setting is invalid. The message names the file, run and field.
         """
         path = Path(path)
         file = find(path, "sweep")
@@ -143,7 +142,7 @@ class Sweep:
         rest = []
         for override in overrides:
             dotted, _, text = override.partition("=")
-            if dotted in _OWN:
+            if dotted in _NAME_FIELDS:
                 data[dotted] = text
             else:
                 rest.append(override)
@@ -173,34 +172,34 @@ def _jobs(sweep: Sweep, runs: Sequence[RunConfig], overrides: Sequence[str]) -> 
         changes = {**config.changes, **run.changes}
         seeds = run.seeds or config.seeds
         if len(set(seeds)) != len(seeds):
-            raise ConfigError(f"{sweep.path}: run {run.name}: seeds: one is given twice in {list(seeds)}")
+            raise ConfigError(f"{sweep.path}: run {run.name}: seeds: remove the duplicate in {list(seeds)}")
         for seed in seeds:
-            own = {
+            generated = {
                 "out": str(sweep.directory),
                 "name": f"{run.name}-s{seed}",
-                **dict.fromkeys(_SEEDED, seed),
+                **dict.fromkeys(_SEED_FIELDS, seed),
             }
-            words = (*_words(changes), *overrides, *_words(own))
+            arguments = (*_to_overrides(changes), *overrides, *_to_overrides(generated))
             try:
-                recipe = Recipe.load(sweep.recipe, words)
+                recipe = Recipe.load(sweep.recipe, arguments)
                 _check(recipe, checked)
             except ConfigError as error:
                 raise ConfigError(f"{sweep.path}: run {run.name}: {error}") from None
-            jobs.append(SweepJob(name=run.name, seed=seed, overrides=words, recipe=recipe))
+            jobs.append(SweepJob(name=run.name, seed=seed, overrides=arguments, recipe=recipe))
     return jobs
 
 
-def _words(changes: Changes) -> Iterator[str]:
-    """Changes as `launch` takes them."""
+def _to_overrides(changes: Changes) -> Iterator[str]:
+    """Format recipe changes as `section.field=value` strings."""
     return (f"{dotted}={dump_yaml(value, one_line=True)}" for dotted, value in changes.items())
 
 
 def _check(recipe: Recipe, checked: set[str]) -> None:
-    """What `launch` would refuse, once for all runs that share it."""
+    """Validate a recipe as `launch` would, skipping model configurations that are already in `checked`."""
     topology = recipe.fleet()
     if not topology.is_local:
         raise ConfigError(
-            "topology.clusters: a sweep starts clusters of local processes, but this one has hosts"
+            "topology.clusters: sweeps run only on local processes; use a topology without hosts"
         )
     key = json.dumps(recipe.model_dump(exclude=_UNCHECKED), default=str)
     if key not in checked:
@@ -209,7 +208,7 @@ def _check(recipe: Recipe, checked: set[str]) -> None:
 
 
 def _combinations(grid: Mapping[str, Sequence[Any]]) -> list[RunConfig]:
-    """A run for each combination, named after its values: `every-16_codec-int8`."""
+    """Create one run per grid combination, named after its values, such as `every-16_codec-int8`."""
     runs = []
     for values in itertools.product(*grid.values()) if grid else ():
         chosen = dict(zip(grid, values, strict=True))
@@ -223,7 +222,7 @@ def _slug(value: Any) -> str:
 
 
 def _varied(runs: Sequence[RunConfig], jobs: Sequence[SweepJob]) -> tuple[str, ...]:
-    """Leaves of the fields that any run sets."""
+    """Return the dotted names of all leaf fields that any run overrides."""
     fields: dict[str, None] = {}
     recipes = {job.name: job.recipe for job in jobs}
     for run in runs:
@@ -233,14 +232,14 @@ def _varied(runs: Sequence[RunConfig], jobs: Sequence[SweepJob]) -> tuple[str, .
 
 
 def _leaves(recipe: Recipe, dotted: str, value: Any) -> list[str]:
-    """Dotted names of what a value sets: a section that is given as a whole counts as its fields."""
+    """Return the dotted names of the fields that an override sets, expanding whole sections into their fields."""
     if not isinstance(value, Mapping) or not isinstance(resolved(recipe, dotted), BaseModel):
         return [dotted]
     return [leaf for name, inner in value.items() for leaf in _leaves(recipe, f"{dotted}.{name}", inner)]
 
 
 def resolved(recipe: Recipe, dotted: str) -> Any:
-    """The value of a recipe's field, defaults included; None where there is none."""
+    """Return the effective value of a dotted recipe field, including defaults, or None if it does not exist."""
     node: Any = recipe
     for part in dotted.split("."):
         if isinstance(node, BaseModel):

@@ -1,7 +1,7 @@
-"""Runs a sweep's jobs one after another with `launch`, and keeps an account of them.
+"""Sequential execution of a sweep's jobs.
 
-A complete run is skipped, an interrupted one goes on from its checkpoint, and one that fails leaves its reason in its
-run directory (`failed.txt`) while the sweep goes on.
+Complete runs are skipped and interrupted runs resume from their checkpoints. If a run fails, its error is saved to
+`failed.txt` in its directory and the sweep continues.
 """
 
 from __future__ import annotations
@@ -19,36 +19,29 @@ FAILED = "failed.txt"
 
 
 class SweepError(RuntimeError):
-    """Runs of a sweep failed; the message names them."""
+    """Raised when runs of a sweep have failed. The message lists them."""
 
 
 def run_sweep(sweep: Sweep, *, quiet: bool = False) -> list[SweepJob]:
-    """Run what is not complete yet.
-
-    Args:
-        sweep: expanded and checked.
-        quiet: no progress bars.
-
-    Returns:
-        the jobs that failed.
+    """Run all incomplete jobs and return those that failed. `quiet` hides the progress bars.
 
     Raises:
-        ConfigError: a run directory holds a run of another recipe.
-        KeyboardInterrupt: interrupted; the same call goes on.
+        ConfigError: if a run directory contains a run with different settings.
+        KeyboardInterrupt: if interrupted. Calling again resumes the sweep.
     """
-    waiting = [job for job in sweep.jobs if not is_complete(job.recipe)]
-    _refuse_others(sweep, waiting)
-    done = len(sweep.jobs) - len(waiting)
+    pending = [job for job in sweep.jobs if not is_complete(job.recipe)]
+    _check_existing_runs(sweep, pending)
+    done = len(sweep.jobs) - len(pending)
     failed = []
-    hidden = quiet or None  # None: unless there is a terminal
+    hidden = quiet or None  # with None, tqdm shows the bar only on a terminal
     name = f"sweep {sweep.config.name}"
     with tqdm(total=len(sweep.jobs), initial=done, desc=name, unit="run", disable=hidden) as bar:
-        for job in waiting:
+        for job in pending:
             bar.set_postfix_str(job.label)
             try:
                 launch(sweep.recipe, job.overrides, quiet=quiet, accepted=True)
             except (LaunchError, ConfigError, OSError) as error:
-                _record(job, str(error))
+                _record_failure(job, str(error))
                 failed.append(job)
                 bar.write(f"run {job.label} failed: {error}", file=sys.stderr)
             else:
@@ -58,13 +51,13 @@ def run_sweep(sweep: Sweep, *, quiet: bool = False) -> list[SweepJob]:
 
 
 def failure(job: SweepJob) -> str | None:
-    """Why the job's last start failed, if it did."""
+    """Return the error message of the job's last attempt, or None if it did not fail."""
     path = job.recipe.run_directory / FAILED
     return path.read_text(encoding="utf-8").strip() if path.is_file() else None
 
 
-def _refuse_others(sweep: Sweep, jobs: Sequence[SweepJob]) -> None:
-    """A run that went on under other settings would be neither the old one nor the new one."""
+def _check_existing_runs(sweep: Sweep, jobs: Sequence[SweepJob]) -> None:
+    """Raise ConfigError if a job would resume a run with different settings, which would mix two experiments."""
     for job in jobs:
         for cluster in job.recipe.fleet().names:
             written = job.recipe.run_directory / cluster / "recipe.yaml"
@@ -75,7 +68,7 @@ def _refuse_others(sweep: Sweep, jobs: Sequence[SweepJob]) -> None:
                 )
 
 
-def _record(job: SweepJob, reason: str) -> None:
+def _record_failure(job: SweepJob, reason: str) -> None:
     directory = job.recipe.run_directory
     directory.mkdir(parents=True, exist_ok=True)
     (directory / FAILED).write_text(reason + "\n", encoding="utf-8")

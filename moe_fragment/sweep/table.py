@@ -1,9 +1,8 @@
-"""The table of a sweep, from the logs of its runs: one row per run and seed, and the loss curves behind it.
+"""Sweep results computed from the run logs: one row per run and seed, plus the loss curves.
 
-Losses are those of evaluations (the same held-out text for all runs). Between two evaluations the loss at a mark is
-interpolated linearly; a run that ends before a mark of bytes keeps its last loss, having sent less. Bytes are payload
-that training sent, summed over clusters; what evaluations send is not in them. Seconds are the measured wall clock of
-the steps (the slowest cluster's of each), syncs included, evaluations and start not.
+All runs are evaluated on the same held-out text. Loss at a fixed budget is interpolated linearly between evaluations; a
+run that ends below a byte budget keeps its final loss. Bytes are training payload summed over clusters. Seconds are the
+wall-clock step times of the slowest cluster, including syncs. Neither includes evaluation or startup.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ import pandas as pd
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoint_path
 from moe_fragment.launch import is_complete
 from moe_fragment.observe import STEP_SKIPPED, SYNC_FAILED, RunLog
-from moe_fragment.observe.curves import MERGE, loss_curve, merges
+from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, loss_curve, outer_steps
 from moe_fragment.schema import dump_yaml
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.sweep.config import Sweep, SweepJob, resolved
@@ -37,14 +36,13 @@ _FP32_BYTES = 4
 
 @dataclass(frozen=True)
 class SweepTable:
-    """What a sweep measured.
+    """The results of a sweep.
 
     Attributes:
-        rows: a row per run and seed, also those that failed or were not run (`status`).
-        curves: `run`, `seed`, `step`, `wan_bytes`, `seconds`, `eval_loss` of every evaluation of complete runs.
-        merges: `run`, `seed`, `step`, `trunk_distance`, `trunk_cosine`, `codec_error`, `error_feedback_norm`, `refused`
-            of every step in which a complete run compared trunk copies; several fragments that end with one step are
-            one.
+        rows: one row per run and seed. `status` marks runs that failed or have not run.
+        curves: `run`, `seed`, `step`, `wan_bytes`, `seconds` and `eval_loss` for each evaluation of a complete run.
+        merges: `run`, `seed`, `step`, `trunk_distance`, `trunk_cosine`, `codec_error`, `error_feedback_norm` and
+            `refused` for each outer step of a complete run. Fragments that finish in the same step share a row.
     """
 
     rows: pd.DataFrame
@@ -59,16 +57,12 @@ class SweepTable:
 
 
 def build_table(sweep: Sweep) -> SweepTable:
-    """Read the logs of the complete runs.
-
-    Raises:
-        RunLogError: a log is damaged.
-    """
+    """Collect the results of a sweep from the logs of its complete runs. Raise RunLogError if a log is corrupt."""
     complete = [job for job in sweep.jobs if is_complete(job.recipe)]
     logs = {job.label: RunLog(job.recipe.run_directory) for job in complete}
     curves = {label: loss_curve(log) for label, log in logs.items()}
-    compared = {label: merges(log) for label, log in logs.items()}
-    marks = _Marks.over(list(curves.values()))
+    syncs = {label: outer_steps(log) for label, log in logs.items()}
+    budgets = _Budgets.over(list(curves.values()))
     rows = []
     for job in sweep.jobs:
         row = _settings(job, sweep.varied)
@@ -76,10 +70,10 @@ def build_table(sweep: Sweep) -> SweepTable:
             losses = curves[job.label]
             row |= {"status": "complete", **_measured(job, logs[job.label])}
             if not job.recipe.sync.is_gradient:
-                row |= _of_merges(compared[job.label], logs[job.label])
-            row |= {"eval_loss": losses["eval_loss"].iloc[-1], **marks.losses(losses)}
+                row |= _outer_step_stats(syncs[job.label], logs[job.label])
+            row |= {"eval_loss": losses["eval_loss"].iloc[-1], **budgets.losses(losses)}
             if sweep.config.target_loss is not None:
-                row |= reached(losses, sweep.config.target_loss)
+                row |= cost_to_target(losses, sweep.config.target_loss)
         else:
             reason = failure(job)
             row |= {"status": "not run" if reason is None else "failed", "error": reason}
@@ -89,7 +83,7 @@ def build_table(sweep: Sweep) -> SweepTable:
     return SweepTable(
         table[[name for name in table.columns if name not in last] + last],
         _stacked(complete, curves, _CURVE),
-        _stacked(complete, compared, MERGE),
+        _stacked(complete, syncs, OUTER_STEP_COLUMNS),
     )
 
 
@@ -102,44 +96,46 @@ def _stacked(
 
 
 @dataclass(frozen=True)
-class _Marks:
-    """Where the curves of a sweep are compared."""
+class _Budgets:
+    """The step, byte and time budgets at which the runs of a sweep are compared."""
 
     steps: Sequence[int]
     wan_bytes: Sequence[float]
     seconds: Sequence[float]
 
     @classmethod
-    def over(cls, curves: Sequence[pd.DataFrame]) -> _Marks:
-        """Quarters of the shortest run in steps and in seconds; every power of ten that some run sends."""
+    def over(cls, curves: Sequence[pd.DataFrame]) -> _Budgets:
+        """Choose quarters of the shortest run for steps and seconds, and powers of ten for bytes."""
         if not curves:
             return cls((), (), ())
         steps = min(int(frame["step"].max()) for frame in curves)
         seconds = min(float(frame["seconds"].max()) for frame in curves)
-        most = max(float(frame["wan_bytes"].max()) for frame in curves)
-        sent = [mark for frame in curves for mark in frame["wan_bytes"] if mark > 0]
+        max_bytes = max(float(frame["wan_bytes"].max()) for frame in curves)
+        sent = [budget for frame in curves for budget in frame["wan_bytes"] if budget > 0]
         return cls(
             sorted({max(1, round(steps * part)) for part in _QUARTERS}),
-            [mark for mark in _DECADES if sent and min(sent) <= mark <= most],
+            [budget for budget in _DECADES if sent and min(sent) <= budget <= max_bytes],
             [_rounded_down(seconds * part) for part in _QUARTERS],
         )
 
     def losses(self, frame: pd.DataFrame) -> dict[str, float]:
-        """Evaluation loss at every mark."""
-        found = {f"loss_at_{mark}_steps": at(frame, "step", mark) for mark in self.steps}
-        found |= {f"loss_at_{mark / 1e6:g}_MB": at(frame, "wan_bytes", mark) for mark in self.wan_bytes}
-        found |= {f"loss_at_{mark:g}_s": at(frame, "seconds", mark) for mark in self.seconds}
-        return found
+        """Return a run's evaluation loss at every budget, keyed by column name."""
+        result = {f"loss_at_{budget}_steps": loss_at(frame, "step", budget) for budget in self.steps}
+        result |= {
+            f"loss_at_{budget / 1e6:g}_MB": loss_at(frame, "wan_bytes", budget) for budget in self.wan_bytes
+        }
+        result |= {f"loss_at_{budget:g}_s": loss_at(frame, "seconds", budget) for budget in self.seconds}
+        return result
 
 
-def at(frame: pd.DataFrame, axis: str, mark: float) -> float:
-    """The loss where `axis` is at `mark`; not a number before the first evaluation, the last loss after the end."""
+def loss_at(frame: pd.DataFrame, axis: str, budget: float) -> float:
+    """Interpolate the loss where `axis` equals `budget`: NaN before the first evaluation, constant after the last."""
     kept = frame.drop_duplicates(axis, keep="last")
-    return float(np.interp(mark, kept[axis], kept["eval_loss"], left=math.nan))
+    return float(np.interp(budget, kept[axis], kept["eval_loss"], left=math.nan))
 
 
-def reached(frame: pd.DataFrame, target: float) -> dict[str, float]:
-    """Steps, seconds and bytes at which the loss came down to `target`, interpolated; not a number if it did not."""
+def cost_to_target(frame: pd.DataFrame, target: float) -> dict[str, float]:
+    """Return the interpolated steps, seconds and bytes needed to reach the `target` loss, or NaN if never reached."""
     names = {"step": "steps_to_target", "seconds": "seconds_to_target", "wan_bytes": "wan_bytes_to_target"}
     losses = frame["eval_loss"].to_numpy()
     below = np.flatnonzero(losses <= target)
@@ -149,11 +145,11 @@ def reached(frame: pd.DataFrame, target: float) -> dict[str, float]:
     if after == 0:
         return {column: float(frame[name].iloc[0]) for name, column in names.items()}
     part = (losses[after - 1] - target) / (losses[after - 1] - losses[after])
-    found = {}
+    result = {}
     for name, column in names.items():
         low, high = frame[name].iloc[after - 1], frame[name].iloc[after]
-        found[column] = float(low + part * (high - low))
-    return found
+        result[column] = float(low + part * (high - low))
+    return result
 
 
 def _settings(job: SweepJob, varied: Sequence[str]) -> dict[str, Any]:
@@ -191,17 +187,16 @@ def _measured(job: SweepJob, log: RunLog) -> dict[str, Any]:
     row["compression"] = plain * steps / sent["trunk"] if plain and sent["trunk"] else math.nan
     row["seconds"] = summary["elapsed_s"]
     for name in ("compute_s", "wan_wait_s"):
-        row[name] = float(np.mean([each[name] or 0.0 for each in summary["per_cluster"].values()]))
+        row[name] = float(np.mean([stats[name] or 0.0 for stats in summary["per_cluster"].values()]))
     return row
 
 
 def plain_bytes_per_step(job: SweepJob) -> float:
-    """What a plain fp32 all-reduce of everything with copies sends per step, over all clusters.
+    """Return the fleet-wide bytes per step of an uncompressed fp32 all-reduce of all replicated parameters.
 
-    A ring over h clusters sends 2 (h - 1) times the values; parameters that one cluster alone holds send nothing.
-    0 if the checkpoint at the end is gone.
+    A ring over h clusters sends each value 2 (h - 1) times. The result is 0 if the final checkpoint is missing.
     """
-    held: dict[str, list[int]] = {}
+    replica_sizes: dict[str, list[int]] = {}
     for cluster in job.recipe.fleet().names:
         directory = checkpoint_path(job.recipe.run_directory / cluster, total_steps(job.recipe))
         try:
@@ -209,11 +204,11 @@ def plain_bytes_per_step(job: SweepJob) -> float:
         except CheckpointError:
             return 0.0
         for name, size in sizes.items():
-            held.setdefault(name, []).append(size)
-    return float(sum(2 * (len(sizes) - 1) * sizes[0] * _FP32_BYTES for sizes in held.values()))
+            replica_sizes.setdefault(name, []).append(size)
+    return float(sum(2 * (len(sizes) - 1) * sizes[0] * _FP32_BYTES for sizes in replica_sizes.values()))
 
 
-def _of_merges(merges: pd.DataFrame, log: RunLog) -> dict[str, Any]:
+def _outer_step_stats(merges: pd.DataFrame, log: RunLog) -> dict[str, Any]:
     refused = int(merges["refused"].sum())
     row: dict[str, Any] = {
         "merges": len(merges) - refused,
@@ -227,7 +222,7 @@ def _of_merges(merges: pd.DataFrame, log: RunLog) -> dict[str, Any]:
 
 
 def _rounded_down(value: float) -> float:
-    """The number cut to two significant digits."""
+    """Round down to two significant digits."""
     if value <= 0:
         return 0.0
     unit = 10.0 ** (math.floor(math.log10(value)) - 1)

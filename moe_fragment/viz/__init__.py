@@ -1,7 +1,7 @@
-"""Pictures of runs and plans, for notebooks and pages; the only part of the package that draws.
+"""Visualization of runs and plans for notebooks and HTML reports. This package does not import torch.
 
-Three layers, each usable alone: frames (numbers from a run log), figures (pure functions from numbers to charts, which
-`interactive` and `static` draw), views (widgets). Nothing here imports torch. Needs `moe_fragment[notebooks]`.
+The layers can be used separately: `data` extracts arrays from run logs, `figures` turns arrays into charts, `render`
+draws charts, and `views` wraps them in widgets. Widgets need plotly, ipywidgets and anywidget.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from moe_fragment.viz.views.compare import CompareView
     from moe_fragment.viz.views.compression import CompressionView
     from moe_fragment.viz.views.diagnosis import DiagnosisView
-    from moe_fragment.viz.views.dispatch import TravelView
+    from moe_fragment.viz.views.dispatch import DispatchView, TravelView
     from moe_fragment.viz.views.live import LiveView
     from moe_fragment.viz.views.placement import PlaceView
     from moe_fragment.viz.views.planning import PlanView
@@ -28,6 +28,7 @@ __all__ = [
     "CompareView",
     "CompressionView",
     "DiagnosisView",
+    "DispatchView",
     "LiveView",
     "PlaceView",
     "PlanView",
@@ -40,10 +41,11 @@ __all__ = [
     "write_page",
 ]
 
-_HOMES = {
+_MODULES = {
     "CompareView": "moe_fragment.viz.views.compare",
     "CompressionView": "moe_fragment.viz.views.compression",
     "DiagnosisView": "moe_fragment.viz.views.diagnosis",
+    "DispatchView": "moe_fragment.viz.views.dispatch",
     "LiveView": "moe_fragment.viz.views.live",
     "PlaceView": "moe_fragment.viz.views.placement",
     "PlanView": "moe_fragment.viz.views.planning",
@@ -55,21 +57,19 @@ _HOMES = {
     "ViewError": "moe_fragment.viz.errors",
     "write_page": "moe_fragment.viz.html_report.page",
 }
-_EXTRA = ("plotly", "ipywidgets", "anywidget", "matplotlib", "jinja2")
+_OPTIONAL_LIBRARIES = ("plotly", "ipywidgets", "anywidget", "matplotlib", "jinja2")
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        return getattr(importlib.import_module(_HOMES[name]), name)
+        return getattr(importlib.import_module(_MODULES[name]), name)
     except ModuleNotFoundError as error:
-        if error.name in _EXTRA:
-            raise ImportError(
-                f"moe_fragment.viz needs {error.name}: pip install 'moe_fragment[notebooks]'"
-            ) from error
+        if error.name in _OPTIONAL_LIBRARIES:
+            raise ImportError(f"moe_fragment.viz needs {error.name}: pip install {error.name}") from error
         raise
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *_HOMES])
+    return sorted([*globals(), *_MODULES])

@@ -1,8 +1,8 @@
-"""What a figure shows, free of any drawing library: `interactive` and `static` draw the same chart.
+"""Chart descriptions that are independent of the plotting library; `render` draws them with plotly or matplotlib.
 
-A chart holds plain numbers, names and units. Figures (`moe_fragment.viz.figures`) are pure functions from frames to
-charts; a test of one looks at its numbers, a reader of one sees the same picture in a notebook, a report and a page.
-What was measured is solid, what was predicted is dashed. A title says what is drawn, a caption what is seen in it.
+A chart holds only numbers, names and units, so tests can inspect it and it looks the same in notebooks and reports.
+Measurements are drawn solid and predictions dashed. The title names the quantity, the caption states the takeaway, and
+`empty` is the placeholder shown when there is no data.
 """
 
 from __future__ import annotations
@@ -22,54 +22,54 @@ class Axis:
     """An axis of a chart."""
 
     label: str
-    """What is along it, with its unit in parentheses."""
+    """The axis title, with the unit in parentheses."""
     log: bool = False
     ticks: tuple[str, ...] = ()
-    """Names of places 0, 1, 2 and so on, for an axis of categories."""
+    """Category names for positions 0, 1, 2, ...; empty for a numeric axis."""
     span: tuple[float, float] | None = None
-    """First and last value shown; None to fit the data."""
+    """The axis limits, or None to fit the data."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Line:
-    """One curve."""
+    """One data series of a line or scatter chart."""
 
     label: str
     x: Floats
     y: Floats
     colour: str
     predicted: bool = False
-    """Dashed; otherwise it was measured."""
+    """Whether the series is a prediction, which is drawn dashed."""
     band: tuple[Floats, Floats] | None = None
-    """Lowest and highest y at each x, over seeds; of `points` a bar through each."""
+    """Lower and upper y bounds at each x, drawn as a shaded band or, with `points`, as error bars."""
     points: bool = False
-    """Markers instead of a line."""
+    """Whether to draw markers instead of a line."""
     colours: tuple[str, ...] = ()
-    """Colour of each marker, in place of `colour`."""
+    """Per-marker colours that override `colour`."""
     texts: tuple[str, ...] = ()
-    """Text of each point, shown when the pointer is over it."""
+    """Hover text for each point."""
     keys: tuple[str, ...] = ()
-    """What a view is told when a point is clicked, for each."""
+    """The identifier passed to `View.clicked` for each point."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Mark:
-    """A moment on the x axis: an event, or where the reader is."""
+    """A vertical line that marks an event or the selected step."""
 
     x: float
     label: str
-    """Shown when the pointer is over its foot; empty for a mark without one."""
+    """Hover text shown at the base of the line; empty for none."""
     colour: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Span:
-    """A part of the x axis where something was different: the ground behind the curves is shaded."""
+    """A shaded range of the x axis, such as a cluster outage."""
 
     start: float
     end: float
     label: str
-    """What was different, for the caption."""
+    """The name of the range, for use in the caption."""
     colour: str
 
 
@@ -85,46 +85,44 @@ class Lines:
     marks: tuple[Mark, ...] = ()
     spans: tuple[Span, ...] = ()
     stacked: bool = False
-    """Whether the curves are areas on top of each other."""
+    """Whether to draw the series as stacked areas."""
     legend: bool = True
-    """Whether the curves are named below; off where a chart beside it has the same ones."""
+    """Whether to show a legend. Disabled when an adjacent chart has the same series."""
     empty: str = "nothing was recorded yet"
-    """Said in place of curves where there is none."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Heatmap:
-    """A matrix in colours, with its numbers where they fit."""
+    """A colour-coded matrix, annotated with its values if they fit."""
 
     title: str
     caption: str = ""
     x: Axis
     y: Axis
     values: Floats
-    """[rows, columns]; NaN is left blank."""
+    """[rows, columns] cell values. NaN cells are left blank."""
     unit: str
-    """Unit of the values: title of the colour bar."""
+    """The unit of the values, used as the title of the colour bar."""
     log: bool = False
     shares: bool = False
-    """Whether numbers in the cells are shown as per cent."""
+    """Whether to format the values as percentages."""
     texts: tuple[tuple[str, ...], ...] = ()
-    """[rows][columns] what is written in the cells instead of their numbers, with a unit of its own each."""
+    """[rows][columns] cell labels to show instead of the values."""
     top: float | None = None
-    """Value of the strongest colour; None for the `ceiling` of `values`."""
+    """Upper limit of the colour scale, or None to derive it from `values`."""
     owners: tuple[tuple[int, ...], ...] = ()
-    """[rows, columns] index into `owner_names` and the colours of clusters: drawn as a mark in each cell. Empty: none.
-    -1: nobody."""
+    """[rows][columns] index into `owner_names`, drawn as a marker in that cluster's colour; -1 for no marker."""
     owner_names: tuple[str, ...] = ()
     empty: str = "nothing was recorded yet"
 
     @property
-    def shown(self) -> Floats:
-        """[rows, columns] what the colours stand for: the values, or their powers of ten."""
+    def scaled(self) -> Floats:
+        """[rows, columns] the values mapped to colours: their log10 if `log` is set, otherwise unchanged."""
         return np.log10(np.where(self.values > 0, self.values, np.nan)) if self.log else self.values
 
     @property
-    def most(self) -> float:
-        """Value in `shown` of the strongest colour; the weakest is 0."""
+    def scale_max(self) -> float:
+        """Upper limit of the colour scale in the units of `scaled`. The lower limit is 0."""
         top = self.top
         if top is None:
             top = ceiling(self.values)
@@ -135,19 +133,19 @@ class Heatmap:
 
 @dataclass(frozen=True, kw_only=True)
 class Bars:
-    """Stacked bars."""
+    """A stacked bar chart."""
 
     title: str
     caption: str = ""
     x: Axis
-    """The axis along the bars."""
+    """The value axis, which runs along the bars."""
     names: tuple[str, ...]
-    """Names of the bars, from the top or from the left; a view is told the one that is clicked."""
+    """Bar labels from top to bottom or left to right. A click passes the label to `View.clicked`."""
     name: str = ""
-    """What they are."""
+    """The title of the category axis."""
     upright: bool = False
     parts: tuple[tuple[str, Floats, str], ...]
-    """Label, length in each bar, colour."""
+    """The stacked segments, each as (label, length per bar, colour)."""
     texts: tuple[str, ...] = ()
     """Labels at the end of each bar."""
     predicted: bool = False
@@ -161,14 +159,14 @@ class Edge:
     source: int
     target: int
     use: float
-    """Part of the capacity in use; NaN where it is not known."""
+    """Link utilisation as a fraction of capacity; NaN if unknown."""
     text: str
-    """All about it, shown when the pointer is over it."""
+    """Hover text for the link."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Map:
-    """Clusters as circles, links as arrows whose width and colour are their use against capacity."""
+    """A fleet diagram with clusters as circles and links as arrows whose width and colour show utilisation."""
 
     title: str
     caption: str = ""
@@ -176,15 +174,15 @@ class Map:
     x: Floats
     y: Floats
     sizes: Floats
-    """0 to 1, relative to the largest."""
+    """Circle sizes from 0 to 1, relative to the largest cluster."""
     texts: tuple[str, ...]
     edges: tuple[Edge, ...]
-    unit: str = "use of the link (% of capacity)"
+    unit: str = "link utilisation (%)"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Flow:
-    """Amounts that flow from the nodes on the left to those on the right."""
+    """A two-column Sankey diagram with flows from the left nodes to the right nodes."""
 
     title: str
     caption: str = ""
@@ -199,8 +197,8 @@ class Flow:
     empty: str = "nothing was recorded yet"
 
     @property
-    def through(self) -> Floats:
-        """[nodes] the amount that leaves or reaches each."""
+    def node_totals(self) -> Floats:
+        """[nodes] the total flow out of or into each node."""
         ends = [self.source, self.target]
         return np.array(
             [np.sum(self.amounts[np.asarray(ends[side]) == node]) for node, side in enumerate(self.sides)]
@@ -209,7 +207,7 @@ class Flow:
 
 @dataclass(frozen=True, kw_only=True)
 class Interval:
-    """Something that takes time, in one lane of a timeline."""
+    """A time interval in one lane of a timeline."""
 
     lane: int
     start_s: float
@@ -217,12 +215,12 @@ class Interval:
     label: str
     colour: str
     thin: bool = False
-    """Drawn below the others of its lane, because it goes on beside them."""
+    """Whether to draw a thin bar below the lane, for activity that overlaps the main intervals."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Timeline:
-    """What happens when, a lane for each rank, link or strategy."""
+    """A Gantt chart with one lane per rank, link or strategy."""
 
     title: str
     caption: str = ""
@@ -235,7 +233,7 @@ class Timeline:
 
 @dataclass(frozen=True, kw_only=True)
 class TableChart:
-    """Texts in rows and columns."""
+    """A table of preformatted strings, displayed like a chart."""
 
     title: str
     caption: str = ""
@@ -244,43 +242,43 @@ class TableChart:
     widths: tuple[float, ...]
     """Widths of the columns, relative to each other."""
     chosen: int | None = None
-    """The row that stands out."""
+    """Index of the highlighted row, if any."""
     empty: str = "nothing to show"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Tiles:
-    """A matrix of things of a few kinds: the colour says which kind, its strength how much of it."""
+    """A categorical heatmap in which hue encodes the category and saturation encodes a weight."""
 
     title: str
     caption: str = ""
     x: Axis
     y: Axis
     kinds: tuple[tuple[str, str], ...]
-    """Label (empty: not in the legend) and colour of each."""
+    """The (label, colour) of each category. Categories with an empty label are omitted from the legend."""
     kind: npt.NDArray[np.int64]
     """[rows, columns] index into `kinds`; -1 is left blank."""
     strength: Floats
-    """[rows, columns] 0 to 1."""
+    """[rows, columns] colour saturation from 0 to 1."""
     texts: tuple[tuple[str, ...], ...]
-    """[rows][columns] written in the tiles where they fit."""
-    more: tuple[tuple[str, ...], ...]
-    """[rows][columns] all about a tile, shown when the pointer is over it."""
+    """[rows][columns] tile labels, shown if they fit."""
+    hover: tuple[tuple[str, ...], ...]
+    """[rows][columns] hover text for each tile."""
 
 
 Chart = Lines | Heatmap | Bars | Map | Flow | Timeline | TableChart | Tiles
 
 
 def ceiling(values: Floats) -> float:
-    """Where a scale for these values ends: no more than an eighth above the largest.
+    """Return an axis limit at most about 12 % above the largest value.
 
-    There are 20 such ends in a decade, so that a scale stays as it is while its values change a little: a reader can
-    compare two steps, and only what moved is drawn anew.
+    There are only 20 possible limits per decade, so the scale is stable under small changes. This keeps consecutive
+    steps comparable and avoids full redraws.
     """
     largest = float(np.nanmax(values, initial=0.0))
     return 10 ** (math.ceil(20 * math.log10(largest)) / 20) if largest > 0 else 1.0
 
 
 def floats(values: Sequence[float] | npt.ArrayLike) -> Floats:
-    """The values as fp64."""
+    """Convert values to a float64 array."""
     return np.asarray(values, dtype=np.float64)

@@ -1,4 +1,4 @@
-"""Mistakes that a reader of a notebook can make, told in a sentence."""
+"""User-facing errors of the notebook views, displayed without a traceback."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from contextlib import contextmanager
 
 
 class ViewError(ValueError):
-    """A view cannot be shown; the message is one sentence, and in a notebook it is all that is seen."""
+    """Raised when a view cannot be displayed. Notebooks show only the message, without a traceback."""
 
     def _render_traceback_(self) -> list[str]:
-        """What IPython shows in place of a stack trace; the cell still counts as failed."""
+        """Return the lines that IPython shows instead of a traceback. The cell still fails."""
         return [f"moe_fragment: {self}"]
 
 
 @contextmanager
-def sentences() -> Iterator[None]:
-    """Inside, our own errors and the system's become `ViewError`; a mistake of ours keeps its trace."""
+def user_errors() -> Iterator[None]:
+    """Convert OSError and this package's ValueError subclasses to `ViewError`. Other errors keep their traceback."""
     try:
         yield
     except ViewError:

@@ -1,4 +1,4 @@
-"""A recorded run as the figures need it: its log, fleet, placement and recipe."""
+"""Access to a recorded run's log, topology, expert placement and recipe."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from moe_fragment.observe import RunLog, RunLogError
-from moe_fragment.observe.tables import links_made
+from moe_fragment.observe.tables import emulated_suffix
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.topology import Topology
@@ -19,13 +19,13 @@ from moe_fragment.viz.charts import Floats
 
 
 class Run:
-    """Opens a run, finished or still being written; reads nothing else before it is asked for.
+    """A finished or ongoing run, whose files are loaded on first use.
 
     Args:
-        path: a run directory, one cluster's, or several of one run.
+        path: a run directory, a cluster directory, or several cluster directories of one run.
 
     Raises:
-        RunLogError: there is no readable run; one sentence.
+        RunLogError: if there is no readable run at `path`.
     """
 
     def __init__(self, path: str | Path | Sequence[str | Path]) -> None:
@@ -33,18 +33,18 @@ class Run:
 
     @property
     def name(self) -> str:
-        """Name of the run, with a word on how its links were made."""
-        return self.log.name + links_made(self.log.emulated)
+        """The display name of the run, with a suffix if its links were emulated."""
+        return self.log.name + emulated_suffix(self.log.emulated)
 
     @property
     def clusters(self) -> tuple[str, ...]:
-        """Names, in topology order."""
+        """The cluster names in topology order."""
         return self.log.clusters
 
     @cached_property
     def topology(self) -> Topology | None:
-        """The fleet; None where its file is missing."""
-        path = self._beside("topology.yaml")
+        """The run's topology, or None if `topology.yaml` is missing."""
+        path = self._find_file("topology.yaml")
         try:
             return None if path is None else Topology.load(path)
         except ConfigError as error:
@@ -52,8 +52,8 @@ class Run:
 
     @cached_property
     def placement(self) -> Placement | None:
-        """Which cluster holds which expert; None where its file is missing."""
-        path = self._beside("placement.json")
+        """The assignment of experts to clusters, or None if `placement.json` is missing."""
+        path = self._find_file("placement.json")
         if path is None:
             return None
         try:
@@ -63,8 +63,8 @@ class Run:
 
     @cached_property
     def recipe(self) -> dict[str, Any]:
-        """The recipe as resolved, files inlined; empty where its file is missing."""
-        path = self._beside("recipe.yaml")
+        """The resolved `recipe.yaml`, or {} if it is missing. A script's run has no model or data section."""
+        path = self._find_file("recipe.yaml")
         if path is None:
             return {}
         try:
@@ -74,14 +74,14 @@ class Run:
 
     @cached_property
     def layer_names(self) -> tuple[str, ...]:
-        """Number in the model of each MoE layer, L of them."""
+        """The model's layer index of each MoE layer, as display strings."""
         if self.placement is not None and len(self.placement.layers) == self.log.layers:
             return tuple(map(str, self.placement.layers))
         return tuple(map(str, range(self.log.layers)))
 
     @cached_property
     def owners(self) -> tuple[tuple[tuple[int, ...], ...], ...]:
-        """[L][E] clusters that hold each expert; empty where it was not recorded."""
+        """The indices of the clusters that hold each expert, by [layer][expert]; empty if not recorded."""
         if self.placement is None:
             return ()
         layers = list(self.placement.layers)
@@ -92,17 +92,17 @@ class Run:
 
     @cached_property
     def capacity(self) -> Floats:
-        """[C source, C target] bytes per second that each link carries; NaN where it is not known."""
+        """The [source, target] bandwidth of each link in bytes per second; NaN if unknown."""
         count = len(self.clusters)
-        found = np.full((count, count), np.nan)
+        capacity_CC = np.full((count, count), np.nan)
         if self.topology is None:
-            return found
+            return capacity_CC
         for link in self.topology.links:
             if link.source in self.clusters and link.target in self.clusters:
                 place = self.clusters.index(link.source), self.clusters.index(link.target)
-                found[place] = link.bandwidth_bytes_per_s
-        return found
+                capacity_CC[place] = link.bandwidth_bytes_per_s
+        return capacity_CC
 
-    def _beside(self, name: str) -> Path | None:
-        """A file of some cluster's directory; they all wrote the same."""
+    def _find_file(self, name: str) -> Path | None:
+        """Find a metadata file in any cluster's directory; all clusters write identical copies."""
         return next((path for d in self.log.directories if (path := d / name).exists()), None)

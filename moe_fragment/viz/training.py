@@ -1,7 +1,7 @@
-"""A training run started from a notebook, whose kernel stays free and whose end is also the end of the run.
+"""A notebook widget that launches and monitors a training run without blocking the kernel.
 
-A cell that blocks the kernel freezes every control, and the ranks of a fleet need processes of their own anyway: so the
-run is a `moe-fragment launch` beside the kernel, and a thread reads from its run log how far it is.
+A blocking cell would freeze all widgets, and the ranks need their own processes anyway. The run is therefore a
+`moe-fragment launch` subprocess, and a thread polls its log for progress.
 """
 
 from __future__ import annotations
@@ -30,104 +30,100 @@ from moe_fragment.settings.files import inline_files
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 from moe_fragment.units import format_duration
-from moe_fragment.viz.data.progress import Followed
-from moe_fragment.viz.data.throughput import now
-from moe_fragment.viz.errors import ViewError, sentences
+from moe_fragment.viz.data.progress import RunTracker
+from moe_fragment.viz.data.throughput import current_status
+from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.views.notices import notice
-from moe_fragment.viz.views.static_fallback import Still
+from moe_fragment.viz.views.static_fallback import StaticFallback
 
-_LOOK_S = 0.35
+_POLL_S = 0.35
 _GRACE_S = 20.0
-"""How long a launch may take to end its fleet; it kills hard after half of that."""
-_AGAIN_S = 3.0
-_SPEAKER = "moe-fragment: "
-"""What the command writes before each sentence for people."""
+"""Seconds to wait for the launcher to shut down. The launcher kills its ranks after half this time."""
+_RESEND_S = 3.0
+_ERROR_PREFIX = "moe-fragment: "
+"""The prefix with which the command line tool prints error messages."""
 
 
 class Training(widgets.VBox):
-    """Runs a recipe's fleet on this machine, with a progress bar and buttons to start and stop it.
+    """Trains a recipe on this machine, with a progress bar and start and stop buttons.
 
-    The same recipe started again goes on from its last checkpoint, and a complete one has its outcome at once. The run
-    ends within seconds of this process, also of a killed one.
+    Starting the same recipe again resumes from its last checkpoint, or returns immediately if the run is complete. The
+    run stops within seconds after this process exits or is killed.
 
     Args:
-        recipe: the file, or the name of a shipped one such as `demo`; what it does not name relative to itself is
-            relative to the working directory.
-        overrides: changes to it, `section.field=value`.
-        keep: let the run go on when this process ends.
+        recipe: a recipe file, or the name of a bundled recipe such as `demo`. Paths that are not relative to the recipe
+            are resolved against the working directory.
+        overrides: recipe overrides of the form `section.field=value`.
+        keep: whether training continues after this process exits.
 
     Raises:
-        ViewError: the recipe cannot be read, or has no name.
+        ViewError: if the recipe is unreadable or has no name.
     """
 
     def __init__(self, recipe: str | Path, *overrides: str, keep: bool = False) -> None:
         self.recipe, self.overrides, self.keep = Path(recipe), overrides, keep
-        self._home = Path.cwd()
-        with sentences():
-            written = _read(self.recipe, overrides)
-        self.name = written.name
-        self.run_dir: Path = self._home / Path(written.out).expanduser() / self.name
-        """Where the run is, or will be."""
+        self._cwd = Path.cwd()
+        with user_errors():
+            config = _read(self.recipe, overrides)
+        self.name = config.name
+        self.run_dir: Path = self._cwd / Path(config.out).expanduser() / self.name
+        """The run directory, which may not exist yet."""
         self.error: str | None = None
-        """What the launch said when it failed."""
-        self._clusters, self._steps = written.clusters, written.steps
+        """The launcher's error message if the run failed."""
+        self._clusters, self._steps = config.clusters, config.steps
         self._outcome: dict[str, Any] | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._thread: threading.Thread | None = None
         self._stopping = False
         self._step = 0
-        """The last one of this start that all who took part have recorded."""
-        self._still: Still | None = None
+        """The last step of this attempt that all participating clusters have recorded."""
+        self._fallback: StaticFallback | None = None
         self._bar = widgets.IntProgress(0, 0, max(1, self._steps), layout={"width": "300px"})
         self._start = widgets.Button(description="start", icon="play", layout={"width": "90px"})
         self._stop = widgets.Button(description="stop", icon="stop", disabled=True, layout={"width": "90px"})
         self._status = "not started"
         self._text = widgets.HTML(notice(self._status), layout={"width": "100%"})
         self._start.on_click(lambda _: self.start())
-        self._stop.on_click(lambda _: self._end())
+        self._stop.on_click(lambda _: self._request_stop())
         row = [widgets.Label(self.name, layout={"flex": "0 0 auto"}), self._bar, self._start, self._stop]
         super().__init__([widgets.HBox(row, layout={"flex_flow": "row wrap"}), self._text])
         self.add_class("moe-fragment-training")
 
     def _ipython_display_(self) -> None:
-        self._still = Still(self, lambda: Pretty(f"run {self.name}: {self.status}"))
+        self._fallback = StaticFallback(self, lambda: Pretty(f"run {self.name}: {self.status}"))
 
     @property
     def running(self) -> bool:
-        """Whether the launch is running."""
+        """Whether the launcher subprocess is running."""
         return self._thread is not None and self._thread.is_alive()
 
     @property
     def pid(self) -> int:
-        """Process id of the launch, whose descendants are the fleet.
-
-        Raises:
-            ViewError: it is not running.
-        """
+        """The process id of the launcher, from which all ranks descend. Raises ViewError if it is not running."""
         if self._process is None or not self.running:
             raise ViewError(f"run {self.name} is not running: {self.status}")
         return self._process.pid
 
     @property
     def status(self) -> str:
-        """How far it is, as a person reads it."""
+        """The progress message shown below the progress bar."""
         return self._status
 
     def start(self) -> Training:
-        """Begin, or go on; returns at once. Nothing happens while it is running."""
+        """Start or resume training in the background. Do nothing if the run is already training."""
         if self.running:
             return self
         self.error, self._outcome, self._stopping, self._step = None, None, False, 0
         owner = [] if self.keep else ["--end-with", str(os.getpid())]
-        words = [str(self.recipe), *self.overrides, "--json", "--quiet", *owner]
+        arguments = [str(self.recipe), *self.overrides, "--json", "--quiet", *owner]
         out, err = tempfile.TemporaryFile(), tempfile.TemporaryFile()  # noqa: SIM115 (the thread closes them)
-        # A session of its own: whoever interrupts a cell means the cell.
+        # Use a new session, so that interrupting a cell does not stop the run.
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "moe_fragment.cli", "launch", *words],
+            [sys.executable, "-m", "moe_fragment.cli", "launch", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=err,
-            cwd=self._home,
+            cwd=self._cwd,
             start_new_session=True,
         )
         self._bar.bar_style = "info"
@@ -140,110 +136,101 @@ class Training(widgets.VBox):
         return self
 
     def stop(self) -> None:
-        """End the run and wait until it has ended; started again it goes on from its last checkpoint."""
+        """Stop training and wait for the processes to exit. `start` resumes from the last checkpoint."""
         if self._thread is None or self._process is None or not self.running:
             return
-        self._end()
+        self._request_stop()
         self._thread.join(_GRACE_S)
         if self._process.poll() is None:
-            self._process.kill()  # its ranks notice
+            self._process.kill()  # the ranks exit with their launcher
             self._thread.join()
 
     def wait(self, timeout_s: float | None = None) -> dict[str, Any]:
-        """Block this cell until the run is complete.
+        """Block until the run is complete and return the output of `moe-fragment launch --json`.
 
-        Args:
-            timeout_s: None to wait as long as it takes.
-
-        Returns:
-            what `moe-fragment launch --json` prints: run_dir, steps, tokens, final_loss, eval_loss, wan_bytes by
-            channel, clusters, emulated.
+        The keys include run_dir, steps, tokens, final_loss, eval_loss, wan_bytes (by channel), clusters and emulated.
 
         Raises:
-            ViewError: it failed, was stopped, was never started, or takes longer.
+            ViewError: if the run failed, was stopped, was never started, or is still training after `timeout_s`.
         """
         if self._thread is None:
             raise ViewError(f"run {self.name} was not started; call start() first")
         self._thread.join(timeout_s)
         if self.running:
-            raise ViewError(
-                f"run {self.name} is not complete after {timeout_s:g} s and goes on: {self.status}"
-            )
+            raise ViewError(f"run {self.name} is still training after {timeout_s:g} s: {self.status}")
         if self._outcome is None:
             raise ViewError(self.error or f"run {self.name}: {self.status}")
         return self._outcome
 
-    def reach(self, step: int) -> None:
-        """Block this cell until the run has done that step.
-
-        Raises:
-            ViewError: it ended before, or was never started.
-        """
+    def wait_for_step(self, step: int) -> None:
+        """Block until the run has completed `step`. Raise ViewError if it is not running or ends earlier."""
         while self._step < step:
             if not self.running:
                 raise ViewError(f"run {self.name} did not reach step {step}: {self.status}")
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
+
+    reach = wait_for_step  # backward-compatible alias
 
     @property
     def _fleet(self) -> str:
         return "1 cluster" if self._clusters == 1 else f"{self._clusters} clusters"
 
-    def _end(self) -> None:
+    def _request_stop(self) -> None:
         self._stopping = True
         self._stop.disabled = True
         if self._process is not None and self._process.poll() is None:
             self._process.terminate()
 
     def _watch(self, process: subprocess.Popen[bytes], out: IO[bytes], err: IO[bytes]) -> None:
-        """The thread: shows how far the run is until the launch has ended, and then how it ended."""
-        born, run = time.time(), Followed(self.run_dir)
+        """Update the progress display until the launcher exits, then show the outcome. Runs on a background thread."""
+        started, run = time.time(), RunTracker(self.run_dir)
         while process.poll() is None:
-            # Not there yet, or taken away, or half-written: none of that ends the run.
+            # A missing or partially written log must not stop the monitoring.
             with contextlib.suppress(Exception):
-                run.look()
-            self._progress(run, born)
-            time.sleep(_LOOK_S)
+                run.refresh()
+            self._progress(run, started)
+            time.sleep(_POLL_S)
         with out, err:
-            self._ended(process.returncode, _text(out), _text(err))
+            self._on_exit(process.returncode, _text(out), _text(err))
 
-    def _progress(self, run: Followed, born: float) -> None:
-        at = now(run)
+    def _progress(self, run: RunTracker, started: float) -> None:
+        status = current_status(run)
         if self._stopping:
             self._show("stopping")
-        elif at is None or at.time < born:
-            self._show(f"starting {self._fleet} ({format_duration(round(time.time() - born))})")
+        elif status is None or status.time < started:
+            self._show(f"starting {self._fleet} ({format_duration(round(time.time() - started))})")
         else:
             steps = self._steps or recorded_steps(self.run_dir.glob("*"))
             self._bar.max = max(1, steps)
-            self._bar.value = self._step = at.step
-            told = f"step {at.step} of {steps}{at.without}, loss {at.loss:.3f}"
-            if not math.isnan(at.step_s):
-                left = format_duration(round(at.step_s * (steps - at.step)))
-                told += f", {at.tokens_per_s:,.0f} tokens/s, {left} left"
-            self._show(told)
+            self._bar.value = self._step = status.step
+            text = f"step {status.step} of {steps}{status.without}, loss {status.loss:.3f}"
+            if not math.isnan(status.step_s):
+                left = format_duration(round(status.step_s * (steps - status.step)))
+                text += f", {status.tokens_per_s:,.0f} tokens/s, {left} left"
+            self._show(text)
 
-    def _ended(self, code: int, out: str, err: str) -> None:
+    def _on_exit(self, code: int, out: str, err: str) -> None:
         if code == 0:
             self._outcome = json.loads(out)
             self._step = self._outcome["steps"]
             self._bar.value, self._bar.bar_style = self._bar.max, "success"
-            self._show(_story(self._outcome))
+            self._show(_completion_message(self._outcome))
         elif self._stopping:
             self._bar.bar_style = "warning"
-            self._show("stopped; start goes on from the last checkpoint, if there is one")
+            self._show("stopped; start resumes from the last checkpoint, if there is one")
         else:
-            self.error = _sentence(code, err)
+            self.error = _error_message(code, err)
             self._bar.bar_style = "danger"
             self._show(self.error, trouble=True)
         self._buttons(running=False)
-        again = threading.Timer(_AGAIN_S, self._repeat)
-        again.daemon = True
-        again.start()
-        if self._still is not None:
-            self._still.renew()
+        timer = threading.Timer(_RESEND_S, self._resend_state)
+        timer.daemon = True
+        timer.start()
+        if self._fallback is not None:
+            self._fallback.renew()
 
-    def _repeat(self) -> None:
-        """Say once more how it ended: on a busy machine a message may never arrive, and after the last none follows."""
+    def _resend_state(self) -> None:
+        """Resend the final widget state, because a busy machine can lose a message and no later update follows."""
         for part in (self._bar, self._text, self._start, self._stop):
             part.send_state()
 
@@ -256,8 +243,8 @@ class Training(widgets.VBox):
 
 
 @dataclass(frozen=True, kw_only=True)
-class _RecipeFacts:
-    """What a recipe says, as far as it matters before the run begins; the launch checks the rest."""
+class _RecipeSummary:
+    """The recipe fields that the widget needs before the run starts. The launcher validates the rest."""
 
     name: str
     out: str
@@ -265,16 +252,12 @@ class _RecipeFacts:
     clusters: int
 
 
-def _read(path: Path, overrides: Sequence[str]) -> _RecipeFacts:
-    """A recipe with its overrides.
-
-    Raises:
-        ConfigError: there is no such file, it has no name, or its fleet cannot be read.
-    """
+def _read(path: Path, overrides: Sequence[str]) -> _RecipeSummary:
+    """Read a recipe's summary with overrides applied. Raise ConfigError if the file, name or topology is invalid."""
     file = find(path, "recipe")
-    written = load_yaml(file)
+    config = load_yaml(file)
     read = ("name", "out", "train", "topology")
-    data: dict[str, Any] = {name: value for name, value in written.items() if name in read}
+    data: dict[str, Any] = {name: value for name, value in config.items() if name in read}
     inline_files(data, file)
     for override in overrides:
         override_field(data, override)
@@ -283,7 +266,7 @@ def _read(path: Path, overrides: Sequence[str]) -> _RecipeFacts:
         raise ConfigError(f"{path}: name: required, but not given")
     train, fleet = data.get("train"), data.get("topology")
     steps = train.get("steps") if isinstance(train, dict) else None
-    return _RecipeFacts(
+    return _RecipeSummary(
         name=str(data["name"]),
         out=str(data.get("out", "runs")),
         steps=steps if isinstance(steps, int) else 0,
@@ -296,17 +279,19 @@ def _text(file: IO[bytes]) -> str:
     return file.read().decode(errors="replace")
 
 
-def _story(outcome: dict[str, Any]) -> str:
+def _completion_message(outcome: dict[str, Any]) -> str:
     figures = [("loss", outcome["final_loss"]), ("evaluation loss", outcome["eval_loss"])]
-    told = "".join(f", {name} {value:.3f}" for name, value in figures if value is not None)
-    return f"complete: {outcome['steps']} steps{told}"
+    text = "".join(f", {name} {value:.3f}" for name, value in figures if value is not None)
+    return f"complete: {outcome['steps']} steps{text}"
 
 
-def _sentence(code: int, err: str) -> str:
-    """What a launch that failed wrote for people."""
-    _, said, sentence = err.rpartition(f"\n{_SPEAKER}" if f"\n{_SPEAKER}" in err else _SPEAKER)
-    if said:
-        return sentence.strip()
+def _error_message(code: int, err: str) -> str:
+    """Extract the error message from the stderr and exit code of a failed launcher."""
+    _, prefix, message = err.rpartition(
+        f"\n{_ERROR_PREFIX}" if f"\n{_ERROR_PREFIX}" in err else _ERROR_PREFIX
+    )
+    if prefix:
+        return message.strip()
     if code < 0:
-        return f"the launch was ended by {signal.Signals(-code).name}"
-    return (err.strip().splitlines() or [f"the launch ended with code {code}"])[-1]
+        return f"the launcher was killed by {signal.Signals(-code).name}"
+    return (err.strip().splitlines() or [f"the launcher exited with code {code}"])[-1]

@@ -1,4 +1,4 @@
-"""`moe-fragment notebooks` writes what is missing, and says how to get JupyterLab."""
+"""Tests for the `moe-fragment notebooks` command."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def test_notebooks_are_written_once(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert (mine.parent / "recorded" / "compression" / "table.csv").is_file()
     assert mine.read_text() == "mine"
     notebooks.notebooks(mine.parent, write_only=True)
-    assert capsys.readouterr().out.endswith(f"{mine.parent} has them already\n")
+    assert capsys.readouterr().out.endswith(f"{mine.parent} is up to date\n")
 
 
-def test_without_jupyterlab_it_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_jupyterlab_gives_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(notebooks, "find_spec", lambda _name: None)
-    with pytest.raises(ConfigError, match=r"pip install 'moe_fragment\[notebooks\]'"):
+    with pytest.raises(ConfigError, match="pip install jupyterlab"):
         notebooks.notebooks(tmp_path)

@@ -1,7 +1,7 @@
-"""Causes, planted in real runs of a shared test fleet; for the tests here and for `benchmarks/diagnose.py`.
+"""Fault injection into real training runs, for the diagnosis tests and `benchmarks/diagnose.py`.
 
-A fault is done to the ranks from outside, as the world would: to memory, a socket, the disk, the text, or by a bad
-recipe. None writes to the log. A seed decides weights and data, the fleet, how it trains, whom it hits, and when.
+Faults act on memory, sockets, the disk, the data or the recipe, and never write to the log themselves. The seed
+determines weights, data, the fleet, the training mode, and the fault's target and step.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from tests.train.runs import DEEPSPEED, TINY, run_on
 FLEETS = ((2, 1), (1, 1, 1))
 STEPS = 60
 _MODEL = {**TINY, "num_hidden_layers": 1, "num_experts": 6, "moe_intermediate_size": 24}
-_APART = {"placement": {"policy": "replicated"}, "experts": {"exchange": "local"}}
-WAYS: dict[str, dict[str, Any]] = {
+_LOCAL_ROUTING = {"placement": {"policy": "replicated"}, "experts": {"exchange": "local"}}
+TRAINING_MODES: dict[str, dict[str, Any]] = {
     "exact": {},
     "int8, rows in half": {"sync": {"codec": "int8"}, "experts": {"rows": "half"}},
     "bf16, ZeRO-2": {"deepspeed": {"config": str(DEEPSPEED / "zero2-bf16.json")}},
     "local SGD": {"sync": {"strategy": "local_sgd", "every": 6, "codec": "int4"}},
-    "DiLoCo": {**_APART, "sync": {"strategy": "diloco", "every": 6, "outer": {"fit": True}}},
+    "DiLoCo": {**_LOCAL_ROUTING, "sync": {"strategy": "diloco", "every": 6, "outer": {"fit": True}}},
     "ZeRO-3": {"deepspeed": {"config": str(DEEPSPEED / "zero3-fp32.json")}},
     "streaming": {"sync": {"preset": "streaming_fp4", "every": 8, "fragments": 2, "outer": {"fit": True}}},
     "a hundredth": {
@@ -48,7 +48,7 @@ WAYS: dict[str, dict[str, Any]] = {
         },
     },
     "decoupled": {
-        **_APART,
+        **_LOCAL_ROUTING,
         "sync": {"strategy": "decoupled", "every": 4, "fragments": 1, "outer": {"fit": True}},
     },
     "Qwen3": {
@@ -58,13 +58,13 @@ WAYS: dict[str, dict[str, Any]] = {
         }
     },
 }
-"""Healthy ways to train."""
-_USUAL = ("exact", "int8, rows in half", "local SGD", "DiLoCo")
+"""Recipe overrides for each healthy training mode."""
+_DEFAULT_MODES = ("exact", "int8, rows in half", "local SGD", "DiLoCo")
 
 
 @dataclass(frozen=True)
-class Blow:
-    """Whom a fault hits, by index of cluster and by rank, and from which step on."""
+class FaultTarget:
+    """The cluster index, rank and first step at which a fault is injected."""
 
     cluster: int
     rank: int
@@ -72,65 +72,65 @@ class Blow:
     seed: int
 
     def other(self, clusters: int) -> int:
-        """The cluster at the other end of a link."""
+        """Return the index of the cluster at the other end of the affected link."""
         return (self.cluster + 1) % clusters
 
 
-Fault = Callable[[Any, Blow], AbstractContextManager[Any]]
-"""Of a `ClusterRun`: at work while the context lasts."""
+Fault = Callable[[Any, FaultTarget], AbstractContextManager[Any]]
+"""Returns a context manager that keeps a fault active in the given run."""
 
 
 @contextlib.contextmanager
-def flip_a_bit(run: Any, blow: Blow) -> Iterator[None]:
-    """Any bit of any weight, of the optimizer's copy or the model's."""
-    draw, stepper = random.Random(blow.seed), run.trained.stepper
-    weights = draw.choice([stepper.shards.masters(), [*stepper.engine.module.parameters()]])
-    flat = draw.choice(weights).data.view(-1)
-    flat.view(torch.uint8)[draw.randrange(flat.numel() * flat.element_size())] ^= 1 << draw.randrange(8)
+def flip_a_bit(run: Any, target: FaultTarget) -> Iterator[None]:
+    """Flip a random bit in a random master or model weight."""
+    rng, stepper = random.Random(target.seed), run.trained.stepper
+    weights = rng.choice([stepper.shards.masters(), [*stepper.engine.module.parameters()]])
+    flat = rng.choice(weights).data.view(-1)
+    flat.view(torch.uint8)[rng.randrange(flat.numel() * flat.element_size())] ^= 1 << rng.randrange(8)
     yield
 
 
-def miscompute(run: Any, blow: Blow) -> AbstractContextManager[Any]:
-    """Some channels of a matrix product come out with the wrong sign."""
+def miscompute(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
+    """Negate some output channels of the LM head."""
 
-    def spoil(_module: Any, _inputs: Any, output: torch.Tensor) -> torch.Tensor:
+    def corrupt(_module: Any, _inputs: Any, output: torch.Tensor) -> torch.Tensor:
         signs = torch.ones(output.shape[-1], dtype=output.dtype)
-        signs[blow.seed % 8 :: 8] = -1
+        signs[target.seed % 8 :: 8] = -1
         return output * signs
 
-    return run.trained.stepper.engine.module.lm_head.register_forward_hook(spoil)
+    return run.trained.stepper.engine.module.lm_head.register_forward_hook(corrupt)
 
 
-def poison(run: Any, blow: Blow) -> AbstractContextManager[Any]:
-    """Random bytes, or the text's own in another order."""
-    read, draw = run.data.sequences, torch.Generator().manual_seed(blow.seed)
+def poison(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
+    """Replace the training data with random bytes, or shuffle its tokens."""
+    read, rng = run.data.sequences, torch.Generator().manual_seed(target.seed)
 
     def garbled(start: int, count: int) -> torch.Tensor:
         rows: torch.Tensor = read(start, count)
-        if blow.seed % 3:
-            return torch.randint(0, 256, rows.shape, generator=draw)
-        return rows.flatten()[torch.randperm(rows.numel(), generator=draw)].view(rows.shape)
+        if target.seed % 3:
+            return torch.randint(0, 256, rows.shape, generator=rng)
+        return rows.flatten()[torch.randperm(rows.numel(), generator=rng)].view(rows.shape)
 
     return mock.patch.object(run.data, "sequences", garbled)
 
 
-def scale_the_rate(run: Any, blow: Blow) -> AbstractContextManager[Any]:
-    shards, times = run.trained.stepper.shards, (10.0, 3.0, 0.1)[blow.seed % 3]
+def scale_the_rate(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
+    shards, times = run.trained.stepper.shards, (10.0, 3.0, 0.1)[target.seed % 3]
     given = shards.set_learning_rate
     return mock.patch.object(shards, "set_learning_rate", lambda rate: given(rate * times))
 
 
 @contextlib.contextmanager
-def starve(run: Any, blow: Blow) -> Iterator[None]:
-    """A selection bias that no score makes up for."""
+def starve(run: Any, target: FaultTarget) -> Iterator[None]:
+    """Give one expert a selection bias so low that it is never selected."""
     from moe_fragment.models.router import routers
 
-    routers(run.trained.stepper.engine.module)[0].e_score_correction_bias[blow.seed % 6] = -10.0
+    routers(run.trained.stepper.engine.module)[0].e_score_correction_bias[target.seed % 6] = -10.0
     yield
 
 
-def hold_a_push_back(run: Any, _blow: Blow) -> AbstractContextManager[Any]:
-    """One push lies somewhere for as long as the fault lasts, while its cluster trains on."""
+def delay_push(run: Any, _target: FaultTarget) -> AbstractContextManager[Any]:
+    """Delay one asynchronous update for the duration of the fault, while its cluster keeps training."""
     sync, free = run.trained.stepper.sync.asynchronous, threading.Event()
     submit = sync._submit
 
@@ -153,21 +153,21 @@ def hold_a_push_back(run: Any, _blow: Blow) -> AbstractContextManager[Any]:
     return stack
 
 
-def slow_the_disk(run: Any, blow: Blow) -> AbstractContextManager[Any]:
-    """For reading, or for writing checkpoints."""
+def slow_the_disk(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
+    """Slow down either data loading or checkpoint writing."""
     from moe_fragment.checkpoint import format as checkpoint
 
-    if blow.seed % 4 < 2:
-        return mock.patch.object(run.data, "sequences", _after(0.3, run.data.sequences))
-    return mock.patch.object(checkpoint, "sync_path", _after(0.7, checkpoint.sync_path))
+    if target.seed % 4 < 2:
+        return mock.patch.object(run.data, "sequences", _delayed(0.3, run.data.sequences))
+    return mock.patch.object(checkpoint, "sync_path", _delayed(0.7, checkpoint.sync_path))
 
 
-def slow_the_host(run: Any, _blow: Blow) -> AbstractContextManager[Any]:
+def slow_the_host(run: Any, _target: FaultTarget) -> AbstractContextManager[Any]:
     return run.trained.stepper.engine.module.lm_head.register_forward_hook(lambda *_: time.sleep(0.3))
 
 
-class _Narrow:
-    """A socket that sends a quarter of a megabyte in a second."""
+class _ThrottledSocket:
+    """A socket wrapper that limits sending to 250 kB/s."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -182,50 +182,49 @@ class _Narrow:
 
 
 @contextlib.contextmanager
-def throttle(run: Any, blow: Blow) -> Iterator[None]:
-    """One direction of one link."""
+def throttle(run: Any, target: FaultTarget) -> Iterator[None]:
+    """Throttle one direction of one link."""
     rail = run._fabric._rail
     with contextlib.ExitStack() as stack:
-        for way in rail.links[blow.other(run._fabric.clusters)]._ways if rail is not None else ():
-            stack.enter_context(mock.patch.object(way, "connection", _Narrow(way.connection)))
+        for way in rail.links[target.other(run._fabric.clusters)]._ways if rail is not None else ():
+            stack.enter_context(mock.patch.object(way, "connection", _ThrottledSocket(way.connection)))
         yield
 
 
-def _after(seconds: float, act: Callable[..., Any]) -> Callable[..., Any]:
+def _delayed(seconds: float, function: Callable[..., Any]) -> Callable[..., Any]:
     def slowly(*arguments: Any) -> Any:
         time.sleep(seconds)
-        return act(*arguments)
+        return function(*arguments)
 
     return slowly
 
 
 @dataclass(frozen=True)
-class Plant:
-    """A cause.
+class Scenario:
+    """Describes how to produce one root cause.
 
     Attributes:
-        fault: what is done to ranks; None if the recipe is to blame.
-        hits: one `rank`, all of a `cluster`, those at one end of a `link`, or the whole `fleet`.
-        steps: how long it lasts; None for until the end.
-        ways: of `WAYS`, taken in turn by seed.
-        recipes: changes to the recipe, taken in turn.
-        resumed: changes with which the run is resumed at the fault's step.
-        timed: whether it shows in seconds, or depends on who is quicker.
+        fault: the fault to inject; None if the recipe itself is the cause.
+        hits: the scope: `rank`, `cluster`, `link` or `fleet`.
+        steps: the fault's duration; None for the rest of the run.
+        modes, recipes: training modes and recipe overrides, selected by seed.
+        resumed: overrides with which the run is resumed at the fault's step.
+        timed: whether detection depends on timing.
     """
 
     fault: Fault | None = None
     hits: str = "fleet"
     steps: int | None = None
-    ways: tuple[str, ...] = _USUAL
+    modes: tuple[str, ...] = _DEFAULT_MODES
     recipes: tuple[dict[str, Any], ...] = ({},)
     resumed: dict[str, Any] | None = None
     timed: bool = False
 
 
 _DILOCO = {"strategy": "diloco", "every": 6}
-PLANTS = {
-    "coarse_codec": Plant(
-        ways=("exact",),
+SCENARIOS = {
+    "coarse_codec": Scenario(
+        modes=("exact",),
         recipes=(
             {"sync": {"codec": {"topk": {"k": 4}}}},
             {"sync": {**_DILOCO, "outer": {"fit": True}, "codec": {"topk": {"k": 16}}}},
@@ -234,41 +233,41 @@ PLANTS = {
             {"sync": {**_DILOCO, "codec": {"threshold": {"absolute": 1.0}}, "error_feedback": 0.9}},
         ),
     ),
-    "stale_merge": Plant(
-        hold_a_push_back,
+    "stale_merge": Scenario(
+        delay_push,
         "cluster",
         52,
-        ways=("decoupled",),
+        modes=("decoupled",),
         recipes=({"train": {"steps": 96, "eval_every": 0}},),
         timed=True,
     ),
-    "flipped_bit": Plant(
-        flip_a_bit, "rank", 1, ways=("exact", "bf16, ZeRO-2", "ZeRO-3", "local SGD", "DiLoCo")
+    "flipped_bit": Scenario(
+        flip_a_bit, "rank", 1, modes=("exact", "bf16, ZeRO-2", "ZeRO-3", "local SGD", "DiLoCo")
     ),
-    "slow_disk": Plant(
+    "slow_disk": Scenario(
         slow_the_disk, "cluster", 17, recipes=({"train": {"checkpoint_every": 8}},), timed=True
     ),
-    "slow_link": Plant(throttle, "link", 12, ways=_USUAL[:3], timed=True),
-    "wrong_rate": Plant(scale_the_rate, "cluster"),
-    "bad_data": Plant(poison, "cluster", 3),
-    "starved_expert": Plant(
-        starve, ways=_USUAL[:3], recipes=({"model": {"config": {"router_bias": True}}},), steps=1
+    "slow_link": Scenario(throttle, "link", 12, modes=_DEFAULT_MODES[:3], timed=True),
+    "wrong_rate": Scenario(scale_the_rate, "cluster"),
+    "bad_data": Scenario(poison, "cluster", 3),
+    "starved_expert": Scenario(
+        starve, modes=_DEFAULT_MODES[:3], recipes=({"model": {"config": {"router_bias": True}}},), steps=1
     ),
-    "slow_host": Plant(slow_the_host, "cluster", 12, timed=True),
-    "wrong_arithmetic": Plant(miscompute, "rank"),
-    "raised_rate": Plant(resumed={"train": {"learning_rate": 0.5}}),
-    "harmful_merge": Plant(
-        ways=("exact", "DiLoCo"),
+    "slow_host": Scenario(slow_the_host, "cluster", 12, timed=True),
+    "wrong_arithmetic": Scenario(miscompute, "rank"),
+    "raised_rate": Scenario(resumed={"train": {"learning_rate": 0.5}}),
+    "harmful_merge": Scenario(
+        modes=("exact", "DiLoCo"),
         recipes=({"sync": {**_DILOCO, "outer": {"learning_rate": 4.0, "momentum": 0.9, "fit": False}}},),
     ),
 }
-"""By the name of the cause that is to be found."""
+"""Scenarios by the name of the cause that the diagnosis should report."""
 
 
 def recipe_of(
     home: Path, name: str, sizes: tuple[int, ...], seed: int, *changes: dict[str, Any]
 ) -> dict[str, Any]:
-    """A tiny model on the built-in text; its run directory is `home/name`."""
+    """Return a recipe for a tiny model on the built-in text, with run directory `home/name`."""
     recipe = {
         "name": name,
         "out": str(home),
@@ -290,43 +289,51 @@ def recipe_of(
 
 
 def changed(recipe: dict[str, Any], *changes: dict[str, Any]) -> dict[str, Any]:
-    """A copy with other fields, at any depth."""
-    found = dict(recipe)
+    """Return a copy of the recipe with the changes merged in recursively."""
+    merged = dict(recipe)
     for change in changes:
         for name, value in change.items():
-            both = isinstance(value, dict) and isinstance(found.get(name), dict) and name != "codec"
-            found[name] = changed(found[name], value) if both else value
-    return found
+            both = isinstance(value, dict) and isinstance(merged.get(name), dict) and name != "codec"
+            merged[name] = changed(merged[name], value) if both else value
+    return merged
 
 
 def train_with(
-    rank: Rank, recipe: dict[str, Any], blows: tuple[tuple[str, Blow], ...] = (), until: int | None = None
+    rank: Rank,
+    recipe: dict[str, Any],
+    faults: tuple[tuple[str, FaultTarget], ...] = (),
+    until: int | None = None,
 ) -> None:
-    """Case: train while faults come and go; to the end, or up to a step, which is saved."""
+    """Train one rank with faults injected, either to the end or to step `until`, which is checkpointed."""
     place = rank.place
     with run_on(rank, recipe) as run, contextlib.ExitStack() as all_faults:
-        step, at_work = (
+        step, active = (
             run.step,
-            {cause: all_faults.enter_context(contextlib.ExitStack()) for cause, _ in blows},
+            {cause: all_faults.enter_context(contextlib.ExitStack()) for cause, _ in faults},
         )
 
-        def struck() -> float:
-            for cause, blow in blows:
-                plant, since = PLANTS[cause], run.position.step + 1 - blow.step
-                hit = plant.hits == "fleet" or place.cluster == blow.cluster
-                if plant.fault and since == 0 and hit and (plant.hits != "rank" or place.rank == blow.rank):
-                    at_work[cause].enter_context(plant.fault(run, blow))
-                if since == plant.steps:
-                    at_work[cause].close()
+        def step_with_faults() -> float:
+            for cause, target in faults:
+                scenario, since = SCENARIOS[cause], run.position.step + 1 - target.step
+                hit = scenario.hits == "fleet" or place.cluster == target.cluster
+                if (
+                    scenario.fault
+                    and since == 0
+                    and hit
+                    and (scenario.hits != "rank" or place.rank == target.rank)
+                ):
+                    active[cause].enter_context(scenario.fault(run, target))
+                if since == scenario.steps:
+                    active[cause].close()
             took_s: float = step()
             return took_s
 
-        run.step = struck
+        run.step = step_with_faults
         if until is None:
             try:
                 run.train()
             except FleetError as error:  # a fault may end a run, whose log is diagnosed like any other
-                if not blows or "train.max_skipped_steps" not in str(error):
+                if not faults or "train.max_skipped_steps" not in str(error):
                     raise
             return
         while run.position.step < until:
@@ -335,44 +342,46 @@ def train_with(
 
 
 def sizes_of(seed: int) -> tuple[int, ...]:
-    """Ranks of each cluster."""
+    """Return the number of ranks per cluster for a seed."""
     return FLEETS[seed % len(FLEETS)]
 
 
-def blow_of(cause: str, seed: int) -> Blow:
-    """Where and when."""
-    draw, sizes = random.Random(f"{cause} {seed}"), sizes_of(seed)
-    cluster = draw.randrange(len(sizes))
-    return Blow(cluster, draw.randrange(sizes[cluster]), draw.randrange(22, 30), seed)
+def target_of(cause: str, seed: int) -> FaultTarget:
+    """Choose the cluster, rank and step of a fault."""
+    rng, sizes = random.Random(f"{cause} {seed}"), sizes_of(seed)
+    cluster = rng.randrange(len(sizes))
+    return FaultTarget(cluster, rng.randrange(sizes[cluster]), rng.randrange(22, 30), seed)
 
 
-def way_of(cause: str, seed: int) -> str:
-    """Which of `WAYS` a run with this cause takes; the cause of a healthy one is `none`."""
-    ways = PLANTS[cause].ways if cause in PLANTS else tuple(WAYS)
-    return ways[seed % len(ways)]
+def mode_of(cause: str, seed: int) -> str:
+    """Choose the training mode for a cause and seed. The cause of a healthy run is `none`."""
+    modes = SCENARIOS[cause].modes if cause in SCENARIOS else tuple(TRAINING_MODES)
+    return modes[seed % len(modes)]
 
 
-def run_planted(fleets: Fleets, home: Path, cause: str, seed: int, *changes: dict[str, Any]) -> Path:
-    """Train with one cause, or `none`; returns the run directory."""
-    plant, blow, sizes = PLANTS.get(cause, Plant()), blow_of(cause, seed), sizes_of(seed)
-    own = plant.recipes[seed % len(plant.recipes)]
-    recipe = recipe_of(home, f"{cause}-{seed}", sizes, seed, WAYS[way_of(cause, seed)], own, *changes)
-    if plant.resumed is not None:
-        fleets(*sizes).run(train_with, recipe, (), blow.step - 1)
-        recipe = changed(recipe, plant.resumed)
-    fleets(*sizes).run(train_with, recipe, ((cause, blow),) * (cause in PLANTS))
+def run_with_fault(fleets: Fleets, home: Path, cause: str, seed: int, *changes: dict[str, Any]) -> Path:
+    """Train with one injected cause, or `none`, and return the run directory."""
+    scenario, target, sizes = SCENARIOS.get(cause, Scenario()), target_of(cause, seed), sizes_of(seed)
+    overrides = scenario.recipes[seed % len(scenario.recipes)]
+    recipe = recipe_of(
+        home, f"{cause}-{seed}", sizes, seed, TRAINING_MODES[mode_of(cause, seed)], overrides, *changes
+    )
+    if scenario.resumed is not None:
+        fleets(*sizes).run(train_with, recipe, (), target.step - 1)
+        recipe = changed(recipe, scenario.resumed)
+    fleets(*sizes).run(train_with, recipe, ((cause, target),) * (cause in SCENARIOS))
     return home / recipe["name"]
 
 
-def is_named(finding: Finding, cause: str, seed: int) -> bool:
-    """Whether a finding is the cause that was planted, and in its place."""
-    plant, blow = PLANTS[cause], blow_of(cause, seed)
+def is_correct(finding: Finding, cause: str, seed: int) -> bool:
+    """Return whether a finding reports the injected cause at the right location."""
+    scenario, target = SCENARIOS[cause], target_of(cause, seed)
     hit = {
         "fleet": set(),
-        "link": {blow.cluster, blow.other(len(sizes_of(seed)))},
-    }.get(plant.hits, {blow.cluster})
+        "link": {target.cluster, target.other(len(sizes_of(seed)))},
+    }.get(scenario.hits, {target.cluster})
     return (
         finding.cause == cause
         and set(finding.clusters) == {NAMES[cluster] for cluster in hit}
-        and (plant.hits != "rank" or finding.place.startswith(f"rank {blow.rank} "))
+        and (scenario.hits != "rank" or finding.place.startswith(f"rank {target.rank} "))
     )

@@ -1,4 +1,4 @@
-"""The same anomaly gets another cause by the evidence beside it; any log is read as far as it goes."""
+"""Tests that diagnosis attributes anomalies to causes by their evidence, and tolerates incomplete logs."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from tests.diagnosis.synthetic_logs import NAMES, Change, during, event, write_log
 
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.diagnosis.render import print_diagnosis
 from moe_fragment.observe import RunLogError, RunWriter
 from tests.damage import DAMAGES, damage
-from tests.diagnosis.written import NAMES, Change, during, event, written
 from tests.patience import patient
 
 ROOT = Path(__file__).parents[2]
@@ -38,7 +38,7 @@ def saves(cyd_s: float) -> list[Change]:
     ]
 
 
-def merges(*without: int) -> list[Change]:
+def outer_steps(*without: int) -> list[Change]:
     return [during(step, step, "ada", trunk_behind=0) for step in range(4, 101, 4) if step not in without]
 
 
@@ -64,9 +64,13 @@ CASES: dict[str, tuple[list[Change], str, tuple[str, ...]]] = {
         "stale_merge",
         ("ada",),
     ),
-    "a push far behind": ([*merges(40), during(40, 40, "ada", trunk_behind=16)], "stale_merge", ("ada",)),
+    "a push far behind": (
+        [*outer_steps(40), during(40, 40, "ada", trunk_behind=16)],
+        "stale_merge",
+        ("ada",),
+    ),
     "a push of a quick cluster lies": (
-        [*merges(*range(24, 61)), during(60, 60, "ada", trunk_behind=2)],
+        [*outer_steps(*range(24, 61)), during(60, 60, "ada", trunk_behind=2)],
         "stale_merge",
         ("ada",),
     ),
@@ -102,7 +106,7 @@ CASES: dict[str, tuple[list[Change], str, tuple[str, ...]]] = {
     "a stall": ([during(45, 45, step_s=60.0), during(45, 45, "ada", compute_s=60.0)], "slow_host", ("ada",)),
     "slow by itself": ([during(41, 60, step_s=9.0)], "unknown", ()),
 }
-"""Changes to a healthy run, the one cause that is to be found, and its clusters."""
+"""For each case: changes to a healthy run, the expected cause, and the expected clusters."""
 HARMLESS: dict[str, list[Change]] = {
     "nothing": [],
     "odd text that does no harm": [during(44, 46, "cyd", data_surprise=3.0)],
@@ -110,8 +114,8 @@ HARMLESS: dict[str, list[Change]] = {
     "random tokens all along": [during(1, 100, data_order=-1.5)],
     "a short high norm": [during(44, 46, "ada", grad_norm=12.0)],
     "a narrow codec with error feedback": [during(1, 100, codec_error=0.98, error_feedback_norm=9.0)],
-    "a push misses some merges": [*merges(40), during(40, 40, "ada", trunk_behind=9)],
-    "a push lies while nobody merges": merges(*range(24, 60)),
+    "a push misses some merges": [*outer_steps(40), during(40, 40, "ada", trunk_behind=9)],
+    "a push lies while nobody merges": outer_steps(*range(24, 60)),
     "rounding": evaluation(60, 3, 3.00001, 3),
     "a hiccup": [during(45, 45, step_s=2.0), during(45, 45, "ada", compute_s=2.0)],
     "a slow link that nobody waits for": [during(41, 60, "cyd", link_0_s=2.0)],
@@ -122,63 +126,63 @@ HARMLESS: dict[str, list[Change]] = {
 @pytest.mark.parametrize("case", CASES)
 def test_evidence_decides(tmp_path: Path, case: str) -> None:
     changes, cause, clusters = CASES[case]
-    found = diagnose(written(tmp_path, *changes))
-    assert [(each.cause, each.clusters) for each in found.findings] == [(cause, clusters)]
-    assert json.loads(json.dumps(found.to_dict(), allow_nan=False))["findings"][0]["advice"]
+    result = diagnose(write_log(tmp_path, *changes))
+    assert [(item.cause, item.clusters) for item in result.findings] == [(cause, clusters)]
+    assert json.loads(json.dumps(result.to_dict(), allow_nan=False))["findings"][0]["advice"]
 
 
 @pytest.mark.parametrize("case", HARMLESS)
 def test_silence(tmp_path: Path, case: str) -> None:
-    assert diagnose(written(tmp_path, *HARMLESS[case])).findings == ()
+    assert diagnose(write_log(tmp_path, *HARMLESS[case])).findings == ()
 
 
-def test_harm_comes_before_time_and_other_causes_are_ruled_out(tmp_path: Path) -> None:
+def test_numerical_faults_rank_first_and_other_causes_are_ruled_out(tmp_path: Path) -> None:
     early = during(11, 30, step_s=2.0), during(11, 30, "bob", compute_s=2.0)
     first, second = diagnose(
-        written(tmp_path, *early, SPIKE, FLIP, during(1, 100, codec_error=0.01))
+        write_log(tmp_path, *early, SPIKE, FLIP, during(1, 100, codec_error=0.01))
     ).findings
     assert (first.cause, first.place, second.cause) == ("flipped_bit", "rank 1 of cluster bob", "slow_host")
-    assert [(each.kind, each.first_step, each.last_step) for each in first.anomalies] == [("loss", 44, 46)]
-    assert {"the data was as usual", "the codec lost 1.0% at most"} <= set(first.ruled_out)
-    assert "no weight changed by itself" not in first.ruled_out
+    assert [(item.kind, item.first_step, item.last_step) for item in first.anomalies] == [("loss", 44, 46)]
+    assert {"data statistics were normal", "the codec error was at most 1.0%"} <= set(first.ruled_out)
+    assert "no weight corruption was detected" not in first.ruled_out
     assert second.lost_s == pytest.approx(40, rel=0.05)
 
 
-def test_a_cluster_that_contributes_little(tmp_path: Path) -> None:
+def test_low_contribution_is_attributed_to_a_straggler(tmp_path: Path) -> None:
     slow = during(41, 100, "bob", tokens=-900), during(41, 100, "ada", tokens=900, compute_s=0.7)
-    (found,) = diagnose(written(tmp_path, *slow)).findings
-    assert (found.cause, found.clusters) == ("slow_host", ("bob",))
-    assert "little" in {each.kind for each in found.anomalies}
+    (result,) = diagnose(write_log(tmp_path, *slow)).findings
+    assert (result.cause, result.clusters) == ("slow_host", ("bob",))
+    assert "little" in {item.kind for item in result.anomalies}
 
 
-def test_what_a_later_life_has_undone_is_not_told(tmp_path: Path) -> None:
-    written(tmp_path, FLIP)
+def test_rolled_back_events_are_ignored(tmp_path: Path) -> None:
+    write_log(tmp_path, FLIP)
     RunWriter(
         tmp_path / "bob", cluster="bob", clusters=NAMES, layers=1, experts=4, emulated=False, resume_step=40
     ).close()
     assert diagnose(tmp_path).findings == ()
 
 
-def test_a_host_is_named(tmp_path: Path) -> None:
+def test_finding_names_the_host(tmp_path: Path) -> None:
     hosts = [{"host": "one", "slots": 1}, {"host": "two", "slots": 1}]
     links = [{"between": ["ada", "bob"], "bandwidth": "1 Gbit/s", "rtt": "1 ms"}]
     fleet = {"clusters": [{"name": "ada", "processes": 1}, {"name": "bob", "hosts": hosts}], "links": links}
-    (written(tmp_path, FLIP, names=NAMES[:2]) / "ada" / "topology.yaml").write_text(json.dumps(fleet))
+    (write_log(tmp_path, FLIP, names=NAMES[:2]) / "ada" / "topology.yaml").write_text(json.dumps(fleet))
     assert diagnose(tmp_path).findings[0].place == "rank 1 of cluster bob (host two)"
 
 
-def test_words_of_a_log_stay_words(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_text_is_not_interpreted_as_markup(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     odd = event(44, "bob", "weights_changed", rank=0, weights="[red]w[/x]\x1b[2J", bit="?")
     print_diagnosis(
-        diagnose(written(tmp_path, odd, event(60, None, "evaluation", recomputed={"a": 1}, bits=[])))
+        diagnose(write_log(tmp_path, odd, event(60, None, "evaluation", recomputed={"a": 1}, bits=[])))
     )
     assert "[red]w[/x] [2J" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("how", [how for how in DAMAGES if how != "directory"])
 def test_a_damaged_log_is_read_as_far_as_it_goes(tmp_path: Path, how: str) -> None:
-    """Ada's steps are damaged, and all else of cyd."""
-    written(tmp_path, SPIKE, FLIP, *evaluation(48, 3, 3, 3), steps=50)
+    """Corrupts ada's metrics and the other files of cyd."""
+    write_log(tmp_path, SPIKE, FLIP, *evaluation(48, 3, 3, 3), steps=50)
     (tmp_path / "cyd" / "topology.yaml").write_text("clusters: 2\n")
     damage(tmp_path / "ada" / "metrics.jsonl", how)
     for name in ("events.jsonl", "load.bin", "wan.bin", "topology.yaml"):
@@ -188,13 +192,13 @@ def test_a_damaged_log_is_read_as_far_as_it_goes(tmp_path: Path, how: str) -> No
 
 def test_short_and_partial_logs(tmp_path: Path) -> None:
     with pytest.raises(RunLogError, match="no step has been recorded yet"):
-        diagnose(written(tmp_path / "none", steps=0))
-    assert "So few steps" in diagnose(written(tmp_path / "one", steps=1)).unseen[-1]
-    assert diagnose(written(tmp_path / "alone", SPIKE, names=("ada",))).findings[0].cause == "unknown"
-    found = diagnose(written(tmp_path / "all", FLIP) / "bob")
-    assert (found.findings[0].cause, found.unseen[0]) == (
+        diagnose(write_log(tmp_path / "none", steps=0))
+    assert "too few steps" in diagnose(write_log(tmp_path / "one", steps=1)).unseen[-1]
+    assert diagnose(write_log(tmp_path / "alone", SPIKE, names=("ada",))).findings[0].cause == "unknown"
+    result = diagnose(write_log(tmp_path / "all", FLIP) / "bob")
+    assert (result.findings[0].cause, result.unseen[0]) == (
         "flipped_bit",
-        "The log of ada and cyd is not here.",
+        "The log of ada and cyd is missing.",
     )
 
 
@@ -207,14 +211,14 @@ def test_logs_of_earlier_versions(tmp_path: Path) -> None:
         ROOT / "notebooks" / "recorded" / "three-clusters",
     ]
     assert len(runs) == 3
-    for found in map(diagnose, runs):
-        assert found.findings == ()
-        assert found.unseen[0].startswith("An earlier version")
+    for result in map(diagnose, runs):
+        assert result.findings == ()
+        assert result.unseen[0].startswith("This log is from an earlier version")
 
 
 def test_the_command_needs_no_torch(tmp_path: Path) -> None:
     code = "import sys; sys.modules['torch'] = None; from moe_fragment.cli import main; main()"
-    words = [sys.executable, "-c", code, "diagnose", str(written(tmp_path, SPIKE, FLIP)), "--json"]
-    found = subprocess.run(words, capture_output=True, text=True, timeout=patient(60))
-    assert found.returncode == 0, found.stderr
-    assert json.loads(found.stdout)["findings"][0]["anomalies"][0]["kind"] == "loss"
+    command = [sys.executable, "-c", code, "diagnose", str(write_log(tmp_path, SPIKE, FLIP)), "--json"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=patient(60))
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout)["findings"][0]["anomalies"][0]["kind"] == "loss"

@@ -13,7 +13,7 @@ __all__ = ["lab", "record"]
 
 
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    # An open page takes time from the tests that follow, so it ends with the last test that uses it.
+    # An open page slows down later tests, so close it after the last test that uses it.
     running = getattr(item, "funcargs", {}).get("lab")
     if running and nextitem and "lab" not in getattr(nextitem, "fixturenames", ()):
         running.close()
@@ -21,7 +21,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 @pytest.fixture(scope="session")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """The server and the browser."""
+    """Start the JupyterLab server and the browser."""
     started = Lab(tmp_path_factory.mktemp("lab"))
     yield started
     started.close()

@@ -1,7 +1,6 @@
-"""Runs notebooks from a clean kernel, as a reader would with "Run All", and saves them as pages that need no kernel.
+"""Executes notebooks in a fresh kernel and saves them so that they can be read without one.
 
-`python -m tests.notebooks.execute notebooks/2-routing-traffic.ipynb` runs a notebook and writes it back with its
-pictures and without anything that only a live kernel can show.
+`python -m tests.notebooks.execute notebooks/2-routing-traffic.ipynb` rewrites that notebook with static images.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _WIDGET = "application/vnd.jupyter.widget-view+json"
 
 
 def folder(parent: Path) -> Path:
-    """A copy of `notebooks` in an empty directory, where runs may be left behind."""
+    """Copy the notebooks into `parent`, where they may create runs, and return the new directory."""
     made = parent / "notebooks"
     made.mkdir(exist_ok=True)
     (made / "recorded").symlink_to(HOME / "recorded")
@@ -36,16 +35,9 @@ def folder(parent: Path) -> Path:
 
 
 def execute(path: Path, parameters: Mapping[str, Any] | None = None, *, timeout_s: int = 300) -> NotebookNode:
-    """Run all cells of a notebook in its own folder, in a kernel of its own.
+    """Run all cells in a new kernel, in the notebook's directory, with `timeout_s` per cell.
 
-    Args:
-        path: of the notebook.
-        parameters: values that replace those of the cell tagged `parameters`.
-        timeout_s: for each cell.
-
-    Raises:
-        CellExecutionError: a cell failed.
-        ValueError: there are parameters, but no cell for them or none of that name in it.
+    `parameters` overrides variables of the cell tagged `parameters`; an unknown name raises ValueError.
     """
     notebook = nbformat.read(path, as_version=4)
     if parameters:
@@ -62,7 +54,7 @@ def execute(path: Path, parameters: Mapping[str, Any] | None = None, *, timeout_
 
 
 def page(notebook: NotebookNode) -> NotebookNode:
-    """The same without widgets, times of execution, and whatever else differs between two runs of the same cells."""
+    """Strip widgets, timestamps and other non-reproducible output from an executed notebook."""
     notebook.metadata.pop("widgets", None)
     notebook.metadata = NotebookNode(
         kernelspec={"name": "python3", "display_name": "Python 3", "language": "python"},
@@ -96,7 +88,7 @@ def _set(notebook: NotebookNode, parameters: Mapping[str, Any]) -> None:
 
 
 def main() -> None:
-    """Run and save the notebooks named on the command line; all of them without a name."""
+    """Execute and save the notebooks named on the command line, or all notebooks by default."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("notebook", nargs="*", type=Path, default=sorted(HOME.glob("*.ipynb")))
     for path in parser.parse_args().notebook:

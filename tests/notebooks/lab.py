@@ -1,4 +1,4 @@
-"""Real JupyterLab in a headless Chromium that can reach nothing but this machine.
+"""Drives JupyterLab in a headless Chromium that can only reach localhost.
 
     notebook = lab.open("from moe_fragment.viz import TrafficView", f"TrafficView({str(run)!r})")
     notebook.run()
@@ -6,11 +6,11 @@
     notebook.drag("step", -3)                    # a control by its name in `View.state`
     notebook.changed("matrix", before)           # waits until it shows something else
     notebook.screenshot("traffic.png")
-    notebook.close()                             # fails if the page complained or called anywhere else
+    notebook.close()                             # fails on console errors or external requests
 
-Time-outs given to it are for a quiet machine; those of playwright's own calls say `patient(...)`.
-`lab` is a fixture of the session. To load JupyterLab and to import the product takes most of the time of a test, so
-notebooks without a name of their own have one tab and one kernel, which is emptied in between.
+Timeouts passed to these helpers assume an idle machine; wrap timeouts of direct Playwright calls in `patient(...)`.
+Loading JupyterLab and importing the package dominate test time, so unnamed notebooks share one tab and one kernel,
+which is reset between tests.
 """
 
 from __future__ import annotations
@@ -45,35 +45,33 @@ _FLAGS = (
     "--disable-sync",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1",
 )
-SLOW_TO_BEGIN = "[anywidget] Failed to initialize model."
-"""Said after two seconds by the clock, of a widget that begins all the same; see `test_drawing_browser.py`."""
+INIT_TIMEOUT_ERROR = "[anywidget] Failed to initialize model."
+"""Logged when a widget takes over two seconds to initialize, although it works; see `test_drawing_browser.py`."""
 _START_S = 60.0
 _PANEL = ".jp-OutputArea .moe-fragment-panel-"
-_SHOWN = """[...panel.parentElement.querySelectorAll(".moe-fragment-words, .main-svg")]
+_FIGURE_HTML = """[...panel.parentElement.querySelectorAll(".moe-fragment-heading, .main-svg")]
     .map(part => part.innerHTML).join("")"""
-"""What a figure shows, in the page's own language."""
+"""A JavaScript expression for the rendered HTML of a figure."""
 _WINDOW = {"width": 1400, "height": 1000}
-_EMPTY = """
+_RESET_KERNEL = """
 from ipywidgets import Widget
-for widget in reversed([*Widget.widgets.values()]):  # views before what they are made of
+for widget in reversed([*Widget.widgets.values()]):  # views before their children
     widget.close()
 get_ipython().reset()
 """
-"""Run in a kernel between two notebooks."""
+"""Code that resets the shared kernel between two notebooks."""
 _SETTINGS = {
     "@jupyterlab/apputils-extension:notification": {"fetchNews": "false", "checkForUpdates": False},
-    "@jupyterlab/notebook-extension:tracker": {
-        "windowingMode": "none"
-    },  # cells out of sight are in the page too
+    "@jupyterlab/notebook-extension:tracker": {"windowingMode": "none"},  # also render off-screen cells
 }
 
 
 class Lab:
-    """A server with settings of its own, and a browser.
+    """An isolated JupyterLab server and a browser.
 
     Args:
-        home: an empty directory; its folder `notebooks` is what the server shows.
-        cold: start fleets and kernels as everybody does, so that their processes are descendants of who starts them.
+        home: an empty directory; the server serves its `notebooks` subdirectory.
+        cold: whether to disable warm starts, so that ranks and kernels descend from the process that starts them.
     """
 
     def __init__(self, home: Path, *, cold: bool = False) -> None:
@@ -85,7 +83,7 @@ class Lab:
             place = settings / package
             place.mkdir(parents=True, exist_ok=True)
             (place / f"{name}.jupyterlab-settings").write_text(json.dumps(values))
-        own = {
+        env = {
             "JUPYTER_CONFIG_DIR": str(home / "config"),
             "JUPYTER_RUNTIME_DIR": str(home / "runtime"),
             "JUPYTERLAB_SETTINGS_DIR": str(settings),
@@ -93,20 +91,20 @@ class Lab:
             **({} if cold else warm()),
             "OMP_NUM_THREADS": "1",
         }
-        own["PYTHONPATH"] = os.pathsep.join([*filter(None, [own.get("PYTHONPATH")]), str(ROOT)])
+        env["PYTHONPATH"] = os.pathsep.join([*filter(None, [env.get("PYTHONPATH")]), str(ROOT)])
         self._log = (home / "server.log").open("w")
         self._server = subprocess.Popen(
             [sys.executable, "-m", "jupyterlab", "--no-browser", "--allow-root", "--ServerApp.port=0",
              "--ServerApp.ip=127.0.0.1", f"--ServerApp.root_dir={self.notebooks}",
              "--LabApp.expose_app_in_browser=True", "--LabApp.news_url=None"],
-            env={**os.environ, **own}, stdout=self._log, stderr=self._log, start_new_session=True,
+            env={**os.environ, **env}, stdout=self._log, stderr=self._log, start_new_session=True,
         )  # fmt: skip
         try:
             self._url, self._token = self._address(home / "runtime")
             self._playwright = sync_playwright().start()
-            browser = next(found for name in _BROWSERS if (found := shutil.which(name)))
+            browser = next(info for name in _BROWSERS if (info := shutil.which(name)))
             self._browser = self._playwright.chromium.launch(executable_path=browser, args=list(_FLAGS))
-            # One for all tabs, which then find Lab's scripts in its cache.
+            # A shared context lets all tabs use the cached JupyterLab scripts.
             self._context = self._browser.new_context(viewport=_WINDOW)
             self._context.set_default_timeout(patient(30_000))
             expect.set_options(timeout=patient(5_000))
@@ -116,15 +114,9 @@ class Lab:
         self._shared: Notebook | None = None
 
     def open(self, *cells: str, name: str | None = None, lacks: str | None = None) -> Notebook:
-        """A notebook with these code cells.
-
-        Args:
-            cells: their texts.
-            name: of a file of its own, which is opened in a new tab with a new kernel.
-            lacks: as in `show`, for one with a name.
-        """
+        """Open a notebook with these code cells. A `name` gives it its own file, tab and kernel."""
         notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in cells])
-        notebook.metadata["kernelspec"] = {"name": "python3", "display_name": "Python 3"}  # or Lab asks which
+        notebook.metadata["kernelspec"] = {"name": "python3", "display_name": "Python 3"}  # skips a dialog
         if name is not None:
             nbformat.write(notebook, self.notebooks / name)
             return self.show(name, lacks)
@@ -138,7 +130,7 @@ class Lab:
         return self._shared
 
     def show(self, name: str, lacks: str | None = None) -> Notebook:
-        """A notebook that lies in `notebooks`, in a tab of its own, as if this JupyterLab lacked an extension."""
+        """Open an existing notebook in a new tab, blocking the JupyterLab extension named by `lacks`."""
         page = self._context.new_page()
         if lacks is not None:
             page.route(f"**/extensions/{lacks}/**", lambda route: route.abort())
@@ -148,7 +140,7 @@ class Lab:
         return notebook
 
     def close(self) -> None:
-        """End browser, server and kernels, if they have not ended."""
+        """Shut down the browser, the server and its kernels."""
         if self._server.poll() is not None:
             return
         self._browser.close()
@@ -160,15 +152,15 @@ class Lab:
         while time.monotonic() < deadline and self._server.poll() is None:
             for path in runtime.glob("jpserver-*.json"):
                 try:
-                    found = json.loads(path.read_text())
+                    info = json.loads(path.read_text())
                 except ValueError:
                     continue  # half-written
-                return found["url"], found["token"]
+                return info["url"], info["token"]
             time.sleep(0.1)
         raise RuntimeError(f"JupyterLab did not start:\n{Path(self._log.name).read_text()[-2000:]}")
 
     def _end_server(self) -> None:
-        # An interrupt would ask whether it is meant; this ends the kernels too.
+        # SIGINT would ask for confirmation. SIGTERM also shuts down the kernels.
         self._server.send_signal(signal.SIGTERM)
         try:
             self._server.wait(patient(20))
@@ -179,10 +171,7 @@ class Lab:
 
 
 class Notebook:
-    """One notebook in one tab.
-
-    `shared` says that tab and kernel are for the next notebook too, and `free` that they are ready for it.
-    """
+    """A notebook in a browser tab. A `shared` tab and its kernel are reused once they are `free`."""
 
     def __init__(self, page: Page) -> None:
         self.page = page
@@ -194,7 +183,7 @@ class Notebook:
         page.on("request", self._request)
 
     def fill(self, notebook: nbformat.NotebookNode) -> None:
-        """Put the cells of this one in place of those that are there."""
+        """Replace the open notebook's cells with those of `notebook`."""
         self.page.evaluate(
             "notebook => window.jupyterapp.shell.currentWidget.content.model.fromJSON(notebook)", notebook
         )
@@ -203,12 +192,12 @@ class Notebook:
     def run(self, timeout_s: float = 60.0) -> None:
         """Run all cells and wait for the last; a cell that fails is an AssertionError with its output."""
         self.page.wait_for_function("() => window.jupyterapp.restored.then(() => true)")
-        # Sooner, Lab would ask which kernel to use.
+        # Running before the kernel is idle would open the kernel selection dialog.
         self.page.wait_for_function(
             "() => window.jupyterapp.shell.currentWidget?.sessionContext?.session?.kernel?.status === 'idle'",
             timeout=patient(60_000),
         )
-        # A saved notebook has its numbers already.
+        # Clear saved execution counts, which are used below to detect completion.
         self.page.evaluate("() => window.jupyterapp.commands.execute('notebook:clear-all-cell-outputs')")
         self.page.evaluate("() => void window.jupyterapp.commands.execute('notebook:run-all-cells')")
         cells = self.page.locator(".jp-Notebook .jp-CodeCell").count()
@@ -227,33 +216,33 @@ class Notebook:
         assert not failed, "\n".join(failed)
 
     def control(self, name: str) -> Locator:
-        """A control of a view, by its name in `View.state`."""
+        """Locate a view's control by its name in `View.state`."""
         return self.page.locator(f".jp-OutputArea .moe-fragment-control-{name}").first
 
     def panel(self, name: str, view: int = 0) -> Locator:
-        """A figure of the first view, or another by its place, by its name in `View.panels`."""
+        """Locate a figure by its name in `View.panels` and the index of its view."""
         return self.page.locator(_PANEL + name).nth(view)
 
     def drawn(self, name: str, view: int = 0) -> str:
-        """What a figure shows: its title, caption, shapes and words, once it is there."""
+        """Wait for a figure to render and return its HTML, including title and caption."""
         panel = self.panel(name, view)
-        panel.scroll_into_view_if_needed()  # what nobody sees is not drawn
+        panel.scroll_into_view_if_needed()  # off-screen figures are not rendered
         panel.locator(".main-svg").first.wait_for(timeout=patient(30_000))
-        return panel.evaluate(f"panel => {_SHOWN}")
+        return panel.evaluate(f"panel => {_FIGURE_HTML}")
 
     def theme(self, name: str) -> None:
-        """Change JupyterLab's: `Light` or `Dark`."""
+        """Switch the JupyterLab theme to `Light` or `Dark`."""
         self.page.evaluate(
             "theme => window.jupyterapp.commands.execute('apputils:change-theme', { theme })",
             f"JupyterLab {name}",
         )
 
     def changed(self, name: str, before: str, timeout_s: float = 15.0, view: int = 0) -> str:
-        """Wait until a figure shows something else than `before`; what it shows then."""
+        """Wait until a figure's HTML differs from `before`, and return the new HTML."""
         self.drawn(name, view)
         try:
             self.page.wait_for_function(
-                f"([panel, before]) => {_SHOWN} !== before",
+                f"([panel, before]) => {_FIGURE_HTML} !== before",
                 arg=[self.panel(name, view).element_handle(), before],
                 polling=100,
                 timeout=patient(timeout_s) * 1000,
@@ -263,7 +252,7 @@ class Notebook:
         return self.drawn(name, view)
 
     def drag(self, name: str, steps: int) -> None:
-        """Move a slider by so many steps with the arrow keys."""
+        """Move a slider by `steps` positions with the arrow keys."""
         handle = self.control(name).locator(".noUi-handle").first
         handle.focus()
         for _ in range(abs(steps)):
@@ -274,7 +263,7 @@ class Notebook:
         self.control(name).locator("select").select_option(label=label)
 
     def screenshot(self, path: Path | str, view: int = 0) -> None:
-        """Of the first view, or another by its place, whole: the window grows until it has room for it."""
+        """Take a screenshot of an entire view, enlarging the window to fit it."""
         place = self.page.locator(".jp-OutputArea .moe-fragment-view").nth(view)
         height = place.evaluate("view => view.scrollHeight")
         self.page.set_viewport_size({"width": 1400, "height": int(height) + 300})
@@ -285,11 +274,11 @@ class Notebook:
             ".every(panel => panel.classList.contains('moe-fragment-drawn'))",
             arg=place.element_handle(),
         )
-        self.page.wait_for_timeout(500)  # hover labels fade, figures take their new places
+        self.page.wait_for_timeout(500)  # let hover labels fade and the layout settle
         place.screenshot(path=str(path))
 
     def ask(self, code: str = "") -> None:
-        """Run this in the kernel, after all that controls have asked of it, and wait for it."""
+        """Execute code in the kernel after all pending widget messages, and wait for it."""
         self.page.evaluate(
             "code => window.jupyterapp.shell.currentWidget.sessionContext.session.kernel"
             ".requestExecute({ code, silent: true }).done.then(({ content }) => {"
@@ -298,18 +287,18 @@ class Notebook:
         )
 
     def save(self) -> str:
-        """Save it as a reader does; its place in `Lab.notebooks`."""
+        """Save the notebook and return its path relative to `Lab.notebooks`."""
         return self.page.evaluate(
             "() => window.jupyterapp.commands.execute('docmanager:save')"
             ".then(() => window.jupyterapp.shell.currentWidget.context.path)"
         )
 
     def close(self) -> None:
-        """Nobody looks at it any more; AssertionError if the page complained or called anywhere else."""
+        """Release the notebook, asserting that the page had no console errors or external requests."""
         if self.shared:
-            self.ask(_EMPTY)
+            self.ask(_RESET_KERNEL)
             self.fill(nbformat.v4.new_notebook())
-        errors, outside = [error for error in self.errors if error != SLOW_TO_BEGIN], list(self.outside)
+        errors, outside = [error for error in self.errors if error != INIT_TIMEOUT_ERROR], list(self.outside)
         self.free = self.shared and not errors and not outside
         if not self.shared:
             self.end()

@@ -1,4 +1,4 @@
-"""Comparing runs in JupyterLab: every control, and runs that come and go."""
+"""Browser tests for `CompareView`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ drawing._send = lose
 view.set(x="tokens")
 assert drawing._send == send
 """
-"""What figures show changes, and the message about it never arrives: the page has to notice."""
+"""Code that changes the view but drops the update message, which the page must detect."""
 
 
 @pytest.mark.timeout(300)
@@ -45,13 +45,13 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
         LOST,
     )
     notebook.run(timeout_s=180)
-    # The page asks again every half a minute, and the answer may get lost too.
-    expect(notebook.panel("loss")).to_contain_text("tokens trained on", timeout=patient(90_000))
+    # The page polls every 30 s, and a reply may be lost too.
+    expect(notebook.panel("loss")).to_contain_text("training tokens", timeout=patient(90_000))
     seen = notebook.drawn("loss")
     expect(notebook.panel("recipes")).to_contain_text("sync.every")
     notebook.screenshot(tmp_path / "compare.png")
     for label, words in (
-        ("WAN bytes", "sent between clusters so far (MB)"),
+        ("WAN bytes", "cumulative WAN traffic (MB)"),
         ("time", "emulated links"),
     ):
         notebook.control("x").get_by_text(label).click()

@@ -1,4 +1,4 @@
-"""The view of a sweep in JupyterLab: every control, and clicks on points; its new runs are in `test_live_browser`."""
+"""Browser tests for `CompressionView`. Training new runs is covered in `test_live_browser`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TOOLBAR, FIGURE = ".moe-fragment-view > .widget-box", ".moe-fragment-figures"
 
 
 def curves(notebook: Notebook, count: int) -> None:
-    """Waits until so many runs have a curve, which is an entry of the legend."""
+    """Wait until the legend has `count` entries."""
     expect(notebook.panel("loss").locator(".legend .traces")).to_have_count(count, timeout=patient(15_000))
 
 
@@ -28,7 +28,7 @@ def test_controls_and_clicks_change_the_drawing(lab: Lab, tmp_path: Path) -> Non
     seen = notebook.drawn("loss")
     notebook.screenshot(tmp_path / "compression.png")
     curves(notebook, 5)
-    assert "sent between clusters so far (MB)" in seen, "the axis that shows what was saved"
+    assert "cumulative WAN traffic (MB)" in seen
     place, figure = (notebook.page.locator(part).first.bounding_box() for part in (TOOLBAR, FIGURE))
     assert place is not None
     assert figure is not None
@@ -38,7 +38,7 @@ def test_controls_and_clicks_change_the_drawing(lab: Lab, tmp_path: Path) -> Non
     assert "emulated links" in seen
 
     notebook.page.get_by_role("button", name="choose runs").click()
-    # Each leaves fewer runs than the one before, and the others turn pale.
+    # Each filter narrows the selection, and excluded runs turn pale.
     for control, value in (
         ("strategy", "local SGD"),
         ("every", "16"),

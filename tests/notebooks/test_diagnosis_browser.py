@@ -1,4 +1,4 @@
-"""A diagnosis in JupyterLab: choosing a finding shows its evidence."""
+"""Browser tests for `DiagnosisView`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ pytestmark = pytest.mark.browser
 
 
 @pytest.mark.timeout(200)
-def test_a_finding_is_chosen(lab: Lab) -> None:
+def test_selecting_a_finding_shows_its_evidence(lab: Lab) -> None:
     recorded = ROOT / "notebooks" / "recorded" / "eventful"
     notebook = lab.open("from moe_fragment.viz import DiagnosisView", f"DiagnosisView({str(recorded)!r})")
     notebook.run()
     before = notebook.drawn("evidence")
     notebook.drawn("words")
-    expect(notebook.panel("words")).to_contain_text("A throttled link")
+    expect(notebook.panel("words")).to_contain_text("Slow link")
     notebook.control("finding").locator("select").select_option(index=2)
-    assert "The same sequence on every rank" in notebook.changed("evidence", before)
+    assert "Loss of the same sequence on each rank" in notebook.changed("evidence", before)
     notebook.close()

@@ -1,4 +1,4 @@
-"""Following runs in JupyterLab: a fleet that is started, watched and stopped from the page, and every control."""
+"""Browser tests for `LiveView`, and for starting and stopping training from a notebook."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ SWEEP = ROOT / "notebooks" / "recorded" / "compression"
 
 @pytest.mark.timeout(400)
 def test_a_fleet_is_started_followed_and_stopped_from_the_page(lab: Lab, tmp_path: Path) -> None:
-    """It is a new run of a sweep, whose view shows it beside the others, and a view of its own follows it."""
+    """The run is started from `CompressionView` and followed by a separate `LiveView`."""
     file = yaml.safe_load((ROOT / "recipes" / "sweeps" / "compression.yaml").read_text())
     file["recipe"] = str(ROOT / "recipes" / "demo.yaml")
-    file["set"]["train.steps"] = 5000  # more than anybody waits for
+    file["set"]["train.steps"] = 5000  # the test stops the run early
     (tmp_path / "sweep.yaml").write_text(yaml.safe_dump(file))
     notebook = lab.open(
         "from moe_fragment.viz import CompressionView, LiveView",
@@ -44,7 +44,7 @@ def test_a_fleet_is_started_followed_and_stopped_from_the_page(lab: Lab, tmp_pat
     expect(training).to_contain_text("starting 2 clusters")
     expect(training).to_contain_text("tokens/s", timeout=patient(180_000))
 
-    notebook.drawn("loss")  # what nobody sees is not drawn
+    notebook.drawn("loss")  # off-screen figures are not rendered
     expect(notebook.panel("loss")).not_to_contain_text("no step yet", timeout=patient(15_000))
     expect(waiting).to_have_count(0)
     seen = {name: notebook.drawn(name) for name in ("loss", "time", "speed", "sent")}
@@ -57,12 +57,12 @@ def test_a_fleet_is_started_followed_and_stopped_from_the_page(lab: Lab, tmp_pat
     expect(sweep).to_contain_text("new: local SGD", timeout=patient(60_000))  # with its first evaluation
     notebook.changed("loss", notebook.drawn("loss", view=1), timeout_s=60, view=1)  # the curve grows
     notebook.control("x").get_by_text("time").click()
-    # The kernel is free.
+    # The kernel stays responsive.
     expect(sweep).to_contain_text("training time", timeout=patient(10_000))
     notebook.screenshot(tmp_path / "new-run.png", view=1)
     training.get_by_role("button", name="stop").click()
     expect(training).to_contain_text(
-        "stopped; start goes on from the last checkpoint", timeout=patient(30_000)
+        "stopped; start resumes from the last checkpoint", timeout=patient(30_000)
     )
     notebook.close()
 
@@ -74,7 +74,7 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
     run.writers[1].event("step_discarded", "step 901 failed and is tried again: ada did not answer", step=900)
     notebook = lab.open("from moe_fragment.viz import LiveView", f"LiveView({str(run.home)!r})")
     notebook.run(timeout_s=180)
-    notebook.drawn("events")  # it is below the others, and what nobody sees is not drawn
+    notebook.drawn("events")  # scroll into view to render it
     expect(notebook.panel("events")).to_contain_text("resumed after step 600", timeout=patient(30_000))
     seen = notebook.drawn("loss")
     notebook.screenshot(tmp_path / "recorded.png")
@@ -87,8 +87,8 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
     seen = notebook.changed("loss", seen)
     follow.click()
     expect(follow).not_to_have_class("mod-active")
-    notebook.ask()  # or its last look is still to come
-    notebook.page.wait_for_timeout(patient(500))  # and to be drawn
+    notebook.ask()  # wait for the final refresh
+    notebook.page.wait_for_timeout(patient(500))  # and for it to render
     seen = notebook.drawn("loss")
     run.write(100)
     notebook.page.wait_for_timeout(1500)

@@ -1,4 +1,4 @@
-"""Every notebook that we ship runs from a clean kernel, and is a page that people can read without one."""
+"""Tests that every bundled notebook runs in a fresh kernel and is readable without one."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ SHORTER = {
     "3-compression": {"steps": 60},
     "7-lose-a-cluster": {"fleet": "two-local", "lost": "beta", "before": 17, "after": 3},
 }
-"""Parameters that save time: another test runs the first one's recipe whole, and what they assert holds earlier too."""
+"""Parameters that shorten the notebooks. Another test runs the first notebook's recipe in full."""
 COLD = "7-lose-a-cluster"
-"""It looks for a cluster's processes among the descendants of the launch, where warm ones are not."""
-MOST_CELLS = 15
-MOST_BYTES = 300_000
+"""This notebook finds ranks among the launcher's descendants, so it cannot use warm starts."""
+MAX_CELLS = 15
+MAX_BYTES = 300_000
 
 
 @pytest.mark.slow
@@ -39,7 +39,7 @@ MOST_BYTES = 300_000
 def test_runs_from_a_clean_kernel(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    """Its last cell asserts what it claims, and no process is left."""
+    """The last cell asserts the notebook's claims, and no process may outlive it."""
     if path.stem != COLD:
         request.getfixturevalue("warm_starts")
     monkeypatch.setenv("PYTHONPATH", str(HOME.parent), prepend=os.pathsep)
@@ -47,19 +47,19 @@ def test_runs_from_a_clean_kernel(
     with nobody_outlives(home):
         done = page(execute(home / path.name, SHORTER.get(path.stem)))
     assert re.search(r"^assert ", done.cells[-1].source, re.MULTILINE), "its last cell asserts nothing"
-    assert sum(len(str(cell.get("outputs", ""))) for cell in done.cells) < MOST_BYTES
+    assert sum(len(str(cell.get("outputs", ""))) for cell in done.cells) < MAX_BYTES
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_is_a_page_to_read(path: Path) -> None:
-    """Short, with its pictures, without widget state, addresses, paths or moments."""
+def test_saved_notebook_is_self_contained(path: Path) -> None:
+    """It is short, has images, and has no widget state, URLs, links to docs, local paths or timestamps."""
     text = path.read_text(encoding="utf-8")
     notebook = nbformat.reads(text, as_version=4)
-    assert len(text) <= MOST_BYTES
-    assert len(notebook.cells) <= MOST_CELLS
+    assert len(text) <= MAX_BYTES
+    assert len(notebook.cells) <= MAX_CELLS
     assert any("parameters" in cell.metadata.get("tags", ()) for cell in notebook.cells)
     assert "widgets" not in notebook.metadata
-    assert not re.search(r"https?://", text)
+    assert not re.search(r"https?://|docs/", text)
     outputs = [output for cell in notebook.cells for output in cell.get("outputs", ())]
     assert any("image/png" in output.get("data", {}) for output in outputs), (
         "it has no picture: run and save it"
@@ -74,7 +74,7 @@ def test_is_a_page_to_read(path: Path) -> None:
 
 @pytest.mark.timeout(120)
 def test_make_notebooks_opens_the_first(tmp_path: Path) -> None:
-    own = {
+    env = {
         "JUPYTER_RUNTIME_DIR": str(tmp_path),
         "JUPYTER_CONFIG_DIR": str(tmp_path),
         "BROWSER": "echo opens %s",
@@ -84,7 +84,7 @@ def test_make_notebooks_opens_the_first(tmp_path: Path) -> None:
             # In the running environment, which make must not reinstall under the other tests.
             ["make", "notebooks", f"VENV={sys.prefix}", f"--old-file={sys.prefix}/.ready-dev"],
             cwd=HOME.parent,
-            env=os.environ | own,
+            env=os.environ | env,
             stdout=log,
             stderr=log,
             start_new_session=True,

@@ -1,4 +1,4 @@
-"""Planning a fleet in JupyterLab: sliders answer, and a recipe is saved by a click."""
+"""Browser tests for `PlanView`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.browser
 def test_every_control_changes_the_drawing_and_a_click_saves_a_recipe(lab: Lab, tmp_path: Path) -> None:
     notebook = lab.open(
         "from ipywidgets import VBox\nfrom moe_fragment.viz import PlanView",
-        # In a box it has no picture for those without a kernel, which takes seconds after each change.
+        # Wrapping the view skips its static fallback, which takes seconds to render after each change.
         "VBox([PlanView(model='Granite-3.0-3B-A800M', size=8)])",
     )
     notebook.run(timeout_s=180)
@@ -50,7 +50,7 @@ def test_every_control_changes_the_drawing_and_a_click_saves_a_recipe(lab: Lab, 
     notebook.control("plan").locator("select").select_option(index=1)
     before = notebook.changed("table", before)
     bars = notebook.panel("plans").locator(".bars .point")
-    bars.last.click(force=True)  # plotly has a layer above them that listens
+    bars.last.click(force=True)  # a plotly overlay receives the click
     notebook.changed("table", before)
     clicked = notebook.panel("plans").evaluate(
         "plot => plot.data.filter(({ type }) => type === 'bar').at(-1).customdata.at(-1)"
@@ -59,7 +59,7 @@ def test_every_control_changes_the_drawing_and_a_click_saves_a_recipe(lab: Lab, 
     assert chosen.split()[0] == clicked.split()[0] != "1"
 
     notebook.page.get_by_role("button", name="save as a recipe").click()
-    notebook.page.get_by_text("then moe-fragment launch planned.yaml").wait_for(timeout=patient(120_000))
+    notebook.page.get_by_text("then run moe-fragment launch planned.yaml").wait_for(timeout=patient(120_000))
     assert (lab.notebooks / "planned.yaml").read_text().startswith("# Written by `moe-fragment plan`")
 
     notebook.choose("model", "DeepSeek-V3")

@@ -1,4 +1,4 @@
-"""Typing a sentence in JupyterLab, with a real model behind it."""
+"""Browser tests for `SentenceView` with a real model."""
 
 from __future__ import annotations
 

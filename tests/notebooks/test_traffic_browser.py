@@ -1,4 +1,4 @@
-"""The routing traffic of a run in a real JupyterLab."""
+"""Browser tests for `TrafficView`, `DispatchView` and behaviour common to all views."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.viz.recorded import Recorded
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(300)]
 IMPORT = "from moe_fragment.viz import TrafficView"
 BOTH = f"from ipywidgets import VBox\n{IMPORT}"
-"""For two views in a box, where they have no pictures for those without a kernel, which take long to draw."""
+"""Imports for two views in a VBox, which skips their slow static fallbacks."""
 FIGURES = ("map", "matrix", "loads", "experts", "flow", "remote", "links")
 
 
@@ -47,13 +47,13 @@ def test_every_control_changes_what_is_drawn(
     assert "layer 3" in notebook.drawn("flow")
     notebook.page.locator(".jp-OutputArea .widget-play button").first.click()
     notebook.changed("matrix", matrix)
-    _nothing_is_covered(notebook)
-    _figures_have_the_colours_of_the_theme(notebook)
+    _assert_no_overlap(notebook)
+    _assert_theme_colours(notebook)
     notebook.close()
 
 
-def _nothing_is_covered(notebook: Notebook) -> None:
-    """Icons are beside the title and above the legend, that above the axes: in a wide window and in a narrow one."""
+def _assert_no_overlap(notebook: Notebook) -> None:
+    """Check that title, mode bar, legend and axes do not overlap, in a wide and a narrow window."""
     notebook.page.locator(".widget-play button").nth(1).click()
     for width in (1400, 700):
         notebook.page.set_viewport_size({"width": width, "height": 1000})
@@ -86,10 +86,10 @@ _BOXES = """panel => {
     titleRight: words.getBoundingClientRect().right,
   };
 }"""
-"""Upper and lower ends of what is around a figure."""
+"""JavaScript that returns the bounds of a figure's legend, axes, mode bar and title."""
 
 
-def _figures_have_the_colours_of_the_theme(notebook: Notebook) -> None:
+def _assert_theme_colours(notebook: Notebook) -> None:
     for theme, paper in (("Dark", palette.DARK[palette.PAPER]), ("Light", palette.PAPER)):
         notebook.theme(theme)
         wanted = f"rgb({', '.join(str(int(paper[i : i + 2], 16)) for i in (1, 3, 5))})"
@@ -98,9 +98,9 @@ def _figures_have_the_colours_of_the_theme(notebook: Notebook) -> None:
             expect(notebook.panel(name).locator(".main-svg").first).to_have_css("background-color", wanted)
 
 
-def test_the_budget_moves(lab: Lab) -> None:
+def test_budget_slider_updates_the_dispatch_view(lab: Lab) -> None:
     recorded = ROOT / "notebooks" / "recorded" / "travel"
-    notebook = lab.open("from moe_fragment.viz import TravelView", f"TravelView({str(recorded)!r})")
+    notebook = lab.open("from moe_fragment.viz import DispatchView", f"DispatchView({str(recorded)!r})")
     notebook.run()
     before = {name: notebook.drawn(name) for name in ("trade", "pairs")}
     assert "yerror" in before["trade"], "intervals are drawn"
@@ -166,7 +166,7 @@ def test_saved_notebook_shows_what_was_seen_last(
     reopened.end()
 
 
-def test_a_killed_kernel_is_said_and_the_cell_runs_again(
+def test_view_can_be_rerun_after_the_kernel_is_killed(
     lab: Lab, record: Callable[..., Recorded], tmp_path: Path
 ) -> None:
     run = record(tmp_path / "killed", clusters=2).write(5)
@@ -206,9 +206,7 @@ def test_jupyterlab_without_the_extension_shows_the_picture(
     notebook.end()
 
 
-def test_a_moved_slider_draws_no_axes_and_the_same_as_a_new_view(
-    lab: Lab, record: Callable[..., Recorded], tmp_path: Path
-) -> None:
+def test_partial_redraw_matches_a_new_view(lab: Lab, record: Callable[..., Recorded], tmp_path: Path) -> None:
     run = record(tmp_path / "moved", clusters=3).write(60)
     notebook = lab.open(
         BOTH,
@@ -225,12 +223,14 @@ def test_a_moved_slider_draws_no_axes_and_the_same_as_a_new_view(
     for name in FIGURES:
         notebook.changed(name, before[name])
     assert notebook.page.evaluate("() => window.whole") == []
-    _look_the_same(notebook, FIGURES)
+    _assert_same_rendering(notebook, FIGURES)
     notebook.close()
 
 
-def test_what_comes_back_looks_as_it_did(lab: Lab, record: Callable[..., Recorded], tmp_path: Path) -> None:
-    """With one token per step most experts have none, and other ones the next time: bars were black."""
+def test_reappearing_bars_keep_their_colour(
+    lab: Lab, record: Callable[..., Recorded], tmp_path: Path
+) -> None:
+    """Regression test: with one token per step, bars vanish and reappear, and used to turn black."""
     run = record(tmp_path / "few", clusters=3).write(60, tokens=1)
     notebook = lab.open(
         BOTH,
@@ -242,12 +242,12 @@ def test_what_comes_back_looks_as_it_did(lab: Lab, record: Callable[..., Recorde
         before = notebook.drawn("experts")
         notebook.drag("step", -1)
         notebook.changed("experts", before)
-    _look_the_same(notebook, ("experts", "flow", "map"))
+    _assert_same_rendering(notebook, ("experts", "flow", "map"))
     notebook.close()
 
 
-def _look_the_same(notebook: Notebook, names: Sequence[str]) -> None:
-    """Both views show the same in these figures, once they have drawn what they were told."""
+def _assert_same_rendering(notebook: Notebook, names: Sequence[str]) -> None:
+    """Check that both views eventually render these figures identically."""
     for name in names:
         deadline = time.monotonic() + patient(10)
         while True:
@@ -259,13 +259,13 @@ def _look_the_same(notebook: Notebook, names: Sequence[str]) -> None:
 
 
 def _parts(drawn: str) -> list[str]:
-    """Elements and words of a figure: styles in one order, no names that plotly.js makes up, no errors of rounding."""
+    """Normalize a figure's HTML: sort attributes, drop generated ids and round numbers."""
     named = re.sub(r"(?<=[a-z-])[0-9a-f]{6}(?![0-9a-f])|g[0-9a-f]{6}-cb[0-9a-f]{6}", "", drawn)
     named = re.sub(r"\d+(\.\d+)?", lambda number: f"{float(number[0]):.6g}", named)
     return [" ".join(sorted(re.split(r" (?=[\w:-]+=)", part))) for part in re.split(r"[<>]", named)]
 
 
-def test_a_moved_slider_keeps_what_a_reader_zoomed_into_and_hid(
+def test_redraw_preserves_zoom_and_hidden_traces(
     lab: Lab, record: Callable[..., Recorded], tmp_path: Path
 ) -> None:
     run = record(tmp_path / "zoomed", clusters=3).write(60)
@@ -276,7 +276,7 @@ def test_a_moved_slider_keeps_what_a_reader_zoomed_into_and_hid(
         panel = notebook.panel(name)
         before = _view(notebook, name)
         panel.locator(".legendtoggle").first.click()
-        before = _other_view(notebook, name, before)  # sooner, it would be a double click
+        before = _other_view(notebook, name, before)  # waiting avoids a double click
         box = panel.locator(".nsewdrag").first.bounding_box()
         assert box is not None
         notebook.page.mouse.move(box["x"] + 0.3 * box["width"], box["y"] + 0.3 * box["height"])
@@ -303,12 +303,12 @@ _VIEW = """plot => JSON.stringify({
 
 
 def _view(notebook: Notebook, name: str) -> str:
-    """Part of a figure's axes that a reader sees, and the curves that are hidden."""
+    """Return a figure's visible axis ranges and hidden traces."""
     return notebook.panel(name).evaluate(_VIEW)
 
 
 def _other_view(notebook: Notebook, name: str, before: str) -> str:
-    """The same, once it is something else than `before`."""
+    """Wait until the axis ranges or hidden traces differ from `before`, and return them."""
     notebook.page.wait_for_function(
         f"([plot, before]) => ({_VIEW})(plot) !== before",
         arg=[notebook.panel(name).element_handle(), before],

@@ -1,7 +1,6 @@
-"""A run that went on without a cluster until it came back: its steps are whole, and counted without it.
+"""Tests for reading the log of a run with a cluster outage.
 
-Oslo is lost in step 4. It has written that step, the others have not, and do it again without oslo. It comes back with
-what they had after step 6, and experts of step 2.
+Oslo fails after logging step 4, which its peers retry without it. It rejoins after step 6 with experts from step 2.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import pytest
 from rich.console import Console
 
 from moe_fragment.observe import STEP_DISCARDED, RunLog, print_report, report, tables
-from moe_fragment.observe.curves import loss_curve, merges
+from moe_fragment.observe.curves import loss_curve, outer_steps
 from moe_fragment.observe.follow import Follower
 from tests.observe.test_run_log import CLUSTERS, open_writer, write_step
 
@@ -24,7 +23,7 @@ LOST = "oslo"
 
 
 def write_until_loss(run: Path) -> None:
-    """All write steps 1 to 3, oslo also the fourth."""
+    """Write steps 1 to 3 on all clusters, and step 4 on oslo only."""
     for cluster in CLUSTERS:
         with open_writer(run, cluster) as writer:
             for step in range(1, 5 if cluster == LOST else 4):
@@ -32,7 +31,7 @@ def write_until_loss(run: Path) -> None:
 
 
 def write_without(run: Path, *steps: int, absent: tuple[str, ...] = (LOST,)) -> None:
-    """The others go on; their counts are 2."""
+    """Write steps without the absent clusters, with all counts set to 2."""
     for cluster in CLUSTERS:
         if cluster not in absent:
             with open_writer(run, cluster, resume_step=steps[0] - 1) as writer:
@@ -41,7 +40,7 @@ def write_without(run: Path, *steps: int, absent: tuple[str, ...] = (LOST,)) -> 
 
 
 def write_return(run: Path) -> None:
-    """All write steps 7 and 8; their counts are 3."""
+    """Write oslo's rejoin and steps 7 and 8 on all clusters, with all counts set to 3."""
     with open_writer(run, LOST, resume_step=6) as writer:
         writer.event("healed", "took step 6 from cluster pune", step=6, experts_step=2)
     for cluster in CLUSTERS:
@@ -52,17 +51,17 @@ def write_return(run: Path) -> None:
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:
-    """The whole story."""
+    """Write a run with the failure, the outage and the rejoin."""
     write_until_loss(tmp_path)
     write_without(tmp_path, 4, 5, 6)
     write_return(tmp_path)
     return tmp_path
 
 
-def test_only_those_rows_say_so_in_which_somebody_was_missing(run: Path) -> None:
+def test_absent_field_is_written_only_during_an_outage(run: Path) -> None:
     rows = [json.loads(line) for line in (run / "pune" / "metrics.jsonl").read_text().splitlines()]
-    said = {row["step"]: row["absent"] for row in rows if "absent" in row}
-    assert said == {step: [LOST] for step in (4, 5, 6)}
+    output = {row["step"]: row["absent"] for row in rows if "absent" in row}
+    assert output == {step: [LOST] for step in (4, 5, 6)}
     with (
         open_writer(run, resume_step=8) as writer,
         pytest.raises(KeyError, match="absent: 'berlin' is not a peer"),
@@ -70,28 +69,27 @@ def test_only_those_rows_say_so_in_which_somebody_was_missing(run: Path) -> None
         write_step(writer, 9, absent=("berlin",))
 
 
-def test_the_others_word_counts(run: Path) -> None:
-    """In frames, in arrays, and where bytes are counted."""
+def test_peer_reports_override_the_absent_clusters_own_row(run: Path) -> None:
     log = RunLog(run)
     assert log.absent.values.tolist() == [[step, LOST] for step in (4, 5, 6)]
     assert "absent" not in log.steps
     assert log.steps.groupby("step").size().tolist() == [3, 3, 3, 2, 2, 2, 3, 3]
     assert log.traffic(layer=0)[:, CLUSTERS.index(LOST), 0].tolist() == [1, 1, 1, 0, 0, 0, 3, 3]
     assert log.wan[log.wan["cluster"] == LOST]["step"].unique().tolist() == [1, 2, 3, 7, 8]
-    assert log.whole == 8
+    assert log.last_complete_step == 8
 
 
-def test_a_step_is_whole_when_all_who_took_part_have_written_it(tmp_path: Path) -> None:
-    """Also for those who read on, and when nothing is left of the steps before."""
+def test_step_is_complete_once_all_participants_have_logged_it(tmp_path: Path) -> None:
+    """This also holds for incremental readers and after `forget`."""
     write_until_loss(tmp_path)
     log, follower = RunLog(tmp_path), Follower(tmp_path, CLUSTERS, since=0.0)
 
     def newest() -> tuple[int, dict[str, int]]:
         log.refresh()
-        now = follower.now()
-        assert now is not None
-        assert now.step == log.whole
-        return now.step, now.missing
+        status = follower.latest_status()
+        assert status is not None
+        assert status.step == log.last_complete_step
+        return status.step, status.missing
 
     assert newest() == (3, {})
     write_without(tmp_path, 4, 5)
@@ -107,40 +105,40 @@ def test_a_step_is_whole_when_all_who_took_part_have_written_it(tmp_path: Path) 
     assert newest() == (8, {})
 
 
-def test_the_newest_step_counts_who_was_there(tmp_path: Path) -> None:
+def test_latest_status_excludes_absent_clusters(tmp_path: Path) -> None:
     write_until_loss(tmp_path)
     write_without(tmp_path, 4)
-    now = Follower(tmp_path, CLUSTERS, since=0.0).now()
-    assert now is not None
-    assert (now.loss, now.tokens_per_s, now.wan_bytes) == (2.0, 20.0, 8)
+    status = Follower(tmp_path, CLUSTERS, since=0.0).latest_status()
+    assert status is not None
+    assert (status.loss, status.tokens_per_s, status.wan_bytes) == (2.0, 20.0, 8)
 
 
-def test_no_step_waits_for_who_is_known_to_be_lost(tmp_path: Path) -> None:
-    """Where clusters train apart the others write nothing about it before their next merge."""
+def test_follower_does_not_wait_for_lost_clusters(tmp_path: Path) -> None:
+    """With local steps, peers do not log the absence until their next outer step."""
     for cluster in CLUSTERS:
         with open_writer(tmp_path, cluster) as writer:
             for step in range(1, 3 if cluster == LOST else 7):
                 write_step(writer, step)
     follower = Follower(tmp_path, CLUSTERS, since=0.0)
-    now, known = follower.now(), follower.now(lost=[LOST])
-    assert now is not None
+    status, known = follower.latest_status(), follower.latest_status(lost=[LOST])
+    assert status is not None
     assert known is not None
-    assert (now.step, now.missing) == (2, {})
+    assert (status.step, status.missing) == (2, {})
     assert (known.step, known.missing) == (6, {LOST: 3})
 
 
-def test_evaluations_are_told_by_whoever_is_there(tmp_path: Path) -> None:
-    """Once, though all that are there have them; the first cluster need not be among them."""
+def test_evaluations_are_reported_once(tmp_path: Path) -> None:
+    """This holds even when the first cluster is absent."""
     follower = Follower(tmp_path, CLUSTERS, since=0.0)
-    for there, step in ((CLUSTERS, 1), (CLUSTERS[1:], 2), (CLUSTERS, 3)):
-        for cluster in there:
+    for present, step in ((CLUSTERS, 1), (CLUSTERS[1:], 2), (CLUSTERS, 3)):
+        for cluster in present:
             with open_writer(tmp_path, cluster, resume_step=step - 1) as writer:
                 writer.evaluation(step, 2.5, 10)
-    told = [line for line in follower.news() if "evaluation" in line]
-    assert sorted(told) == [f"step {step}: evaluation loss 2.5000 on 10 tokens" for step in (1, 2, 3)]
+    messages = [line for line in follower.new_messages() if "evaluation" in line]
+    assert sorted(messages) == [f"step {step}: evaluation loss 2.5000 on 10 tokens" for step in (1, 2, 3)]
 
 
-def test_summary_counts_who_was_there(run: Path) -> None:
+def test_summary_excludes_absent_clusters(run: Path) -> None:
     summary = report(run)
     assert summary["absences"] == [
         {"cluster": LOST, "first_step": 4, "last_step": 6, "back": True, "experts_step": 2}
@@ -151,8 +149,8 @@ def test_summary_counts_who_was_there(run: Path) -> None:
     assert json.loads(json.dumps(summary, allow_nan=False)) == summary
 
 
-def test_each_loss_is_counted_once(run: Path) -> None:
-    """Who was lost says nothing of it; the next time it may be the one that sees another go."""
+def test_discarded_steps_are_counted_once_per_outage(run: Path) -> None:
+    """A different set of clusters witnesses each outage."""
     write_without(run, 9, 10, absent=("pune",))
     for cluster, step in (("berlin", 3), ("pune", 3), ("berlin", 8), (LOST, 8)):
         with open_writer(run, cluster, resume_step=10) as writer:
@@ -165,8 +163,8 @@ def test_each_loss_is_counted_once(run: Path) -> None:
     ]
 
 
-def test_who_is_missed_at_a_merge_was_gone_before(tmp_path: Path) -> None:
-    """The others trained apart, and noticed at step 7; oslo had experts from them when it came back."""
+def test_outage_noticed_at_an_outer_step_is_backdated(tmp_path: Path) -> None:
+    """The peers notice at step 7, and oslo later restores its experts from their replicas."""
     write_until_loss(tmp_path)
     for cluster in ("berlin", "pune"):
         with open_writer(tmp_path, cluster, resume_step=3) as writer:
@@ -180,24 +178,24 @@ def test_who_is_missed_at_a_merge_was_gone_before(tmp_path: Path) -> None:
     assert tables.absences(summary).rows == ((LOST, "5", "8", "up to date"),)
 
 
-def test_report_says_who_was_missing(run: Path) -> None:
+def test_report_lists_outages(run: Path) -> None:
     write_without(run, 9, absent=("pune",))
     console = Console(file=io.StringIO(), width=100)
     print_report(report(run), console)
-    said: Any = console.file
+    output: Any = console.file
     rows = [
         [cell.strip() for cell in line.strip("│").split("│")]
-        for line in said.getvalue().partition("Clusters that were missing")[2].splitlines()
+        for line in output.getvalue().partition("Cluster outages")[2].splitlines()
         if line.startswith("│")
     ]
-    assert rows[:2] == [[LOST, "4", "6", "4 steps old"], ["pune", "9", "9", "has not come back"]]
+    assert rows[:2] == [[LOST, "4", "6", "4 steps old"], ["pune", "9", "9", "has not rejoined"]]
 
 
-def test_curves_go_on_where_the_first_cluster_is_missing(tmp_path: Path) -> None:
+def test_curves_continue_when_the_first_cluster_is_absent(tmp_path: Path) -> None:
     write_until_loss(tmp_path)
     write_without(tmp_path, 4, 5, absent=("berlin",))
     log = RunLog(tmp_path)
-    assert merges(log)["step"].tolist() == [1, 2, 3, 4, 5]
+    assert outer_steps(log)["step"].tolist() == [1, 2, 3, 4, 5]
     assert log.summary()["merges"] == 5
     with open_writer(tmp_path, LOST, resume_step=5) as writer:
         writer.evaluation(5, 1.5, 10)
@@ -205,8 +203,8 @@ def test_curves_go_on_where_the_first_cluster_is_missing(tmp_path: Path) -> None
     np.testing.assert_array_equal(loss_curve(log)["seconds"], [5.0])
 
 
-def test_whoever_is_missing_itself_has_no_say(tmp_path: Path) -> None:
-    """Berlin wrote the fourth step without oslo, and was lost before pune had; pune did it again alone."""
+def test_reports_by_an_absent_cluster_are_ignored(tmp_path: Path) -> None:
+    """Berlin logs step 4 without oslo and then fails, so pune retries the step alone."""
     write_until_loss(tmp_path)
     with open_writer(tmp_path, "berlin", resume_step=3) as writer:
         write_step(writer, 4, 2, (LOST,))
@@ -214,10 +212,10 @@ def test_whoever_is_missing_itself_has_no_say(tmp_path: Path) -> None:
     log = RunLog(tmp_path)
     assert log.steps.query("step == 4")["cluster"].tolist() == ["pune"]
     assert log.absent["cluster"].tolist() == ["berlin", LOST]
-    assert log.whole == 4
+    assert log.last_complete_step == 4
 
 
-def test_a_later_life_takes_back_who_was_missing(run: Path) -> None:
+def test_rollback_removes_absences(run: Path) -> None:
     log = RunLog(run)
     assert len(log.absent) == 3
     for cluster in CLUSTERS:
@@ -225,4 +223,4 @@ def test_a_later_life_takes_back_who_was_missing(run: Path) -> None:
             write_step(writer, 5)
     log.refresh()
     assert log.absent.values.tolist() == [[4, LOST]]
-    assert log.whole == 5
+    assert log.last_complete_step == 5

@@ -1,4 +1,4 @@
-"""A run log that something has happened to: those who watch go on, and so does the next life of the run."""
+"""Tests that readers and resumed runs tolerate corrupt log files."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FILES = (
 
 @pytest.mark.parametrize("how", DAMAGES)
 @pytest.mark.parametrize("file", FILES)
-def test_whatever_becomes_of_a_file(tmp_path: Path, file: str, how: str) -> None:
+def test_corrupt_file_is_tolerated(tmp_path: Path, file: str, how: str) -> None:
     for cluster in CLUSTERS:
         with open_writer(tmp_path, cluster) as writer:
             for step in (1, 2, 3):
@@ -37,8 +37,8 @@ def test_whatever_becomes_of_a_file(tmp_path: Path, file: str, how: str) -> None
     damage(path, how)
 
     follower = Follower(tmp_path, CLUSTERS, since=0.0)
-    follower.now()
-    follower.news()
+    follower.latest_status()
+    follower.new_messages()
     try:
         RunLog(tmp_path).summary()
     except (RunLogError, IsADirectoryError) as error:
@@ -54,7 +54,7 @@ def test_whatever_becomes_of_a_file(tmp_path: Path, file: str, how: str) -> None
     for cluster in CLUSTERS[1:]:
         with open_writer(tmp_path, cluster, resume_step=3) as writer:
             write_step(writer, 4, value=7)
-    now = follower.now()
+    now = follower.latest_status()
     assert now is not None
     assert (now.step, now.loss) == (4, 7.0)
     log = RunLog(tmp_path)
@@ -64,8 +64,7 @@ def test_whatever_becomes_of_a_file(tmp_path: Path, file: str, how: str) -> None
 
 
 @pytest.mark.parametrize("file", ["metrics.jsonl", "evaluations.jsonl", "events.jsonl"])
-def test_a_row_with_a_strange_field(tmp_path: Path, file: str) -> None:
-    """Whoever watches a run must not end it, and a report leaves out what it cannot show."""
+def test_mistyped_fields_are_tolerated(tmp_path: Path, file: str) -> None:
     strange = ["x", None, [], {"a": [1]}, -1, 0.5, True, 10**17, 10**40]
     for cluster in CLUSTERS[:2]:
         with open_writer(tmp_path, cluster, clusters=CLUSTERS[:2]) as writer:
@@ -78,6 +77,6 @@ def test_a_row_with_a_strange_field(tmp_path: Path, file: str) -> None:
         with (tmp_path / "oslo" / file).open("a") as lines:
             lines.writelines(json.dumps({**row, name: value}) + "\n" for value in strange)
         follower = Follower(tmp_path, CLUSTERS[:2], since=0.0)
-        follower.now()
-        follower.news()
+        follower.latest_status()
+        follower.new_messages()
         RunLog(tmp_path).summary()

@@ -1,4 +1,4 @@
-"""The summary of a run and how it is shown."""
+"""Tests for the run summary and its terminal output."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CLUSTERS = ("berlin", "oslo")
 
 
 def write_run(run: Path, *, emulated: bool, clusters: tuple[str, ...] = CLUSTERS) -> None:
-    """Two steps; oslo is slower, sees more tokens and loses more."""
+    """Write two steps in which oslo is slower and has more tokens and a higher loss."""
     for cluster in clusters:
         c = CLUSTERS.index(cluster)
         with RunWriter(
@@ -40,7 +40,7 @@ def write_run(run: Path, *, emulated: bool, clusters: tuple[str, ...] = CLUSTERS
 
 
 def test_stages_of_a_pipeline(tmp_path: Path) -> None:
-    """A cluster that runs none has none."""
+    """Only clusters with a pipeline report stages."""
     for cluster in CLUSTERS:
         with RunWriter(
             tmp_path / cluster, cluster=cluster, clusters=CLUSTERS, layers=1, experts=2, emulated=False
@@ -68,7 +68,7 @@ def test_stages_of_a_pipeline(tmp_path: Path) -> None:
     console = Console(file=io.StringIO(), width=100)
     print_report(report(tmp_path), console)
     text = console.file.getvalue()  # type: ignore[attr-defined]
-    assert "What the stages of the pipelines waited" in text
+    assert "Pipeline idle time" in text
     assert "35.0%" in text
 
 
@@ -113,4 +113,4 @@ def test_a_missing_cluster_is_named(tmp_path: Path) -> None:
     assert summary["missing_clusters"] == ["berlin"]
     console = Console(file=io.StringIO(), width=100)
     print_report(summary, console)
-    assert "Without the logs of berlin" in console.file.getvalue()  # type: ignore[attr-defined]
+    assert "The logs of berlin are missing" in console.file.getvalue()  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""What a run log gives back, while it is written, after it was torn, and over several lives."""
+"""Tests for writing and reading run logs, including concurrent reads, truncated files and resumes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def open_writer(run: Path, cluster: str = "berlin", **options: Any) -> RunWriter
 def write_step(
     writer: RunWriter, step: int, value: int = 1, absent: tuple[str, ...] = (), **scalars: Any
 ) -> None:
-    """A step whose every count is `value`, so that it is seen which life a row came from."""
+    """Write a step with every count set to `value`, which identifies the attempt that wrote it."""
     writer.step(
         step,
         {"loss": float(value), "tokens": 10, **scalars},
@@ -42,7 +42,7 @@ def write_step(
     )
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_round_trip(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     traffic = rng.integers(0, 100, (3, 5, LAYERS, 3))
     load = rng.integers(0, 100, (3, 5, LAYERS, EXPERTS))
@@ -75,8 +75,8 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
     assert log.events["fields"].iloc[0] == {"detail": [1, 2]}
 
 
-def test_choices_of_some_tokens(tmp_path: Path) -> None:
-    """A run may begin to record them, or choose another number of experts before its first checkpoint."""
+def test_sampled_expert_choices(tmp_path: Path) -> None:
+    """A resumed run may start logging choices, or change top-k before its first checkpoint."""
 
     def write(step: int, top_k: int) -> None:
         with open_writer(tmp_path, resume_step=step - 1 if step > 1 else None, top_k=top_k) as writer:
@@ -99,7 +99,7 @@ def test_choices_of_some_tokens(tmp_path: Path) -> None:
 
 
 def test_one_cluster_or_several_paths(tmp_path: Path) -> None:
-    """Clusters share no file system: their directories may lie anywhere once they were collected."""
+    """Clusters share no file system, so their directories may be in different places."""
     for place, cluster in (("here", "berlin"), ("there", "pune")):
         with open_writer(tmp_path / place, cluster) as writer:
             write_step(writer, 1)
@@ -141,30 +141,30 @@ def test_refresh_reads_only_what_was_appended(tmp_path: Path) -> None:
         assert len(log.steps) == 2
         metrics = tmp_path / "berlin" / "metrics.jsonl"
         with open(metrics, "r+b") as file:
-            file.seek(80)  # in the second line: a file is known again by the beginning of its first
-            file.write(b"#")  # had the reader gone back to the start it would trip over this
+            file.seek(80)  # beyond the prefix that identifies the file
+            file.write(b"#")  # a reader that started over would hit this
         write_step(writer, 3)
         log.refresh()
         assert log.steps["step"].tolist() == [1, 2, 3]
 
 
-def test_a_longer_run_in_the_place_of_another_is_read_from_its_beginning(tmp_path: Path) -> None:
+def test_replaced_log_is_reread(tmp_path: Path) -> None:
     with open_writer(tmp_path) as writer:
         write_step(writer, 1, value=5)
     log = RunLog(tmp_path)
     assert (len(log.steps), log.traffic().max()) == (1, 5)
-    lives = log.lives
+    lives = log.attempts
     shutil.rmtree(tmp_path / "berlin")
     with open_writer(tmp_path) as writer:
         for step in (1, 2, 3):
             write_step(writer, step, value=7)
     assert log.refresh()
-    assert log.lives == lives + 1
+    assert log.attempts == lives + 1
     assert log.steps["loss"].tolist() == [7.0] * 3
     assert log.traffic()[:, 0, 0, 0].tolist() == [7] * 3
 
 
-def test_what_is_let_go_does_not_come_back(tmp_path: Path) -> None:
+def test_forgotten_steps_are_not_reloaded(tmp_path: Path) -> None:
     with open_writer(tmp_path) as writer:
         for step in range(1, 5):
             write_step(writer, step)
@@ -177,7 +177,7 @@ def test_what_is_let_go_does_not_come_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["metrics.jsonl", "events.jsonl", "traffic.bin", "load.bin", "wan.bin"])
-def test_a_torn_tail_is_not_there_yet_and_is_cut_on_resume(tmp_path: Path, name: str) -> None:
+def test_incomplete_tail_is_ignored_and_truncated_on_resume(tmp_path: Path, name: str) -> None:
     with open_writer(tmp_path) as writer:
         write_step(writer, 1)
         write_step(writer, 2, value=2)
@@ -198,18 +198,18 @@ def test_a_torn_tail_is_not_there_yet_and_is_cut_on_resume(tmp_path: Path, name:
         assert reader.events["kind"].tolist() == ["resumed"]
 
 
-def test_the_later_life_wins(tmp_path: Path) -> None:
+def test_later_attempt_supersedes_earlier_steps(tmp_path: Path) -> None:
     with open_writer(tmp_path) as writer:
         for step in range(1, 7):
             write_step(writer, step, value=step)
         writer.evaluation(3, 3.0, 8)
         writer.evaluation(6, 6.0, 8)
-        writer.event("note", "first life")
+        writer.event("note", "first attempt")
     early_bird = RunLog(tmp_path)
     assert len(early_bird.steps) == 6
     with open_writer(tmp_path, resume_step=4) as writer:
         early_bird.refresh()
-        assert early_bird.steps["step"].tolist() == [1, 2, 3, 4], "before the new life has written a step"
+        assert early_bird.steps["step"].tolist() == [1, 2, 3, 4], "before the new attempt has written a step"
         assert len(early_bird.traffic()) == 4
         write_step(writer, 5, value=50)
     for log in (early_bird, RunLog(tmp_path)):
@@ -221,7 +221,7 @@ def test_the_later_life_wins(tmp_path: Path) -> None:
 
 
 def test_killed_between_the_arrays_and_the_line(tmp_path: Path) -> None:
-    """The arrays of a step whose line was never written belong to no step, and lose to the next life."""
+    """Binary records without a metrics line are ignored, and the next attempt supersedes them."""
     with open_writer(tmp_path) as writer:
         write_step(writer, 1)
         write_step(writer, 2, value=9)
@@ -234,8 +234,8 @@ def test_killed_between_the_arrays_and_the_line(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 6)), max_size=12))
-def test_surviving_is_replay(rows: list[tuple[bool, int]]) -> None:
-    """The fast rule against the obvious one: replay the file, drop rows as lives begin and steps repeat."""
+def test_surviving_matches_the_reference(rows: list[tuple[bool, int]]) -> None:
+    """The reference replays the file and drops rows at each resume or repeated step."""
     kept: list[tuple[int, int]] = []
     for i, (marker, step) in enumerate(rows):
         kept = [row for row in kept if (row[1] <= step if marker else row[1] < step)]
@@ -259,7 +259,7 @@ def test_not_finite_is_missing(tmp_path: Path) -> None:
     assert log.summary()["eval_loss"] is None
 
 
-def test_the_writer_refuses(tmp_path: Path) -> None:
+def test_writer_rejects_invalid_input(tmp_path: Path) -> None:
     good = np.zeros((LAYERS, 3), dtype=int), np.zeros((LAYERS, EXPERTS), dtype=int)
     with open_writer(tmp_path) as writer:
         write_step(writer, 3)
@@ -270,7 +270,7 @@ def test_the_writer_refuses(tmp_path: Path) -> None:
             writer.step(4, {"loss": 1.0}, {}, *good)
         with pytest.raises(ValueError, match="'loss' is 'low', not a number"):
             writer.step(4, scalars | {"loss": "low"}, {}, *good)  # type: ignore[arg-type]
-        with pytest.raises(ValueError, match="taken by the log"):
+        with pytest.raises(ValueError, match="is reserved"):
             writer.step(4, scalars | {"cluster": 1}, {}, *good)
         with pytest.raises(KeyError, match="'berlin' is not a peer of 'berlin'"):
             writer.step(4, scalars, {"berlin": {}}, *good)
@@ -293,7 +293,7 @@ def test_the_writer_refuses(tmp_path: Path) -> None:
         open_writer(tmp_path, "rome")
 
 
-def test_the_reader_refuses_in_a_sentence(tmp_path: Path) -> None:
+def test_reader_rejects_invalid_directories(tmp_path: Path) -> None:
     with pytest.raises(RunLogError, match="no such run directory"):
         RunLog(tmp_path / "nowhere")
     with pytest.raises(RunLogError, match="holds no run log"):
@@ -316,7 +316,7 @@ def test_the_reader_refuses_in_a_sentence(tmp_path: Path) -> None:
     with pytest.raises(RunLogError, match="missing or has the wrong type"):
         RunLog(tmp_path)
     schema.write_text(text)
-    with pytest.raises(RunLogError, match="a file, but a run directory was expected"):
+    with pytest.raises(RunLogError, match="expected a run directory, but this is a file"):
         RunLog(schema)
     with open_writer(tmp_path, "oslo", layers=3):
         pass
@@ -326,8 +326,8 @@ def test_the_reader_refuses_in_a_sentence(tmp_path: Path) -> None:
         RunLog([tmp_path / "berlin", tmp_path / "oslo" / ".." / "berlin"])
 
 
-def test_a_damaged_line_is_named_and_left_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A disk that was full, or a host that lost power: the rest of the log is as good as before."""
+def test_corrupt_line_is_skipped_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """A full disk or power loss must not affect the rest of the log."""
     with open_writer(tmp_path) as writer:
         write_step(writer, 1)
         writer.event("x", "y")
@@ -337,13 +337,11 @@ def test_a_damaged_line_is_named_and_left_out(tmp_path: Path, caplog: pytest.Log
         path.write_bytes(good + bad + good.replace(b'"step":1', b'"step":2'))
         caplog.clear()
         assert RunLog(tmp_path).steps["step"].tolist() == [1, 2]
-        assert [record.getMessage() for record in caplog.records] == [
-            f"{path}: line 2 is damaged and left out"
-        ]
+        assert [record.getMessage() for record in caplog.records] == [f"{path}: skipping corrupt line 2"]
     path.write_bytes(b"[]\n")
     assert not len(RunLog(tmp_path).steps)
     events = tmp_path / "berlin" / "events.jsonl"
     events.write_bytes(b"{}\n" + events.read_bytes())
     caplog.clear()
     assert RunLog(tmp_path).events["message"].tolist() == ["y"]
-    assert caplog.records[0].getMessage() == f"{events}: line 1 is damaged and left out"
+    assert caplog.records[0].getMessage() == f"{events}: skipping corrupt line 1"

@@ -1,4 +1,4 @@
-"""Sweep files in a temporary directory, and runs that look as if they had been trained."""
+"""Helpers that write sweep files and fake completed runs."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from moe_fragment.sweep import Job, Sweep
 from tests.train.runs import recipe_for
 
 TRUNK, EXPERT = 1000, 100
-"""Values of the trunk, and of the one expert of each cluster."""
+"""Parameter counts of the trunk and of each cluster's single expert."""
 
 
 def write_sweep(home: Path, **fields: Any) -> Path:
-    """A sweep file over a tiny recipe of clusters ada and bob; `fields` are the file's, None leaves one out."""
+    """Write a sweep file for a tiny two-cluster recipe. `fields` override its keys; None removes one."""
     recipe = recipe_for(home, sizes=(1, 1))
     (home / "recipe.yaml").write_text(yaml.safe_dump(recipe))
     data = {"name": "sweep", "out": str(home / "out"), "recipe": "recipe.yaml", "runs": [{"name": "plain"}]}
@@ -32,14 +32,10 @@ def write_sweep(home: Path, **fields: Any) -> Path:
     return path
 
 
-def pretend(job: Job, *, losses: Sequence[float], trunk_bytes: int, merges: Sequence[float] = ()) -> None:
-    """A complete run in the job's directory: evaluated every second step.
+def fake_run(job: Job, *, losses: Sequence[float], trunk_bytes: int, merges: Sequence[float] = ()) -> None:
+    """Write a fake complete run for a job, with an evaluation every second step.
 
-    Args:
-        job: whose run.
-        losses: of its evaluations.
-        trunk_bytes: sent per step and cluster.
-        merges: distance between trunk copies, in a merge after each of the first steps.
+    `trunk_bytes` is per step and cluster. `merges` gives the replica distance at each of the first steps.
     """
     topology = job.recipe.fleet()
     placement = place_experts(topology, num_experts=2, layers=[0])
@@ -84,5 +80,5 @@ def pretend(job: Job, *, losses: Sequence[float], trunk_bytes: int, merges: Sequ
 
 
 def load(home: Path, **fields: Any) -> Sweep:
-    """The sweep that `write_sweep` writes."""
+    """Write a sweep file and load it."""
     return Sweep.load(write_sweep(home, **fields))

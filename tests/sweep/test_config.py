@@ -1,4 +1,4 @@
-"""What a sweep file may say: how it is expanded, and one sentence for what cannot work, before anything is started."""
+"""Tests for expanding and validating sweep files."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     "no values": ({"grid": {"train.steps": []}}, "grid.train.steps: expected at least 1 entry, got 0"),
     "name of a path": ({"runs": [{"name": "../x"}]}, "runs[0].name: expected letters, digits"),
     "name twice": ({"runs": [{"name": "a"}, {"name": "A"}]}, "runs: the name 'A' is used twice"),
-    "seed twice": ({"seeds": [1, 1]}, "run plain: seeds: one is given twice in [1, 1]"),
+    "seed twice": ({"seeds": [1, 1]}, "run plain: seeds: remove the duplicate in [1, 1]"),
     "seed below 0": ({"seeds": [-1]}, "seeds[0]: expected at least 0, got -1"),
     "seed in set": ({"set": {"model.seed": 3}}, "set: model.seed is set by `seeds`"),
     "seed in grid": ({"grid": {"train.seed": [3]}}, "grid: train.seed is set by `seeds`"),
-    "name in grid": ({"grid": {"name": ["a", "b"]}}, "grid: name of a run is made from the sweep's own"),
-    "out in grid": ({"grid": {"out": ["a"]}}, "grid: out of a run is made from the sweep's own"),
-    "name in set": ({"runs": [{"name": "a", "set": {"out": "x"}}]}, "runs.a.set: out of a run is made from"),
+    "name in grid": ({"grid": {"name": ["a", "b"]}}, "grid: name is derived from the sweep's name"),
+    "out in grid": ({"grid": {"out": ["a"]}}, "grid: out is derived from the sweep's out"),
+    "name in set": ({"runs": [{"name": "a", "set": {"out": "x"}}]}, "runs.a.set: out is derived from"),
     "no recipe": ({"recipe": "nowhere.yaml"}, "run plain: HERE/nowhere.yaml: no such file"),
     "refused by the recipe": (
         {"runs": [{"name": "fine"}, {"name": "bad", "set": {"sync.every": 5}}]},
@@ -91,18 +91,18 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "on other hosts": (
         {"set": {"topology.clusters": [{"name": n, "hosts": [{"host": n, "slots": 1}]} for n in ("ada", "bob")]}},
-        "run plain: topology.clusters: a sweep starts clusters of local processes",
+        "run plain: topology.clusters: sweeps run only on local processes",
     ),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("what", BAD)
-def test_bad_sweep_gets_one_sentence(tmp_path: Path, what: str) -> None:
-    fields, sentence = BAD[what]
+def test_invalid_sweep_gives_a_one_line_error(tmp_path: Path, what: str) -> None:
+    fields, expected = BAD[what]
     path = write_sweep(tmp_path, **fields)
     with pytest.raises(ConfigError) as raised:
         Sweep.load(path)
-    said = str(raised.value).replace(str(tmp_path), "HERE")
-    assert said.startswith(f"HERE/sweep.yaml: {sentence}"), said
-    assert "\n" not in said
+    message = str(raised.value).replace(str(tmp_path), "HERE")
+    assert message.startswith(f"HERE/sweep.yaml: {expected}"), message
+    assert "\n" not in message
     assert not (tmp_path / "out").exists()

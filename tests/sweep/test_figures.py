@@ -1,4 +1,4 @@
-"""The shipped table and the figures of docs/experiments/compression.md, which anyone can draw again."""
+"""Tests that the recorded compression sweep and its documentation figures are reproducible."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def script() -> Any:
     return module
 
 
-def test_the_shipped_table_is_of_the_shipped_sweep() -> None:
+@pytest.mark.slow
+def test_recorded_table_matches_the_bundled_sweep() -> None:
     sweep = Sweep.load(ROOT / "recipes" / "sweeps" / "compression.yaml")
     table = pd.read_csv(RECORDED / "table.csv")
     assert [*zip(table["run"], table["seed"], strict=True)] == [(job.name, job.seed) for job in sweep.jobs]

@@ -1,4 +1,4 @@
-"""Differences of runs of equal seed, and their interval."""
+"""Tests for paired loss comparisons and their confidence intervals."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ import pandas as pd
 import pytest
 from rich.console import Console
 
-from moe_fragment.observe.paired_comparison import Paired, paired
+from moe_fragment.observe.paired_comparison import PairedLoss, paired
 from moe_fragment.sweep import build_table, print_table
 from moe_fragment.sweep.render import as_json
-from tests.sweep.sweeps import load, pretend
+from tests.sweep.sweeps import fake_run, load
 
 DOCS = Path(__file__).parents[2] / "docs"
 
 
 @pytest.mark.parametrize(("pairs", "t"), [(2, 12.706), (6, 2.571), (10, 2.262), (40, 2.023)])
 def test_interval(pairs: int, t: float) -> None:
-    """By the book's table."""
+    """The expected values come from a table of Student's t distribution."""
     half = t / math.sqrt(pairs - 1)
-    found = Paired(dict(enumerate([2.0, 4.0] * (pairs // 2))))
+    found = PairedLoss(dict(enumerate([2.0, 4.0] * (pairs // 2))))
     assert found.interval == pytest.approx((3 - half, 3 + half), abs=1e-3)
 
 
 def test_only_equal_seeds_are_compared() -> None:
-    """Seeds that are far apart do not matter, nor do runs that are not complete."""
+    """Variance between seeds cancels, and incomplete runs are ignored."""
     losses = {"often": (1.0, 2.0, 4.0, 9.0), "rare": (1.01, 2.02, 4.04, 9.9), "once": (1.0, math.nan)}
     rows = [
         {"run": run, "seed": seed, "status": "failed" if loss == 9.9 else "complete", "eval_loss": loss}
@@ -39,12 +39,13 @@ def test_only_equal_seeds_are_compared() -> None:
     }
 
 
-def test_a_sweep_ends_with_them(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_sweep_output_includes_the_paired_comparison(tmp_path: Path) -> None:
     sweep = load(
         tmp_path, seeds=[0, 1], runs=[{"name": "free"}, {"name": "half", "set": {"experts.rows": "half"}}]
     )
     for job, loss in zip(sweep.jobs, (2.0, 4.0, 2.02, 4.04), strict=True):
-        pretend(job, losses=[loss] * 3, trunk_bytes=100)
+        fake_run(job, losses=[loss] * 3, trunk_bytes=100)
     table, shown = build_table(sweep), io.StringIO()
     print_table(sweep, table, Console(file=shown))
     assert "Loss above free" in shown.getvalue()
@@ -54,7 +55,7 @@ def test_a_sweep_ends_with_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["hundredth", "hundredth-four", "hundredth-narrow"])
-def test_a_hundredth_is_as_the_page_says(name: str) -> None:
+def test_documented_100x_compression_matches_the_data(name: str) -> None:
     table = pd.read_csv(DOCS / "data" / f"{name}.csv")
     sent = table.groupby("run")["trunk_bytes"].mean()
     assert sent["exact"] >= 100 * sent["pursuit"]

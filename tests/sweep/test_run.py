@@ -1,4 +1,4 @@
-"""Sweeps that start fleets: the shipped smoke sweep as a person types it, and runs that fail."""
+"""Tests for running sweeps: the bundled smoke sweep through the CLI, and failing runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from moe_fragment import cli
 from moe_fragment.launch import LaunchError
 from moe_fragment.schema import ConfigError
 from moe_fragment.sweep import Sweep, build_table, run, run_sweep
-from tests.sweep.sweeps import load, pretend, write_sweep
+from tests.sweep.sweeps import fake_run, load, write_sweep
 from tests.train.runs import ROOT
 
 COMMAND = [sys.executable, "-m", "moe_fragment.cli", "sweep"]
@@ -57,14 +57,15 @@ def test_smoke_sweep_runs_once(tmp_path: Path) -> None:
 RUNS = [{"name": name} for name in ("done", "bad", "good")]
 
 
-def test_a_failed_run_is_recorded_and_the_sweep_goes_on(
+@pytest.mark.slow
+def test_failed_run_is_recorded_and_the_sweep_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = write_sweep(tmp_path, runs=RUNS)
     sweep = Sweep.load(path)
     jobs = {job.label: job for job in sweep.jobs}
     finish = {"losses": [4.0, 3.0, 2.0], "trunk_bytes": 100}
-    pretend(jobs["done-s0"], **finish)  # type: ignore[arg-type]
+    fake_run(jobs["done-s0"], **finish)  # type: ignore[arg-type]
     started = []
 
     def launch(recipe: Path, overrides: tuple[str, ...], *, quiet: bool, accepted: bool) -> None:
@@ -72,7 +73,7 @@ def test_a_failed_run_is_recorded_and_the_sweep_goes_on(
         started.append(job.label)
         if job.name == "bad" and len(started) < 3:
             raise LaunchError("cluster bob ended")
-        pretend(job, **finish)  # type: ignore[arg-type]
+        fake_run(job, **finish)  # type: ignore[arg-type]
 
     monkeypatch.setattr(run, "launch", launch)
     monkeypatch.setattr(sys, "argv", ["moe-fragment", "sweep", str(path), "--json"])
@@ -91,7 +92,7 @@ def test_a_failed_run_is_recorded_and_the_sweep_goes_on(
     assert list(build_table(sweep).rows["status"]) == ["complete"] * 3
 
 
-def test_an_interrupt_is_passed_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_propagates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def launch(recipe: Path, overrides: tuple[str, ...], *, quiet: bool, accepted: bool) -> None:
         raise KeyboardInterrupt
 
@@ -102,9 +103,9 @@ def test_an_interrupt_is_passed_on(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert list(build_table(sweep).rows["status"]) == ["not run"] * 3
 
 
-def test_a_run_of_another_recipe_is_not_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_with_different_settings_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sweep = load(tmp_path)
-    pretend(sweep.jobs[0], losses=[4.0, 3.0, 2.0], trunk_bytes=100)
+    fake_run(sweep.jobs[0], losses=[4.0, 3.0, 2.0], trunk_bytes=100)
     monkeypatch.setattr(run, "launch", None)
     other = load(tmp_path, set={"train.learning_rate": 0.5})
     with pytest.raises(ConfigError, match="run plain: .*plain-s0 holds a run with other settings; remove it"):

@@ -1,4 +1,4 @@
-"""The table of a sweep from run logs whose numbers are known."""
+"""Tests for sweep results computed from synthetic run logs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from moe_fragment.sweep import Sweep, build_table, print_table
 from moe_fragment.sweep.render import as_json
 from moe_fragment.sweep.run import FAILED
 from moe_fragment.sweep.table import CURVES_FILE, MERGES_FILE, TABLE_FILE
-from tests.sweep.sweeps import TRUNK, load, pretend
+from tests.sweep.sweeps import TRUNK, fake_run, load
 
 RUNS = [
     {"name": "plain"},
@@ -29,8 +29,8 @@ def sweep(tmp_path: Path) -> Sweep:
     """Two complete runs of 6 steps, one that failed, one that was not run."""
     sweep = load(tmp_path, runs=RUNS, target_loss=2.5)
     plain, rare, broken, _ = sweep.jobs
-    pretend(plain, losses=[4.0, 3.0, 2.0], trunk_bytes=2 * TRUNK * 4)
-    pretend(rare, losses=[5.0, 4.0, 3.0], trunk_bytes=100, merges=[0.2, 0.4])
+    fake_run(plain, losses=[4.0, 3.0, 2.0], trunk_bytes=2 * TRUNK * 4)
+    fake_run(rare, losses=[5.0, 4.0, 3.0], trunk_bytes=100, merges=[0.2, 0.4])
     broken.recipe.run_directory.mkdir(parents=True)
     (broken.recipe.run_directory / FAILED).write_text("cluster bob ended\nwith code 1\n")
     return sweep
@@ -59,14 +59,14 @@ def test_table(sweep: Sweep) -> None:
     assert rare["error_feedback_norm"] == pytest.approx(0.15)
 
 
-def test_losses_at_equal_marks(sweep: Sweep) -> None:
-    """Between evaluations in a straight line, blank before the first, the last one after the end."""
+def test_losses_at_equal_budgets(sweep: Sweep) -> None:
+    """Loss is interpolated between evaluations, NaN before the first and constant after the last."""
     rows = build_table(sweep).rows.set_index("run")
     plain, rare = rows.loc["plain"], rows.loc["rare"]
     assert [plain[f"loss_at_{step}_steps"] for step in (2, 3, 4, 6)] == pytest.approx([4.0, 3.5, 3.0, 2.0])
     assert [plain[f"loss_at_{second}_s"] for second in (6, 9, 12)] == pytest.approx([3.5, 2.75, 2.0])
     assert math.isnan(plain["loss_at_3_s"])
-    # 16,014 bytes a step against 214: at 1 kB the one has no loss yet and the other had one after 856.
+    # At 16,014 and 214 bytes per step, only `rare` has an evaluation (at 856 bytes) below 1 kB.
     assert rare["loss_at_0.001_MB"] == pytest.approx(3.0 + (1284 - 1000) / 428)
     assert math.isnan(plain["loss_at_0.001_MB"])
     assert rare["loss_at_0.01_MB"] == 3.0, "it ended before, having sent less"

@@ -11,7 +11,7 @@ from tests.viz.recorded import Recorded
 
 @pytest.fixture
 def record() -> Iterator[Callable[..., Recorded]]:
-    """Makes a `Recorded`."""
+    """Return a factory for synthetic runs."""
     made: list[Recorded] = []
 
     def make(*arguments: object, **options: object) -> Recorded:

@@ -1,4 +1,4 @@
-"""Runs as a fleet would have recorded them, of any size, without a fleet."""
+"""Synthetic run directories of any size, written without training."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from moe_fragment.topology import Topology
 
 NAMES = ("ada", "bob", "cyd", "dee", "eve", "fay", "gus", "hal")
 LAYERS_BYTES = 1024
-"""Bytes of a row over all layers: links are used to a part of their capacity, whatever the model."""
+"""Bytes per dispatched token over all layers, chosen to keep link utilisation below 100 %."""
 
 
 def topology(count: int) -> Topology:
-    """Clusters on this machine, near ones with faster links."""
+    """Build a topology of local clusters in which neighbours have faster links."""
     names = NAMES[:count]
     return Topology.from_dict(
         {
@@ -40,13 +40,7 @@ def topology(count: int) -> Topology:
 
 
 class Recorded:
-    """A run in `home`; `write` appends steps to it.
-
-    Args:
-        home: its directory.
-        clusters, layers, experts: how many.
-        seed: of its numbers.
-    """
+    """A synthetic run in the directory `home`. `write` appends steps; extra keywords go into its recipe."""
 
     def __init__(
         self,
@@ -76,8 +70,8 @@ class Recorded:
             (writer.directory / "placement.json").write_text(json.dumps(self.placement.to_dict()))
             (writer.directory / "recipe.yaml").write_text(yaml.safe_dump({"name": home.name, **recipe}))
 
-    def come_back(self, name: str, *, experts_step: int) -> None:
-        """A cluster that was missing goes on with the others, with experts of an earlier step."""
+    def rejoin(self, name: str, *, experts_step: int) -> None:
+        """Rejoin an absent cluster with experts from an earlier step."""
         index = self.names.index(name)
         self.writers[index].close()
         self.writers[index] = self._writer(name, self.step)
@@ -85,7 +79,7 @@ class Recorded:
         self.writers[index].event("healed", message, step=self.step, experts_step=experts_step)
 
     def resume(self, step: int) -> None:
-        """Start the run again; it goes on after `step`."""
+        """Resume the run after `step`."""
         self.close()
         self.writers, self.step = [self._writer(name, step) for name in self.names], step
 
@@ -101,12 +95,12 @@ class Recorded:
         )
 
     def close(self) -> None:
-        """The run ends here."""
+        """Close the log files."""
         for writer in self.writers:
             writer.close()
 
     def write(self, steps: int, *, tokens: int = 1000, without: tuple[str, ...] = ()) -> Recorded:
-        """Record so many more steps, in which some clusters take no part."""
+        """Append steps from which the clusters in `without` are absent."""
         count = len(self.names)
         for _ in range(steps):
             self.step += 1

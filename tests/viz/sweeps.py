@@ -1,4 +1,4 @@
-"""Tables as a sweep writes them, with numbers that are easy to check."""
+"""Synthetic sweep result tables with easily checked values."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ STEPS = (30, 60)
 
 
 def write_tables(home: Path) -> Path:
-    """Four runs evaluated twice; of seed s the loss is s / 10 higher, and 1 higher at the first evaluation."""
+    """Write four runs with two evaluations each. Seed s adds s / 10 to the loss, and the first evaluation adds 1."""
     rows, curves, merges = [], [], []
     for name, run in RUNS.items():
         settings = {key: value for key, value in run.items() if "." in key}
         for seed in range(SEEDS.get(name, 1)):
-            own = {"run": name, "seed": seed}
-            usual = {"sync.codec": None, "sync.error_feedback": None, "train.learning_rate": 0.006}
-            rows.append({**own, **usual, **settings, "status": "complete", "emulated": True})
+            key = {"run": name, "seed": seed}
+            defaults = {"sync.codec": None, "sync.error_feedback": None, "train.learning_rate": 0.006}
+            rows.append({**key, **defaults, **settings, "status": "complete", "emulated": True})
             for step in STEPS:
                 loss = float(run["loss"]) + seed / 10 + (step == STEPS[0])
                 curves.append(
                     {
-                        **own,
+                        **key,
                         "step": step,
                         "wan_bytes": step * int(run["bytes"]),
                         "seconds": step / 10,
@@ -45,10 +45,10 @@ def write_tables(home: Path) -> Path:
                     }
                 )
                 if name != "plain":
-                    owed = 0.5 + step / 100 if name == "owing" else None
-                    errors = {"codec_error": None if name == "rare" else 0.1, "error_feedback_norm": owed}
-                    apart = {"trunk_distance": 6 / step, "trunk_cosine": 0.5}
-                    merges.append({**own, "step": step, **apart, **errors, "refused": False})
+                    residual = 0.5 + step / 100 if name == "owing" else None
+                    errors = {"codec_error": None if name == "rare" else 0.1, "error_feedback_norm": residual}
+                    drift = {"trunk_distance": 6 / step, "trunk_cosine": 0.5}
+                    merges.append({**key, "step": step, **drift, **errors, "refused": False})
     rows.append({"run": "broken", "seed": 0, "sync.strategy": "diloco", "status": "failed"})
     for name, table in (("table", rows), ("curves", curves), ("merges", merges)):
         pd.DataFrame(table).to_csv(home / f"{name}.csv", index=False)

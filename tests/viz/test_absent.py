@@ -1,4 +1,4 @@
-"""A run that went on without a cluster for a while: a gap in what is drawn of it, and no end to what is followed."""
+"""Tests for how views display and follow a run with a cluster outage."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 
 from moe_fragment.observe import RunLog
 from moe_fragment.viz import CompareView, LiveView, TrafficView, write_page
-from moe_fragment.viz.data.progress import Followed
-from moe_fragment.viz.data.throughput import now
-from moe_fragment.viz.data.traffic import Crossed, history
+from moe_fragment.viz.data.progress import RunTracker
+from moe_fragment.viz.data.throughput import current_status
+from moe_fragment.viz.data.traffic import TrafficAccumulator, history
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.interactive import spec
 from tests.viz.recorded import Recorded
@@ -26,12 +26,12 @@ def run(tmp_path: Path, record: Record) -> Recorded:
     """Bob misses steps 31 to 60 of 90."""
     recorded = record(tmp_path / "run").write(30)
     recorded.write(30, without=("bob",))
-    recorded.come_back("bob", experts_step=24)
+    recorded.rejoin("bob", experts_step=24)
     return recorded.write(30)
 
 
-def test_a_gap_is_a_gap(run: Recorded) -> None:
-    """However smooth the curve is: no mean reaches into it."""
+@pytest.mark.slow
+def test_smoothing_does_not_fill_an_outage(run: Recorded) -> None:
     view = LiveView(run.home)
     view.stop()
     for smooth in (1, 10):
@@ -44,8 +44,8 @@ def test_a_gap_is_a_gap(run: Recorded) -> None:
     view.close()
 
 
-def test_the_time_without_it_is_shaded(run: Recorded, tmp_path: Path, record: Record) -> None:
-    """From the last step before it was lost to the last one without it, however smooth the curves are."""
+def test_outage_is_shaded(run: Recorded, tmp_path: Path, record: Record) -> None:
+    """The range starts at the last step before the outage, regardless of smoothing."""
     view = LiveView(run.home)
     view.stop()
     for smooth in (1, 10):
@@ -63,42 +63,42 @@ def test_the_time_without_it_is_shaded(run: Recorded, tmp_path: Path, record: Re
     whole.close()
 
 
-def test_following_goes_on_without_it(tmp_path: Path, record: Record) -> None:
-    recorded, followed = record(tmp_path / "run").write(30), Followed(tmp_path / "run")
-    followed.look()
+def test_tracking_continues_during_an_outage(tmp_path: Path, record: Record) -> None:
+    recorded, tracker = record(tmp_path / "run").write(30), RunTracker(tmp_path / "run")
+    tracker.refresh()
     for _ in range(3):
         recorded.write(10, without=("bob",))
-        followed.look()
-        at = now(followed)
-        assert at is not None
-        assert (at.step, at.without) == (recorded.step, " without bob")
+        tracker.refresh()
+        status = current_status(tracker)
+        assert status is not None
+        assert (status.step, status.without) == (recorded.step, " without bob")
     recorded.writers[0].event("note", "nothing but this is new")
-    followed.look()
-    assert followed.complete == 60
-    recorded.come_back("bob", experts_step=24)
+    tracker.refresh()
+    assert tracker.complete == 60
+    recorded.rejoin("bob", experts_step=24)
     recorded.write(5)
-    followed.look()
-    at = now(followed)
-    assert at is not None
-    assert (at.step, at.without) == (65, "")
-    assert followed.all.of("recorded").sum(axis=0).tolist() == [65, 35, 65]
-    assert followed.all.of("absent").sum(axis=0).tolist() == [0, 30, 0]
+    tracker.refresh()
+    status = current_status(tracker)
+    assert status is not None
+    assert (status.step, status.without) == (65, "")
+    assert tracker.all.metric("recorded").sum(axis=0).tolist() == [65, 35, 65]
+    assert tracker.all.metric("absent").sum(axis=0).tolist() == [0, 30, 0]
 
 
-def test_bytes_are_read_once(tmp_path: Path, record: Record) -> None:
-    """Nobody waits for steps that will never come."""
+def test_traffic_is_not_reread_during_an_outage(tmp_path: Path, record: Record) -> None:
     recorded = record(tmp_path / "run", layers=1).write(10)
     log = RunLog(recorded.home)
-    crossed = Crossed(log, most=20)
+    accumulator = TrafficAccumulator(log, max_bins=20)
     recorded.write(9, without=("bob",))
     log.refresh()
-    crossed.read(log)
-    assert crossed.since == 19
-    np.testing.assert_allclose(crossed.history.bytes, history(RunLog(recorded.home), most=20).bytes)
-    assert crossed.history.missing.sum(axis=0).tolist() == [0, 9, 0]
+    accumulator.read(log)
+    assert accumulator.since == 19
+    np.testing.assert_allclose(accumulator.history.bytes, history(RunLog(recorded.home), max_bins=20).bytes)
+    assert accumulator.history.missing.sum(axis=0).tolist() == [0, 9, 0]
 
 
-def test_every_view_and_the_page_show_it(run: Recorded, tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_views_and_report_show_the_outage(run: Recorded, tmp_path: Path) -> None:
     traffic, compare = TrafficView(run.home), CompareView([run.home])
     for step in (30, 45, 90):
         traffic.set(step=step)
@@ -112,6 +112,6 @@ def test_every_view_and_the_page_show_it(run: Recorded, tmp_path: Path) -> None:
     assert compare.picture().startswith(b"\x89PNG")
     traffic.close()
     compare.close()
-    said = write_page(run.home, tmp_path / "page.html").read_text(encoding="utf-8")
-    assert "Clusters that were missing" in said
-    assert "36 steps old" in said
+    content = write_page(run.home, tmp_path / "page.html").read_text(encoding="utf-8")
+    assert "Cluster outages" in content
+    assert "36 steps old" in content

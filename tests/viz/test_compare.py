@@ -1,4 +1,4 @@
-"""Comparing runs: the same numbers as their reports, against any cost, and only the fields that differ."""
+"""Tests for `CompareView`."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 
 from moe_fragment.observe import RunLog
 from moe_fragment.viz import CompareView, ViewError
-from moe_fragment.viz.data.comparison import AXES, Compared, differences
-from moe_fragment.viz.data.progress import Followed
+from moe_fragment.viz.data.comparison import AXES, RunSnapshot, differences
+from moe_fragment.viz.data.progress import RunTracker
 from tests.viz.recorded import Recorded
 
 
 @pytest.fixture
 def runs(tmp_path: Path, record: Callable[..., Recorded]) -> tuple[Recorded, Recorded]:
-    """One whose links are busy, one with other settings."""
+    """Write two runs with different settings."""
     exact = record(tmp_path / "exact", train={"steps": 60, "batch": 8}, sync={"strategy": "allreduce"})
     sparse = record(tmp_path / "sparse", seed=1, train={"steps": 40, "batch": 8}, sync={"every": 20})
     exact.write(60).writers[0].evaluation(60, 2.5, 100)
@@ -28,15 +28,14 @@ def runs(tmp_path: Path, record: Callable[..., Recorded]) -> tuple[Recorded, Rec
 
 
 def chart(view: CompareView, name: str) -> Any:
-    """What a panel shows."""
     return view.panels[name]
 
 
-def test_totals_are_those_of_the_report(runs: tuple[Recorded, Recorded]) -> None:
+def test_totals_match_the_report(runs: tuple[Recorded, Recorded]) -> None:
     for run in runs:
-        followed = Followed(run.home)
-        followed.look()
-        found, summary = Compared.of(followed).totals, RunLog(run.home).summary()
+        followed = RunTracker(run.home)
+        followed.refresh()
+        found, summary = RunSnapshot.of(followed).totals, RunLog(run.home).summary()
         summary["wan_bytes"] = sum(summary["wan_bytes"].values())
         for name, value in found.items():
             expected = float("nan") if summary[name] is None else summary[name]
@@ -59,7 +58,7 @@ def test_curves_against_each_cost(runs: tuple[Recorded, Recorded]) -> None:
         loss = chart(view, "loss")
         assert [line.label for line in loss.lines] == ["exact", "sparse"]
         best = min(loss.lines, key=lambda line: line.y[-1])
-        assert loss.caption == f"Lowest at the end, mean of 10 steps: {best.label}, {best.y[-1]:.3f}."
+        assert loss.caption == f"Lowest final loss, mean of 10 steps: {best.label}, {best.y[-1]:.3f}."
         assert loss.lines[0].x[-1] == pytest.approx(end)
     assert "emulated links" in loss.x.label
     mean = log.steps.groupby("step")["loss"].mean().to_numpy()
@@ -72,7 +71,7 @@ def test_curves_against_each_cost(runs: tuple[Recorded, Recorded]) -> None:
     view.close()
 
 
-def test_only_the_fields_that_differ(runs: tuple[Recorded, Recorded]) -> None:
+def test_recipe_table_lists_only_differences(runs: tuple[Recorded, Recorded]) -> None:
     view = CompareView([run.home for run in runs])
     assert chart(view, "recipes").headings == ("field", "exact", "sparse")
     assert chart(view, "recipes").rows == (
@@ -88,7 +87,7 @@ def test_only_the_fields_that_differ(runs: tuple[Recorded, Recorded]) -> None:
     view.close()
 
 
-def test_runs_come_and_go(runs: tuple[Recorded, Recorded], tmp_path: Path, record: Any) -> None:
+def test_adding_and_removing_runs(runs: tuple[Recorded, Recorded], tmp_path: Path, record: Any) -> None:
     exact, sparse = runs
     view = CompareView([exact.home])
     colour = chart(view, "loss").lines[0].colour
@@ -118,12 +117,12 @@ def test_runs_come_and_go(runs: tuple[Recorded, Recorded], tmp_path: Path, recor
     view.close()
 
 
-def test_one_that_is_taken_away_does_not_keep_the_others(runs: tuple[Recorded, Recorded]) -> None:
+def test_deleted_run_does_not_block_other_updates(runs: tuple[Recorded, Recorded]) -> None:
     exact, sparse = runs
     view = CompareView([exact.home, sparse.home])
     shutil.rmtree(exact.home)
     sparse.write(5)
-    view.look()
+    view.refresh()
     assert "exact: no such run directory" in view.notice.value
     assert [row[1] for row in chart(view, "totals").rows] == ["60", "45"]
     view.close()

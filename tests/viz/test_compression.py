@@ -1,4 +1,4 @@
-"""The view of a sweep: what its controls draw, clicks on points, and runs that are added or trained."""
+"""Tests for `CompressionView`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SWEEP = ROOT / "recipes" / "sweeps" / "compression.yaml"
 
 @pytest.fixture
 def view(tmp_path: Path) -> CompressionView:
-    """Over four runs, all shown."""
+    """Open a view that shows all four runs."""
     return CompressionView(write_tables(tmp_path))
 
 
@@ -45,11 +45,11 @@ def test_opens_with_the_runs_of_most_seeds(view: CompressionView) -> None:
     assert labels(view, "apart") == labels(view)[1:], "summed gradients leave no distance"
     assert (view.state["x"], chart(view, "loss").x.label) == (
         "wan_bytes",
-        "sent between clusters so far (MB)",
+        "cumulative WAN traffic (MB)",
     )
-    assert chart(view, "loss").caption.startswith("all-reduce ended lowest, at 2.10; ")
-    assert chart(view, "loss").caption.endswith(" sent 500 times less and ended at 2.50.")
-    least = "Least sent within 0.1 of the lowest loss: local SGD H 16, int4, 12 B per step."
+    assert chart(view, "loss").caption.startswith("Lowest loss: all-reduce (2.10). ")
+    assert chart(view, "loss").caption.endswith(" (500x less, loss 2.50).")
+    least = "Least traffic within 0.1 of the lowest loss: local SGD H 16, int4, 12 B per step."
     assert chart(view, "cost").caption == least
     assert view.picture().startswith(b"\x89PNG")
 
@@ -62,12 +62,12 @@ def test_against_steps_bytes_and_time(view: CompressionView) -> None:
         seen[axis] = (drawn.x.label, drawn.x.log, list(drawn.lines[0].x))
     assert seen == {
         "step": ("step", False, [30, 60]),
-        "wan_bytes": ("sent between clusters so far (MB)", True, pytest.approx([0.03, 0.06])),
+        "wan_bytes": ("cumulative WAN traffic (MB)", True, pytest.approx([0.03, 0.06])),
         "seconds": ("training time (s, emulated links)", False, [3, 6]),
     }
 
 
-def test_lists_choose_the_curves(view: CompressionView) -> None:
+def test_filters_select_the_curves(view: CompressionView) -> None:
     view.set(strategy=["local SGD"], bits=["4", "32"], density=["100 %"])
     assert view.state["runs"] == ["rare", "tight"]
     points = chart(view, "cost").lines[0]
@@ -106,7 +106,7 @@ def test_add_and_remove_by_name_and_by_directory(view: CompressionView, tmp_path
     recorded.write(8)
     recorded.writers[0].evaluation(16, 2.4, 10)
     recorded.close()
-    assert view.grown()
+    assert view.poll()
     view.redraw()
     assert list(chart(view, "loss").lines[-1].y) == [2.5, 2.4]
     with pytest.raises(ViewError, match="nowhere"):
@@ -123,8 +123,8 @@ def test_no_more_curves_than_colours() -> None:
         view.add("allreduce")
 
 
-class Pretended:
-    """In place of a process: a run that is there as soon as it starts."""
+class FakeTraining:
+    """Patches `Training` so that starting it launches no process."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
         self.home = home
@@ -138,17 +138,17 @@ class Pretended:
 
 def test_a_new_run_appears_among_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    pretended = Pretended(monkeypatch, tmp_path)
+    fake = FakeTraining(monkeypatch, tmp_path)
     monkeypatch.setattr(CompressionView, "follow", lambda self: None)
     view = CompressionView(write_tables(tmp_path), sweep_file=SWEEP)
     assert view.new is not None
     late = view.new.training
     training = view.train(strategy="local_sgd", every=16, codec="top 1.6 %, feedback", steps=60)
-    assert pretended.running
+    assert fake.running
     assert late is not training
-    assert late.start() is training, "who presses a button that is gone means the one in its place"
+    assert late.start() is training, "an outdated button starts the replacement"
     assert training.run_dir == tmp_path / "runs" / "new-local_sgd-H16-top-1.6-feedback-60"
-    assert not view.grown(), "no log yet"
+    assert not view.poll(), "no log yet"
     sync: dict[str, Any] = {
         "strategy": "local_sgd",
         "every": 16,
@@ -159,15 +159,16 @@ def test_a_new_run_appears_among_the_others(tmp_path: Path, monkeypatch: pytest.
     recorded.write(30)
     recorded.writers[0].evaluation(30, 3.0, 10)
     recorded.close()
-    assert view.grown()
+    assert view.poll()
     view.redraw()
     assert labels(view)[-1] == "new: local SGD H 16, top 1.6 %, feedback"
-    with pytest.raises(ViewError, match="new_codec: cannot be 'int3'"):
+    with pytest.raises(ViewError, match="new_codec: invalid value 'int3'"):
         view.train(codec="int3")
 
 
-def test_new_runs_are_recipes_that_launch_takes() -> None:
-    """Every strategy, and every codec; but for butterfly, which has no use for one, and says so."""
+@pytest.mark.slow
+def test_new_runs_have_valid_recipes() -> None:
+    """Covers every strategy and codec. Butterfly rejects codecs."""
     view = CompressionView(ROOT / "notebooks" / "recorded" / "compression", sweep_file=SWEEP)
     assert view.new is not None
     strategies = [value for _, value in view.new.controls["new_strategy"].options]

@@ -1,4 +1,4 @@
-"""Following a run: from before its first step to its end, and through everything that can happen to its files."""
+"""Tests for `LiveView`, including missing, corrupt and deleted logs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.viz.recorded import Recorded
 
 @pytest.fixture
 def show() -> Iterator[Callable[[Path], LiveView]]:
-    """Opens a view that reads on only when a test says so."""
+    """Return a factory for views that refresh only when the test asks."""
     views: list[LiveView] = []
 
     def open_one(path: Path) -> LiveView:
@@ -36,7 +36,6 @@ def show() -> Iterator[Callable[[Path], LiveView]]:
 
 
 def chart(view: LiveView, name: str) -> Any:
-    """What a panel shows."""
     return view.panels[name]
 
 
@@ -50,11 +49,11 @@ def test_follows_from_before_the_first_step(
     assert chart(view, "loss").empty == "no step yet"
     assert view.picture().startswith(b"\x89PNG")
     run = record(tmp_path / "run", clusters=2)
-    view.look()
+    view.refresh()
     assert view.notice.value == ""
     assert not len(chart(view, "loss").lines[0].x)
     run.write(30)
-    view.look()
+    view.refresh()
     loss, sent = chart(view, "loss"), chart(view, "sent")
     assert isinstance(loss, Lines)
     assert [line.label for line in loss.lines] == ["ada", "bob"]
@@ -73,11 +72,11 @@ def test_each_control_changes_the_figures(
     assert isinstance(times, Bars)
     parts = {label: seconds for label, seconds, _ in times.parts}
     np.testing.assert_allclose(parts["compute"], [0.10, 0.11, 0.12])
-    assert times.texts == ("+ 20 ms hidden",) * 3
-    assert times.caption == "61% is computing, 33% waiting for other clusters."
-    assert chart(view, "loss").caption.startswith("From 4.9")
-    assert "of it rows of tokens to experts (dispatch)." in chart(view, "sent").caption
-    assert times.title == "Time of a step, mean over steps 1 to 200 (emulated links)"
+    assert times.texts == ("+ 20 ms overlap",) * 3
+    assert times.caption == "61% compute, 33% waiting for other clusters."
+    assert chart(view, "loss").caption.startswith("Training loss went from 4.9")
+    assert "of it token dispatch." in chart(view, "sent").caption
+    assert times.title == "Step time, mean over steps 1 to 200 (emulated links)"
     smooth = chart(view, "loss").lines[0].y
     view.set(smooth=1)
     rough = chart(view, "loss").lines[0].y
@@ -90,10 +89,10 @@ def test_each_control_changes_the_figures(
     assert [line.label for line in chart(view, "loss").lines] == ["cyd"]
     assert chart(view, "loss").lines[0].colour == palette.cluster(2)
     assert chart(view, "time").names == ("cyd",)
-    assert chart(view, "time").title == "Time of a step, mean over steps 101 to 200 (emulated links)"
+    assert chart(view, "time").title == "Step time, mean over steps 101 to 200 (emulated links)"
 
 
-def test_events_are_marked_and_told_once(
+def test_events_are_marked_and_deduplicated(
     tmp_path: Path, record: Callable[..., Recorded], show: Callable[[Path], LiveView]
 ) -> None:
     run = record(tmp_path / "run", clusters=2).write(20)
@@ -104,16 +103,15 @@ def test_events_are_marked_and_told_once(
     run.writers[1].event("sync_failed", "ada did not answer", step=16)
     view = show(run.home)
     loss, events = chart(view, "loss"), chart(view, "events")
-    assert [(mark.x, mark.colour) for mark in loss.marks] == [(10, palette.RECOVERY), (16, palette.TROUBLE)]
+    assert [(mark.x, mark.colour) for mark in loss.marks] == [(10, palette.RECOVERY), (16, palette.FAILURE)]
     assert (loss.lines[-1].label, loss.lines[-1].x, loss.lines[-1].y) == ("evaluation", [20], [2.5])
     assert isinstance(events, TableChart)
     assert events.rows == (("16", "bob", "ada did not answer"), ("10", "ada, bob", "resumed after step 10"))
 
 
-def test_trouble_is_one_sentence_and_passes(
+def test_read_errors_are_shown_and_cleared(
     tmp_path: Path, record: Callable[..., Recorded], show: Callable[[Path], LiveView]
 ) -> None:
-    """Half-written, of another version, taken away: said in the view, which then goes on; also after a damaged line."""
     home = tmp_path / "run"
     home.mkdir()
     view = show(home)
@@ -125,39 +123,39 @@ def test_trouble_is_one_sentence_and_passes(
         (json.dumps({"version": 99}), "schema version 99, but this package reads version 1"),
     ):
         schema.write_text(text)
-        view.look()
+        view.refresh()
         assert sentence in view.notice.value
         assert palette.NOTICE in view.notice.value
     shutil.rmtree(home / "ada")
     run = record(home, clusters=2).write(5)
-    view.look()
+    view.refresh()
     assert view.notice.value == ""
     with (home / "ada" / "metrics.jsonl").open("ab") as file:
         file.write(b"nonsense\n")  # left out
-    view.look()
+    view.refresh()
     assert view.notice.value == ""
     shutil.rmtree(home)
-    view.look()
+    view.refresh()
     assert "no such run directory" in view.notice.value
     assert len(chart(view, "loss").lines[0].x) == 5
     run.close()
     record(home, clusters=2).write(7)
-    view.look()
+    view.refresh()
     assert view.notice.value == ""
     assert len(chart(view, "loss").lines[0].x) == 7
 
 
-def test_the_thread_that_follows_outlives_any_trouble(
+def test_follow_thread_survives_exceptions(
     tmp_path: Path, record: Callable[..., Recorded], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also a mistake of ours; and it ends when it is told to, at once, from wherever."""
+    """The thread also stops promptly when asked."""
     run = record(tmp_path / "run", clusters=2).write(5)
     view = LiveView(run.home)
     try:
         assert view.state["follow"]  # the last step is a moment old
         with monkeypatch.context() as broken:
-            broken.setattr(view.run, "look", lambda: 1 / 0)
-            wait(lambda: "cannot be shown at the moment (ZeroDivisionError" in view.notice.value)
+            broken.setattr(view.run, "refresh", lambda: 1 / 0)
+            wait(lambda: "could not be refreshed (ZeroDivisionError" in view.notice.value)
         run.write(5)
         wait(lambda: len(chart(view, "loss").lines[0].x) == 10)
         assert view.notice.value == ""
@@ -171,7 +169,7 @@ def test_the_thread_that_follows_outlives_any_trouble(
         view.close()
 
 
-def test_a_run_that_is_over_is_not_followed(
+def test_finished_or_inactive_run_is_not_followed(
     tmp_path: Path, record: Callable[..., Recorded], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     over = record(tmp_path / "over", train={"steps": 5}).write(5)

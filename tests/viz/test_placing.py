@@ -1,4 +1,4 @@
-"""The view on a proposed placement shows the proposal's own numbers."""
+"""Tests for `PlaceView`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from moe_fragment.viz import PlaceView, ViewError
 from tests.viz.recorded import Recorded
 
 
-def test_before_and_after(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_view_matches_the_proposal(tmp_path: Path) -> None:
     Recorded(tmp_path / "run", clusters=3, layers=2, experts=9).write(6).close()
     view = PlaceView(tmp_path / "run")
     now, proposed = view.proposal.now, view.proposal.proposed
@@ -24,5 +25,5 @@ def test_before_and_after(tmp_path: Path) -> None:
     np.testing.assert_allclose(view.panels["now"].values, now.visits_LCC[1])
     assert view.picture().startswith(b"\x89PNG")
     view.close()
-    with pytest.raises(ViewError, match="the log of bob, cyd is not there"):
+    with pytest.raises(ViewError, match="the log of bob, cyd is missing"):
         PlaceView(tmp_path / "run" / "ada")

@@ -1,4 +1,4 @@
-"""The view that plans a fleet: its numbers, its controls, its sentences, and the recipes it writes."""
+"""Tests for `PlanView`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TOPOLOGIES = Path(__file__).parents[2] / "recipes" / "topologies"
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[PlanView]:
-    """Two clusters of eight, whose plan is there."""
+    """Open a view of two clusters with eight accelerators each, and wait for its plan."""
     view = PlanView(model="Granite-3.0-1B-A400M", size=8, batch=512, rtt="30 ms", bandwidth="1 Gbit/s")
     assert view.plan.rows
     yield view
@@ -31,13 +31,14 @@ def shared() -> Iterator[PlanView]:
 
 @pytest.fixture
 def view(shared: PlanView) -> PlanView:
-    """The same, as it was at first."""
+    """Reset the shared view to its initial state."""
     shared.set(model="Granite-3.0-1B-A400M", bandwidth="1 Gbit/s", rtt="30 ms", every=30, clusters=2, plan=0)
     assert shared.plan.rows
     return shared
 
 
-def test_shows_what_the_planner_says(view: PlanView) -> None:
+@pytest.mark.slow
+def test_view_matches_the_planner(view: PlanView) -> None:
     """The best row, its numbers and the advice are those of `moe_fragment.plan` for the same question."""
     question = view.question()
     fleet, notes = fleet_of(question.topology, dtype="bf16")
@@ -48,12 +49,13 @@ def test_shows_what_the_planner_says(view: PlanView) -> None:
     assert isinstance(bars, Bars)
     assert table.rows[0][1] == best.name
     assert sum(lengths[0] for _, lengths, _ in bars.parts) == pytest.approx(best.useful_tokens_per_s / 1e3)
-    assert best.name in view.told[0]
-    assert any("tokens take" in sentence for sentence in view.told)
+    assert best.name in view.advice[0]
+    assert any("tokens take" in sentence for sentence in view.advice)
 
 
-def test_curves_rise_with_bandwidth_and_agree_with_the_table_of_needs(view: PlanView) -> None:
-    """All are predicted; the bandwidth that a method needs for half of its time is where its curve crosses 50 %."""
+@pytest.mark.slow
+def test_utilisation_curves_match_the_required_bandwidth(view: PlanView) -> None:
+    """Curves rise with bandwidth and cross 50 % at the bandwidth that the table gives."""
     curves, needed = view.panels["utilisation"], view.panels["needed"]
     assert isinstance(curves, Lines)
     assert isinstance(needed, Heatmap)
@@ -67,7 +69,7 @@ def test_curves_rise_with_bandwidth_and_agree_with_the_table_of_needs(view: Plan
 
 
 def test_every_control_changes_what_is_drawn(view: PlanView) -> None:
-    """Bandwidth and H leave other things alone that they have nothing to do with."""
+    """Changing the bandwidth moves the marker but not the curves."""
     charts = dict(view.panels)
     view.set(bandwidth="10 Gbit/s")
     curves = view.panels["utilisation"]
@@ -92,12 +94,13 @@ def test_every_control_changes_what_is_drawn(view: PlanView) -> None:
     view.set(accelerator="H100-SXM-80", size=8)
 
 
-def test_answers_at_once_and_plans_beside(view: PlanView) -> None:
-    """A moved slider shows the methods at H and says that the rest is being planned; the newest question wins."""
+@pytest.mark.slow
+def test_search_runs_in_the_background(view: PlanView) -> None:
+    """A slider change shows partial results immediately, and the latest request wins."""
     began = time.process_time()
     view.set(bandwidth="100 Mbit/s")
     assert "planning" in view.notice.value
-    assert "others are being planned" in view.panels["plans"].title
+    assert "search in progress" in view.panels["plans"].title
     view.set(bandwidth="200 Mbit/s")
     assert time.process_time() - began < patient(1)
     found = view.plan
@@ -106,11 +109,11 @@ def test_answers_at_once_and_plans_beside(view: PlanView) -> None:
     assert view.rows[0] == found.best
 
 
-def test_chosen_plan_is_told_about_and_stays_chosen(view: PlanView) -> None:
-    """Also when its place in the ranking changes."""
+@pytest.mark.slow
+def test_selected_plan_stays_selected_after_reranking(view: PlanView) -> None:
     place = next(place for place, row in enumerate(view.rows) if row.method == "synchronous")
     view.set(plan=place)
-    name, words = view.chosen.name, view.told[0]
+    name, words = view.chosen.name, view.advice[0]
     assert words.startswith(name)
     view.set(bandwidth="5 Gbit/s")
     assert view.plan
@@ -118,8 +121,8 @@ def test_chosen_plan_is_told_about_and_stays_chosen(view: PlanView) -> None:
     assert view.panels["table"].chosen == view.state["plan"]  # type: ignore[union-attr]
 
 
-def test_model_that_does_not_fit_is_a_sentence(view: PlanView) -> None:
-    """And nothing is drawn; smaller models are planned again."""
+@pytest.mark.slow
+def test_model_that_does_not_fit_shows_an_error(view: PlanView) -> None:
     view.set(model="DeepSeek-V3")
     with pytest.raises(ViewError, match="671 billion parameters do not fit"):
         _ = view.plan
@@ -147,14 +150,13 @@ def test_model_that_does_not_fit_is_a_sentence(view: PlanView) -> None:
         ({"every": 0}, "every: expected at least 1 step"),
     ],
 )
-def test_nonsense_is_a_sentence(asked: dict[str, object], sentence: str) -> None:
-    """Without a trace."""
+def test_invalid_argument_raises_view_error(asked: dict[str, object], sentence: str) -> None:
     with pytest.raises(ViewError, match=sentence):
         PlanView(**asked)  # type: ignore[arg-type]
 
 
-def test_topology_brings_its_own_links_and_machines() -> None:
-    """Sliders begin where the file is, and change all links in proportion."""
+@pytest.mark.slow
+def test_topology_initializes_the_controls() -> None:
     view = PlanView(TOPOLOGIES / "metro.yaml", "DeepSeek-V3", batch=2048)
     assert view.state["bandwidth"] == "6400 Gbit/s"
     assert "accelerator" not in view.state
@@ -166,8 +168,9 @@ def test_topology_brings_its_own_links_and_machines() -> None:
 
 
 @pytest.mark.timeout(300)
-def test_saved_recipe_is_one_that_launch_takes(view: PlanView, tmp_path: Path) -> None:
-    """It says what the row says; a file that exists stays as it is, and what launch cannot run is refused."""
+@pytest.mark.slow
+def test_saved_recipe_is_launchable(view: PlanView, tmp_path: Path) -> None:
+    """The recipe matches the plan. Existing files and unlaunchable plans are rejected."""
     path = view.save(tmp_path / "two-labs.yaml")
     check_model(Recipe.load(path), Recipe.load(path).fleet())  # as launch does
     recipe, row = yaml.safe_load(path.read_text()), view.chosen

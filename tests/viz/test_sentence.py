@@ -1,4 +1,4 @@
-"""From a typed sentence to clusters, trips and tiles."""
+"""Tests for `SentenceView` and its per-token routing data."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from moe_fragment.observe.text_routing import RoutedText, RoutingError
 from moe_fragment.placement import Placement, place_experts
 from moe_fragment.viz import SentenceView, ViewError
 from moe_fragment.viz.charts import Tiles
-from moe_fragment.viz.data.token_routes import journeys
-from moe_fragment.viz.figures.sentence import WIDTH, chosen_experts, visits
+from moe_fragment.viz.data.token_routes import trace_routes
+from moe_fragment.viz.figures.sentence import WIDTH, chosen_experts, cluster_usage
 from moe_fragment.viz.render.interactive import spec
 from moe_fragment.viz.render.static import picture
 from tests.viz.recorded import Recorded
@@ -34,7 +34,7 @@ ROUTED = RoutedText(
 
 
 def route(text: str) -> RoutedText:
-    """Letter by letter, the same each time; six experts in layers 1 and 3."""
+    """Route each character deterministically among six experts in layers 1 and 3."""
     if not text:
         raise RoutingError("there is no text to route; type some")
     codes_T = np.array([ord(letter) for letter in text])
@@ -51,44 +51,44 @@ def tiles(view: SentenceView, name: str) -> Tiles:
     return chart
 
 
-def test_a_token_travels_once_to_each_other_cluster() -> None:
-    from_ada = journeys(ROUTED, PLACED, home=0)
+def test_token_is_dispatched_once_per_remote_cluster() -> None:
+    from_ada = trace_routes(ROUTED, PLACED, home=0)
     assert from_ada.cluster_LTK.tolist() == [[[1, 1, 2], [0, 0, 1]], [[0, 0, 2], [0, 0, 0]]]
-    assert from_ada.trips_LTC.sum(-1).tolist() == [[2, 1], [1, 0]]  # three experts in two clusters: two trips
-    from_cyd = journeys(ROUTED, PLACED, home=2)
-    assert from_cyd.trips_LTC.sum(-1).tolist() == [[1, 2], [1, 1]]
-    assert from_cyd.cluster_LTK[1, 0, 0] == 0  # of two copies, without distances the first
-    assert journeys(ROUTED, PLACED, home=2, near=(2, 1, 0)).cluster_LTK[1, 0, 0] == 1
+    assert from_ada.transfers_LTC.sum(-1).tolist() == [[2, 1], [1, 0]]  # three experts in two clusters
+    from_cyd = trace_routes(ROUTED, PLACED, home=2)
+    assert from_cyd.transfers_LTC.sum(-1).tolist() == [[1, 2], [1, 1]]
+    assert from_cyd.cluster_LTK[1, 0, 0] == 0  # without distances, the first replica is used
+    assert trace_routes(ROUTED, PLACED, home=2, near=(2, 1, 0)).cluster_LTK[1, 0, 0] == 1
 
 
-def test_the_matrix_shows_the_heaviest_or_all_choices_of_a_layer() -> None:
-    ways = journeys(ROUTED, PLACED, home=0)
-    every = chosen_experts(ROUTED, ways, CLUSTERS, None)
+def test_tiles_show_the_top_expert_or_one_layers_top_k() -> None:
+    routes = trace_routes(ROUTED, PLACED, home=0)
+    every = chosen_experts(ROUTED, routes, CLUSTERS, None)
     assert every.y.ticks == ("1", "3")
     assert every.kind.tolist() == [[1, 0], [0, 0]]
     assert every.texts == (("2", "0"), ("2", "1"))
     np.testing.assert_allclose(every.strength, np.array([[0.6, 0.4], [0.5, 0.75]]) / 0.75)
-    assert every.more[0][0] == (
-        "token 1 '<b>', layer 1: expert 2 in bob 60%, expert 3 in bob 30%, expert 4 in cyd 10%; 2 trips over the WAN"
+    assert every.hover[0][0] == (
+        "token 1 '<b>', layer 1: expert 2 in bob 60%, expert 3 in bob 30%, expert 4 in cyd 10%; 2 WAN transfers"
     )
-    one = chosen_experts(ROUTED, ways, CLUSTERS, 1)
+    one = chosen_experts(ROUTED, routes, CLUSTERS, 1)
     assert one.y.ticks == ("1st", "2nd", "3rd")
     assert one.kind.tolist() == [[0, 0], [0, 0], [2, 0]]
     assert one.texts == (("2", "1"), ("0", "0"), ("4", "2"))
 
 
-def test_visits_and_trips_are_counted() -> None:
-    ways = journeys(ROUTED, PLACED, home=0)
-    every = visits(ROUTED, ways, CLUSTERS, None)
-    assert every.y.ticks == ("ada (home)", "bob", "cyd", "WAN trips")
+def test_clusters_and_transfers_are_counted() -> None:
+    routes = trace_routes(ROUTED, PLACED, home=0)
+    every = cluster_usage(ROUTED, routes, CLUSTERS, None)
+    assert every.y.ticks == ("ada (home)", "bob", "cyd", "WAN transfers")
     assert every.texts == (("1", "2"), ("1", "1"), ("2", ""), ("3", "1"))
     assert every.kind[2].tolist() == [2, -1]
-    assert "4 trips over the WAN, 2.0 per token" in every.title
-    assert visits(ROUTED, ways, CLUSTERS, 1).texts == (("1", "1"), ("", ""), ("1", ""), ("1", ""))
+    assert "4 WAN transfers, 2.0 per token" in every.title
+    assert cluster_usage(ROUTED, routes, CLUSTERS, 1).texts == (("1", "1"), ("", ""), ("1", ""), ("1", ""))
 
 
 def test_text_is_shown_as_it_was_typed() -> None:
-    """Plotly reads HTML, matplotlib formulas; and neither font has every letter."""
+    """Plotly interprets HTML, matplotlib interprets math, and both fonts lack some glyphs."""
     view = SentenceView(route, PLACED, "<i>&amp; $x$ 你\n")
     chart = tiles(view, "experts")
     assert "".join(chart.x.ticks) == "<i>&amp;␣$x$␣你↵"
@@ -116,7 +116,7 @@ def test_a_long_text_is_shown_in_parts() -> None:
     view = SentenceView(route, PLACED, text)
     assert "".join(tiles(view, "experts").x.ticks) == text[:WIDTH]
     assert f"tokens 1 to {WIDTH} of {WIDTH + 7}" in tiles(view, "experts").title
-    view.set(first=WIDTH + 1)  # the last ones fill the picture
+    view.set(first=WIDTH + 1)  # the window is clamped to the end of the text
     assert "".join(tiles(view, "experts").x.ticks) == text[7:]
     assert "".join(tiles(view, "visits").x.ticks) == text[7:]
     view.set(text="short")
@@ -136,7 +136,7 @@ def test_a_text_runs_through_the_model_once() -> None:
     assert seen == ["once", "twice"]
 
 
-def test_what_cannot_be_routed_is_said_and_the_last_picture_stays() -> None:
+def test_routing_error_is_shown_and_the_charts_are_kept() -> None:
     view = SentenceView(route, PLACED, "abc")
     view.set(text="")
     assert "there is no text to route" in view.notice.value
@@ -152,7 +152,9 @@ def test_placement_comes_from_a_run_and_must_fit(tmp_path: Path) -> None:
         writer.close()
     view = SentenceView(route, tmp_path / "run", "abc")
     assert tiles(view, "visits").y.ticks[:3] == ("ada (home)", "bob", "cyd")
-    with pytest.raises(ViewError, match="it places 8 experts in layers 0, 1, this one has 6 in layers 1, 3"):
+    with pytest.raises(
+        ViewError, match="it places 8 experts in layers 0, 1, but the model has 6 in layers 1, 3"
+    ):
         SentenceView(route, place_experts(CLUSTERS, num_experts=8, layers=2), "abc")
     for path in tmp_path.glob("run/*/placement.json"):
         path.unlink()

@@ -1,4 +1,4 @@
-"""Tables, and matrices whose cells say more than a number."""
+"""Tests for rendering tables and heatmaps with custom labels."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ TABLE = TableChart(
 )
 
 
-def test_both_ways_of_drawing_a_table_show_all_texts_and_mark_the_chosen_row() -> None:
-    """Column by column for plotly, cell by cell for matplotlib, where long texts are wrapped."""
+def test_both_renderers_show_all_cells_and_highlight_the_selected_row() -> None:
     (trace,) = spec(TABLE)["data"]
     assert trace["cells"]["values"] == [["DiLoCo", "synchronous"], ["computes " * 40, "waits"]]
     assert trace["cells"]["fill"]["color"] == [[palette.PAPER, palette.CHOSEN]]
@@ -31,15 +30,13 @@ def test_both_ways_of_drawing_a_table_show_all_texts_and_mark_the_chosen_row() -
     assert "\n" in found[1, 1]
 
 
-def test_an_empty_table_says_so() -> None:
-    """In words, where rows would be."""
+def test_empty_table_shows_a_placeholder() -> None:
     empty = TableChart(title="Plans", headings=("plan",), rows=(), widths=(1,), empty="nothing fits")
     assert spec(empty)["layout"]["annotations"][0]["text"] == "nothing fits"
     assert [text.get_text() for text in picture([empty]).axes[0].texts] == ["nothing fits"]
 
 
-def test_a_matrix_may_bring_its_own_texts() -> None:
-    """A quantity over six decades is told with a unit of its own in each cell."""
+def test_heatmap_accepts_custom_labels() -> None:
     chart = Heatmap(
         title="needed",
         x=Axis(label="use", ticks=("50 %",)),

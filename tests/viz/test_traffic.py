@@ -1,4 +1,4 @@
-"""Figures of routing traffic: each from numbers alone, and all of a run that `uneven.py` wrote, counted by hand."""
+"""Tests for the routing traffic charts and `TrafficView`, using the run in `uneven.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 from moe_fragment.viz import TrafficView, ViewError
 from moe_fragment.viz.charts import Flow, Map
-from moe_fragment.viz.data import traffic as frames
+from moe_fragment.viz.data import traffic as traffic_data
 from moe_fragment.viz.data.traffic import History
 from moe_fragment.viz.figures import traffic as figures
 from moe_fragment.viz.figures.run_traffic import traffic_charts
@@ -43,30 +43,26 @@ def view(home: Path) -> Iterator[TrafficView]:
 
 
 def chart(view: TrafficView, name: str) -> Any:
-    """What a panel shows."""
     return view.panels[name]
 
 
 def uses(shown: Map) -> dict[tuple[str, str], float]:
-    """Use of each link by source and target, in per cent."""
+    """Return each link's utilisation in percent, keyed by (source, target)."""
     return {
         (shown.names[edge.source], shown.names[edge.target]): round(100 * edge.use, 6) for edge in shown.edges
     }
 
 
 def flowing(shown: Flow) -> dict[tuple[str, str], float]:
-    """Amounts by the names of both ends."""
+    """Return the flow amounts, keyed by the names of both nodes."""
     return {
         (shown.names[source], shown.names[target]): amount
         for source, target, amount in zip(shown.source, shown.target, shown.amounts.tolist(), strict=True)
     }
 
 
-# -- each figure from numbers ---------------------------------------------------------------------------------
-
-
 def test_map_shows_each_direction_of_a_link_the_busiest_first() -> None:
-    """Which is not the one that carries most, but the one that has least left."""
+    """Links are ordered by utilisation, not by bytes."""
     sent = np.array([[0.0, 3e6], [5e6, 0.0]])
     use, capacity = np.array([[np.nan, 0.3], [0.1, np.nan]]), np.array([[np.nan, 10e6], [50e6, np.nan]])
     shown = figures.fleet_map(("ada", "bob"), sent, use, capacity, np.array([100.0, 400.0]))
@@ -75,7 +71,7 @@ def test_map_shows_each_direction_of_a_link_the_busiest_first() -> None:
         "ada to bob: 3 MB per step, 30.0% of 80 Mbit/s",
         "bob to ada: 5 MB per step, 10.0% of 400 Mbit/s",
     ]
-    assert shown.caption == "The busiest link, ada to bob, is used to 30% of its capacity."
+    assert shown.caption == "The busiest link, ada to bob, runs at 30% of its capacity."
     assert shown.sizes.tolist() == [0.25, 1.0]
     assert shown.texts == ("ada: 100 tokens per step", "bob: 400 tokens per step")
 
@@ -91,7 +87,7 @@ def test_map_of_many_clusters_shows_the_busiest_links() -> None:
     ]
 
 
-def test_map_without_capacities_says_so() -> None:
+def test_map_reports_unknown_capacities() -> None:
     sent, unknown = np.array([[0.0, 3e6], [np.nan, 0.0]]), np.full((2, 2), np.nan)
     shown = figures.fleet_map(("ada", "bob"), sent, unknown, unknown, np.zeros(2))
     assert np.isnan([edge.use for edge in shown.edges]).all()
@@ -108,10 +104,8 @@ def test_matrix_has_sources_down_and_targets_across() -> None:
     assert_array_equal(shown.values, tokens)
     assert (shown.y.label, shown.x.label) == ("from cluster", "to cluster")
     assert shown.x.ticks == shown.y.ticks == ("ada", "bob")
-    assert shown.title == "Visits of tokens to clusters, layer 5"
-    assert shown.caption.startswith(
-        "50% were to the token's own cluster. In each layer a token visits a cluster once"
-    )
+    assert shown.title == "Dispatch matrix, layer 5"
+    assert shown.caption.startswith("50% are local. A token counts once per layer and destination cluster.")
     assert figures.token_matrix(("ada", "bob"), tokens, None).title.endswith("summed over all MoE layers")
 
 
@@ -121,15 +115,15 @@ def test_loads_of_all_layers_mark_experts_with_one_owner() -> None:
     assert_array_equal(shown.values, loads)
     assert (shown.y.ticks, shown.x.ticks) == (("5",), ("0", "1", "2", "3"))
     assert (shown.owners, shown.owner_names) == (((0, 0, 1, -1),), NAMES)
-    assert 3.0 <= shown.most <= 3.4
-    assert figures.expert_loads(loads / 3, ("5",), (OWNERS,), NAMES).most == 2.0
+    assert 3.0 <= shown.scale_max <= 3.4
+    assert figures.expert_loads(loads / 3, ("5",), (OWNERS,), NAMES).scale_max == 2.0
 
 
 def test_owners_are_left_out_where_unknown_or_too_many() -> None:
     unknown = figures.expert_loads(np.ones((1, 4)), ("5",), (), NAMES)
     many = figures.expert_loads(np.ones((1, 1025)), ("5",), (((0,),) * 1025,), NAMES)
     for shown in (unknown, many):
-        assert (shown.title, shown.owners, shown.owner_names) == ("Load of the experts", (), ())
+        assert (shown.title, shown.owners, shown.owner_names) == ("Expert load", (), ())
 
 
 def test_loads_of_a_layer_have_the_colour_of_their_owner() -> None:
@@ -145,7 +139,7 @@ def test_loads_of_a_layer_have_the_colour_of_their_owner() -> None:
 
 
 def test_tokens_flow_to_the_holders_of_their_experts() -> None:
-    """Those for expert 3 stay where there is a copy: with ada and cyd."""
+    """Tokens for expert 3 stay local on ada and cyd, which hold replicas."""
     shown = figures.token_flow(FLOWS, OWNERS, NAMES, "1")
     assert flowing(shown) == {
         ("tokens of ada", "experts of ada"): 4 + 3 + 2,
@@ -159,10 +153,10 @@ def test_tokens_flow_to_the_holders_of_their_experts() -> None:
     }
     assert shown.sides == (0, 0, 0, 1, 1, 1, 1)
     assert shown.colours == (ADA, BOB, CYD, ADA, BOB, CYD, palette.GREY)
-    assert shown.through.tolist() == [10, 20, 30, 9 + 3 + 5, 1 + 15 + 2, 23, 2]
+    assert shown.node_totals.tolist() == [10, 20, 30, 9 + 3 + 5, 1 + 15 + 2, 23, 2]
 
 
-def test_a_flow_of_nothing_says_why() -> None:
+def test_empty_flow_shows_the_reason() -> None:
     assert figures.token_flow(0 * FLOWS, OWNERS, NAMES, "1").empty == "nothing was recorded yet"
     unknown = figures.token_flow(FLOWS, (), NAMES, "1")
     assert (len(unknown.amounts), unknown.empty) == (0, "the placement of the experts was not recorded")
@@ -170,7 +164,11 @@ def test_a_flow_of_nothing_says_why() -> None:
 
 def test_remote_fraction_is_in_per_cent() -> None:
     history = History(
-        np.array([10.0, 20.0]), np.array([0.1, 0.25]), np.zeros((2, 2, 2)), np.zeros((2, 2), bool), whole=0.2
+        np.array([10.0, 20.0]),
+        np.array([0.1, 0.25]),
+        np.zeros((2, 2, 2)),
+        np.zeros((2, 2), bool),
+        overall_remote=0.2,
     )
     shown = figures.remote_fraction(history, 20)
     assert (shown.lines[0].x.tolist(), shown.lines[0].y.tolist()) == ([10, 20], [10, 25])
@@ -179,7 +177,7 @@ def test_remote_fraction_is_in_per_cent() -> None:
     assert figures.remote_fraction(history, None).marks == ()
 
 
-def test_the_busiest_links_have_curves_and_the_others_their_mean() -> None:
+def test_minor_links_are_averaged() -> None:
     """Four clusters have twelve: MB from a to the others 1, 2 and 3, from b 4, 5 and 6, and so on."""
     sent = np.zeros((2, 4, 4))
     sent[1][~np.eye(4, dtype=bool)] = 1e6 * np.arange(1, 13)
@@ -197,8 +195,8 @@ def test_the_busiest_links_have_curves_and_the_others_their_mean() -> None:
     }
 
 
-def test_directions_that_carry_the_same_share_a_curve() -> None:
-    """Of six lines in a legend three could not be seen, because others lay on them."""
+def test_symmetric_link_has_one_curve() -> None:
+    """Two identical curves would hide each other."""
     sent = np.zeros((2, 3, 3))
     sent[:, 0, 1] = sent[:, 1, 0] = 2e6
     sent[:, 0, 2], sent[:, 2, 0] = 3e6, 1e6
@@ -211,9 +209,6 @@ def test_directions_that_carry_the_same_share_a_curve() -> None:
         "cyd to ada": [1, 1],
         "bob and cyd, each way": [0, 0],
     }
-
-
-# -- all figures of a run -------------------------------------------------------------------------------------
 
 
 def test_view_begins_with_the_last_steps_and_all_layers(view: TrafficView) -> None:
@@ -250,20 +245,20 @@ def test_step_and_window_choose_what_is_averaged(view: TrafficView) -> None:
 
 
 def test_layer_chooses_matrix_bars_and_flow(view: TrafficView) -> None:
-    """By its place among the MoE layers; the model calls the second one 3."""
+    """The control is an index among the MoE layers; index 1 is the model's layer 3."""
     view.set(step=4)
-    assert chart(view, "experts").title == "Load of all MoE layers, by owner of the experts"
+    assert chart(view, "experts").title == "Expert load per MoE layer, by owner"
     assert {label: tokens.tolist() for label, tokens, _ in chart(view, "experts").parts} == {
         "ada": [9 + 6, 10],
         "bob": [18, 8],
         "cyd": [0, 7 + 15],
         "several clusters": [27, 0],
     }
-    assert chart(view, "flow").title == "Where the tokens of all layers are computed"
+    assert chart(view, "flow").title == "Token flow in all layers"
     assert flowing(chart(view, "flow"))["tokens of bob", "experts of several clusters"] == 2
     assert flowing(chart(view, "flow"))["tokens of cyd", "experts of cyd"] == 23 + 17
     view.set(layer=1)
-    assert chart(view, "matrix").title == "Visits of tokens to clusters, layer 3"
+    assert chart(view, "matrix").title == "Dispatch matrix, layer 3"
     assert_array_equal(chart(view, "matrix").values, [[7, 1, 2], [1, 6, 3], [2, 1, 17]])
     assert {label: tokens.tolist() for label, tokens, _ in chart(view, "experts").parts} == {
         "ada": [0, 0, 0, 10],
@@ -282,7 +277,7 @@ def test_layer_chooses_matrix_bars_and_flow(view: TrafficView) -> None:
     "wrong",
     [{"steps": 4}, {"step": "four"}, {"step": 8}, {"layer": 2}, {"window": 5}, {"window": 5, "step": 4}],
 )
-def test_what_a_control_cannot_take_is_refused(view: TrafficView, wrong: dict[str, Any]) -> None:
+def test_invalid_control_value_is_rejected(view: TrafficView, wrong: dict[str, Any]) -> None:
     before, panels = view.state, view.panels
     with pytest.raises(ViewError, match=f"^{next(iter(wrong))}: "):
         view.set(**wrong)
@@ -292,14 +287,16 @@ def test_what_a_control_cannot_take_is_refused(view: TrafficView, wrong: dict[st
 
 def test_before_the_first_step_charts_are_empty(home: Path) -> None:
     run = Run(home)
-    charts: dict[str, Any] = traffic_charts(run, frames.window(run.log, 3, 10), None, frames.history(run.log))
+    charts: dict[str, Any] = traffic_charts(
+        run, traffic_data.window(run.log, 3, 10), None, traffic_data.history(run.log)
+    )
     assert {edge.text.partition(": ")[2] for edge in charts["map"].edges} == {"nothing recorded"}
     assert np.isnan(charts["matrix"].values).all()
     assert np.isnan(charts["loads"].values).all()
     assert (len(charts["flow"].amounts), charts["flow"].empty) == (0, "nothing was recorded yet")
 
 
-def test_a_run_without_its_topology_has_no_use_of_links(home: Path) -> None:
+def test_utilisation_is_unknown_without_a_topology(home: Path) -> None:
     for file in home.glob("*/topology.yaml"):
         file.unlink()
     view = TrafficView(home)

@@ -1,4 +1,4 @@
-"""Training from a notebook: a real fleet that ends with its kernel, however that ends, and clear words about both."""
+"""Tests for the `Training` widget: progress, errors, and shutdown with its kernel."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from tests.train.runs import ROOT, recipe_for
 
 pytestmark = pytest.mark.usefixtures("warm_starts")
 
-ENDS_S = 15.0
-"""A fleet is told at once and has seconds to end."""
+SHUTDOWN_S = 15.0
+"""Seconds within which a fleet must exit after its kernel does."""
 BEGIN = "from moe_fragment.viz import Training; training = Training('long.yaml').start()"
 
 
 def write(home: Path, name: str, **train: Any) -> Path:
-    """A recipe of two clusters of one process each."""
+    """Write a recipe with two single-process clusters."""
     path = home / f"{name}.yaml"
     path.write_text(yaml.safe_dump(recipe_for(home, name=name, sizes=(1, 1), **train)))
     return path
@@ -39,7 +39,7 @@ def write(home: Path, name: str, **train: Any) -> Path:
 
 @pytest.fixture
 def kernel(tmp_path: Path) -> Iterator[KernelManager]:
-    """A Jupyter kernel that works in `tmp_path`, where nobody is left at work afterwards."""
+    """Start a Jupyter kernel in `tmp_path`, and clean up its processes afterwards."""
     manager = KernelManager(kernel_name="python3")
     manager.start_kernel(cwd=str(tmp_path), env={**os.environ, "OMP_NUM_THREADS": "1"})
     yield manager
@@ -62,7 +62,7 @@ def run(kernel: KernelManager, code: str) -> None:
 
 
 def launches(home: Path, recipe: str = "") -> list[psutil.Process]:
-    """The `moe-fragment launch` processes that work there, of all recipes or one."""
+    """Return the `moe-fragment launch` processes in `home`, optionally for one recipe only."""
     commands = {one: one.cmdline() for one in belonging_to(home)}
     return [one for one, words in commands.items() if "moe_fragment.cli" in words and recipe in (*words, "")]
 
@@ -78,46 +78,46 @@ def last_step(run: Path) -> int:
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_a_fleet_ends_with_its_kernel(kernel: KernelManager, tmp_path: Path) -> None:
-    """Restarted, killed, shut down: nothing but the run that was to be kept is left."""
+    """After a kernel restart, kill or shutdown, only the run with `keep=True` survives."""
     write(tmp_path, "long", steps=100_000, checkpoint_every=2)
     write(tmp_path, "kept", steps=100_000)
 
-    def story() -> str:
+    def describe() -> str:
         return str([(one.pid, one.cmdline()) for one in belonging_to(tmp_path)])
 
     run(kernel, BEGIN)
-    until(lambda: last_step(tmp_path / "long") >= 4, RUN_S, story)
+    until(lambda: last_step(tmp_path / "long") >= 4, RUN_S, describe)
     fleet = [one.pid for one in belonging_to(tmp_path) if one.pid != kernel.provisioner.pid]
     assert len(fleet) >= 5  # the launch, a launcher and a rank for each cluster
     kernel.restart_kernel()
-    until(lambda: not any(map(psutil.pid_exists, fleet)), ENDS_S, story)
+    until(lambda: not any(map(psutil.pid_exists, fleet)), SHUTDOWN_S, describe)
 
     before = last_step(tmp_path / "long")
     run(kernel, BEGIN)
-    until(lambda: last_step(tmp_path / "long") > before, RUN_S, story)
+    until(lambda: last_step(tmp_path / "long") > before, RUN_S, describe)
     assert "resumed" in set(RunLog(tmp_path / "long").events["kind"])
     run(kernel, BEGIN.replace("long.yaml'", "kept.yaml', keep=True"))
-    (kept,) = until(lambda: launches(tmp_path, "kept.yaml"), ENDS_S, story)
+    (kept,) = until(lambda: launches(tmp_path, "kept.yaml"), SHUTDOWN_S, describe)
     (long,) = launches(tmp_path, "long.yaml")
     fleet = [one.pid for one in (long, *long.children(recursive=True))]
     killed = kernel.provisioner.process
-    killed.kill()  # and not collected: who watches it must not take a zombie for a kernel
-    until(lambda: not any(map(psutil.pid_exists, fleet)), ENDS_S, story)
+    killed.kill()  # not reaped: a zombie must not be mistaken for a live kernel
+    until(lambda: not any(map(psutil.pid_exists, fleet)), SHUTDOWN_S, describe)
     assert kept.is_running()
     kept.terminate()
-    until(lambda: not belonging_to(tmp_path), ENDS_S, story)
+    until(lambda: not belonging_to(tmp_path), SHUTDOWN_S, describe)
 
     killed.wait()
     kernel.start_kernel(cwd=str(tmp_path))
     run(kernel, BEGIN)
-    until(lambda: launches(tmp_path), ENDS_S, story)
+    until(lambda: launches(tmp_path), SHUTDOWN_S, describe)
     kernel.shutdown_kernel()
-    until(lambda: not belonging_to(tmp_path), ENDS_S, story)
+    until(lambda: not belonging_to(tmp_path), SHUTDOWN_S, describe)
 
 
 @pytest.mark.timeout(400)
-def test_shows_how_far_it_is_and_gives_the_outcome(tmp_path: Path) -> None:
-    """A run that is stopped, and the same call that completes it."""
+@pytest.mark.slow
+def test_progress_stop_and_resume(tmp_path: Path) -> None:
     recipe = write(tmp_path, "short", steps=40, checkpoint_every=1)
     training = Training(recipe)
     assert training.run_dir == tmp_path / "short"
@@ -129,7 +129,7 @@ def test_shows_how_far_it_is_and_gives_the_outcome(tmp_path: Path) -> None:
     until(lambda: "tokens/s" in training.status, RUN_S, lambda: training.status)
     assert training.status.startswith("step ")
     assert " of 40, loss " in training.status
-    training.reach(2)
+    training.wait_for_step(2)
     assert last_step(training.run_dir) >= 2
     assert psutil.Process(training.pid).ppid() == os.getpid()
     training.stop()
@@ -137,15 +137,15 @@ def test_shows_how_far_it_is_and_gives_the_outcome(tmp_path: Path) -> None:
     with pytest.raises(ViewError, match="run short is not running: stopped; "):
         _ = training.pid
     with pytest.raises(ViewError, match="run short did not reach step 40: stopped; "):
-        training.reach(40)
-    assert training.status == "stopped; start goes on from the last checkpoint, if there is one"
+        training.wait_for_step(40)
+    assert training.status == "stopped; start resumes from the last checkpoint, if there is one"
     with pytest.raises(ViewError, match="run short: stopped; "):
         training.wait()
     stopped_at = last_step(training.run_dir)
     assert 0 < stopped_at < 40
     outcome = training.start().wait(patient(RUN_S))
     assert outcome["steps"] == 40
-    training.reach(40)
+    training.wait_for_step(40)
     assert outcome["clusters"] == ["ada", "bob"]
     assert Path(outcome["run_dir"]) == training.run_dir
     assert training.status.startswith(f"complete: 40 steps, loss {outcome['final_loss']:.3f}")
@@ -155,20 +155,21 @@ def test_shows_how_far_it_is_and_gives_the_outcome(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(120)
-def test_says_in_a_sentence_why_a_run_cannot_be(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_invalid_recipe_shows_an_error(tmp_path: Path) -> None:
     recipe = write(tmp_path, "bad")
     training = Training(recipe, "train.stepz=3")
     with pytest.raises(ViewError, match="run bad was not started"):
         training.wait()
     training.start()
-    with pytest.raises(ViewError, match="run bad is not complete after 0 s"):
+    with pytest.raises(ViewError, match="run bad is still training after 0 s"):
         training.wait(0.0)
-    sentence = f"{recipe}: train.stepz: unknown field, did you mean 'steps'?"
+    message = f"{recipe}: train.stepz: unknown field, did you mean 'steps'?"
     with pytest.raises(ViewError) as caught:
         training.wait()
-    assert str(caught.value) == training.error == training.status == sentence
+    assert str(caught.value) == training.error == training.status == message
     shown = training.children[-1].value
-    assert html.escape(sentence) in shown
+    assert html.escape(message) in shown
     assert "overflow-wrap: anywhere" in shown, "it has a path, which is long"
     assert "color:" not in shown.replace("-color:", ""), "letters are those of the theme"
     for words, part in (
@@ -193,7 +194,8 @@ def test_says_in_a_sentence_why_a_run_cannot_be(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_knows_where_the_run_will_be(
+@pytest.mark.slow
+def test_run_dir_matches_the_recipe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: tuple[str, ...]
 ) -> None:
     recipe = ROOT / "recipes" / "demo.yaml"

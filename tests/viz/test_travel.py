@@ -1,4 +1,4 @@
-"""Bytes per token and loss of a sweep's runs."""
+"""Tests for `DispatchView`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from moe_fragment.viz import TravelView, ViewError
+from moe_fragment.viz import DispatchView, ViewError
 from moe_fragment.viz.render.interactive import spec
 
 TABLE = """run,seed,experts.rows,experts.link_bytes,status,bytes_per_token,eval_loss
@@ -20,11 +20,12 @@ later,0,deep,,not run,,
 """
 
 
-def test_the_budget_chooses_a_run(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_budget_selects_a_run(tmp_path: Path) -> None:
     (tmp_path / "table.csv").write_text(TABLE)
-    view = TravelView(tmp_path)
+    view = DispatchView(tmp_path)
     assert [(run.name, run.means) for run in view.runs.values()] == [
-        ("half", "fewer bits"),
+        ("half", "quantization"),
         ("tight", "budget"),
     ]
     assert (
@@ -47,7 +48,7 @@ def test_the_budget_chooses_a_run(tmp_path: Path) -> None:
         (TABLE.replace("bytes_per_token", "bytes"), "no column 'bytes_per_token'"),
     ],
 )
-def test_what_cannot_be_shown_gets_a_sentence(tmp_path: Path, text: str, sentence: str) -> None:
+def test_invalid_table_raises_view_error(tmp_path: Path, text: str, sentence: str) -> None:
     (tmp_path / "table.csv").write_text(text)
     with pytest.raises(ViewError, match=sentence):
-        TravelView(tmp_path / "table.csv")
+        DispatchView(tmp_path / "table.csv")

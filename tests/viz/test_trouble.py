@@ -1,4 +1,4 @@
-"""Runs that are missing, half-written, damaged or hardly begun: a sentence in place of a stack trace."""
+"""Tests that views report missing, corrupt and empty runs without a traceback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
     "half-written": (lambda run: (run / "ada/schema.json").write_text("{"), "damaged or half-written"),
     "newer": (lambda run: _newer(run / "ada/schema.json"), "schema version 99, but this package reads"),
 }
-BESIDE = {"placement.json": "traffic", "topology.yaml": "traffic", "recipe.yaml": "compare"}
+METADATA = {"placement.json": "traffic", "topology.yaml": "traffic", "recipe.yaml": "compare"}
 
 
 def _newer(schema: Path) -> None:
@@ -30,29 +30,29 @@ def _newer(schema: Path) -> None:
 
 @pytest.mark.parametrize("view", VIEWS)
 @pytest.mark.parametrize("what", DAMAGE)
-def test_a_run_that_cannot_be_read_is_a_sentence(
+def test_unreadable_run_raises_view_error(
     what: str, view: str, tmp_path: Path, record: Callable[..., Recorded]
 ) -> None:
     run = record(tmp_path / "run", clusters=2).write(3)
-    damage, sentence = DAMAGE[what]
+    damage, message = DAMAGE[what]
     damage(run.home)
-    with pytest.raises(ViewError, match=sentence):
+    with pytest.raises(ViewError, match=message):
         VIEWS[view](run.home)
 
 
 @pytest.mark.parametrize("view", VIEWS)
-def test_a_damaged_line_is_left_out_and_said(
+def test_corrupt_line_is_skipped_with_a_warning(
     view: str, tmp_path: Path, record: Callable[..., Recorded], caplog: pytest.LogCaptureFixture
 ) -> None:
     run = record(tmp_path / "run", clusters=2).write(3)
     with (run.home / "ada" / "metrics.jsonl").open("ab") as file:
         file.write(b"\0\0\n")
     VIEWS[view](run.home)
-    assert "metrics.jsonl: line 4 is damaged and left out" in caplog.text
+    assert "metrics.jsonl: skipping corrupt line 4" in caplog.text
 
 
-@pytest.mark.parametrize(("file", "view"), BESIDE.items())
-def test_so_is_a_damaged_file_beside_the_log(
+@pytest.mark.parametrize(("file", "view"), METADATA.items())
+def test_corrupt_metadata_raises_view_error(
     file: str, view: str, tmp_path: Path, record: Callable[..., Recorded]
 ) -> None:
     run = record(tmp_path / "run", clusters=2).write(3)
@@ -61,7 +61,7 @@ def test_so_is_a_damaged_file_beside_the_log(
         VIEWS[view](run.home)
 
 
-def test_a_notebook_shows_only_the_sentence(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_notebook_shows_no_traceback(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shell = InteractiveShell.instance()
     try:
         for error, call in ((ViewError, TrafficView), (RunLogError, RunLog)):
@@ -75,7 +75,8 @@ def test_a_notebook_shows_only_the_sentence(tmp_path: Path, capsys: pytest.Captu
         InteractiveShell.clear_instance()
 
 
-def test_a_run_without_a_step_is_shown_and_followed(tmp_path: Path, record: Callable[..., Recorded]) -> None:
+@pytest.mark.slow
+def test_empty_run_can_be_shown_and_followed(tmp_path: Path, record: Callable[..., Recorded]) -> None:
     run = record(tmp_path / "run", clusters=2)
     view = TrafficView(run.home)
     assert view.state["step"] == 0
@@ -83,7 +84,7 @@ def test_a_run_without_a_step_is_shown_and_followed(tmp_path: Path, record: Call
     view.set(follow=True)
     run.write(4)
     view.stop()
-    view.look()
+    view.refresh()
     assert len(view.panels["remote"].lines[0].x) == 4
     assert not view.state["follow"]
     assert CompareView([run.home]).panels["loss"].lines

@@ -1,4 +1,4 @@
-"""A run of three unequal clusters that is small enough to be counted by hand.
+"""A synthetic run of three heterogeneous clusters, small enough to verify its totals mentally.
 
 Step 4 is written below. Step 5 has twice as much of everything, the fleet discarded step 6, and step 7 has six times as
 much but was not recorded by bob. So the mean over all steps is 3 times step 4 for ada and cyd, and once for bob.
@@ -30,7 +30,7 @@ TRAFFIC = (
     ((3, 15, 2), (1, 6, 3)),
     ((5, 2, 23), (2, 1, 17)),
 )
-"""[cluster][layer][to cluster] the same by who computes them; bob's tokens use cyd's copy."""
+"""[cluster][layer][to cluster] the pairs of `LOAD` by computing cluster; bob uses cyd's replica."""
 SENT_KB = ((0, 400, 200), (1200, 0, 250), (1600, 600, 0))
 """[cluster][to cluster]"""
 CAPACITY = {
@@ -42,7 +42,7 @@ CAPACITY = {
     ("cyd", "bob"): "10 MB/s",
 }
 TIMES = {4: 1, 5: 2, 7: 6}
-"""How many times as much as above each step has."""
+"""The factor by which each step scales the counts above."""
 STEP_S = {4: (0.5, 1.0, 0.7), 5: (2.0, 1.5, 1.0), 7: (2.5, None, 3.0)}
 """Seconds of each step on each cluster; None where it did not record the step."""
 

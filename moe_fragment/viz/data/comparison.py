@@ -1,4 +1,4 @@
-"""Runs side by side: what each reached for how much, and in which fields their recipes differ."""
+"""Data for comparing runs: loss against resources used, totals, and recipe differences."""
 
 from __future__ import annotations
 
@@ -9,57 +9,57 @@ from typing import Any
 import numpy as np
 
 from moe_fragment.viz.charts import Floats
-from moe_fragment.viz.data.progress import Followed, Progress, evaluated, ratio
+from moe_fragment.viz.data.progress import Progress, RunTracker, evaluation_curve, ratio
 
 AXES = ("step", "tokens", "wan_bytes", "seconds")
-"""What losses can be drawn against: all that was needed to get there."""
-_OWN = ("name", "out")
-"""Fields of a recipe in which any two runs differ."""
+"""Cumulative quantities that loss can be plotted against."""
+_IGNORED_FIELDS = ("name", "out")
+"""Recipe fields that differ between any two runs and are left out of comparisons."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Compared:
-    """What is compared of a run, as far as it has come."""
+class RunSnapshot:
+    """A snapshot of one run's progress, evaluations and recipe, for comparison with other runs."""
 
     emulated: bool
     progress: Progress
     last: Progress
     """The last step that all clusters have recorded."""
     evaluations: tuple[Floats, Floats]
-    """Steps, and held-out loss at each, nats per token."""
+    """The evaluation steps and their losses, in nats per token."""
     recipe: Mapping[str, Any]
 
     @classmethod
-    def of(cls, run: Followed) -> Compared:
-        """Take it from a run that is followed, which must have begun."""
+    def of(cls, run: RunTracker) -> RunSnapshot:
+        """Take a snapshot of a tracked run, which must have been read at least once."""
         assert run.run is not None
         return cls(
             emulated=run.run.log.emulated,
             progress=run.all,
             last=run.recent.until(run.complete + 1)[-1:],
-            evaluations=evaluated(run.run.log.evaluations),
+            evaluations=evaluation_curve(run.run.log.evaluations),
             recipe=run.run.recipe,
         )
 
     def at(self, axis: str) -> Floats:
-        """[n] one of `AXES` at the end of each bin."""
+        """Return the cumulative value of `axis` (one of `AXES`) at the end of each bin of steps."""
         if axis == "step":
             return self.progress.steps.astype(np.float64)
         spent = {
-            "tokens": self.progress.of("tokens").sum(axis=1),
+            "tokens": self.progress.metric("tokens").sum(axis=1),
             "wan_bytes": self.progress.sent.sum(axis=1),
             "seconds": self.progress.elapsed_s,
         }
         return np.cumsum(spent[axis])
 
     def loss(self, axis: str, smooth: int) -> tuple[Floats, Floats]:
-        """Places on an axis, and the fleet's training loss there, mean over `smooth` steps; nats per token."""
+        """Return (x, training loss) along `axis`, with the fleet's loss averaged over `smooth` steps."""
         width = max(1.0, float(self.progress.count.max(initial=1.0)))
         means = self.progress.trailing(max(1, int(smooth / width)))
-        return self.at(axis), ratio(means.of("losses").sum(axis=1), means.of("learned").sum(axis=1))
+        return self.at(axis), ratio(means.metric("losses").sum(axis=1), means.metric("learned").sum(axis=1))
 
     def held_out(self, axis: str) -> tuple[Floats, Floats]:
-        """Places on an axis, and the loss of the evaluation at each."""
+        """Return (x, evaluation loss) along `axis`."""
         steps, loss = self.evaluations
         if not len(self.progress) or not len(steps):
             return np.zeros(0), np.zeros(0)
@@ -67,33 +67,35 @@ class Compared:
 
     @property
     def totals(self) -> dict[str, float]:
-        """What `moe-fragment report` calls by the same names; NaN for what is not known yet."""
-        everything, last = self.progress, self.last
+        """Run totals under the same keys as `moe-fragment report --json`; NaN if not yet known."""
+        progress, last = self.progress, self.last
         remote, local, tokens = (
-            float(everything.of(name).sum()) for name in ("remote_pairs", "local_pairs", "tokens")
+            float(progress.metric(name).sum()) for name in ("remote_pairs", "local_pairs", "tokens")
         )
         held_out = self.evaluations[1]
         return {
-            "steps": float(everything.count.sum()),
+            "steps": float(progress.count.sum()),
             "tokens": tokens,
-            "final_loss": _over(last.of("losses").sum(), last.of("learned").sum()),
+            "final_loss": _ratio(last.metric("losses").sum(), last.metric("learned").sum()),
             "eval_loss": float(held_out[-1]) if len(held_out) else float("nan"),
-            "tokens_per_second": _over(tokens, everything.elapsed_s.sum()),
-            "wan_bytes": float(everything.sent.sum()),
-            "remote_fraction": _over(remote, remote + local),
+            "tokens_per_second": _ratio(tokens, progress.elapsed_s.sum()),
+            "wan_bytes": float(progress.sent.sum()),
+            "remote_fraction": _ratio(remote, remote + local),
         }
 
 
-def _over(amount: float, whole: float) -> float:
-    return float(amount / whole) if whole else float("nan")
+def _ratio(amount: float, total: float) -> float:
+    return float(amount / total) if total else float("nan")
 
 
 def differences(recipes: Sequence[Mapping[str, Any]]) -> dict[str, tuple[Any, ...]]:
-    """Dotted name of every field that is not the same in all recipes, and what each has; None where it says nothing."""
+    """Return each recipe's value for every dotted field on which the recipes differ; None where it is unset."""
     flat = [dict(_leaves(recipe)) for recipe in recipes]
     names = dict.fromkeys(name for fields in flat for name in fields)
-    found = {name: tuple(fields.get(name) for fields in flat) for name in names if name not in _OWN}
-    return {name: values for name, values in found.items() if any(value != values[0] for value in values)}
+    by_field = {
+        name: tuple(fields.get(name) for fields in flat) for name in names if name not in _IGNORED_FIELDS
+    }
+    return {name: values for name, values in by_field.items() if any(value != values[0] for value in values)}
 
 
 def _leaves(node: Any, path: str = "") -> Iterator[tuple[str, Any]]:

@@ -1,4 +1,4 @@
-"""Runs of a sweep by what their tokens took of the links, and by what they lost against its first run."""
+"""Dispatch traffic and loss of each run in a sweep, relative to the baseline (the first run)."""
 
 from __future__ import annotations
 
@@ -7,37 +7,37 @@ from pathlib import Path
 
 import pandas as pd
 
-from moe_fragment.observe.paired_comparison import Paired, paired
+from moe_fragment.observe.paired_comparison import PairedLoss, paired
 from moe_fragment.viz.data.sweep import read_table
 from moe_fragment.viz.errors import ViewError
 
-MEANS = {
-    "experts.exchange": "tokens stay",
+METHODS = {
+    "experts.exchange": "local routing",
     "experts.exchange_every": "every k-th step",
     "experts.link_bytes": "budget",
     "experts.link_share": "budget",
-    "experts.home_bias": "home bias",
-    "model.config.topk_group": "hard groups",
-    "experts.rows": "fewer bits",
+    "experts.home_bias": "locality bias",
+    "model.config.topk_group": "group-limited routing",
+    "experts.rows": "quantization",
 }
-"""How a run saves bytes: by the first of these fields in which it differs from the sweep's first."""
-_NUMBERS = ("seed", "eval_loss", "bytes_per_token")
+"""Label of each traffic reduction method. A run is labelled by the first field that differs from the baseline."""
+_NUMERIC_COLUMNS = ("seed", "eval_loss", "bytes_per_token")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Saving:
-    """One run over its seeds."""
+    """One run's dispatch traffic and paired loss increase over all seeds. `means` names its reduction method."""
 
     name: str
     means: str
     bytes_per_token: float
-    """All layers, forward and backward."""
-    loss: Paired
+    """Cross-cluster bytes per token, summed over all layers and over forward and backward."""
+    loss: PairedLoss
 
 
 @dataclass(frozen=True, kw_only=True)
 class Savings:
-    """A sweep's first run, and the others from most bytes to fewest."""
+    """The name and traffic of a sweep's baseline run, and the other runs sorted by decreasing traffic."""
 
     first: str
     bytes_per_token: float
@@ -45,32 +45,32 @@ class Savings:
 
 
 def savings(path: str | Path) -> Savings:
-    """Read the `table.csv` of a sweep, given itself or its directory.
+    """Read dispatch traffic and losses from a sweep directory or its `table.csv`.
 
     Raises:
-        ViewError: it is not there, not what a sweep writes, or has nothing to compare.
+        ViewError: if the table is missing or malformed, or no run shares two seeds with the baseline.
     """
     file = Path(path, "table.csv") if Path(path).is_dir() else Path(path)
-    table = read_table(file, ("run", "status", *_NUMBERS)).dropna(how="all").astype({"run": str})
+    table = read_table(file, ("run", "status", *_NUMERIC_COLUMNS)).dropna(how="all").astype({"run": str})
     table = table.assign(status=table["status"].astype(str).str.strip().str.lower())
-    for column in _NUMBERS if len(table) else ():
+    for column in _NUMERIC_COLUMNS if len(table) else ():
         if not pd.api.types.is_numeric_dtype(table[column]):
-            raise ViewError(f"{file}: expected numbers in the column {column!r}, as a sweep writes them")
+            raise ViewError(f"{file}: expected numbers in the column {column!r}; rerun the sweep")
     if not (losses := paired(table)):
         raise ViewError(
             f"{file}: nothing to compare; expected the first run and another one, with two seeds in common"
         )
     by_run = table.groupby("run", sort=False)
-    taken, settings = by_run["bytes_per_token"].mean(), by_run.first().reindex(columns=[*MEANS]).map(str)
+    traffic, settings = by_run["bytes_per_token"].mean(), by_run.first().reindex(columns=[*METHODS]).map(str)
     differs = settings.ne(settings.iloc[0])
     runs = [
         Saving(
             name=name,
-            means=next((word for field, word in MEANS.items() if differs.at[name, field]), "other"),
-            bytes_per_token=float(taken[name]),
+            means=next((label for field, label in METHODS.items() if differs.at[name, field]), "other"),
+            bytes_per_token=float(traffic[name]),
             loss=loss,
         )
         for name, loss in losses.items()
     ]
     runs.sort(key=lambda run: -run.bytes_per_token)
-    return Savings(first=str(taken.index[0]), bytes_per_token=float(taken.iloc[0]), runs=tuple(runs))
+    return Savings(first=str(traffic.index[0]), bytes_per_token=float(traffic.iloc[0]), runs=tuple(runs))

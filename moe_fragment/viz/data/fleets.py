@@ -1,4 +1,4 @@
-"""Fleets that a reader makes by moving sliders: an even one, or a topology whose links are changed."""
+"""Topologies for the planner view: a homogeneous fleet, or an existing topology with rescaled links."""
 
 from __future__ import annotations
 
@@ -8,19 +8,13 @@ from moe_fragment.schema import FieldError
 from moe_fragment.topology import Cluster, Host, Link, Topology
 
 PER_NODE = 8
-"""Accelerators of a machine, at most."""
+"""Maximum number of accelerators per node."""
 LOCAL_BYTES_PER_S, LOCAL_ONE_WAY_S = 50e9, 6e-6
-"""Speed between accelerators of different machines of a cluster: 400 Gbit/s each, as training clusters have it."""
+"""Inter-node bandwidth (a typical 400 Gbit/s per accelerator) and latency within a cluster."""
 
 
 def even_fleet(*, clusters: int, size: int, accelerator: str) -> Topology:
-    """Equal clusters joined alike; the names of their hosts are to be replaced by real ones before a launch.
-
-    Args:
-        clusters: how many.
-        size: accelerators in each.
-        accelerator: as the catalogue has it.
-    """
+    """Build a topology of identical clusters with `size` accelerators each. Host names are placeholders."""
     if size < 1 or size % min(size, PER_NODE):
         raise FieldError("size", f"expected up to {PER_NODE} accelerators, or a multiple of it, got {size}")
     slots = min(size, PER_NODE)
@@ -48,19 +42,19 @@ def even_fleet(*, clusters: int, size: int, accelerator: str) -> Topology:
 
 
 def slowest_bytes_per_s(topology: Topology) -> float:
-    """Bandwidth of the slowest link."""
+    """Return the bandwidth of the slowest cross-cluster link."""
     return min(link.bandwidth_bytes_per_s for link in topology.links)
 
 
 def longest_rtt_s(topology: Topology) -> float:
-    """Round trip between the two clusters that are farthest apart."""
+    """Return the longest round-trip time between any two clusters."""
     return max(link.one_way_s + topology.link(link.target, link.source).one_way_s for link in topology.links)
 
 
-def joined(topology: Topology, *, bytes_per_s: float, rtt_s: float) -> Topology:
-    """The topology with this rate on its slowest link and this longest round trip; the others change in proportion.
+def scale_links(topology: Topology, *, bytes_per_s: float, rtt_s: float) -> Topology:
+    """Scale all links proportionally to the given minimum bandwidth and maximum round-trip time.
 
-    What was measured on a link is left out where it is changed.
+    Stored link measurements are dropped if anything changes.
     """
     rate, rtt = slowest_bytes_per_s(topology), longest_rtt_s(topology)
     if math.isclose(rate, bytes_per_s) and math.isclose(rtt, rtt_s, abs_tol=1e-9):

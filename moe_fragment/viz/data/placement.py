@@ -1,4 +1,4 @@
-"""A better placement for a run that was recorded, as the command and the view ask for it."""
+"""Expert placement proposals for a recorded run, shared by the `place` command and `PlaceView`."""
 
 from __future__ import annotations
 
@@ -8,27 +8,28 @@ from moe_fragment.viz.run import Run
 
 
 def proposal_for(run: Run, *, budget_bytes: float = 0.0, cost: CopyCost | None = None) -> Proposal:
-    """See `propose`.
+    """Propose an expert placement that reduces cross-cluster traffic, based on the routing that the run recorded.
 
     Raises:
-        RunLogError: a cluster's log or another file is missing, or no token ever crosses.
-        PlacementError: see `propose`.
+        RunLogError: if a log or metadata file is missing, or the run has no cross-cluster dispatch.
+        PlacementError: if the planner cannot produce a placement.
     """
     where = run.log.paths[0]
     if run.recipe.get("chain") is not None:
         raise RunLogError(
-            f"{where}: in a chain all experts of a layer are where the layer is, so that none can move; chain.layers "
-            f"says where layers are"
+            f"{where}: experts cannot move in a cross-cluster pipeline, because they stay with their layer; set "
+            "cross_cluster_pipeline.layers to move layers"
         )
     if missing := [name for name in run.clusters if name not in run.log.present]:
         raise RunLogError(
-            f"{where}: the log of {', '.join(missing)} is not there; copy the run directories of all clusters together"
+            f"{where}: the log of {', '.join(missing)} is missing; copy all cluster directories into the run"
         )
     if run.placement is None or run.topology is None:
         raise RunLogError(f"{where}: expected placement.json and topology.yaml in the directory of a cluster")
     if (exchange := run.recipe.get("experts", {}).get("exchange", "tokens")) != "tokens":
         raise RunLogError(
-            f"{where}: its tokens stay in their clusters (experts.exchange: {exchange}), so that none crosses"
+            f"{where}: the run dispatches no tokens between clusters (experts.exchange: {exchange}), so there is "
+            "no traffic to reduce"
         )
     return propose(
         run.log,

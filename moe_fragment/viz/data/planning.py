@@ -1,7 +1,6 @@
-"""Answers to a question to the planner, put together for figures: methods at one H, and the ranked plan.
+"""Planner predictions prepared for figures: sync methods at one sync interval H, and the ranked plans.
 
-All numbers are the planner's predictions. The methods are quick (a few milliseconds each); the search for the best plan
-takes seconds, so that a view asks for it apart.
+Most methods take milliseconds to predict. The plan search takes seconds, so views request it separately.
 """
 
 from __future__ import annotations
@@ -27,43 +26,36 @@ from moe_fragment.topology import Topology
 from moe_fragment.viz.charts import Floats
 
 RATES: Floats = np.logspace(6, 13, 29) / 8
-"""Bytes per second: 1 Mbit/s to 10 Tbit/s, four in a decade."""
+"""Bandwidths to evaluate, in bytes per second: 1 Mbit/s to 10 Tbit/s with four points per decade."""
 TARGETS = (0.5, 0.8, 0.9, 0.95, 0.99)
-"""Compute utilisations that Streaming DiLoCo tells the bandwidth of (arXiv:2501.18512, table 4)."""
-BEFORE, LOOKED_AT = 20, 40
-"""Steps of a timeline before a sync, and as long as how many steps of compute it is."""
-_COARSE = 2
-"""Every so many of `RATES` for a method that takes seconds."""
-_REMEMBERED = 1000
-"""Most answers that are kept for sliders which are moved back."""
-MOST = 12
-"""Rows of a ranked plan that are shown."""
+"""Compute utilisation targets for the required bandwidth, as in Streaming DiLoCo (arXiv:2501.18512, table 4)."""
+STEPS_BEFORE_SYNC, TIMELINE_STEPS = 20, 40
+"""Steps shown before the sync in a timeline, and the timeline's length in units of one step's compute time."""
+_COARSE_STRIDE = 2
+"""Stride through `RATES` for methods that are expensive to predict."""
+_CACHE_SIZE = 1000
+"""Maximum number of cached predictions."""
+MAX_PLANS = 12
+"""Maximum number of ranked plans to display."""
 
 
 @dataclass(frozen=True)
-class SearchQuestion:
-    """What a search is asked."""
+class SearchRequest:
+    """The inputs of a plan search."""
 
     job: Job
     topology: Topology
     objective: PlanObjective = "fastest"
 
     def fleet(self) -> tuple[Fleet, tuple[str, ...]]:
-        """The fleet as the planner sees it, and where its figures are from.
-
-        Raises:
-            ConfigError: see `sites.fleet_of`.
-        """
+        """Return the planner's model of the fleet and notes on its sources. Raise ConfigError if it is invalid."""
         return fleet_of(self.topology, dtype=self.job.dtype, streams=None)
 
     def plan(self, check: Callable[[], None] = lambda: None) -> Plan:
-        """The ranked plan; takes seconds.
-
-        Args:
-            check: called often meanwhile, and may raise.
+        """Search for the best plans, which takes seconds. `check` is called often and may raise to cancel.
 
         Raises:
-            FieldError: nonsense, or nothing fits; names what to change.
+            FieldError: if an input is invalid or no plan fits.
         """
         fleet, notes = self.fleet()
         return plan(
@@ -73,83 +65,77 @@ class SearchQuestion:
 
 @dataclass(frozen=True)
 class UtilisationCurve:
-    """Compute utilisation of a method over the rate of the slowest path."""
+    """A method's compute utilisation (`used`, 0 to 1) against the slowest link's bandwidth (`rates`, bytes/s)."""
 
     rates: Floats
-    """[n] bytes per second."""
     used: Floats
-    """[n] 0 to 1."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Methods:
-    """The methods that fit, under one question and H, in the order of `methods.METHODS`."""
+    """Predictions for each sync method that fits the job at one sync interval, keyed by method name."""
 
     rows: dict[str, Planned]
-    """Plans by name of the method."""
     curves: dict[str, UtilisationCurve]
     spans: dict[str, tuple[Span, ...]]
     seconds: float
     """Length of the timelines."""
     rate: float
-    """Bytes per second on the slowest path, as it is."""
+    """The fleet's actual bandwidth on its slowest link, in bytes per second."""
     missing: bool
-    """Whether some are left out because they take seconds."""
+    """Whether methods that are expensive to predict were skipped."""
 
     @property
     def needed(self) -> Floats:
-        """[methods, targets] bytes per second for each of `TARGETS`; ``inf`` where no bandwidth is enough."""
-        found = [
+        """[methods, targets] bytes per second needed to reach each utilisation in `TARGETS`; inf if unreachable."""
+        result = [
             [needed(curve.rates, curve.used, target) for target in TARGETS] for curve in self.curves.values()
         ]
-        return np.array(found).reshape(len(self.curves), len(TARGETS))
+        return np.array(result).reshape(len(self.curves), len(TARGETS))
 
 
 class Comparison:
-    """Compares the methods, and remembers what a moved slider leaves as it was."""
+    """Compares sync methods, caching predictions so that a slider change recomputes only what it affects."""
 
     def __init__(self) -> None:
-        self._known: dict[object, Any] = {}
+        self._cache: dict[object, Any] = {}
 
     def methods(self, job: Job, fleet: Fleet, every: int, check: Callable[[], None] | None = None) -> Methods:
-        """The methods that fit a job on a fleet, with a sync each ``every`` steps.
+        """Predict every method that fits the job on the fleet, with a sync every `every` steps.
 
         Args:
-            job: what is trained.
-            fleet: on what.
-            every: H.
-            check: called often, and may raise. Without it nothing that takes seconds is begun.
+            check: called often, and may raise to cancel. If None, expensive uncached predictions are skipped.
         """
-        if len(self._known) > _REMEMBERED:
-            self._known.clear()
-        settled = self._once(("settled", job, fleet.sites), lambda: settle(job, fleet))
-        found = {}
+        if len(self._cache) > _CACHE_SIZE:
+            self._cache.clear()
+        settled = self._cached(("settled", job, fleet.sites), lambda: settle(job, fleet))
+        result = {}
         for name, start in settled.items():
             candidate = METHODS[name].at(every, start, job.model.num_layers)
             if row := self._row(job, railed(fleet, candidate), candidate, check):
-                found[name] = row
-        computes_s = [row.prediction.step_s * row.prediction.compute_utilisation for row in found.values()]
-        seconds = LOOKED_AT * max(computes_s, default=0.0)
+                result[name] = row
+        computes_s = [row.prediction.step_s * row.prediction.compute_utilisation for row in result.values()]
+        seconds = TIMELINE_STEPS * max(computes_s, default=0.0)
         return Methods(
-            rows=found,
-            curves={name: self._curve(row, check) for name, row in found.items()},
-            spans={name: self._spans(row, seconds) for name, row in found.items()},
+            rows=result,
+            curves={name: self._curve(row, check) for name, row in result.items()},
+            spans={name: self._spans(row, seconds) for name, row in result.items()},
             seconds=seconds,
             rate=fleet.slowest_bytes_per_s,
-            missing=len(found) < len(settled),
+            missing=len(result) < len(settled),
         )
 
     def _row(
         self, job: Job, fleet: Fleet, candidate: Candidate, check: Callable[[], None] | None
     ) -> Planned | None:
         key = "row", job, _key(fleet), candidate
-        if check is None and _takes_seconds(candidate) and key not in self._known:
+        if check is None and _is_expensive(candidate) and key not in self._cache:
             return None
-        return self._once(key, lambda: planned(job, fleet, candidate, predict(job, fleet, candidate)))
+        return self._cached(key, lambda: planned(job, fleet, candidate, predict(job, fleet, candidate)))
 
     def _curve(self, row: Planned, check: Callable[[], None] | None) -> UtilisationCurve:
-        """Utilisation over bandwidth, worked out once: it does not depend on what the bandwidth is now."""
-        rates = RATES[::_COARSE] if _takes_seconds(row.candidate) else RATES
+        """Return the utilisation curve of a plan, cached independently of the fleet's current bandwidth."""
+        rates = RATES[::_COARSE_STRIDE] if _is_expensive(row.candidate) else RATES
 
         def curve() -> UtilisationCurve:
             used = []
@@ -159,34 +145,34 @@ class Comparison:
                 used.append(utilisation_at(row.job, row.fleet, row.candidate, rate))
             return UtilisationCurve(rates, np.array(used))
 
-        return self._once(("curve", row.job, _key(row.fleet.at(1.0)), row.candidate), curve)
+        return self._cached(("curve", row.job, _key(row.fleet.at(1.0)), row.candidate), curve)
 
     def _spans(self, row: Planned, seconds: float) -> tuple[Span, ...]:
-        return self._once(
+        return self._cached(
             ("spans", row.job, _key(row.fleet), row.candidate, seconds),
             lambda: spans(
                 in_bytes(row.job, row.fleet, row.prediction.step_s),
                 row.fleet,
                 row.candidate,
-                before=BEFORE,
+                before=STEPS_BEFORE_SYNC,
                 seconds=seconds,
             ),
         )
 
-    def _once(self, key: object, make: Callable[[], Any]) -> Any:
-        found = self._known.get(key)
-        if found is None:
-            found = self._known[key] = make()
-        return found
+    def _cached(self, key: object, make: Callable[[], Any]) -> Any:
+        result = self._cache.get(key)
+        if result is None:
+            result = self._cache[key] = make()
+        return result
 
 
-def _takes_seconds(candidate: Candidate) -> bool:
-    """Whether a prediction takes seconds, because hundreds of micro-batches meet other clusters in every layer."""
+def _is_expensive(candidate: Candidate) -> bool:
+    """Return whether predicting takes seconds, as it does for pipelines with cross-cluster dispatch in each layer."""
     return candidate.exchange != "local" and candidate.stages > 1
 
 
 def _key(fleet: Fleet) -> object:
-    """What predictions depend on."""
+    """Return a cache key of the fleet properties that affect predictions."""
     paths = (
         (pair, f"{path.bytes_per_s:.6g}", path.one_way_s, path.jitter_s, path.message_s, path.usd_per_gb)
         for pair, path in fleet.paths.items()
@@ -194,14 +180,14 @@ def _key(fleet: Fleet) -> object:
     return fleet.sites, fleet.rails, tuple(paths)
 
 
-def ranked(found: Plan | None, own: Sequence[Planned], objective: PlanObjective) -> tuple[Planned, ...]:
-    """The best first: the best of each kind that a search found, and a reader's own rows where it has none alike."""
+def ranked(result: Plan | None, extra: Sequence[Planned], objective: PlanObjective) -> tuple[Planned, ...]:
+    """Rank the search's best plan of each kind together with the `extra` plans that it does not already cover."""
     kinds: dict[object, Planned] = {}
-    for row in () if found is None else found.rows:
+    for row in () if result is None else result.rows:
         kinds.setdefault(_kind(row), row)
-    alike = {(kind, row.candidate.every) for kind, row in kinds.items()}
-    asked = [row for row in own if (_kind(row), row.candidate.every) not in alike]
-    rows = [*list(kinds.values())[: MOST - len(asked)], *asked]
+    covered = {(kind, row.candidate.every) for kind, row in kinds.items()}
+    added = [row for row in extra if (_kind(row), row.candidate.every) not in covered]
+    rows = [*list(kinds.values())[: MAX_PLANS - len(added)], *added]
     return tuple(sorted(rows, key=lambda row: row.better(objective)))
 
 

@@ -1,9 +1,9 @@
-"""What a run did so far, summed over bins of steps; and a run that is followed for as long as it trains.
+"""Training metrics summed over bins of steps, and incremental tracking of an ongoing run.
 
-A log grows without end, what a reader can see does not: of each run a few thousand bins are kept, which double their
-width whenever there are too many, and the last steps one by one. A refresh costs as much as what is new.
+Memory stays bounded: a tracker keeps a few thousand bins, whose width doubles as needed, plus the most recent steps
+individually. The cost of a refresh is proportional to the new data.
 
-Axes: n bins, C clusters, K channels.
+Shapes: n bins, C clusters, K channels.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pandas as pd
 from moe_fragment.observe import RunLog
 from moe_fragment.observe.layout import METRICS_FILE, SCHEMA_FILE
 from moe_fragment.viz.charts import Floats
-from moe_fragment.viz.data.traffic import MOST, Steps, bins
+from moe_fragment.viz.data.traffic import MAX_POINTS, Steps, bins
 from moe_fragment.viz.run import Run
 
 SUMMED = (
@@ -31,38 +31,38 @@ SUMMED = (
     "remote_pairs",
     "local_pairs",
 )
-"""Scalars of the log that are kept; beside them `recorded` steps, those from which a cluster was `absent`, `losses`
-(over tokens) and their `learned` tokens."""
+"""Logged metrics that are summed over each bin of steps."""
+# Derived sums: steps `recorded` and `absent`, token-weighted `losses`, and tokens with a finite loss (`learned`).
 _NAMES = (*SUMMED, "recorded", "losses", "learned", "absent")
 _BLOCK = 4096
-"""Steps whose bytes are read at once: they have an entry for each pair of clusters."""
-_LAG = 10 * MOST
-"""Steps that a cluster may be behind the first."""
+"""Steps of WAN traffic read at a time. This bounds memory, since each step has an entry per cluster pair."""
+_MAX_LAG = 10 * MAX_POINTS
+"""Maximum steps that a cluster's log may lag before the tracker stops waiting for it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Progress:
-    """Consecutive bins of steps."""
+    """Training metrics summed over n consecutive bins of steps."""
 
     steps: Steps
-    """[n] the last step of each."""
+    """[n] the last step of each bin."""
     count: Floats
-    """[n] steps in it."""
+    """[n] the number of steps in each bin."""
     time: Floats
-    """[n] when the last of them was recorded, seconds since 1970."""
+    """[n] Unix time at which each bin's last step was recorded."""
     elapsed_s: Floats
-    """[n] seconds of the slowest cluster in each step."""
+    """[n] summed step times of the slowest cluster."""
     sums: Floats
-    """[n, C, names] of what `of` gives."""
+    """[n, C, metrics] per-cluster metric sums; select a metric with `metric`."""
     sent: Floats
     """[n, K] payload bytes between clusters."""
-    there: Floats
-    """[n, C] steps of the bin itself that a cluster recorded, wherever sums reach back to earlier ones."""
+    presence: Floats
+    """[n, C] steps that each cluster recorded in each bin. Unlike `sums`, this is never smoothed."""
 
-    def of(self, name: str) -> Floats:
-        """[n, C] sum of a scalar over each bin; 0 where it was not measured."""
-        found: Floats = self.sums[..., _NAMES.index(name)]
-        return found
+    def metric(self, name: str) -> Floats:
+        """Return the [bins, clusters] sums of one metric, with 0 where it was not measured."""
+        values: Floats = self.sums[..., _NAMES.index(name)]
+        return values
 
     def __len__(self) -> int:
         return len(self.steps)
@@ -76,26 +76,26 @@ class Progress:
         )
 
     def since(self, step: int) -> Progress:
-        """Bins that end at `step` or later."""
+        """Return the bins that end at or after `step`."""
         return self[int(np.searchsorted(self.steps, step)) :]
 
     def until(self, step: int) -> Progress:
-        """Bins that end before `step`."""
+        """Return the bins that end before `step`."""
         return self[: int(np.searchsorted(self.steps, step))]
 
     def trailing(self, bins: int) -> Progress:
-        """Each bin summed up with those before it, so many in all: what comes from these sums is smooth."""
+        """Return rolling sums over the last `bins` bins, for smoothing."""
         if bins <= 1:
             return self
         sums = {
             name: _trailing(values, bins)
             for name, values in vars(self).items()
-            if name not in ("steps", "time", "there")
+            if name not in ("steps", "time", "presence")
         }
-        return Progress(steps=self.steps, time=self.time, there=self.there, **sums)
+        return Progress(steps=self.steps, time=self.time, presence=self.presence, **sums)
 
-    def joined(self, width: int) -> Progress:
-        """The same progress in wider bins: steps 1 to `width`, and so on."""
+    def rebin(self, width: int) -> Progress:
+        """Combine the bins into bins of `width` steps, starting at step 1."""
         if not len(self):
             return self
         first, last = bins(self.steps, width)
@@ -113,22 +113,22 @@ def _trailing(values: Floats, bins: int) -> Floats:
     return total
 
 
-_NOTHING = Progress(
+_EMPTY = Progress(
     steps=np.zeros(0, dtype=np.int64),
     count=np.zeros(0),
     time=np.zeros(0),
     elapsed_s=np.zeros(0),
     sums=np.zeros((0, 0, len(_NAMES))),
     sent=np.zeros((0, 0)),
-    there=np.zeros((0, 0)),
+    presence=np.zeros((0, 0)),
 )
 
 
-def read(log: RunLog, since: int = 0) -> Progress:
-    """Each step from `since` on in a bin of its own."""
+def read_progress(log: RunLog, since: int = 0) -> Progress:
+    """Read the metrics from step `since` onward, with one bin per step."""
     frame = log.steps
     frame = frame[frame["step"] >= since]
-    steps, place = np.unique(frame["step"].to_numpy(dtype=np.int64), return_inverse=True)
+    steps, index = np.unique(frame["step"].to_numpy(dtype=np.int64), return_inverse=True)
     measured = {
         name: frame[name].to_numpy(dtype=np.float64) if name in frame else np.zeros(len(frame))
         for name in (*SUMMED, "loss", "time")
@@ -141,14 +141,14 @@ def read(log: RunLog, since: int = 0) -> Progress:
         "absent": np.zeros(len(frame)),
     }
     sums = np.zeros((len(steps), len(log.clusters), len(_NAMES)))
-    sums[place, frame["cluster"].cat.codes.to_numpy()] = np.nan_to_num(
+    sums[index, frame["cluster"].cat.codes.to_numpy()] = np.nan_to_num(
         np.stack([measured[name] for name in _NAMES], axis=1)
     )
     absent = log.absent[log.absent["step"] >= since]
     missed = np.searchsorted(steps, absent["step"]), absent["cluster"].cat.codes.to_numpy()
     sums[(*missed, _NAMES.index("absent"))] = 1.0
     time = np.zeros(len(steps))
-    np.maximum.at(time, place, measured["time"])
+    np.maximum.at(time, index, measured["time"])
     blocks = [steps[start : start + _BLOCK] for start in range(0, len(steps), _BLOCK)]
     sent = [log.wan_bytes(block)[..., 0].sum(axis=(1, 2)).astype(np.float64) for block in blocks]
     return Progress(
@@ -158,108 +158,100 @@ def read(log: RunLog, since: int = 0) -> Progress:
         elapsed_s=sums[..., _NAMES.index("step_s")].max(axis=1, initial=0.0),
         sums=sums,
         sent=np.concatenate([np.zeros((0, len(log.channels))), *sent]),
-        there=sums[..., _NAMES.index("recorded")].copy(),
+        presence=sums[..., _NAMES.index("recorded")].copy(),
     )
 
 
-def evaluated(evaluations: pd.DataFrame) -> tuple[Floats, Floats]:
-    """Steps with an evaluation as `RunLog.evaluations` has them, and its loss over all clusters, nats per token."""
+def evaluation_curve(evaluations: pd.DataFrame) -> tuple[Floats, Floats]:
+    """Return the steps in `RunLog.evaluations` and the token-weighted mean loss over clusters at each."""
     known = evaluations[evaluations["loss"].notna()]
-    steps, place = np.unique(known["step"].to_numpy(dtype=np.float64), return_inverse=True)
+    steps, index = np.unique(known["step"].to_numpy(dtype=np.float64), return_inverse=True)
     loss, tokens = (known[name].to_numpy(dtype=np.float64) for name in ("loss", "tokens"))
-    return steps, np.bincount(place, loss * tokens, len(steps)) / np.bincount(place, tokens, len(steps))
+    return steps, np.bincount(index, loss * tokens, len(steps)) / np.bincount(index, tokens, len(steps))
 
 
-def ratio(over: Floats, under: Floats) -> Floats:
-    """One over the other; NaN where there is nothing to divide by."""
-    return np.divide(over, under, out=np.full(np.shape(over), np.nan), where=under > 0)
+def ratio(numerator: Floats, denominator: Floats) -> Floats:
+    """Divide elementwise, giving NaN where the denominator is not positive."""
+    return np.divide(numerator, denominator, out=np.full(np.shape(numerator), np.nan), where=denominator > 0)
 
 
-def has_begun(path: str | Path | Sequence[str | Path]) -> bool:
-    """Whether there is a run to read, or something wrong in its place; False if there is nothing yet.
-
-    Its directory and its recipe may be there before its log.
-    """
-    paths = [Path(one).expanduser() for one in ([path] if isinstance(path, str | Path) else path)]
+def has_log(path: str | Path | Sequence[str | Path]) -> bool:
+    """Return whether `path` has log files, or is a file, which readers will reject. The directory may exist earlier."""
+    paths = [Path(item).expanduser() for item in ([path] if isinstance(path, str | Path) else path)]
     logs = [where + name for where in ("", "*/") for name in (SCHEMA_FILE, METRICS_FILE)]
-    return any(one.is_file() or any(any(one.glob(log)) for log in logs) for one in paths)
+    return any(item.is_file() or any(any(item.glob(log)) for log in logs) for item in paths)
 
 
-class Followed:
-    """A run that is read again and again, from before its first step.
-
-    Args:
-        path: as `viz.Run` takes it; it may not be there yet.
-    """
+class RunTracker:
+    """Incrementally reads and bins the metrics of a run. The run directory does not have to exist yet."""
 
     def __init__(self, path: str | Path | Sequence[str | Path]) -> None:
         self.path = path
         self.run: Run | None = None
-        """None before there is one. What was read stays when it is taken away."""
-        self.all = _NOTHING
-        """The whole run in at most `frames.MOST` bins."""
-        self.recent = _NOTHING
-        """The last steps one by one, at least `frames.MOST`."""
+        """The opened run, or None before its log appears. Loaded data is kept if the directory is deleted."""
+        self.all = _EMPTY
+        """The whole run in at most `MAX_POINTS` bins."""
+        self.recent = _EMPTY
+        """At least the last `MAX_POINTS` steps, with one bin per step."""
         self.complete = 0
-        """The last step that all who took part have recorded; later ones may lack some."""
+        """The last step that all participating clusters have recorded."""
         self.width = 1
         """Steps in a bin of `all`."""
-        self._seen: object = None
-        """What the log looked like when the run was read; None to read it anew."""
+        self._state: object = None
+        """The log's attempts and clusters at the last full read. None forces a full reload."""
 
-    def look(self) -> bool:
-        """Read what is new; True when there was anything.
+    def refresh(self) -> bool:
+        """Read new log data and return whether there was any.
 
         Raises:
-            RunLogError: there is no readable run; the next look tries again.
+            RunLogError: if the run is unreadable. The next call tries again.
         """
-        seen, self._seen = self._seen, None  # stays so if anything goes wrong
-        if self.run is not None and seen is not None:
-            news = self.run.log.refresh()
-            if not news or (self.complete and seen == _lives(self.run.log)):
-                if news:
-                    self._go_on(self.run.log)
-                self._seen = seen
-                return news
-        # The first look, or what lies beside the log may have been written since, for it was the first step, another
-        # life, or another cluster.
+        state, self._state = self._state, None  # stays None after an exception
+        if self.run is not None and state is not None:
+            changed = self.run.log.refresh()
+            if not changed or (self.complete and state == _log_state(self.run.log)):
+                if changed:
+                    self._append_new(self.run.log)
+                self._state = state
+                return changed
+        # Reload everything, because the metadata files may have changed with a first step, resume or new cluster.
         run = Run(self.path)
         run.log.refresh()
-        self._begin(run.log)
-        self.run, self._seen = run, _lives(run.log)
+        self._load_all(run.log)
+        self.run, self._state = run, _log_state(run.log)
         return True
 
-    def _begin(self, log: RunLog) -> None:
-        self.recent, self.width, self.complete = read(log), 1, 0
+    def _load_all(self, log: RunLog) -> None:
+        self.recent, self.width, self.complete = read_progress(log), 1, 0
         self.all = self.recent
-        self._shorten(log)
+        self._compact(log)
 
-    def _go_on(self, log: RunLog) -> None:
+    def _append_new(self, log: RunLog) -> None:
         since = self.complete + 1
-        self.recent = self.recent.until(since) + read(log, since)
+        self.recent = self.recent.until(since) + read_progress(log, since)
         bin_start = (since - 1) // self.width * self.width + 1
-        self.all = self.all.until(bin_start) + self.recent.since(bin_start).joined(self.width)
-        self._shorten(log)
+        self.all = self.all.until(bin_start) + self.recent.since(bin_start).rebin(self.width)
+        self._compact(log)
 
-    def _shorten(self, log: RunLog) -> None:
-        """Wider bins when there are too many, and nothing kept that only the past needed."""
-        while len(self.all) > MOST:
+    def _compact(self, log: RunLog) -> None:
+        """Widen the bins if there are too many, and release per-step data that is no longer needed."""
+        while len(self.all) > MAX_POINTS:
             self.width *= 2
-            self.all = self.all.joined(self.width)
+            self.all = self.all.rebin(self.width)
         if len(self.recent):
             self.complete = _complete(log, self.recent)
             log.forget(self.complete + 1)
             newest = int(self.recent.steps[-1])
-            self.recent = self.recent.since(min(newest - MOST, self.complete - 2 * self.width) + 1)
+            self.recent = self.recent.since(min(newest - MAX_POINTS, self.complete - 2 * self.width) + 1)
 
 
 def _complete(log: RunLog, recent: Progress) -> int:
-    known = recent.of("recorded") + recent.of("absent") > 0
+    known = recent.metric("recorded") + recent.metric("absent") > 0
     lasts = [int(recent.steps[known[:, log.clusters.index(name)]].max(initial=0)) for name in log.present]
-    # One that is further behind can only come back in another life, for which everything is read anew.
-    return max(min(lasts), int(recent.steps[-1]) - _LAG)
+    # A cluster that lags further can only return in a new attempt, which triggers a full reload.
+    return max(min(lasts), int(recent.steps[-1]) - _MAX_LAG)
 
 
-def _lives(log: RunLog) -> object:
-    """A value that changes when steps that were read may be gone, or earlier ones have come."""
-    return log.lives, log.present
+def _log_state(log: RunLog) -> object:
+    """Return a value that changes when a resume or a new cluster invalidates previously read steps."""
+    return log.attempts, log.present

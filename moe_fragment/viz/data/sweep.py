@@ -1,7 +1,4 @@
-"""Runs that are compared by what they sent and lost: those of a sweep from its tables, others from their run logs.
-
-Of each run the mean over its seeds, and the lowest and highest; plain numpy, a point for each evaluation and merge.
-"""
+"""Loss and traffic data for comparing sync settings, read from sweep tables or run logs and aggregated over seeds."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from moe_fragment.observe.curves import MERGE, loss_curve, merges
+from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, loss_curve, outer_steps
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 from moe_fragment.viz.charts import Floats
 from moe_fragment.viz.data.codecs import PLAIN, Encoding, encoding
@@ -22,64 +19,64 @@ from moe_fragment.viz.errors import ViewError
 from moe_fragment.viz.run import Run
 
 AXES = ("step", "wan_bytes", "seconds")
-"""What the loss can be drawn against."""
+"""Cumulative quantities that loss can be plotted against."""
 LABELS: dict[str, str] = {name: known.label for name, known in STRATEGIES.items()}
-"""What people call a strategy, by its name in recipes."""
-_TOLD = ("sync.strategy", "sync.every", "sync.codec", "sync.error_feedback", "sync.preset")
-"""Settings that a description always has, in its own words."""
-_WORDS = {
+"""Display name of each sync strategy."""
+_LABELLED_FIELDS = ("sync.strategy", "sync.every", "sync.codec", "sync.error_feedback", "sync.preset")
+"""Recipe fields that `Settings.label` formats itself."""
+_FIELD_LABELS = {
     "train.learning_rate": "learning rate",
     "placement.policy": "placement",
     "experts.exchange": "exchange",
     "experts.exchange_every": "exchange every",
-    "experts.rows": "rows",
+    "experts.rows": "dispatch quantization",
 }
 
-_LETTERS = 24
-"""Most of a setting's value that a label has."""
+_MAX_VALUE_CHARS = 24
+"""Maximum length of a setting's value in a legend label."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Settings of a run, as far as runs are chosen by them."""
+    """The sync settings by which runs are labelled and filtered."""
 
     strategy: str
     every: int
-    """H, steps between two merges."""
+    """The sync interval H, in steps."""
     codec: Encoding
     feedback: bool
-    """Whether error feedback adds what the codec lost to the next merge."""
+    """Whether error feedback is enabled."""
     others: str = ""
-    """What else it has that most runs of its sweep do not."""
+    """A description of any other settings that differ from most runs of the sweep."""
 
     @classmethod
     def of(cls, sync: Mapping[str, Any], others: str = "") -> Settings:
-        """The settings in a resolved `sync` section."""
-        owed = sync.get("error_feedback")
+        """Extract the settings from the resolved `sync` section of a recipe."""
+        decay = sync.get("error_feedback")
         return cls(
             strategy=str(sync.get("strategy", ALL_REDUCE)),
             every=int(sync.get("every") or 1),
             codec=encoding(sync.get("codec")),
-            feedback=owed is not None and bool(owed > 0),
+            feedback=decay is not None and bool(decay > 0),
             others=others,
         )
 
     @property
     def label(self) -> str:
-        """The settings as a legend says them."""
-        said = [LABELS.get(self.strategy, self.strategy)]
+        """The settings formatted as a legend label."""
+        parts = [LABELS.get(self.strategy, self.strategy)]
         if self.every > 1:
-            said[0] += f" H {self.every}"
+            parts[0] += f" H {self.every}"
         if self.codec.name != PLAIN:
-            said.append(self.codec.label)
+            parts.append(self.codec.label)
         if self.feedback:
-            said.append("feedback")
-        return ", ".join([*said, *([self.others] if self.others else [])])
+            parts.append("feedback")
+        return ", ".join([*parts, *([self.others] if self.others else [])])
 
 
 @dataclass(frozen=True)
 class SeedSpread:
-    """Something measured in every seed at the same steps; a single seed has no width."""
+    """The per-step mean, minimum and maximum of a metric over seeds."""
 
     mean: Floats
     low: Floats
@@ -88,15 +85,12 @@ class SeedSpread:
 
 @dataclass(frozen=True, kw_only=True)
 class SeededRun:
-    """A run over its seeds.
+    """The results of one run configuration over all of its seeds.
 
-    Args:
-        name: of the run.
-        settings: of its recipe.
-        emulated: whether its links were.
-        curve: as `observe.curves.loss_curve`, with a column `seed`.
-        merges: as `observe.curves.merges`, with a column `seed`.
-        new: trained from this notebook.
+    Attributes:
+        curve: the output of `observe.curves.loss_curve`, with an added `seed` column.
+        merges: the output of `observe.curves.outer_steps`, with an added `seed` column.
+        new: whether the run was started from this notebook.
     """
 
     name: str
@@ -108,7 +102,7 @@ class SeededRun:
 
     @property
     def label(self) -> str:
-        """Label of its curve."""
+        """The legend label of the run."""
         return f"new: {self.settings.label}" if self.new else self.settings.label
 
     @property
@@ -122,13 +116,13 @@ class SeededRun:
         return _spread(self.curve, "eval_loss")
 
     def at(self, axis: str) -> Floats:
-        """Values of one of `AXES` at each evaluation; the mean over seeds."""
+        """Return the value of `axis` (one of `AXES`) at each evaluation, averaged over seeds."""
         return _spread(self.curve, axis).mean if axis != "step" else _steps(self.curve)
 
-    def merged(self, what: str) -> tuple[Floats, SeedSpread]:
-        """Steps in which a column of `merges` was measured, and what it was."""
-        measured = self.merges[self.merges[what].notna()]
-        return _steps(measured), _spread(measured, what)
+    def outer_step_metric(self, metric: str) -> tuple[Floats, SeedSpread]:
+        """Return the steps at which an outer-step metric was measured, and its spread over seeds."""
+        measured = self.merges[self.merges[metric].notna()]
+        return _steps(measured), _spread(measured, metric)
 
     @property
     def final_loss(self) -> float:
@@ -137,40 +131,40 @@ class SeededRun:
 
     @property
     def bytes_per_step(self) -> float:
-        """Payload over all links; NaN before the first evaluation."""
+        """Mean payload bytes per step over all links; NaN before the first evaluation."""
         return float(self.at("wan_bytes")[-1] / self.at("step")[-1]) if len(self.curve) else float("nan")
 
 
-def of_run(run: Run, *, new: bool = False) -> SeededRun:
-    """A run from its log, as far as it is."""
+def from_run(run: Run, *, new: bool = False) -> SeededRun:
+    """Build a single-seed `SeededRun` from the steps that a run has logged so far."""
     known = len(run.log.step_numbers) > 0
     curve = loss_curve(run.log) if known else pd.DataFrame(columns=[*AXES, "eval_loss"])
-    compared = merges(run.log) if known else pd.DataFrame(columns=list(MERGE))
+    syncs = outer_steps(run.log) if known else pd.DataFrame(columns=list(OUTER_STEP_COLUMNS))
     return SeededRun(
         name=run.log.name,
         settings=Settings.of(run.recipe.get("sync", {})),
         emulated=run.log.emulated,
         curve=curve.assign(seed=0),
-        merges=compared.assign(seed=0),
+        merges=syncs.assign(seed=0),
         new=new,
     )
 
 
 def read_sweep(path: str | Path) -> dict[str, SeededRun]:
-    """The complete runs of a sweep, by name in the order of its file.
+    """Read the complete runs of a sweep, keyed by name in file order.
 
     Args:
-        path: the directory where `moe-fragment sweep` wrote `table.csv`, `curves.csv` and `merges.csv`; or a table that
-            was copied to NAME.csv, with NAME-curves.csv and NAME-merges.csv beside it.
+        path: a sweep directory with `table.csv`, `curves.csv` and `merges.csv`, or a file NAME.csv with NAME-curves.csv
+            and NAME-merges.csv next to it.
 
     Raises:
-        ViewError: they are not there, or not what a sweep writes.
+        ViewError: if a file is missing or malformed.
     """
     path = Path(path)
     start = path / "table" if path.is_dir() else path.with_suffix("")
-    beside = "" if path.is_dir() else f"{start.name}-"
-    files = [start.with_suffix(".csv"), *(start.parent / f"{beside}{n}.csv" for n in ("curves", "merges"))]
-    table, curves, compared = (
+    prefix = "" if path.is_dir() else f"{start.name}-"
+    files = [start.with_suffix(".csv"), *(start.parent / f"{prefix}{n}.csv" for n in ("curves", "merges"))]
+    table, curves, syncs = (
         read_table(file, columns)
         for file, columns in zip(
             files,
@@ -181,7 +175,7 @@ def read_sweep(path: str | Path) -> dict[str, SeededRun]:
     complete = table[table["status"] == "complete"]
     if not len(complete):
         raise ViewError(f"{files[0]}: no run of the sweep is complete yet")
-    curve_of, merges_of = (dict(list(frame.groupby("run"))) for frame in (curves, compared))
+    curve_of, merges_of = (dict(list(frame.groupby("run"))) for frame in (curves, syncs))
     rows = complete.groupby("run", sort=False).first()
     others = _others(rows)
     return {
@@ -190,64 +184,59 @@ def read_sweep(path: str | Path) -> dict[str, SeededRun]:
             settings=Settings.of(_sync(row), others[str(name)]),
             emulated=bool(row.get("emulated", False)),
             curve=curve_of.get(name, curves.iloc[:0]),
-            merges=merges_of.get(name, compared.iloc[:0]).reindex(columns=["seed", *MERGE]),
+            merges=merges_of.get(name, syncs.iloc[:0]).reindex(columns=["seed", *OUTER_STEP_COLUMNS]),
         )
         for name, row in rows.iterrows()
     }
 
 
 def read_table(path: Path, columns: tuple[str, ...]) -> pd.DataFrame:
-    """One of a sweep's files, which has these columns.
-
-    Raises:
-        ViewError: it does not.
-    """
+    """Read a CSV file of a sweep. Raise ViewError if it is unreadable or lacks one of `columns`."""
     try:
-        found = pd.read_csv(path)
+        result = pd.read_csv(path)
     except OSError as error:
-        raise ViewError(f"{path}: cannot be read ({error.strerror}); a sweep writes it at its end") from None
+        raise ViewError(f"{path}: cannot be read ({error.strerror}); let the sweep finish first") from None
     except (ValueError, pd.errors.ParserError):
-        raise ViewError(f"{path}: not a table") from None
-    if missing := [name for name in columns if name not in found]:
-        raise ViewError(f"{path}: not of a sweep, there is no column {missing[0]!r}")
-    return found
+        raise ViewError(f"{path}: not a valid CSV file") from None
+    if missing := [name for name in columns if name not in result]:
+        raise ViewError(f"{path}: not a sweep table; it has no column {missing[0]!r}")
+    return result
 
 
 def _sync(row: pd.Series) -> dict[str, Any]:
-    """What the table has of the section `sync`."""
-    found = {
+    """Extract the `sync.*` settings from a row of a sweep table."""
+    result = {
         str(name).removeprefix("sync."): value for name, value in row.items() if str(name).startswith("sync.")
     }
-    return {name: value for name, value in found.items() if not pd.isna(value)}
+    return {name: value for name, value in result.items() if not pd.isna(value)}
 
 
 def _others(rows: pd.DataFrame) -> dict[str, str]:
-    """Settings of each run that have no word of their own and differ from what most runs have.
-
-    Strategies differ in what is usual for their own settings.
-    """
+    """Describe each run's additional settings that differ from the most common value, per strategy for `sync.*`."""
     settings = list(rows.columns[: list(rows.columns).index("status")])
-    found = {str(run): "" for run in rows.index}
+    result = {str(run): "" for run in rows.index}
     for name in settings:
-        if "." not in name or name in _TOLD:
+        if "." not in name or name in _LABELLED_FIELDS:
             continue
-        alike = (
+        groups = (
             rows["sync.strategy"] if name.startswith("sync.") and "sync.strategy" in rows else rows["status"]
         )
-        usual = rows.groupby(alike)[name].transform(lambda values: values.value_counts(dropna=False).index[0])
-        word = _WORDS.get(name, name.removeprefix("sync.").replace(".", " ").replace("_", " "))
+        usual = rows.groupby(groups)[name].transform(
+            lambda values: values.value_counts(dropna=False).index[0]
+        )
+        label = _FIELD_LABELS.get(name, name.removeprefix("sync.").replace(".", " ").replace("_", " "))
         differs = ~(rows[name].eq(usual) | (rows[name].isna() & usual.isna()))
         if name.startswith("sync.") and "sync.preset" in rows:
-            differs &= rows["sync.preset"].isna()  # it has settings of its own, and a name
+            differs &= rows["sync.preset"].isna()  # a preset implies its own settings
         for run in rows.index[differs]:
-            found[str(run)] += f"{', ' if found[str(run)] else ''}{word} {_plain(rows.at[run, name])}"
-    return found
+            result[str(run)] += f"{', ' if result[str(run)] else ''}{label} {_abbreviate(rows.at[run, name])}"
+    return result
 
 
-def _plain(value: Any) -> str:
-    """The value in few letters, as a legend has no room for whole sections."""
+def _abbreviate(value: Any) -> str:
+    """Format a setting's value, truncated to fit into a legend."""
     text = f"{value:g}" if isinstance(value, float) else str(value)
-    return text if len(text) <= _LETTERS else f"{text[: _LETTERS - 1]}…"
+    return text if len(text) <= _MAX_VALUE_CHARS else f"{text[: _MAX_VALUE_CHARS - 1]}…"
 
 
 def _steps(frame: pd.DataFrame) -> Floats:
@@ -257,5 +246,5 @@ def _steps(frame: pd.DataFrame) -> Floats:
 def _spread(frame: pd.DataFrame, column: str) -> SeedSpread:
     by_step = frame.groupby("step")[column]
     return SeedSpread(
-        *(found.to_numpy(dtype=np.float64) for found in (by_step.mean(), by_step.min(), by_step.max()))
+        *(result.to_numpy(dtype=np.float64) for result in (by_step.mean(), by_step.min(), by_step.max()))
     )

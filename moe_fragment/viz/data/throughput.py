@@ -1,4 +1,4 @@
-"""How far a run is and how fast it goes."""
+"""The current step, loss and throughput of a tracked run."""
 
 from __future__ import annotations
 
@@ -6,44 +6,44 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from moe_fragment.viz.data.progress import Followed
+from moe_fragment.viz.data.progress import RunTracker
 
-_RECENT = 20
-"""Steps that the pace is taken from."""
+_WINDOW_STEPS = 20
+"""Number of recent steps over which throughput is measured."""
 
 
 @dataclass(frozen=True)
-class Pace:
-    """Where a run stands."""
+class RunStatus:
+    """The progress of a run at its latest complete step."""
 
     step: int
-    """The last one that all who took part have recorded."""
+    """The last step that all participating clusters have recorded."""
     time: float
-    """When that was, seconds since 1970."""
+    """Unix time at which the step was recorded."""
     loss: float
-    """Loss of that step over the whole fleet, nats per token."""
+    """Fleet-wide training loss of the step, in nats per token."""
     step_s: float
-    """Wall clock from step to step, as most of the last ones took it; NaN after the first."""
+    """Median wall-clock time between recent steps; NaN if there is only one step."""
     tokens_per_s: float
     without: str
-    """Who took no part in that step, as a sentence goes on: ` without ada and bob`. Empty if all did."""
+    """A message suffix that names absent clusters, such as ` without ada and bob`; empty if none are absent."""
 
 
-def now(run: Followed) -> Pace | None:
-    """Where a run stands; None before its first step."""
+def current_status(run: RunTracker) -> RunStatus | None:
+    """Return the current status of a run, or None before its first step."""
     if run.run is None or not run.complete:
         return None
-    last = run.recent.until(run.complete + 1)[-_RECENT:]
-    # Not the mean: a run that goes on after a night would be slow for its first steps.
+    last = run.recent.until(run.complete + 1)[-_WINDOW_STEPS:]
+    # The median ignores the long gap before a resume.
     step_s = float(np.median(np.diff(last.time))) if len(last) > 1 else float("nan")
-    missed = zip(run.run.clusters, last.of("absent")[-1], strict=True)
+    missed = zip(run.run.clusters, last.metric("absent")[-1], strict=True)
     missing = " and ".join(name for name, steps in missed if steps)
-    learned = last.of("learned")[-1].sum()
-    return Pace(
+    learned = last.metric("learned")[-1].sum()
+    return RunStatus(
         step=run.complete,
         time=float(last.time[-1]),
-        loss=float(last.of("losses")[-1].sum() / learned) if learned else float("nan"),
+        loss=float(last.metric("losses")[-1].sum() / learned) if learned else float("nan"),
         step_s=step_s,
-        tokens_per_s=float(last.of("tokens").sum(axis=1).mean() / step_s),
+        tokens_per_s=float(last.metric("tokens").sum(axis=1).mean() / step_s),
         without=f" without {missing}" if missing else "",
     )

@@ -1,1 +1,1 @@
-"""Pure functions from frames to charts, one module a subject."""
+"""Pure functions that build charts from arrays, with one module per topic."""

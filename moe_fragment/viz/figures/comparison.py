@@ -1,4 +1,4 @@
-"""Runs side by side: curves over each other, what each came to, and where their recipes differ."""
+"""Charts that compare runs: loss curves, step times, totals and recipe differences."""
 
 from __future__ import annotations
 
@@ -11,19 +11,17 @@ import numpy as np
 
 from moe_fragment.units import format_duration, format_size
 from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, TableChart
-from moe_fragment.viz.data.comparison import Compared, differences
+from moe_fragment.viz.data.comparison import RunSnapshot, differences
 from moe_fragment.viz.data.sweep import SeededRun
-from moe_fragment.viz.figures.progress import LOSS, TIMES, room
+from moe_fragment.viz.figures.progress import LOSS, TIMES, bar_limits
 from moe_fragment.viz.render.palette import PARTS
 
-_DIFFERENCES = 14
-"""Most rows of the table of differences."""
-_LONG = 60
-"""Most letters of a value in it."""
+_MAX_DIFFERENCES = 14
+_MAX_VALUE_CHARS = 60
 
 
-def links(runs: Iterable[Compared | SeededRun]) -> str:
-    """How the links of runs were made, without which their seconds mean little."""
+def link_label(runs: Iterable[RunSnapshot | SeededRun]) -> str:
+    """Return a label that states whether the runs used real or emulated links."""
     emulated = {run.emulated for run in runs}
     if len(emulated) > 1:
         return "some links emulated"
@@ -31,22 +29,20 @@ def links(runs: Iterable[Compared | SeededRun]) -> str:
 
 
 def losses(
-    runs: Mapping[str, Compared], colours: Mapping[str, str], against: str, smooth: int, *, held_out: bool
+    runs: Mapping[str, RunSnapshot], colours: Mapping[str, str], against: str, smooth: int, *, held_out: bool
 ) -> Lines:
-    """Loss curves over each other.
+    """Plot each run's loss against steps, tokens, bytes or seconds.
 
     Args:
-        runs: by name.
-        colours: of the same.
-        against: one of `frames_compare.AXES`.
-        smooth: training losses are means over so many steps.
-        held_out: the losses of evaluations instead.
+        against: one of `data.comparison.AXES`.
+        smooth: the number of steps over which training loss is averaged.
+        held_out: whether to plot evaluation loss instead of training loss.
     """
-    words, scale = {
+    x_label, scale = {
         "step": ("step", 1.0),
-        "tokens": ("tokens trained on (thousands)", 1e-3),
-        "wan_bytes": ("sent between clusters so far (MB)", 1e-6),
-        "seconds": (f"training time (s, {links(runs.values())})", 1.0),
+        "tokens": ("training tokens (thousands)", 1e-3),
+        "wan_bytes": ("cumulative WAN traffic (MB)", 1e-6),
+        "seconds": (f"training time (s, {link_label(runs.values())})", 1.0),
     }[against]
     lines = []
     for name, run in runs.items():
@@ -57,27 +53,29 @@ def losses(
     mean = "" if held_out or smooth == 1 else f", mean of {smooth} steps"
     return Lines(
         title="Held-out loss" if held_out else "Training loss",
-        caption=f"Lowest at the end{mean}: {best}, {ends[best]:.3f}." if len(ends) > 1 else "",
-        x=Axis(label=words),
+        caption=f"Lowest final loss{mean}: {best}, {ends[best]:.3f}." if len(ends) > 1 else "",
+        x=Axis(label=x_label),
         y=Axis(label=LOSS),
         lines=tuple(lines),
-        empty="none of these runs was evaluated yet" if held_out else "no step yet",
+        empty="no evaluations recorded" if held_out else "no step yet",
     )
 
 
-def times(runs: Mapping[str, Compared]) -> Bars:
-    """Where the time of a step goes, mean over steps and clusters."""
+def step_times(runs: Mapping[str, RunSnapshot]) -> Bars:
+    """Plot each run's step time breakdown, averaged over steps and clusters."""
     shown = {name: run.progress for name, run in runs.items() if len(run.progress)}
     means = {
-        what: np.array([one.of(what).sum() / one.of("recorded").sum() for one in shown.values()])
-        for what in ("step_s", *TIMES.values())
+        metric: np.array(
+            [progress.metric(metric).sum() / progress.metric("recorded").sum() for progress in shown.values()]
+        )
+        for metric in ("step_s", *TIMES.values())
     }
-    parts = {label: means[what] for label, what in TIMES.items()}
+    parts = {label: means[metric] for label, metric in TIMES.items()}
     parts["other"] = np.clip(means["step_s"] - sum(parts.values()), 0.0, None)
     return Bars(
-        title=f"Time of a step ({links(runs.values())})",
-        caption=_computes_most(shown, parts),
-        x=Axis(label="mean per step and cluster (s)", span=room(parts.values(), 1.2)),
+        title=f"Step time ({link_label(runs.values())})",
+        caption=_utilisation_caption(shown, parts),
+        x=Axis(label="mean per step and cluster (s)", span=bar_limits(parts.values(), 1.2)),
         names=tuple(shown),
         parts=tuple((label, seconds, PARTS[label]) for label, seconds in parts.items()),
         texts=tuple(map(format_duration, means["step_s"])),
@@ -85,15 +83,15 @@ def times(runs: Mapping[str, Compared]) -> Bars:
     )
 
 
-def _computes_most(names: Iterable[str], parts: Mapping[str, Floats]) -> str:
-    whole = sum(parts.values())
-    used = {name: part for name, part in zip(names, parts["compute"] / whole, strict=True) if part > 0}
+def _utilisation_caption(names: Iterable[str], parts: Mapping[str, Floats]) -> str:
+    total = sum(parts.values())
+    used = {name: part for name, part in zip(names, parts["compute"] / total, strict=True) if part > 0}
     best = max(used, key=used.__getitem__, default="")
-    return f"{best} computes for the largest part of its time: {used[best]:.0%}." if len(used) > 1 else ""
+    return f"{best} has the highest compute utilisation: {used[best]:.0%}." if len(used) > 1 else ""
 
 
-def totals(runs: Mapping[str, Compared]) -> TableChart:
-    """A row for each run."""
+def totals(runs: Mapping[str, RunSnapshot]) -> TableChart:
+    """Tabulate the steps, tokens, loss, throughput and traffic of each run."""
     columns = {
         "steps": ("steps", "{:,.0f}".format),
         "tokens": ("tokens", "{:,.0f}".format),
@@ -105,12 +103,15 @@ def totals(runs: Mapping[str, Compared]) -> TableChart:
     }
     rows = []
     for name, run in runs.items():
-        found = run.totals
+        fields = run.totals
         rows.append(
-            (name, *("" if math.isnan(found[key]) else say(found[key]) for key, (_, say) in columns.items()))
+            (
+                name,
+                *("" if math.isnan(fields[key]) else fmt(fields[key]) for key, (_, fmt) in columns.items()),
+            )
         )
     return TableChart(
-        title="What each run came to",
+        title="Run totals",
         headings=("run", *(heading for heading, _ in columns.values())),
         rows=tuple(rows),
         widths=(2, *(1 for _ in columns)),
@@ -118,22 +119,24 @@ def totals(runs: Mapping[str, Compared]) -> TableChart:
     )
 
 
-def recipes(runs: Mapping[str, Compared]) -> TableChart:
-    """A row for each field in which recipes differ."""
-    found = differences([run.recipe for run in runs.values()])
-    left = len(found) - _DIFFERENCES
+def recipes(runs: Mapping[str, RunSnapshot]) -> TableChart:
+    """Tabulate the recipe fields that differ between the runs."""
+    fields = differences([run.recipe for run in runs.values()])
+    omitted = len(fields) - _MAX_DIFFERENCES
     return TableChart(
-        title="Where their recipes differ"
-        + (f" (the first {_DIFFERENCES} of {len(found)} fields)" if left > 0 else ""),
+        title="Recipe differences"
+        + (f" (the first {_MAX_DIFFERENCES} of {len(fields)} fields)" if omitted > 0 else ""),
         headings=("field", *runs),
-        rows=tuple((name, *map(_said, values)) for name, values in list(found.items())[:_DIFFERENCES]),
+        rows=tuple(
+            (name, *map(_format_value, values)) for name, values in list(fields.items())[:_MAX_DIFFERENCES]
+        ),
         widths=(1.3, *(1 for _ in runs)),
-        empty="all in the same" if len(runs) > 1 else "one run alone differs from none",
+        empty="the recipes are identical" if len(runs) > 1 else "add a second run to compare",
     )
 
 
-def _said(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if value is None:
         return "default"
     text = value if isinstance(value, str) else json.dumps(value)
-    return text if len(text) <= _LONG else f"{text[:_LONG]} ..."
+    return text if len(text) <= _MAX_VALUE_CHARS else f"{text[:_MAX_VALUE_CHARS]} ..."

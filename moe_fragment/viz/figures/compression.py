@@ -1,4 +1,4 @@
-"""What fewer bytes between clusters cost in loss: charts of runs that are compared."""
+"""Charts of the trade-off between cross-cluster traffic and loss."""
 
 from __future__ import annotations
 
@@ -9,52 +9,46 @@ import numpy as np
 from moe_fragment.units import format_size
 from moe_fragment.viz.charts import Axis, Line, Lines
 from moe_fragment.viz.data.sweep import SeededRun
-from moe_fragment.viz.figures.comparison import links
+from moe_fragment.viz.figures.comparison import link_label
 from moe_fragment.viz.render import palette
 
 LOSS = "held-out loss (nats per token)"
-_MERGED = {
+_SYNC_METRICS = {
     "codec_error": (
-        "Error of what a codec sent",
-        "Relative to what was to be sent.",
+        "Compression error",
+        "Relative to the uncompressed update.",
         "relative L2 error",
-        "no codec, or nothing merged",
+        "no codec or no outer steps",
     ),
     "error_feedback_norm": (
-        "Owed by error feedback",
-        "What was not sent yet and is added to the next merge.",
-        "relative to what a round changes",
+        "Error-feedback residual",
+        "Compression error that is carried over to the next outer step.",
+        "norm relative to the update",
         "none of these runs has error feedback",
     ),
     "trunk_distance": (
-        "Distance between trunk copies before a merge",
-        "RMS distance over the RMS of the trunk, with a codec as far as it was sent; smaller is closer.",
+        "Trunk replica distance before sync",
+        "RMS distance divided by the RMS of the trunk, measured after compression.",
         "relative to the trunk",
-        "copies that are summed in every step never differ",
+        "replicas stay identical under all-reduce",
     ),
 }
-"""Title, caption, unit, and what is said where there is none."""
-_GOOD = 0.1
-"""Nats per token that runs end apart when nothing but their seed differs."""
+"""Title, caption, axis label and no-data placeholder for each outer-step metric."""
+_SEED_NOISE = 0.1
+"""Difference in final loss, in nats per token, that the seed alone can cause."""
 
 
 def loss(runs: Mapping[str, SeededRun], colours: Mapping[str, str], against: str) -> Lines:
-    """Loss curves, with bands over seeds.
-
-    Args:
-        runs: by name.
-        colours: of the same.
-        against: one of `frames_sweep.AXES`.
-    """
+    """Plot evaluation loss against one of `data.sweep.AXES`, with bands for the range over seeds."""
     unit = {
         "step": "step",
-        "wan_bytes": "sent between clusters so far (MB)",
-        "seconds": f"training time (s, {links(runs.values())})",
+        "wan_bytes": "cumulative WAN traffic (MB)",
+        "seconds": f"training time (s, {link_label(runs.values())})",
     }
     scale = 1e-6 if against == "wan_bytes" else 1.0
     return Lines(
         title="Loss",
-        caption=_traded([run for run in runs.values() if len(run.curve)]),
+        caption=_loss_caption([run for run in runs.values() if len(run.curve)]),
         x=Axis(label=unit[against], log=against == "wan_bytes"),
         y=Axis(label=LOSS),
         lines=tuple(
@@ -72,32 +66,26 @@ def loss(runs: Mapping[str, SeededRun], colours: Mapping[str, str], against: str
     )
 
 
-def _traded(runs: Sequence[SeededRun]) -> str:
-    """A sentence on the run with the lowest loss and the one that sent least."""
+def _loss_caption(runs: Sequence[SeededRun]) -> str:
+    """Return a caption that compares the run with the lowest loss and the run with the least traffic."""
     if len(runs) < 2:
         return ""
     best = min(runs, key=lambda run: run.final_loss)
-    least = min(runs, key=lambda run: run.bytes_per_step)
-    ends = f"{best.label} ended lowest, at {best.final_loss:.2f}"
-    if least is best or not least.bytes_per_step:
+    cheapest = min(runs, key=lambda run: run.bytes_per_step)
+    ends = f"Lowest loss: {best.label} ({best.final_loss:.2f})"
+    if cheapest is best or not cheapest.bytes_per_step:
         return f"{ends}."
-    times = best.bytes_per_step / least.bytes_per_step
-    return f"{ends}; {least.label} sent {times:,.0f} times less and ended at {least.final_loss:.2f}."
+    times = best.bytes_per_step / cheapest.bytes_per_step
+    return f"{ends}. Least traffic: {cheapest.label} ({times:,.0f}x less, loss {cheapest.final_loss:.2f})."
 
 
 def cost(runs: Sequence[SeededRun], colours: Mapping[str, str], matching: Sequence[str]) -> Lines:
-    """Every run as a point: what it sent, and where it ended.
-
-    Args:
-        runs: all, in the order of the points.
-        colours: of those that have a curve, by name.
-        matching: names of those that stand out of the rest.
-    """
+    """Plot final loss against traffic per run. Runs without a colour are grey, and pale unless in `matching`."""
     chosen = set(matching)
     return Lines(
-        title="Every run: final loss against bytes",
-        caption=_bargain([run for run in runs if len(run.curve)]),
-        x=Axis(label="sent between clusters (kB per step)", log=True),
+        title="Final loss against traffic",
+        caption=_cost_caption([run for run in runs if len(run.curve)]),
+        x=Axis(label="WAN traffic (kB per step)", log=True),
         y=Axis(label=LOSS),
         lines=(
             Line(
@@ -110,45 +98,40 @@ def cost(runs: Sequence[SeededRun], colours: Mapping[str, str], matching: Sequen
                     colours.get(run.name, palette.GREY if run.name in chosen else palette.PALE)
                     for run in runs
                 ),
-                texts=tuple(map(_told, runs)),
+                texts=tuple(map(_hover_text, runs)),
                 keys=tuple(run.name for run in runs),
             ),
         ),
     )
 
 
-def _bargain(runs: Sequence[SeededRun]) -> str:
-    """A sentence on the run that sent least of those that are as good as the best."""
+def _cost_caption(runs: Sequence[SeededRun]) -> str:
+    """Return a caption that names the run with the least traffic among those within seed noise of the best loss."""
     if len(runs) < 2:
         return ""
     best = min(runs, key=lambda run: run.final_loss)
-    least = min(
-        (run for run in runs if run.final_loss <= best.final_loss + _GOOD), key=lambda run: run.bytes_per_step
+    cheapest = min(
+        (run for run in runs if run.final_loss <= best.final_loss + _SEED_NOISE),
+        key=lambda run: run.bytes_per_step,
     )
-    sent = format_size(least.bytes_per_step)
-    return f"Least sent within {_GOOD:g} of the lowest loss: {least.label}, {sent} per step."
+    sent = format_size(cheapest.bytes_per_step)
+    return f"Least traffic within {_SEED_NOISE:g} of the lowest loss: {cheapest.label}, {sent} per step."
 
 
-def _told(run: SeededRun) -> str:
+def _hover_text(run: SeededRun) -> str:
     if not len(run.curve):
         return run.label
     seeds = f"mean of {run.seeds} seeds, " if run.seeds > 1 else ""
     return f"{run.label}<br>{seeds}loss {run.final_loss:.3f}, {format_size(run.bytes_per_step)} per step"
 
 
-def merged(runs: Mapping[str, SeededRun], colours: Mapping[str, str], what: str) -> Lines:
-    """Something measured at every merge, in the colours of the loss curves.
-
-    Args:
-        runs: by name.
-        colours: of the same.
-        what: `codec_error`, `error_feedback_norm` or `trunk_distance`.
-    """
-    title, caption, unit, empty = _MERGED[what]
+def outer_step_metric(runs: Mapping[str, SeededRun], colours: Mapping[str, str], metric: str) -> Lines:
+    """Plot `codec_error`, `error_feedback_norm` or `trunk_distance` at each outer step of each run."""
+    title, caption, unit, empty = _SYNC_METRICS[metric]
     lines = []
     for name, run in runs.items():
-        steps, band = run.merged(what)
-        if len(steps) and (what != "error_feedback_norm" or run.settings.feedback):
+        steps, band = run.outer_step_metric(metric)
+        if len(steps) and (metric != "error_feedback_norm" or run.settings.feedback):
             lines.append(
                 Line(
                     label=run.label,
@@ -163,7 +146,7 @@ def merged(runs: Mapping[str, SeededRun], colours: Mapping[str, str], what: str)
         title=title,
         caption=caption if lines else "",
         x=Axis(label="step"),
-        y=Axis(label=unit, log=what == "error_feedback_norm"),
+        y=Axis(label=unit, log=metric == "error_feedback_norm"),
         lines=tuple(lines),
         legend=False,
         empty=empty,

@@ -1,4 +1,4 @@
-"""A diagnosis in charts: what was seen, and the evidence that tells one cause from another."""
+"""Charts for a diagnosis: the observed anomaly and the evidence for its cause."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ from collections.abc import Callable, Sequence
 import pandas as pd
 
 from moe_fragment.diagnosis import Finding
-from moe_fragment.diagnosis.anomalies import loads, starved
+from moe_fragment.diagnosis.anomalies import expert_loads, starved_experts
 from moe_fragment.diagnosis.detectors import recomputations
-from moe_fragment.diagnosis.evidence import Evidence, span
-from moe_fragment.diagnosis.render import headline, lines
+from moe_fragment.diagnosis.evidence import Evidence, format_steps
+from moe_fragment.diagnosis.render import detail_rows, headline
 from moe_fragment.viz.charts import Axis, Line, Lines, Span, TableChart, floats
 from moe_fragment.viz.render import palette
 
-_MOST_POINTS, _MOST_LINES = 2000, 6
+_MAX_POINTS, _MAX_LINES = 2000, 6
 _SCALARS = {
-    "loss": ("Loss of each cluster", "loss (nats per token)"),
+    "loss": ("Loss per cluster", "loss (nats per token)"),
     "grad_norm": ("Gradient norm", "norm before clipping"),
-    "step_s": ("Time of a step", "time (s)"),
-    "tokens": ("Tokens that each cluster trains on", "tokens in a step"),
-    "trunk_distance": ("Distance between trunk copies", "distance (part of their norm)"),
-    "data_surprise": ("How unlike its earlier text a cluster's is", "surprise (nats per pair of tokens)"),
-    "data_order": ("How much better than chance neighbouring tokens fit", "order (nats per pair of tokens)"),
-    "applied_learning_rate": ("Learning rate that the optimizers had", "learning rate"),
-    "codec_error": ("What the codec lost", "error (part of the L2 norm)"),
-    "trunk_behind": ("Merges that a push had missed", "merges"),
-    "read_s": ("Time for reading the text", "time (s)"),
-    "compute_s": ("Time in which a cluster computes", "time (s)"),
+    "step_s": ("Step time", "time (s)"),
+    "tokens": ("Tokens per cluster", "tokens per step"),
+    "trunk_distance": ("Trunk replica distance", "relative distance"),
+    "data_surprise": ("Bigram surprisal of the training data", "surprisal (nats per bigram)"),
+    "data_order": ("Token order compared with shuffled text", "surprisal gap (nats per bigram)"),
+    "applied_learning_rate": ("Applied learning rate", "learning rate"),
+    "codec_error": ("Compression error", "relative L2 error"),
+    "trunk_behind": ("Staleness of asynchronous updates", "outer steps"),
+    "read_s": ("Data loading time", "time (s)"),
+    "compute_s": ("Compute time", "time (s)"),
 }
-_SEEN = {"norm": "grad_norm", "slow": "step_s", "little": "tokens"}
-"""Scalar in which a kind of anomaly shows, if not in the loss."""
-_TELLS = {
+_ANOMALY_METRICS = {"norm": "grad_norm", "slow": "step_s", "little": "tokens"}
+"""The metric to plot for each anomaly kind. Other kinds plot the loss."""
+_CAUSE_METRICS = {
     "bad_data": "data_surprise",
     "wrong_rate": "applied_learning_rate",
     "raised_rate": "applied_learning_rate",
@@ -43,71 +43,73 @@ _TELLS = {
     "slow_host": "compute_s",
     "failing_link": "step_s",
 }
-"""Scalar that gives a cause away."""
+"""The metric to plot as evidence for each cause."""
 
 
 def scalar(evidence: Evidence, name: str, findings: Sequence[Finding], caption: str = "") -> Lines:
-    """A scalar of each cluster, shaded where the findings' causes were at work."""
+    """Plot a metric per cluster, shading the steps that the findings cover."""
     title, label = _SCALARS[name]
     return _lines(title, label, evidence.table(name), findings, caption, _cluster_colour(evidence))
 
 
-def seen(evidence: Evidence, finding: Finding) -> Lines:
-    """What a finding explains."""
+def anomaly_chart(evidence: Evidence, finding: Finding) -> Lines:
+    """Plot the metric in which the finding's first anomaly appears."""
     first = finding.anomalies[0] if finding.anomalies else None
-    caption = _sentence(f"{span(first.first_step, first.last_step)}: {first.text}") if first else ""
-    return scalar(evidence, _SEEN.get(first.kind, "loss") if first else "loss", [finding], caption)
+    caption = _sentence(f"{format_steps(first.first_step, first.last_step)}: {first.text}") if first else ""
+    return scalar(evidence, _ANOMALY_METRICS.get(first.kind, "loss") if first else "loss", [finding], caption)
 
 
-def telling(evidence: Evidence, finding: Finding) -> Lines:
-    """The evidence for a finding."""
+def evidence_chart(evidence: Evidence, finding: Finding) -> Lines:
+    """Plot the metric that identifies the finding's cause."""
     caption = _sentence(finding.evidence[0]) if finding.evidence else ""
     if finding.cause == "slow_link":
-        return _lines(*_links(evidence), [finding], caption, lambda at, _: palette.link(at))
+        return _lines(*_links(evidence), [finding], caption, lambda position, _: palette.link(position))
     if finding.cause == "wrong_arithmetic":
         return _lines(*_recomputed(evidence), [finding], caption, _cluster_colour(evidence), points=True)
     if finding.cause == "starved_expert":
-        return _lines(*_loads(evidence), [finding], caption, lambda at, _: palette.run(at))
+        return _lines(*_loads(evidence), [finding], caption, lambda position, _: palette.run(position))
     if finding.cause == "bad_data" and not finding.anomalies:
         return scalar(evidence, "data_order", [finding], caption)
-    return scalar(evidence, _TELLS.get(finding.cause, "grad_norm"), [finding], caption)
+    return scalar(evidence, _CAUSE_METRICS.get(finding.cause, "grad_norm"), [finding], caption)
 
 
-def words(finding: Finding, number: int) -> TableChart:
-    """All about one finding."""
+def details_table(finding: Finding, number: int) -> TableChart:
+    """Tabulate the anomalies, evidence and remedy of one finding."""
     headings = ("likely cause", headline(finding))
-    return TableChart(title=f"Finding {number}", headings=headings, rows=(*lines(finding),), widths=(1, 8))
+    return TableChart(
+        title=f"Finding {number}", headings=headings, rows=(*detail_rows(finding),), widths=(1, 8)
+    )
 
 
 def overview(findings: Sequence[Finding], unseen: Sequence[str]) -> TableChart:
-    """All findings, the gravest first."""
+    """Tabulate the findings with one row each, and the diagnosis's limitations as the caption."""
     return TableChart(
         title="Findings",
         caption=" ".join(unseen),
-        headings=("likely cause", "where", "when", "what was seen"),
+        headings=("likely cause", "where", "when", "observed"),
         rows=tuple(
             (
-                each.title,
-                each.place or "everywhere",
-                span(each.first_step, each.last_step),
-                each.anomalies[0].text if each.anomalies else "no spike",
+                finding.title,
+                finding.place or "everywhere",
+                format_steps(finding.first_step, finding.last_step),
+                finding.anomalies[0].text if finding.anomalies else "no spike",
             )
-            for each in findings
+            for finding in findings
         ),
         widths=(3, 2.5, 2, 5),
-        empty="nothing unusual",
+        empty="no anomalies",
     )
 
 
 def _links(evidence: Evidence) -> tuple[str, str, pd.DataFrame]:
-    ways = {
+    links = {
         f"{source} to {target}": seconds
         for index, source in enumerate(evidence.log.clusters)
         for target, seconds in evidence.table(f"link_{index}_s").items()
         if target != source
     }
-    slowest = sorted(ways, key=lambda way: -ways[way].sum())[:_MOST_LINES]
-    return "From the first byte of messages to their last", "time in a step (s)", pd.DataFrame(ways)[slowest]
+    slowest = sorted(links, key=lambda link: -links[link].sum())[:_MAX_LINES]
+    return "Transfer time per link", "time per step (s)", pd.DataFrame(links)[slowest]
 
 
 def _recomputed(evidence: Evidence) -> tuple[str, str, pd.DataFrame]:
@@ -116,16 +118,16 @@ def _recomputed(evidence: Evidence) -> tuple[str, str, pd.DataFrame]:
         for (cluster, rank), loss in losses.items():
             ranks.setdefault(f"{cluster}, rank {rank}", {})[step] = loss
     table = pd.DataFrame(ranks).sort_index()
-    furthest = table.sub(table.median(axis=1), axis=0).abs().max().nlargest(_MOST_LINES).index
-    return "The same sequence on every rank", "loss (nats per token)", table[furthest]
+    furthest = table.sub(table.median(axis=1), axis=0).abs().max().nlargest(_MAX_LINES).index
+    return "Loss of the same sequence on each rank", "loss (nats per token)", table[furthest]
 
 
 def _loads(evidence: Evidence) -> tuple[str, str, pd.DataFrame]:
-    layer = min(starved(evidence), default=(0, 0, 0))[1]
-    load = loads(evidence, layer)
+    layer = min(starved_experts(evidence), default=(0, 0, 0))[1]
+    load = expert_loads(evidence, layer)
     shares = load.div(load.mean(axis=1), axis=0).rename(columns="expert {}".format)
-    least = shares.iloc[-1].nsmallest(_MOST_LINES).index
-    return f"The least busy experts of MoE layer {layer}", "tokens (even shares)", shares[least]
+    least = shares.iloc[-1].nsmallest(_MAX_LINES).index
+    return f"Least loaded experts of MoE layer {layer}", "load (1 = balanced)", shares[least]
 
 
 def _cluster_colour(evidence: Evidence) -> Callable[[int, str], str]:
@@ -143,16 +145,21 @@ def _lines(
     points: bool = False,
 ) -> Lines:
     curves = []
-    for at, (name, column) in enumerate(table.items()):
-        own = column.dropna()
-        if len(own) > _MOST_POINTS:  # the highest of each part, so that no spike is lost
-            own = own[own.groupby(pd.RangeIndex(len(own)) * _MOST_POINTS // len(own)).idxmax()]
-        if len(own):
-            x, y = floats(own.index), floats(own)
-            curves.append(Line(label=str(name), x=x, y=y, colour=colour(at, str(name)), points=points))
+    for position, (name, column) in enumerate(table.items()):
+        series = column.dropna()
+        if len(series) > _MAX_POINTS:  # downsample by maximum to preserve spikes
+            series = series[series.groupby(pd.RangeIndex(len(series)) * _MAX_POINTS // len(series)).idxmax()]
+        if len(series):
+            x, y = floats(series.index), floats(series)
+            curves.append(Line(label=str(name), x=x, y=y, colour=colour(position, str(name)), points=points))
     spans = tuple(
-        Span(start=each.first_step - 0.5, end=each.last_step + 0.5, label=each.title, colour=palette.TROUBLE)
-        for each in findings
+        Span(
+            start=finding.first_step - 0.5,
+            end=finding.last_step + 0.5,
+            label=finding.title,
+            colour=palette.FAILURE,
+        )
+        for finding in findings
     )
     return Lines(
         title=title, caption=caption, x=Axis(label="step"), y=Axis(label=label), lines=(*curves,), spans=spans

@@ -1,4 +1,4 @@
-"""What it costs in loss that fewer bytes of tokens cross."""
+"""Charts of the trade-off between dispatch traffic and loss."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from moe_fragment.viz.charts import Axis, Line, Lines, Mark, floats
 from moe_fragment.viz.data.dispatch import Saving, Savings
 from moe_fragment.viz.render import palette
 
-HARMLESS = 0.5
-"""Per cent of loss that the upper end of an interval stays below, for a setting to be recommended."""
+MAX_LOSS_PERCENT = 0.5
+"""A setting is recommended if the confidence interval of its loss increase lies below this percentage."""
 
 
-def trade(found: Savings, chosen: Saving | None = None) -> Lines:
-    """A point with its interval for each run, in the colour of its means."""
+def trade_off(sweep: Savings, chosen: Saving | None = None) -> Lines:
+    """Plot loss increase against bytes per token, with confidence intervals, coloured by reduction method."""
     lines = []
-    for means, colour in _colours(found).items():
-        runs = [run for run in found.runs if run.means == means]
+    for method, colour in _colours(sweep).items():
+        runs = [run for run in sweep.runs if run.means == method]
         low, high = zip(*(run.loss.interval for run in runs), strict=True)
         lines.append(
             Line(
-                label=means,
+                label=method,
                 x=floats([run.bytes_per_token for run in runs]),
                 y=floats([run.loss.mean for run in runs]),
                 colour=colour,
@@ -29,48 +29,51 @@ def trade(found: Savings, chosen: Saving | None = None) -> Lines:
             )
         )
     first = Line(
-        label=found.first, x=floats([found.bytes_per_token]), y=floats([0]), colour=palette.INK, points=True
+        label=sweep.first, x=floats([sweep.bytes_per_token]), y=floats([0]), colour=palette.INK, points=True
     )
-    harmless = [run.name for run in found.runs if run.loss.interval[1] < HARMLESS]
+    harmless = [run.name for run in sweep.runs if run.loss.interval[1] < MAX_LOSS_PERCENT]
     return Lines(
         title="Loss against bytes per token",
-        caption=f"Means with 95 % intervals. Wholly below {HARMLESS:g} %: {', '.join(harmless) or 'none'}.",
-        x=Axis(label="between clusters (bytes per token)"),
-        y=_loss(found),
+        caption=f"Means with 95 % intervals. Entirely below {MAX_LOSS_PERCENT:g} %: {', '.join(harmless) or 'none'}.",
+        x=Axis(label="dispatch and combine traffic (bytes per token)"),
+        y=_loss(sweep),
         lines=(first, *lines),
         marks=() if chosen is None else (Mark(x=chosen.bytes_per_token, label="", colour=palette.QUIET),),
     )
 
 
-def pairs(found: Savings, chosen: Saving) -> Lines:
-    """The seeds of one run."""
+def loss_by_seed(sweep: Savings, chosen: Saving) -> Lines:
+    """Plot one run's loss increase over the baseline for each seed."""
     by_seed = chosen.loss.by_seed
     part = (
-        f", {chosen.bytes_per_token / found.bytes_per_token:.0%} of {found.first}"
-        if found.bytes_per_token
+        f", {chosen.bytes_per_token / sweep.bytes_per_token:.0%} of {sweep.first}"
+        if sweep.bytes_per_token
         else ""
     )
     points = Line(
         label=chosen.name,
         x=floats(range(len(by_seed))),
         y=floats([*by_seed.values()]),
-        colour=_colours(found)[chosen.means],
+        colour=_colours(sweep)[chosen.means],
         points=True,
     )
     return Lines(
-        title=f"{chosen.name}, seed by seed",
+        title=f"{chosen.name} by seed",
         caption=f"{chosen.bytes_per_token:,.0f} bytes per token{part}; loss {chosen.loss}.",
         x=Axis(label="seed", ticks=tuple(f"{seed:.0f}" for seed in by_seed)),
-        y=_loss(found),
+        y=_loss(sweep),
         lines=(points,),
     )
 
 
-def _colours(found: Savings) -> dict[str, str]:
-    return {means: palette.run(at) for at, means in enumerate(dict.fromkeys(run.means for run in found.runs))}
+def _colours(sweep: Savings) -> dict[str, str]:
+    return {
+        method: palette.run(index)
+        for index, method in enumerate(dict.fromkeys(run.means for run in sweep.runs))
+    }
 
 
-def _loss(found: Savings) -> Axis:
-    """The same for all runs."""
-    ends = [0.0, *(end for run in found.runs for end in (*run.loss.interval, *run.loss.by_seed.values()))]
-    return Axis(label=f"held-out loss above {found.first} (%)", span=(min(ends) - 0.2, max(ends) + 0.2))
+def _loss(sweep: Savings) -> Axis:
+    """Return a loss axis that covers all runs, so that it stays fixed when the selection changes."""
+    ends = [0.0, *(end for run in sweep.runs for end in (*run.loss.interval, *run.loss.by_seed.values()))]
+    return Axis(label=f"held-out loss above {sweep.first} (%)", span=(min(ends) - 0.2, max(ends) + 0.2))

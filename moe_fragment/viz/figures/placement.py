@@ -1,4 +1,4 @@
-"""What another placement changes: charts from arrays; C clusters, L MoE layers."""
+"""Charts that compare the current and the proposed expert placement. Shapes: C clusters, L MoE layers."""
 
 from __future__ import annotations
 
@@ -10,49 +10,39 @@ from moe_fragment.viz.charts import Axis, Bars, Floats, Heatmap, ceiling
 from moe_fragment.viz.render import palette
 
 
-def visits(
+def dispatch_matrix(
     clusters: Sequence[str], visits_CC: Floats, *, top: float, proposed: bool, tokens: bool = True
 ) -> Heatmap:
-    """Visits of tokens to clusters under a placement.
+    """Plot the [C source, C target] tokens dispatched per step under the current or proposed placement.
 
     Args:
-        clusters: names.
-        visits_CC: [C source, C target] per step.
-        top: value of the strongest colour, the same for both placements.
-        proposed: whether the run has yet to go on with it.
-        tokens: whether a token counts once for all its experts in a cluster, or for each.
+        top: upper limit of the colour scale, shared by both placements.
+        tokens: whether a token counts once per destination cluster rather than once per expert.
     """
     total, stay = float(visits_CC.sum()), float(np.trace(visits_CC))
     return Heatmap(
-        title=f"Visits of {'tokens' if tokens else 'pairs of token and expert'} to clusters, "
-        + ("with the proposed placement" if proposed else "now"),
-        caption=f"{total - stay:,.0f} in a step cross a link." if total else "",
+        title=f"Dispatch matrix, {'proposed' if proposed else 'current'} placement",
+        caption=f"{total - stay:,.0f} per step cross a link." if total else "",
         x=Axis(label="to cluster", ticks=tuple(clusters)),
         y=Axis(label="from cluster", ticks=tuple(clusters)),
         values=visits_CC,
-        unit="visits per step",
+        unit=f"{'tokens' if tokens else '(token, expert) pairs'} per step",
         top=top,
     )
 
 
-def saved(names: Sequence[str], now_L: Floats, proposed_L: Floats, *, tokens: bool = True) -> Bars:
-    """What crosses in each layer, and how much of it would not.
-
-    Args:
-        names: of the layers.
-        now_L, proposed_L: what crosses per step.
-        tokens: see `visits`.
-    """
+def savings_by_layer(names: Sequence[str], now_L: Floats, proposed_L: Floats, *, tokens: bool = True) -> Bars:
+    """Plot cross-cluster tokens per layer and how many the proposal saves; (token, expert) pairs if not `tokens`."""
     less_L = np.maximum(now_L - proposed_L, 0.0)
     colour = palette.CHANNELS["dispatch"]
     return Bars(
-        title=f"{'Tokens' if tokens else 'Pairs of token and expert'} that cross in each MoE layer",
-        caption=f"{less_L.sum() / now_L.sum():.0%} of them would stay." if now_L.any() else "",
+        title=f"Cross-cluster {'tokens' if tokens else '(token, expert) pairs'} per MoE layer",
+        caption=f"The proposal saves {less_L.sum() / now_L.sum():.0%}." if now_L.any() else "",
         x=Axis(label="per step", span=(0.0, ceiling(now_L))),
         names=tuple(names),
         name="layer",
         parts=(
-            ("still cross", np.minimum(proposed_L, now_L), colour),
-            ("would stay", less_L, palette.tint(colour, 0.5)),
+            ("remaining", np.minimum(proposed_L, now_L), colour),
+            ("saved", less_L, palette.tint(colour, 0.5)),
         ),
     )

@@ -1,46 +1,47 @@
-"""Charts of a run's routing traffic over some of its steps, for the view and for the page."""
+"""The set of routing traffic charts shared by `TrafficView` and the HTML report."""
 
 from __future__ import annotations
 
 import numpy as np
 
 from moe_fragment.viz.charts import Chart
-from moe_fragment.viz.data import traffic as frames
+from moe_fragment.viz.data import traffic as traffic_data
 from moe_fragment.viz.figures import traffic as figures
 from moe_fragment.viz.run import Run
 
 
 def traffic_charts(
-    run: Run, steps: frames.Steps, layer: int | None, history: frames.History, here: int | None = None
+    run: Run,
+    steps: traffic_data.Steps,
+    layer: int | None,
+    history: traffic_data.History,
+    marked_step: int | None = None,
 ) -> dict[str, Chart]:
-    """Map, token matrix, loads of experts, flow of tokens, and what crossed over time.
+    """Build all routing traffic charts of a run, keyed by panel name.
 
     Args:
-        run: whose tokens.
-        steps: over which the first five are means.
-        layer: of the matrix, of `experts` and of `flow`; None for all.
-        history: the whole run over time.
-        here: a step to mark in it.
+        steps: the steps to average over. The two time series use `history` instead.
+        layer: the MoE layer of the `matrix`, `experts` and `flow` charts; None for all layers.
     """
     log, clusters, names = run.log, run.clusters, run.layer_names
-    sent = frames.sent(log, steps)
-    seconds = float(frames.elapsed(log, steps).mean()) if len(steps) else np.nan
-    flows = frames.flows(log, steps, layer)
-    traffic = frames.traffic(log, steps, layer)
-    use = frames.use(sent, seconds, run.capacity)
+    sent = traffic_data.sent(log, steps)
+    seconds = float(traffic_data.elapsed(log, steps).mean()) if len(steps) else np.nan
+    flows = traffic_data.flows(log, steps, layer)
+    traffic = traffic_data.traffic(log, steps, layer)
+    use = traffic_data.utilisation(sent, seconds, run.capacity)
     name = None if layer is None else names[layer]
     if layer is None:
-        owners = tuple(held for row in run.owners for held in row)
+        owners = tuple(holders for row in run.owners for holders in row)
         experts = figures.loads_of_layers(flows, run.owners, clusters, names)
     else:
         owners = run.owners[layer] if run.owners else ()
         experts = figures.layer_loads(flows, owners, clusters, names[layer])
     return {
-        "map": figures.fleet_map(clusters, sent, use, run.capacity, frames.tokens(log, steps)),
+        "map": figures.fleet_map(clusters, sent, use, run.capacity, traffic_data.tokens(log, steps)),
         "matrix": figures.token_matrix(clusters, traffic, name),
-        "loads": figures.expert_loads(frames.loads(log, steps), names, run.owners, clusters),
+        "loads": figures.expert_loads(traffic_data.loads(log, steps), names, run.owners, clusters),
         "experts": experts,
         "flow": figures.token_flow(flows.reshape(len(clusters), -1), owners, clusters, name),
-        "remote": figures.remote_fraction(history, here),
-        "links": figures.link_bytes(history, clusters, here),
+        "remote": figures.remote_fraction(history, marked_step),
+        "links": figures.link_bytes(history, clusters, marked_step),
     }

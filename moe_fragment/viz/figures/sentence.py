@@ -1,4 +1,4 @@
-"""Experts and clusters of the tokens of a text; L MoE layers, T tokens, K experts per token, C clusters."""
+"""Charts of per-token routing for one text. Shapes: L MoE layers, T tokens, K experts per token, C clusters."""
 
 from __future__ import annotations
 
@@ -8,54 +8,49 @@ import numpy as np
 
 from moe_fragment.observe.text_routing import RoutedText
 from moe_fragment.viz.charts import Axis, Floats, Tiles
-from moe_fragment.viz.data.token_routes import Journeys
+from moe_fragment.viz.data.token_routes import TokenRoutes
 from moe_fragment.viz.render import palette
 
 WIDTH = 40
-"""Tokens that a chart shows at once."""
-_LETTERS = 4
-"""Letters of the ids written in a tile, spaces included."""
-_LONGEST = 12
-"""Letters of a token's name."""
+"""Number of tokens that a chart shows at once."""
+_MAX_TILE_CHARS = 4
+_MAX_TOKEN_CHARS = 12
 
 
 def chosen_experts(
-    routed: RoutedText, ways: Journeys, clusters: Sequence[str], layer: int | None, first: int = 0
+    routed: RoutedText, routes: TokenRoutes, clusters: Sequence[str], layer: int | None, first: int = 0
 ) -> Tiles:
-    """Experts of each token by layer, or of one layer by rank, in the colours of the clusters that compute them.
+    """Plot the selected experts of each token from index `first`, coloured by the cluster that computes them.
 
-    Args:
-        routed: the text.
-        ways: of its tokens.
-        clusters: names.
-        layer: position of the one to show; None for all, each with the cluster of the heaviest expert.
-        first: token to begin with.
+    If `layer` is None, each row is a layer and shows its top expert. Otherwise the rows are that layer's top-k.
     """
     shown = slice(first, first + WIDTH)
     share_LTK = routed.weights_LTK / np.maximum(routed.weights_LTK.sum(-1, keepdims=True), 1e-30)
     if layer is None:
         rows, ticks = range(len(routed.layers)), tuple(map(str, routed.layers))
-        kind, weight = ways.cluster_LTK[:, shown, 0], share_LTK[:, shown, 0]
+        kind, weight = routes.cluster_LTK[:, shown, 0], share_LTK[:, shown, 0]
         texts = [[_ids(ids_K) for ids_K in ids_TK] for ids_TK in routed.ids_LTK[:, shown].tolist()]
-        about, axis = "heaviest first, in the colour of its cluster (paler: less weight)", "MoE layer"
+        subtitle, axis = "coloured by the top expert's cluster (paler: lower weight)", "MoE layer"
     else:
-        rows, ticks = range(routed.ids_LTK.shape[-1]), tuple(map(_place, range(routed.ids_LTK.shape[-1])))
-        kind, weight = ways.cluster_LTK[layer, shown].T, share_LTK[layer, shown].T
+        rows, ticks = range(routed.ids_LTK.shape[-1]), tuple(map(_ordinal, range(routed.ids_LTK.shape[-1])))
+        kind, weight = routes.cluster_LTK[layer, shown].T, share_LTK[layer, shown].T
         texts = [[str(expert) for expert in ids_T] for ids_T in routed.ids_LTK[layer, shown].T.tolist()]
-        about, axis = f"layer {routed.layers[layer]}, heaviest first (paler: less weight)", "choice"
-    tokens, trips_LT = range(len(routed.tokens))[shown], ways.trips_LTC.sum(-1)
+        subtitle, axis = f"layer {routed.layers[layer]}, by routing weight (paler: lower)", "choice"
+    tokens, transfers_LT = range(len(routed.tokens))[shown], routes.transfers_LTC.sum(-1)
     layers = rows if layer is None else [layer] * len(rows)
     return Tiles(
-        title=f"Experts of each token, {about}{_part(routed, first)}",
-        x=Axis(label="", ticks=tuple(named(routed.tokens[token]) for token in tokens)),
+        title=f"Experts of each token, {subtitle}{_range_suffix(routed, first)}",
+        x=Axis(label="", ticks=tuple(token_label(routed.tokens[token]) for token in tokens)),
         y=Axis(label=axis, ticks=ticks),
         kinds=_kinds(clusters),
         kind=kind,
         strength=weight / max(share_LTK.max(), 1e-30),
         texts=tuple(map(tuple, texts)),
-        more=tuple(
+        hover=tuple(
             tuple(
-                _story(routed, ways, clusters, (at, token), share_LTK[at, token], trips_LT[at, token])
+                _hover_text(
+                    routed, routes, clusters, (at, token), share_LTK[at, token], transfers_LT[at, token]
+                )
                 for token in tokens
             )
             for at in layers
@@ -63,46 +58,46 @@ def chosen_experts(
     )
 
 
-def visits(
-    routed: RoutedText, ways: Journeys, clusters: Sequence[str], layer: int | None, first: int = 0
+def cluster_usage(
+    routed: RoutedText, routes: TokenRoutes, clusters: Sequence[str], layer: int | None, first: int = 0
 ) -> Tiles:
-    """Clusters that each token uses, and its trips over the WAN; arguments as of `chosen_experts`."""
+    """Plot the clusters that each token uses and its WAN transfers, in one layer or summed over all if None."""
     shown = slice(first, first + WIDTH)
     layers = slice(None) if layer is None else slice(layer, layer + 1)
     count = len(routed.layers) if layer is None else 1
-    visits_CT = ways.visited_LTC[layers].sum(0).T
-    trips_CT = ways.trips_LTC[layers].sum(0).T
-    trips_T = trips_CT.sum(0)
-    amounts = np.vstack([visits_CT, trips_T])[:, shown]
-    most = np.array([*[count] * len(clusters), max(1, count * (len(clusters) - 1))])[:, None]
-    home = clusters[ways.home]
+    visits_CT = routes.visited_LTC[layers].sum(0).T
+    transfers_CT = routes.transfers_LTC[layers].sum(0).T
+    transfers_T = transfers_CT.sum(0)
+    amounts = np.vstack([visits_CT, transfers_T])[:, shown]
+    limits = np.array([*[count] * len(clusters), max(1, count * (len(clusters) - 1))])[:, None]
+    home = clusters[routes.home]
     names = [f"{name} (home)" if name == home else name for name in clusters]
-    where = "in how many MoE layers" if layer is None else f"in layer {routed.layers[layer]}"
+    where = "summed over MoE layers" if layer is None else f"in layer {routed.layers[layer]}"
     return Tiles(
-        title=f"Clusters that each token uses, {where}: {int(trips_T.sum()):,} trips over the WAN, "
-        f"{trips_T.mean():.1f} per token",
-        x=Axis(label="", ticks=tuple(map(named, routed.tokens[shown]))),
-        y=Axis(label="", ticks=(*names, "WAN trips")),
+        title=f"Clusters that each token uses, {where}: {int(transfers_T.sum()):,} WAN transfers, "
+        f"{transfers_T.mean():.1f} per token",
+        x=Axis(label="", ticks=tuple(map(token_label, routed.tokens[shown]))),
+        y=Axis(label="", ticks=(*names, "WAN transfers")),
         kinds=tuple(("", colour) for _, colour in (*_kinds(clusters), ("", palette.GREY))),
         kind=np.where(amounts > 0, np.arange(len(amounts))[:, None], -1),
-        strength=amounts / most,
+        strength=amounts / limits,
         texts=tuple(tuple(str(amount) if amount else "" for amount in row) for row in amounts.tolist()),
-        more=tuple(
+        hover=tuple(
             tuple(
-                f"{name}: {amount} of {of} for token {first + column + 1}"
+                f"{name}: {amount} of {limit} for token {first + column + 1}"
                 for column, amount in enumerate(row)
             )
-            for name, row, of in zip(
-                (*names, "WAN trips"), amounts.tolist(), most[:, 0].tolist(), strict=True
+            for name, row, limit in zip(
+                (*names, "WAN transfers"), amounts.tolist(), limits[:, 0].tolist(), strict=True
             )
         ),
     )
 
 
-def named(token: str) -> str:
-    """A token as it is written below a column: spaces can be seen, and it is not long."""
+def token_label(token: str) -> str:
+    """Format a token as an axis label, making whitespace visible and truncating long tokens."""
     shown = "".join(_VISIBLE.get(letter, letter if letter.isprintable() else "·") for letter in token)
-    return shown if len(shown) <= _LONGEST else f"{shown[: _LONGEST - 1]}…"
+    return shown if len(shown) <= _MAX_TOKEN_CHARS else f"{shown[: _MAX_TOKEN_CHARS - 1]}…"
 
 
 _VISIBLE = {" ": "␣", "\n": "↵", "\t": "⇥"}
@@ -113,37 +108,38 @@ def _kinds(clusters: Sequence[str]) -> tuple[tuple[str, str], ...]:
 
 
 def _ids(ids_K: Sequence[int]) -> str:
-    """The ids if a tile has room for all, else the first."""
+    """Format all expert ids if they fit into a tile, otherwise only the first."""
     every = " ".join(map(str, ids_K))
-    return every if len(every) <= _LETTERS else str(ids_K[0])
+    return every if len(every) <= _MAX_TILE_CHARS else str(ids_K[0])
 
 
-def _place(index: int) -> str:
+def _ordinal(index: int) -> str:
     return {0: "1st", 1: "2nd", 2: "3rd"}.get(index, f"{index + 1}th")
 
 
-def _part(routed: RoutedText, first: int) -> str:
-    """Which part of the text is shown, unless it is all of it."""
+def _range_suffix(routed: RoutedText, first: int) -> str:
+    """Return a title suffix with the visible token range, or an empty string if the whole text is visible."""
     count = len(routed.tokens)
-    told = f"; tokens {first + 1} to {min(first + WIDTH, count)} of {count}" if count > WIDTH else ""
-    return told + (f" ({routed.left_out} more exceed the context)" if routed.left_out else "")
+    suffix = f"; tokens {first + 1} to {min(first + WIDTH, count)} of {count}" if count > WIDTH else ""
+    return suffix + (f" ({routed.left_out} more exceed the context)" if routed.left_out else "")
 
 
-def _story(
+def _hover_text(
     routed: RoutedText,
-    ways: Journeys,
+    routes: TokenRoutes,
     clusters: Sequence[str],
     place: tuple[int, int],
     share_K: Floats,
     trips: int,
 ) -> str:
-    """All about a token in a layer, the two of `place`."""
+    """Describe the experts, weights and WAN transfers of the token at `place`, which is (layer, token)."""
     layer, token = place
     experts = zip(
-        routed.ids_LTK[place].tolist(), ways.cluster_LTK[place].tolist(), share_K.tolist(), strict=True
+        routed.ids_LTK[place].tolist(), routes.cluster_LTK[place].tolist(), share_K.tolist(), strict=True
     )
     chosen = ", ".join(
         f"expert {expert} in {clusters[cluster]} {share:.0%}" for expert, cluster, share in experts
     )
-    travels = f"{trips} trips over the WAN" if trips != 1 else "1 trip over the WAN"
-    return f"token {token + 1} '{named(routed.tokens[token])}', layer {routed.layers[layer]}: {chosen}; {travels}"
+    transfers = f"{trips} WAN transfers" if trips != 1 else "1 WAN transfer"
+    label = token_label(routed.tokens[token])
+    return f"token {token + 1} '{label}', layer {routed.layers[layer]}: {chosen}; {transfers}"

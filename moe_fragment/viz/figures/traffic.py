@@ -1,4 +1,7 @@
-"""Where the tokens of a run go: charts from arrays; C clusters, L MoE layers, E experts."""
+"""Charts of token dispatch, expert load and link traffic. Shapes: C clusters, L MoE layers, E experts.
+
+`owners` arguments list the clusters that hold each expert, and are empty if the placement was not recorded.
+"""
 
 from __future__ import annotations
 
@@ -11,44 +14,30 @@ import numpy as np
 import numpy.typing as npt
 
 from moe_fragment.units import format_rate, format_size
-from moe_fragment.viz.charts import (
-    Axis,
-    Bars,
-    Edge,
-    Floats,
-    Flow,
-    Heatmap,
-    Line,
-    Lines,
-    Map,
-    Mark,
-    ceiling,
-)
+from moe_fragment.viz.charts import Axis, Bars, Edge, Floats, Flow, Heatmap, Line, Lines, Map, Mark, ceiling
 from moe_fragment.viz.data.traffic import History
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.geometry import circle
 
-_CURVES = 6
-"""Links that have a curve of their own, as many as there are colours; the others share one."""
-_ALIKE = 0.01
-"""Directions of a link that differ by no more, relative to what they carry, share a curve: it would hide the other."""
-_DRAWN = 30
-"""Directions of links on a map, on which more could not be told apart: all of six clusters."""
-_OWNED_CELLS = 1024
-"""Most experts, over all layers, whose owner is marked in a matrix of all layers."""
+_MAX_CURVES = 6
+"""Maximum number of links with their own curve, limited by the palette. The rest are averaged."""
+_SYMMETRY_RTOL = 0.01
+"""Both directions of a link share one curve if their traffic matches within this relative tolerance."""
+_MAX_EDGES = 30
+"""Maximum number of directed links on a map, enough for six clusters. More would be illegible."""
+_MAX_OWNER_MARKS = 1024
+"""Maximum number of experts over all layers for which the load heatmap marks owners."""
 
 
 def fleet_map(
     clusters: Sequence[str], sent_CC: Floats, use_CC: Floats, capacity_CC: Floats, tokens_C: Floats
 ) -> Map:
-    """Clusters, and links drawn by use against capacity.
+    """Plot clusters sized by tokens per step, and links styled by utilisation.
 
     Args:
-        clusters: names.
         sent_CC: [C source, C target] payload bytes per step.
-        use_CC: [C, C] part of the capacity in use; NaN where it is not known.
-        capacity_CC: [C, C] bytes per second; NaN where it is not known.
-        tokens_C: [C] tokens per step, which is the size of a circle.
+        use_CC: link utilisation from 0 to 1; NaN if unknown.
+        capacity_CC: link bandwidth in bytes per second; NaN if unknown.
     """
     x, y = circle(len(clusters))
     edges = [
@@ -64,15 +53,15 @@ def fleet_map(
                 float(capacity_CC[source, target]),
             ),
         )
-        for source, target in busiest(use_CC, sent_CC)[:_DRAWN]
+        for source, target in busiest(use_CC, sent_CC)[:_MAX_EDGES]
     ]
     largest = np.nanmax(tokens_C, initial=0.0)
     sizes = np.nan_to_num(tokens_C / largest) if largest > 0 else np.zeros(len(clusters))
     links = len(clusters) * (len(clusters) - 1)
     return Map(
         title="Clusters and links"
-        if links <= _DRAWN
-        else f"Clusters and the {_DRAWN} busiest of {links} links",
+        if links <= _MAX_EDGES
+        else f"Clusters and the {_MAX_EDGES} busiest of {links} links",
         names=tuple(clusters),
         x=x,
         y=y,
@@ -87,15 +76,14 @@ def fleet_map(
 
 def _busiest_link(clusters: Sequence[str], edges: Sequence[Edge]) -> str:
     if not edges or math.isnan(edges[0].use):
-        return "How much of the links is in use is not known."
+        return "Link utilisation is unknown."
     first = edges[0]
     names = f"{clusters[first.source]} to {clusters[first.target]}"
-    return f"The busiest link, {names}, is used to {first.use:.0%} of its capacity."
+    return f"The busiest link, {names}, runs at {first.use:.0%} of its capacity."
 
 
 def busiest(use_CC: Floats, sent_CC: Floats) -> list[tuple[int, int]]:
-    """Source and target of every link, first those with most of their capacity in use; where that is not known, those
-    that carry most."""
+    """Return all (source, target) links by decreasing utilisation, or by traffic where utilisation is unknown."""
     order = np.lexsort((-np.nan_to_num(sent_CC).ravel(), -np.nan_to_num(use_CC, nan=-1.0).ravel()))
     pairs = [divmod(int(place), len(sent_CC)) for place in order]
     return [(source, target) for source, target in pairs if source != target]
@@ -110,26 +98,19 @@ def _link(source: str, target: str, sent: float, use: float, capacity: float) ->
 
 
 def token_matrix(clusters: Sequence[str], traffic_CC: Floats, layer: str | None) -> Heatmap:
-    """Visits per step of tokens to clusters.
-
-    Args:
-        clusters: names.
-        traffic_CC: [C source, C target] as `frames.traffic` has them.
-        layer: name of the layer they are of; None for the sum of all.
-    """
+    """Plot the [C source, C target] tokens dispatched per step in the named layer, or in all layers if None."""
     where = "summed over all MoE layers" if layer is None else f"layer {layer}"
     total = float(np.nansum(traffic_CC))
-    stay = float(np.nansum(np.diag(traffic_CC))) / total if total else math.nan
+    local = float(np.nansum(np.diag(traffic_CC))) / total if total else math.nan
     return Heatmap(
-        title=f"Visits of tokens to clusters, {where}",
-        caption=f"{stay:.0%} were to the token's own cluster. In each layer a token visits a cluster once, "
-        "however many of its experts it needs."
+        title=f"Dispatch matrix, {where}",
+        caption=f"{local:.0%} are local. A token counts once per layer and destination cluster."
         if total
         else "",
         x=Axis(label="to cluster", ticks=tuple(clusters)),
         y=Axis(label="from cluster", ticks=tuple(clusters)),
         values=traffic_CC,
-        unit="visits per step",
+        unit="tokens per step",
     )
 
 
@@ -139,56 +120,44 @@ def expert_loads(
     owners: Sequence[Sequence[Sequence[int]]],
     clusters: Sequence[str],
 ) -> Heatmap:
-    """Load of every expert of every layer, its owner marked where there is room.
-
-    Args:
-        loads_LE: [L, E] tokens relative to a perfectly even load.
-        layer_names: L of them.
-        owners: [L][E] clusters that hold each expert; empty where that is not known.
-        clusters: names.
-    """
-    marked = bool(owners) and loads_LE.size <= _OWNED_CELLS
-    alone = [[held[0] if len(held) == 1 else -1 for held in row] for row in owners] if marked else []
+    """Plot the load of every expert relative to a balanced load, marking its owner if there is room."""
+    marked = bool(owners) and loads_LE.size <= _MAX_OWNER_MARKS
+    sole_owner = (
+        [[holders[0] if len(holders) == 1 else -1 for holders in row] for row in owners] if marked else []
+    )
     return Heatmap(
-        title="Load of the experts" + (", squares in the colour of the owner" if marked else ""),
+        title="Expert load" + (" (squares show the owner)" if marked else ""),
         x=Axis(label="expert", ticks=tuple(map(str, range(loads_LE.shape[1])))),
         y=Axis(label="MoE layer", ticks=tuple(layer_names)),
         values=loads_LE,
-        top=max(2.0, ceiling(loads_LE)),  # even is the middle of the scale
-        unit="load (1 = even)",
-        owners=tuple(map(tuple, alone)),
+        top=max(2.0, ceiling(loads_LE)),  # a balanced load is the middle of the scale
+        unit="load (1 = balanced)",
+        owners=tuple(map(tuple, sole_owner)),
         owner_names=tuple(clusters) if marked else (),
-        caption=_most_loaded(loads_LE, layer_names),
+        caption=_load_caption(loads_LE, layer_names),
     )
 
 
-def _most_loaded(loads_LE: Floats, layer_names: Sequence[str]) -> str:
+def _load_caption(loads_LE: Floats, layer_names: Sequence[str]) -> str:
     if not np.isfinite(loads_LE).any():
         return ""
     layer, expert = divmod(int(np.nanargmax(loads_LE)), loads_LE.shape[1])
     times = float(loads_LE[layer, expert])
-    return f"Expert {expert} of layer {layer_names[layer]} has most: {times:.2g} times an even share."
+    return f"Expert {expert} of layer {layer_names[layer]} is the busiest, at {times:.2g}x a balanced load."
 
 
 def layer_loads(
     flows_CE: Floats, owners: Sequence[Sequence[int]], clusters: Sequence[str], layer: str
 ) -> Bars:
-    """Tokens of every expert of a layer, in the colour of the cluster that holds it.
-
-    Args:
-        flows_CE: [C, E] tokens per step of each cluster to each expert.
-        owners: [E] clusters that hold each expert; empty where that is not known.
-        clusters: names.
-        layer: its name.
-    """
+    """Plot the tokens per step of each expert in one layer, coloured by the cluster that holds the expert."""
     tokens_E = flows_CE.sum(axis=0)
     parts = []
     for label, colour, where_E in _by_owner(owners, clusters, len(tokens_E)):
         if where_E.any() and tokens_E.any():
             parts.append((label, np.where(where_E, tokens_E, 0.0), colour))
     return Bars(
-        title=f"Load of the experts of layer {layer}, by owner",
-        caption=_most_computed(parts),
+        title=f"Expert load in layer {layer}, by owner",
+        caption=_owner_caption(parts),
         x=Axis(label="tokens per step", span=(0.0, ceiling(tokens_E))),
         names=tuple(map(str, range(len(tokens_E)))) if parts else (),
         name="expert",
@@ -204,24 +173,17 @@ def loads_of_layers(
     clusters: Sequence[str],
     names: Sequence[str],
 ) -> Bars:
-    """Work of every layer, in the colours of the clusters that hold its experts.
-
-    Args:
-        flows_CLE: [C, L, E] tokens per step of each cluster to each expert.
-        owners: [L][E] clusters that hold each expert; empty where that is not known.
-        clusters: names.
-        names: of the layers.
-    """
+    """Plot the (token, expert) pairs per step in each layer, split by the cluster that holds the expert."""
     tokens_LE = flows_CLE.sum(axis=0)
-    held = [one for row in owners for one in row]
+    holders = [one for row in owners for one in row]
     parts = []
-    for label, colour, where in _by_owner(held, clusters, tokens_LE.size):
+    for label, colour, where in _by_owner(holders, clusters, tokens_LE.size):
         tokens_L = np.where(where.reshape(tokens_LE.shape), tokens_LE, 0.0).sum(axis=1)
         if tokens_L.any():
             parts.append((label, tokens_L, colour))
     return Bars(
-        title="Load of all MoE layers, by owner of the experts",
-        caption=_most_computed(parts),
+        title="Expert load per MoE layer, by owner",
+        caption=_owner_caption(parts),
         x=Axis(label="(token, expert) pairs per step", span=(0.0, ceiling(tokens_LE.sum(axis=1)))),
         names=tuple(names) if parts else (),
         name="MoE layer",
@@ -231,38 +193,32 @@ def loads_of_layers(
     )
 
 
-def _most_computed(parts: Sequence[tuple[str, Floats, str]]) -> str:
+def _owner_caption(parts: Sequence[tuple[str, Floats, str]]) -> str:
     if len(parts) < 2:
         return ""
     label, tokens, _ = max(parts, key=lambda part: float(part[1].sum()))
-    whole = sum(float(part[1].sum()) for part in parts)
-    return f"Experts of {label} do most: {float(tokens.sum()) / whole:.0%}."
+    total = sum(float(part[1].sum()) for part in parts)
+    return f"Experts of {label} have the largest share: {float(tokens.sum()) / total:.0%}."
 
 
 def _by_owner(
     owners: Sequence[Sequence[int]], clusters: Sequence[str], experts: int
 ) -> list[tuple[str, str, Floats]]:
-    """Label, colour and [E] mask of the experts of each cluster, of several, and of nobody knows whom."""
+    """Group experts by owner as (label, colour, [E] mask), with one group for replicated or unknown owners."""
     if not owners:
         return [("owner not recorded", palette.GREY, np.ones(experts, dtype=bool))]
-    alone = np.array([held[0] if len(held) == 1 else -1 for held in owners])
-    found = [(name, palette.cluster(index), alone == index) for index, name in enumerate(clusters)]
-    return [*found, ("several clusters", palette.GREY, np.array([len(held) > 1 for held in owners]))]
+    sole_owner = np.array([holders[0] if len(holders) == 1 else -1 for holders in owners])
+    series = [(name, palette.cluster(index), sole_owner == index) for index, name in enumerate(clusters)]
+    return [*series, ("several clusters", palette.GREY, np.array([len(holders) > 1 for holders in owners]))]
 
 
 def token_flow(
     flows_CE: Floats, owners: Sequence[Sequence[int]], clusters: Sequence[str], layer: str | None
 ) -> Flow:
-    """Tokens that go from the clusters where they are to the clusters that hold their experts.
+    """Plot the flow of tokens from their source cluster to the clusters that hold their experts.
 
-    An expert with several holders is used where the token is if there is a copy, as the expert path does, and counts
-    for the group "several clusters" otherwise.
-
-    Args:
-        flows_CE: [C, E] tokens per step of each cluster to each expert, of one layer or of all one after another.
-        owners: [E] clusters that hold each expert; empty where that is not known.
-        clusters: names.
-        layer: its name; None for all.
+    A replicated expert counts as local if the source has a replica, and under "several clusters" otherwise. If `layer`
+    is None, the E axis holds the experts of all layers in sequence.
     """
     count = len(clusters)
     groups = [*clusters, "several clusters"]
@@ -278,7 +234,7 @@ def token_flow(
     ]
     total = float(amounts_CG.sum())
     return Flow(
-        title=f"Where the tokens of {'all layers' if layer is None else f'layer {layer}'} are computed",
+        title=f"Token flow in {'all layers' if layer is None else f'layer {layer}'}",
         caption=f"{1 - float(np.trace(amounts_CG)) / total:.0%} of the (token, expert) pairs leave their cluster."
         if total
         else "",
@@ -295,72 +251,73 @@ def token_flow(
 
 @lru_cache(maxsize=64)
 def _computed_by(owners: tuple[tuple[int, ...], ...], clusters: int) -> npt.NDArray[np.int64]:
-    """[C, E] the cluster that computes each expert for the tokens of each; the number of clusters for "several"."""
+    """Return the [C, E] cluster that computes each expert for each source; `clusters` means any remote replica."""
     return np.array(
         [
-            [held[0] if len(held) == 1 else source if source in held else clusters for held in owners]
+            [
+                holders[0] if len(holders) == 1 else source if source in holders else clusters
+                for holders in owners
+            ]
             for source in range(clusters)
         ]
     )
 
 
 def remote_fraction(history: History, step: int | None) -> Lines:
-    """Part of the (token, expert) pairs that crossed to another cluster, over time."""
-    known = math.isfinite(history.whole)
+    """Plot the fraction of (token, expert) pairs computed on a remote cluster over time."""
+    known = math.isfinite(history.overall_remote)
     return Lines(
-        title="Computed in another cluster",
-        caption=f"{history.whole:.0%} of all (token, expert) pairs of the run." if known else "",
+        title="Remote expert computation",
+        caption=f"{history.overall_remote:.0%} of all (token, expert) pairs of the run." if known else "",
         x=_time(history),
         y=Axis(label="(token, expert) pairs (%)", span=(0.0, 100.0)),
         lines=(Line(label="remote", x=history.steps, y=100 * history.remote, colour=palette.INK),),
-        marks=here(step),
+        marks=_step_marker(step),
     )
 
 
 def link_bytes(history: History, clusters: Sequence[str], step: int | None) -> Lines:
-    """Payload of each link over time; those that carry most by name.
+    """Plot the payload of the busiest links over time, and the mean of the remaining links.
 
-    What two clusters send each other is often the same, because rows of tokens come back: then one curve stands for
-    both directions.
+    Combine mirrors dispatch, so traffic is often symmetric. One curve then represents both directions.
     """
-    found = _directions(history, clusters)
-    found.sort(key=lambda one: -float(one[1].sum()))
+    series = _directions(history, clusters)
+    series.sort(key=lambda one: -float(one[1].sum()))
     lines = [
-        Line(label=label, x=history.steps, y=np.where(there, sent / 1e6, np.nan), colour=palette.link(index))
-        for index, (label, sent, there) in enumerate(found[:_CURVES])
+        Line(label=label, x=history.steps, y=np.where(online, sent / 1e6, np.nan), colour=palette.link(index))
+        for index, (label, sent, online) in enumerate(series[:_MAX_CURVES])
     ]
-    if rest := found[_CURVES:]:
+    if rest := series[_MAX_CURVES:]:
         mean = np.mean([sent for _, sent, _ in rest], axis=0) / 1e6
         lines.append(Line(label=f"mean of {len(rest)} others", x=history.steps, y=mean, colour=palette.GREY))
     return Lines(
-        title="Payload of each link",
-        caption=f"Most: {found[0][0]}, {format_size(float(found[0][1].mean()))} per step."
+        title="Traffic per link",
+        caption=f"Busiest: {series[0][0]}, {format_size(float(series[0][1].mean()))} per step."
         if history.bytes.any()
         else "",
         x=_time(history),
         y=Axis(label="sent per step, one way (MB)"),
         lines=tuple(lines),
-        marks=here(step),
+        marks=_step_marker(step),
     )
 
 
 def _directions(history: History, clusters: Sequence[str]) -> list[tuple[str, Floats, npt.NDArray[np.bool_]]]:
-    """Name and [n] payload of each direction of each link, or of both where they are alike; and [n] whether both ends
-    were there."""
-    found = []
-    for one, other in itertools.combinations(range(len(clusters)), 2):
-        there, back = history.bytes[:, one, other], history.bytes[:, other, one]
-        joined = ~(history.missing[:, one] | history.missing[:, other])
-        if np.abs(there - back).max(initial=0.0) <= _ALIKE * max(
-            there.max(initial=0.0), back.max(initial=0.0)
+    """Return (label, payload, both-ends-online mask) per link direction, with one entry for a symmetric link."""
+    series = []
+    for first, second in itertools.combinations(range(len(clusters)), 2):
+        forward, reverse = history.bytes[:, first, second], history.bytes[:, second, first]
+        online = ~(history.missing[:, first] | history.missing[:, second])
+        if np.abs(forward - reverse).max(initial=0.0) <= _SYMMETRY_RTOL * max(
+            forward.max(initial=0.0), reverse.max(initial=0.0)
         ):
-            found.append((f"{clusters[one]} and {clusters[other]}, each way", there, joined))
+            series.append((f"{clusters[first]} and {clusters[second]}, each way", forward, online))
         else:
-            found += [
-                (f"{clusters[one]} to {clusters[other]}", there, joined),
-                (f"{clusters[other]} to {clusters[one]}", back, joined),
+            series += [
+                (f"{clusters[first]} to {clusters[second]}", forward, online),
+                (f"{clusters[second]} to {clusters[first]}", reverse, online),
             ]
-    return found
+    return series
 
 
 def _time(history: History) -> Axis:
@@ -368,6 +325,6 @@ def _time(history: History) -> Axis:
     return Axis(label="step", span=(float(steps[0]), float(steps[-1])) if len(steps) > 1 else None)
 
 
-def here(step: int | None) -> tuple[Mark, ...]:
-    """The mark of the step that the reader is looking at; none without one."""
+def _step_marker(step: int | None) -> tuple[Mark, ...]:
+    """Return a chart marker for the selected step, or no markers if `step` is None."""
     return () if step is None else (Mark(x=float(step), label="", colour=palette.INK),)

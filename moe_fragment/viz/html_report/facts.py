@@ -1,4 +1,4 @@
-"""What the page of a run says beside its summary (`observe.tables`): plain texts from its log, fleet and recipe."""
+"""Text and tables of the HTML report that describe a run's setup, clusters, links and events."""
 
 from __future__ import annotations
 
@@ -11,32 +11,30 @@ import pandas as pd
 from moe_fragment.observe.tables import TextTable
 from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.units import format_duration, format_rate, format_size
-from moe_fragment.viz.data import traffic as frames
+from moe_fragment.viz.data import traffic as traffic_data
 from moe_fragment.viz.figures.progress import notable
 from moe_fragment.viz.figures.traffic import busiest
 from moe_fragment.viz.run import Run
 
-_LINKS = 12
-"""Most rows of the table of links."""
-_EVENTS = 30
-"""Most rows of the table of events."""
+_MAX_LINKS = 12
+_MAX_EVENTS = 30
 
 
 def tiles(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """The numbers that most readers came for, each with its name and unit."""
+    """Return the report's headline metrics as (formatted value, label), omitting those that were not measured."""
     shown = [
         ("evaluation loss, nats per token", _number(summary["eval_loss"], "{:.3f}")),
-        ("training loss at the end, nats per token", _number(summary["final_loss"], "{:.3f}")),
+        ("final training loss, nats per token", _number(summary["final_loss"], "{:.3f}")),
         ("tokens per second", _number(summary["tokens_per_second"], "{:,.0f}")),
         ("sent between clusters", format_size(sum(summary["wan_bytes"].values()))),
-        ("of the (token, expert) pairs crossed", _number(summary["remote_fraction"], "{:.0%}")),
-        ("relative error of the codec", _number(summary["codec_error"], "{:.2f}")),
+        ("of (token, expert) pairs were remote", _number(summary["remote_fraction"], "{:.0%}")),
+        ("relative codec error", _number(summary["codec_error"], "{:.2f}")),
     ]
     return [(value, name) for name, value in shown if value]
 
 
-def when(run: Run) -> str:
-    """First and last step of a run, as written by its clusters."""
+def time_range(run: Run) -> str:
+    """Format the UTC time range from the run's first step to its last."""
     times = pd.to_datetime(run.log.steps["time"], unit="s")
     first, last = times.min(), times.max()
     end = f"{last:%H:%M}" if first.date() == last.date() else f"{last:%d %B %Y, %H:%M}"
@@ -44,26 +42,26 @@ def when(run: Run) -> str:
 
 
 def setup(run: Run) -> TextTable:
-    """What was trained and how, as far as the recipe says; the rest had its defaults."""
+    """Tabulate the model, placement, sync and batch settings that the run's recipe specifies."""
     recipe = {name: part for name, part in run.recipe.items() if isinstance(part, Mapping)}
     model, data, train = (recipe.get(name, {}) for name in ("model", "data", "train"))
     experts = f"{run.log.layers} MoE layers of {run.log.experts} experts"
     if per_token := (model.get("config") or {}).get("num_experts_per_tok"):
-        experts += f", {per_token} for each token"
+        experts += f", {per_token} per token"
     rows = [
         ("model", model.get("pretrained") or model.get("architecture") or ""),
         ("experts", experts),
-        ("placement and exchange", _written(recipe, "placement", "experts")),
-        ("trunk sync", _written(recipe, "sync") or "exact, in every step"),
-        ("sequences in a step", str(train.get("batch") or "")),
-        ("tokens in a sequence", str(data.get("sequence_length") or "")),
-        ("links", _range(run)),
+        ("placement and exchange", _format_sections(recipe, "placement", "experts")),
+        ("trunk sync", _format_sections(recipe, "sync") or "all-reduce in every step"),
+        ("global batch size", str(train.get("batch") or "")),
+        ("sequence length", str(data.get("sequence_length") or "")),
+        ("links", _link_range(run)),
     ]
-    return TextTable(headings=(), rows=tuple((name, text) for name, text in rows if text), words=2)
+    return TextTable(headings=(), rows=tuple((name, text) for name, text in rows if text), text_columns=2)
 
 
-def _written(recipe: Mapping[str, Mapping[str, Any]], *sections: str) -> str:
-    """Plain fields of sections in a recipe, such as `strategy DiLoCo, every 20`; the one that names a way first."""
+def _format_sections(recipe: Mapping[str, Mapping[str, Any]], *sections: str) -> str:
+    """Format the fields of recipe sections, such as `strategy DiLoCo, every 20`, with the strategy or policy first."""
     fields = [
         (name, STRATEGIES[value].label if name == "strategy" and value in STRATEGIES else value)
         for section in sections
@@ -74,8 +72,8 @@ def _written(recipe: Mapping[str, Mapping[str, Any]], *sections: str) -> str:
     return ", ".join(f"{name} {value}".replace("_", " ") for name, value in fields)
 
 
-def _range(run: Run) -> str:
-    """Slowest and fastest link, and the latencies."""
+def _link_range(run: Run) -> str:
+    """Format the range of bandwidths and latencies over all links."""
     if run.topology is None or not run.topology.links:
         return ""
     rates = sorted({link.bandwidth_bytes_per_s for link in run.topology.links})
@@ -86,9 +84,9 @@ def _range(run: Run) -> str:
 
 
 def fleet(run: Run, summary: Mapping[str, Any]) -> TextTable:
-    """A row for each cluster."""
+    """Tabulate the accelerator, rank count and number of experts of each cluster."""
     headings = ["cluster", "accelerator", "ranks", "experts held"]
-    held = _held(run)
+    held = _experts_per_cluster(run)
     rows = []
     for index, name in enumerate(run.clusters):
         cluster = None
@@ -102,11 +100,11 @@ def fleet(run: Run, summary: Mapping[str, Any]) -> TextTable:
                 held[index],
             )
         )
-    return TextTable(caption="Clusters", headings=tuple(headings), rows=tuple(rows), words=2)
+    return TextTable(caption="Clusters", headings=tuple(headings), rows=tuple(rows), text_columns=2)
 
 
-def _held(run: Run) -> list[str]:
-    """Experts that each cluster holds, over all layers."""
+def _experts_per_cluster(run: Run) -> list[str]:
+    """Format the number of experts that each cluster holds over all layers."""
     if not run.owners:
         return [""] * len(run.clusters)
     held = [holders for row in run.owners for holders in row]
@@ -114,13 +112,13 @@ def _held(run: Run) -> list[str]:
 
 
 def links(run: Run) -> TextTable:
-    """Capacity, payload and use of every direction of every link, first those with most of their capacity in use."""
+    """Tabulate capacity, payload and utilisation per link direction, by decreasing utilisation."""
     steps = run.log.step_numbers
-    sent = frames.sent(run.log, steps)
-    use = frames.use(sent, float(frames.elapsed(run.log).mean()), run.capacity)
+    sent = traffic_data.sent(run.log, steps)
+    use = traffic_data.utilisation(sent, float(traffic_data.elapsed(run.log).mean()), run.capacity)
     order = busiest(use, sent)
     rows = []
-    for source, target in order[:_LINKS]:
+    for source, target in order[:_MAX_LINKS]:
         capacity, part = run.capacity[source, target], use[source, target]
         rows.append(
             (
@@ -132,12 +130,12 @@ def links(run: Run) -> TextTable:
                 "" if np.isnan(part) else f"{part:.1%}",
             )
         )
-    rest = sum(sent[pair] for pair in order[_LINKS:]) * len(steps)
+    rest = sum(sent[pair] for pair in order[_MAX_LINKS:]) * len(steps)
     return TextTable(
-        caption="Links, the busiest first",
-        headings=("link", "capacity", "one-way latency", "sent", "per step", "use"),
+        caption="Links by utilisation",
+        headings=("link", "capacity", "one-way latency", "sent", "per step", "utilisation"),
         rows=tuple(rows),
-        rest=f"{len(order) - _LINKS} others carried {format_size(rest)} together." if rest else "",
+        footnote=f"{len(order) - _MAX_LINKS} others carried {format_size(rest)} together." if rest else "",
     )
 
 
@@ -145,20 +143,20 @@ def _latency(run: Run, source: int, target: int) -> str:
     if run.topology is None:
         return ""
     ends = run.clusters[source], run.clusters[target]
-    found = [link.one_way_s for link in run.topology.links if (link.source, link.target) == ends]
-    return format_duration(found[0]) if found else ""
+    latencies = [link.one_way_s for link in run.topology.links if (link.source, link.target) == ends]
+    return format_duration(latencies[0]) if latencies else ""
 
 
 def events(run: Run) -> TextTable:
-    """What happened beside checkpoints and evaluations; what several clusters say of the same step once."""
-    happened = notable(run.log.events)
-    shown = happened.tail(_EVENTS)
-    left = len(happened) - len(shown)
+    """Tabulate the latest events other than checkpoints and evaluations, deduplicated across clusters."""
+    all_events = notable(run.log.events)
+    shown = all_events.tail(_MAX_EVENTS)
+    omitted = len(all_events) - len(shown)
     return TextTable(
-        headings=("step", "clusters", "what happened"),
+        headings=("step", "clusters", "event"),
         rows=tuple((f"{row.step:,}", row.clusters, row.message) for row in shown.itertuples()),
-        words=3,
-        rest=f"{left:,} earlier ones are in events.jsonl." if left else "",
+        text_columns=3,
+        footnote=f"{omitted:,} earlier events are in events.jsonl." if omitted else "",
     )
 
 

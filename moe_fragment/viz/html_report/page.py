@@ -1,7 +1,6 @@
-"""A run as one self-contained page: opens from disk, needs no script and no network, prints on A4.
+"""Writes a run report as one self-contained HTML file that needs no JavaScript or network and prints on A4.
 
-The figures are those of the notebooks' views, drawn as SVG; the words and tables are in `page_facts`, how it looks in
-`page.html`. Nothing is written before all of it is drawn.
+`figures` renders the notebook charts as SVG, `facts` provides the text and tables, and `page.html` is the template.
 """
 
 from __future__ import annotations
@@ -17,28 +16,24 @@ from moe_fragment.observe import tables
 from moe_fragment.schema import dump_yaml
 from moe_fragment.units import format_duration
 from moe_fragment.viz.errors import ViewError
-from moe_fragment.viz.html_report import facts as page_facts
-from moe_fragment.viz.html_report import figures as page_figures
+from moe_fragment.viz.html_report import facts, figures
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.run import Run
 
 FILE = "report.html"
-"""Name of the page in a run directory."""
+"""Default file name of the report within a run directory."""
 
 
 def write_page(run: str | Path | Sequence[str | Path], target: str | Path | None = None) -> Path:
-    """Write the page of a run.
+    """Write the HTML report of a run atomically and return its path.
 
     Args:
-        run: a run directory, or several clusters' directories of one run.
-        target: the file; None for `report.html` in the first directory.
-
-    Returns:
-        Where it is.
+        run: a run directory, or several cluster directories of one run.
+        target: the output file; defaults to `report.html` in the first directory.
 
     Raises:
-        RunLogError: there is no readable run, or it has not finished a step.
-        ViewError: the file cannot be written; what was there before still is.
+        RunLogError: if the run is unreadable or has not completed a step.
+        ViewError: if the file cannot be written. An existing report is left intact.
     """
     opened = Run(run)
     path = opened.log.paths[0] / FILE if target is None else Path(target)
@@ -55,11 +50,7 @@ def write_page(run: str | Path | Sequence[str | Path], target: str | Path | None
 
 
 def render(run: Run) -> str:
-    """The page's HTML.
-
-    Raises:
-        RunLogError: the run has not finished a step, or its files cannot be read.
-    """
+    """Render the report as HTML. Raise RunLogError if the run is unreadable or has not completed a step."""
     summary = run.log.summary()
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("moe_fragment.viz.html_report", "."),
@@ -71,23 +62,23 @@ def render(run: Run) -> str:
     return environment.get_template("page.html").render(
         name=run.log.name,
         summary=summary,
-        when=page_facts.when(run),
+        when=facts.time_range(run),
         took=format_duration(summary["elapsed_s"]) if summary["elapsed_s"] else "",
-        tiles=page_facts.tiles(summary),
-        setup=page_facts.setup(run),
-        fleet=page_facts.fleet(run, summary),
+        tiles=facts.tiles(summary),
+        setup=facts.setup(run),
+        fleet=facts.fleet(run, summary),
         recipe=dump_yaml(run.recipe, unicode=True) if run.recipe else "",
         overview=tables.overview(summary),
         absences=tables.absences(summary),
-        seconds=tables.seconds(summary),
+        seconds=tables.time_breakdown(summary),
         stages=tables.stages(summary),
-        links=page_facts.links(run),
-        events=page_facts.events(run),
-        recent=min(page_figures.RECENT, summary["steps"]),
-        routing=page_figures.routing(run),
-        progress=page_figures.progress(run),
-        merges=page_figures.merges(run),
-        twins=palette.DARK,
+        links=facts.links(run),
+        events=facts.events(run),
+        recent=min(figures.RECENT, summary["steps"]),
+        routing=figures.routing(run),
+        progress=figures.progress(run),
+        merges=figures.outer_steps(run),
+        dark_colours=palette.DARK,
         **{
             name: getattr(palette, name.upper())
             for name in ("paper", "ink", "quiet", "grid", "shade", "notice")

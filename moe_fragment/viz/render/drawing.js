@@ -1,23 +1,23 @@
-// Draws the figures of a Drawing with the plotly.js that its Library carries.
+// Front end of the widgets in widget.py: renders a Drawing's figures with the plotly.js bundle from its Library.
 
-const BUTTONS_LESS = ["select2d", "lasso2d", "zoomIn2d", "zoomOut2d", "autoScale2d"];
+const REMOVED_BUTTONS = ["select2d", "lasso2d", "zoomIn2d", "zoomOut2d", "autoScale2d"];
 const CONFIG = {
   displaylogo: false,
   responsive: false,
-  modeBarButtonsToRemove: BUTTONS_LESS,
-  showSendToCloud: false, // nothing that a run recorded leaves this machine
+  modeBarButtonsToRemove: REMOVED_BUTTONS,
+  showSendToCloud: false, // run data must not leave this machine
   plotlyServerURL: "",
 };
-const AT_ONCE = { mode: "immediate", transition: { duration: 0 }, frame: { duration: 0, redraw: false } };
-const NO_SHAPE = { type: "path", path: "M 0,0" }; // in place of one that is gone, because `animate` removes none
+const NO_TRANSITION = { mode: "immediate", transition: { duration: 0 }, frame: { duration: 0, redraw: false } };
+const NO_SHAPE = { type: "path", path: "M 0,0" }; // replaces a deleted shape, which `animate` cannot remove
 const PARTS = ["data", "frame", "width", "paper"];
-const ASK_MS = 2000;
-const LOST_MS = 30000; // a kernel that is busy answers later; one that has not by then may never have been asked
+const POLL_MS = 2000;
+const LOST_MS = 30000; // a busy kernel replies late; after this long, assume that the request was lost
 
-// The icons are beside the words above a figure, where they hide nothing.
+// The mode bar sits next to the title, where it does not cover the plot.
 const STYLE = `
 .moe-fragment-figures { display: flex; flex-flow: row wrap; gap: 14px 0; }
-.moe-fragment-words { padding: 4px 112px 4px 6px; min-height: 30px; line-height: 1.35; overflow-wrap: anywhere; }
+.moe-fragment-heading { padding: 4px 112px 4px 6px; min-height: 30px; line-height: 1.35; overflow-wrap: anywhere; }
 .moe-fragment-title { font-weight: 600; font-size: 14px; }
 .moe-fragment-caption { font-size: 12px; opacity: 0.8; }
 .moe-fragment-figures .modebar-container { top: -30px !important; }
@@ -31,21 +31,21 @@ async function load(library) {
   return module.exports;
 }
 
-// Of a Library, while the kernel still computes the figures; of a Drawing that a page finds again, by asking for it.
+// A Library loads plotly.js while the kernel is still computing figures. After a page reload, a Drawing fetches it.
 function initialize({ model }) {
   const name = model.get("library");
   window.moeFragmentPlotly ??= name ? model.widget_manager.get_model(name).then(load) : load(model);
 }
 
-// With long lists decoded: plotly.js would do it each time it looks at them, and take them for new ones.
+// Decode binary arrays once. plotly.js would decode them on every access and treat them as changed.
 function parse(text) {
   const traces = JSON.parse(text);
   for (const trace of traces)
-    for (const [name, part] of Object.entries(trace)) if (part?.binary) trace[name] = numbers(part);
+    for (const [name, part] of Object.entries(trace)) if (part?.binary) trace[name] = decodeArray(part);
   return traces;
 }
 
-function numbers({ shape: [rows, columns], binary }) {
+function decodeArray({ shape: [rows, columns], binary }) {
   const text = atob(binary);
   const bytes = new Uint8Array(text.length);
   for (let place = 0; place < text.length; place++) bytes[place] = text.charCodeAt(place);
@@ -54,14 +54,15 @@ function numbers({ shape: [rows, columns], binary }) {
   return Array.from({ length: rows }, (_, row) => all.subarray(row * columns, (row + 1) * columns));
 }
 
-// For plotly.js to write into: it notes there what a reader hid. The lists are the same, which it takes for no change.
+// plotly.js stores visibility in the traces, so give it shallow copies. Shared arrays count as unchanged.
 const copy = (traces) => traces.map((trace) => ({ ...trace }));
 
-// With only the lengths of lists: a trace without any is not in the legend, and `animate` leaves new bars black.
-const rough = (key, part) => (key && typeof part === "object" && part?.length >= 0 ? part.length : part);
+// JSON replacer that keeps only array lengths. A changed length needs a full redraw: empty traces have no legend entry,
+// and `animate` leaves new bars black.
+const lengthsOnly = (key, part) => (key && typeof part === "object" && part?.length >= 0 ? part.length : part);
 
-// Colour of what is behind an element, whichever theme of whichever program paints it.
-function paperOf(element) {
+// Return the effective background colour of an element, whatever the host application and theme.
+function backgroundOf(element) {
   for (let at = element; at; at = at.parentElement) {
     const colour = getComputedStyle(at).backgroundColor;
     if (colour.startsWith("rgb") && !colour.endsWith(", 0)")) return colour;
@@ -74,24 +75,24 @@ function isDark(colour) {
   return 0.2126 * red + 0.7152 * green + 0.0722 * blue < 128;
 }
 
-// Puts the twins of colours in their place, wherever plotly.js reads a colour and nowhere else: texts stay as they are.
-function recolour(part, twins) {
-  const twin = (value) => {
-    if (Array.isArray(value)) return value.map(twin);
-    return value?.[0] === "#" ? (twins[value.slice(0, 7)] ?? value.slice(0, 7)) + value.slice(7) : value;
+// Substitute dark-theme colours in colour attributes only, leaving text unchanged.
+function recolour(part, darkColours) {
+  const darken = (value) => {
+    if (Array.isArray(value)) return value.map(darken);
+    return value?.[0] === "#" ? (darkColours[value.slice(0, 7)] ?? value.slice(0, 7)) + value.slice(7) : value;
   };
   for (const [name, value] of Object.entries(part)) {
-    if (/color(scale)?$/.test(name)) part[name] = twin(value);
-    else if (value && typeof value === "object" && !ArrayBuffer.isView(value)) recolour(value, twins);
+    if (/color(scale)?$/.test(name)) part[name] = darken(value);
+    else if (value && typeof value === "object" && !ArrayBuffer.isView(value)) recolour(value, darkColours);
   }
   return part;
 }
 
-// One figure, drawn anew by `draw` whenever the model says something else about it.
+// Create one figure. Its `draw` method renders it again if the model has changed.
 function figure(model, name, wide, theme) {
   const place = document.createElement("div");
   const plot = document.createElement("div");
-  const [words, title, caption] = ["words", "title", "caption"].map((what) => {
+  const [heading, title, caption] = ["heading", "title", "caption"].map((what) => {
     const part = document.createElement("div");
     part.className = `moe-fragment-${what}`;
     return part;
@@ -100,10 +101,10 @@ function figure(model, name, wide, theme) {
   const { height } = JSON.parse(model.get(`layout_${name}`));
   Object.assign(place.style, { flex: `1 1 ${wide ? 100 : 46}%`, minWidth: "min(420px, 100%)" });
   plot.style.minHeight = `${height}px`;
-  words.append(title, caption);
-  place.append(words, plot);
-  let seen = false;
-  let width = 0; // kept, because to ask for it makes the browser lay out the whole page
+  heading.append(title, caption);
+  place.append(heading, plot);
+  let visible = false;
+  let width = 0; // cached, because measuring it forces a page layout
   let busy = false;
   let drawn = {};
   let revision = 0;
@@ -114,38 +115,38 @@ function figure(model, name, wide, theme) {
     paper: theme.paper,
   });
 
-  function tell() {
-    [title.textContent, caption.textContent] = JSON.parse(model.get(`words_${name}`));
-    words.style.display = title.textContent || caption.textContent ? "" : "none";
+  function updateHeading() {
+    [title.textContent, caption.textContent] = JSON.parse(model.get(`heading_${name}`));
+    heading.style.display = title.textContent || caption.textContent ? "" : "none";
   }
 
-  // Only what a reader sees is drawn, and of the specifications that come while one is drawn only the newest.
+  // Render only visible figures, and skip to the latest specification if several arrive during a render.
   async function draw() {
-    tell();
-    if (busy || !seen || !width) return;
+    updateHeading();
+    if (busy || !visible || !width) return;
     busy = true;
     try {
       const plotly = await window.moeFragmentPlotly;
       for (let wanted = now(); PARTS.some((part) => wanted[part] !== drawn[part]); wanted = now()) {
         const before = drawn;
         drawn = wanted;
-        const twins = isDark(drawn.paper) ? model.get("twins") : {};
-        const news = drawn.data !== before.data || drawn.paper !== before.paper;
-        const { shapes, ...around } = recolour(JSON.parse(drawn.frame), twins);
-        drawn.traces = news ? recolour(parse(drawn.data), twins) : before.traces;
-        drawn.around = JSON.stringify([drawn.width, drawn.paper, around]);
-        // What axes, legend and colour bar follow. If the axes are fixed they do not follow the lists of the traces.
-        const fixed = [around.xaxis, around.yaxis].every((axis) => axis?.range || axis?.autorangeoptions);
-        drawn.followed = !news ? before.followed : fixed ? JSON.stringify(drawn.traces, rough) : drawn.data;
-        if (drawn.around === before.around && drawn.followed === before.followed) {
-          for (const { _module } of plot._fullData) _module.animatable = true; // cells too can be drawn alone
+        const darkColours = isDark(drawn.paper) ? model.get("dark_colours") : {};
+        const dataChanged = drawn.data !== before.data || drawn.paper !== before.paper;
+        const { shapes, ...baseLayout } = recolour(JSON.parse(drawn.frame), darkColours);
+        drawn.traces = dataChanged ? recolour(parse(drawn.data), darkColours) : before.traces;
+        drawn.baseLayout = JSON.stringify([drawn.width, drawn.paper, baseLayout]);
+        // Axes, legend and colour bar depend on this signature. Fixed axes do not depend on the array values.
+        const fixed = [baseLayout.xaxis, baseLayout.yaxis].every((axis) => axis?.range || axis?.autorangeoptions);
+        drawn.signature = !dataChanged ? before.signature : fixed ? JSON.stringify(drawn.traces, lengthsOnly) : drawn.data;
+        if (drawn.baseLayout === before.baseLayout && drawn.signature === before.signature) {
+          for (const { _module } of plot._fullData) _module.animatable = true; // allow partial heatmap updates too
           while (shapes.length < plot.layout.shapes.length) shapes.push(NO_SHAPE);
-          const data = news ? copy(drawn.traces) : [];
-          await plotly.animate(plot, { data, layout: { shapes }, traces: [...data.keys()] }, AT_ONCE);
+          const data = dataChanged ? copy(drawn.traces) : [];
+          await plotly.animate(plot, { data, layout: { shapes }, traces: [...data.keys()] }, NO_TRANSITION);
         } else {
-          revision += 1; // or plotly.js takes lists of the same length for the same
+          revision += 1; // otherwise plotly.js treats arrays of equal length as unchanged
           const paper = { paper_bgcolor: drawn.paper, plot_bgcolor: drawn.paper };
-          const layout = { ...around, ...paper, shapes, width, uirevision: "same", datarevision: revision };
+          const layout = { ...baseLayout, ...paper, shapes, width, uirevision: "same", datarevision: revision };
           await plotly.react(plot, copy(drawn.traces), layout, CONFIG);
         }
         if (!plot.classList.contains("moe-fragment-drawn")) {
@@ -163,116 +164,116 @@ function figure(model, name, wide, theme) {
     draw();
   });
   sizes.observe(plot);
-  const sight = new IntersectionObserver((entries) => {
-    seen = entries.at(-1).isIntersecting;
-    if (seen) theme.look();
+  const visibility = new IntersectionObserver((entries) => {
+    visible = entries.at(-1).isIntersecting;
+    if (visible) theme.check();
     draw();
   });
-  sight.observe(plot);
+  visibility.observe(plot);
   return {
     place,
     draw,
     end() {
       sizes.disconnect();
-      sight.disconnect();
+      visibility.disconnect();
       window.moeFragmentPlotly?.then((plotly) => plotly.purge(plot));
     },
   };
 }
 
-// Calls `changed` whenever the paper has another colour; `look` says that it may have.
-function follow(element, changed) {
+// Call `changed` whenever the background colour changes. `check` tests for a change immediately.
+function watchTheme(element, changed) {
   const theme = {
     paper: "rgb(255, 255, 255)",
-    look() {
-      const paper = paperOf(element);
+    check() {
+      const paper = backgroundOf(element);
       if (paper === theme.paper) return;
       theme.paper = paper;
       changed();
     },
     end() {
       program.disconnect();
-      system.removeEventListener("change", theme.look);
+      system.removeEventListener("change", theme.check);
     },
   };
-  const program = new MutationObserver(() => requestAnimationFrame(theme.look));
+  const program = new MutationObserver(() => requestAnimationFrame(theme.check));
   program.observe(document.body, { attributes: true });
   const system = matchMedia("(prefers-color-scheme: dark)");
-  system.addEventListener("change", theme.look);
+  system.addEventListener("change", theme.check);
   return theme;
 }
 
-// On a busy machine a message may never arrive. So the page says now and then which version of the figures it has, and a
-// kernel that is further sends them whole: soon after each change and each thing that a reader does, later seldom.
-function keepUp(model) {
+// Widget messages can be lost on a busy machine. The page therefore reports its figure version, and the kernel resends
+// the full state if it is newer. Polling is frequent after a change or user input, and then backs off.
+function pollVersion(model) {
   let version = model.get("version");
-  let missed = false; // a version between the last two, with what only that one said
+  let missed = false; // whether a version was skipped, so that its changes are missing
   let promised = version;
-  let pause = ASK_MS;
+  let pause = POLL_MS;
   let due = Date.now() + pause;
-  let asked = 0; // when, if there is no answer yet
-  const soon = () => {
-    pause = ASK_MS;
+  let requestedAt = 0; // time of the pending request, or 0
+  const resetBackoff = () => {
+    pause = POLL_MS;
     due = Date.now() + pause;
   };
   const changed = () => {
     const next = model.get("version");
     missed = next !== promised && (missed || next !== version + 1);
     version = next;
-    soon();
+    resetBackoff();
   };
   const answered = ({ sent }) => {
     if (sent === undefined) return;
-    asked = 0;
+    requestedAt = 0;
     promised = sent;
     missed &&= sent !== version;
   };
-  const ask = () => {
-    if (document.hidden || Date.now() < due || Date.now() - asked < LOST_MS) return;
+  const poll = () => {
+    if (document.hidden || Date.now() < due || Date.now() - requestedAt < LOST_MS) return;
     pause = Math.min(2 * pause, LOST_MS);
-    asked = Date.now();
-    due = asked + pause;
+    requestedAt = Date.now();
+    due = requestedAt + pause;
     try {
       model.send({ has: missed ? -1 : version });
     } catch {
-      clearInterval(timer); // its kernel is gone
+      clearInterval(timer); // the kernel has shut down
     }
   };
-  const timer = setInterval(ask, ASK_MS / 2);
-  const deeds = ["pointerup", "keyup", "change"];
+  const timer = setInterval(poll, POLL_MS / 2);
+  const inputEvents = ["pointerup", "keyup", "change"];
   model.on("change:version", changed);
   model.on("msg:custom", answered);
-  deeds.forEach((deed) => document.addEventListener(deed, soon, true));
+  inputEvents.forEach((type) => document.addEventListener(type, resetBackoff, true));
   return () => {
     clearInterval(timer);
     model.off("change:version", changed);
     model.off("msg:custom", answered);
-    deeds.forEach((deed) => document.removeEventListener(deed, soon, true));
+    inputEvents.forEach((type) => document.removeEventListener(type, resetBackoff, true));
   };
 }
 
-// anywidget (0.11) drops every message to a widget that took more than two seconds to begin, as on a busy machine. So they
-// go past it, to the class that its own is built on.
-async function hear(model) {
-  const own = await model.widget_manager.get_model(model.get("own"));
-  const handle = Object.getPrototypeOf(Object.getPrototypeOf(own))._handle_comm_msg;
-  own.comm?.on_msg((message) => handle.call(own, message));
+// anywidget 0.11 drops all messages to a widget that took over two seconds to initialize, which happens on a busy
+// machine. Route messages directly to its base class instead.
+async function attachMessageHandler(model) {
+  const widget = await model.widget_manager.get_model(model.get("widget_id"));
+  const handle = Object.getPrototypeOf(Object.getPrototypeOf(widget))._handle_comm_msg;
+  widget.comm?.on_msg((message) => handle.call(widget, message));
 }
 
 function render({ model, el }) {
   const draw = () => figures.forEach((one) => one.draw());
-  const theme = follow(el, draw);
+  const theme = watchTheme(el, draw);
   const figures = Object.entries(model.get("wide")).map(([name, wide]) => figure(model, name, wide, theme));
   const style = document.createElement("style");
   style.textContent = STYLE;
-  const rows = document.createElement("div"); // because Jupyter has its own styles for `el`
+  const rows = document.createElement("div"); // Jupyter applies its own styles to `el`
   rows.className = "moe-fragment-figures";
   rows.append(...figures.map(({ place }) => place));
   el.append(style, rows);
   draw();
   model.on("change", draw);
-  hear(model);
-  const end = keepUp(model);
+  attachMessageHandler(model);
+  const end = pollVersion(model);
   return () => {
     end();
     theme.end();

@@ -1,7 +1,4 @@
-"""Charts as plotly figures; needs the `notebooks` extra.
-
-A figure is a specification, plain dicts in plotly's words, which `drawing` shows.
-"""
+"""Converts charts to plotly figure specifications: plain dicts that `widget.Drawing` displays."""
 
 from __future__ import annotations
 
@@ -27,20 +24,19 @@ from moe_fragment.viz.charts import (
     Timeline,
 )
 from moe_fragment.viz.render import palette
-from moe_fragment.viz.render.labels import NUMBERS, cells, corners, table_lines
+from moe_fragment.viz.render.labels import MAX_LABELLED_CELLS, cells, corners, table_lines
 from moe_fragment.viz.render.network import draw_flow, draw_map
-from moe_fragment.viz.render.plotly_specs import SCALE, Spec, faint, literal, nothing, plain
+from moe_fragment.viz.render.plotly_specs import SCALE, Spec, escape, show_placeholder, to_lists, with_alpha
 from moe_fragment.viz.render.tiles import draw_tiles
 
 HEIGHT = 340
-"""Height of a figure, pixels, unless a view says otherwise."""
-_LETTERS = 150
-"""Letters of a table's text that fit into the width of a view."""
+"""Default figure height in pixels."""
+_TABLE_WIDTH_CHARS = 150
 _LAYOUT: Spec = {
     "font": {"size": 12, "color": palette.INK},
     "margin": {"l": 60, "r": 20, "t": 12, "b": 46},
     "hoverlabel": {"align": "left"},
-    "legend": {  # above, where nothing else grows: below, labels and title of an axis do when there is less room
+    "legend": {  # above the plot, because axis labels below it grow in narrow windows
         "orientation": "h",
         "yanchor": "bottom",
         "y": 1.01,
@@ -53,56 +49,56 @@ _GRID: Spec = {
     "gridcolor": palette.GRID,
     "zeroline": False,
     "linecolor": palette.GREY,
-    "ticklabeloverflow": "allow",  # or plotly.js measures every label; `automargin` makes room for them
+    "ticklabeloverflow": "allow",  # avoids measuring every label; `automargin` makes room
 }
 
 
 def spec(chart: Chart, height: int = HEIGHT) -> Spec:
-    """Specification of a chart's figure; the same names of traces and the same keys for the same kind of chart."""
+    """Convert a chart to a plotly specification. Trace names and keys are stable for each chart type."""
     layout = {**_LAYOUT, "height": height, "annotations": [], "shapes": []}
-    drawn: Spec = {"data": [], "layout": layout, "words": [chart.title, chart.caption]}
-    _DRAW[type(chart)](chart, drawn["data"], layout)
+    figure: Spec = {"data": [], "layout": layout, "heading": [chart.title, chart.caption]}
+    _DRAW[type(chart)](chart, figure["data"], layout)
     seen: Counter[str] = Counter()
-    # Or plotly.js takes the second for the first when that is gone, hidden or not.
-    for trace in drawn["data"]:
+    # Without stable uids, a trace inherits the visibility of a removed predecessor.
+    for trace in figure["data"]:
         trace["uid"] = f"{trace['name']}{seen[trace['name']]}".encode().hex()
         seen[trace["name"]] += 1
-    return drawn
+    return figure
 
 
 def _axis(axis: Axis) -> Spec:
-    found: Spec = {
+    options: Spec = {
         **_GRID,
         "title": {"text": axis.label, "standoff": 6},
         "type": "log" if axis.log else "linear",
-        "nticks": 6 if axis.log else 0,  # or every digit between two powers of ten has its label
+        "nticks": 6 if axis.log else 0,  # avoids a label at every minor tick
         "automargin": True,
     }
     if axis.ticks:
         every = max(1, math.ceil(len(axis.ticks) / 16))
-        found |= {
+        options |= {
             "tickvals": list(range(0, len(axis.ticks), every)),
             "ticktext": list(axis.ticks[::every]),
             "range": [-0.5, len(axis.ticks) - 0.5],
         }
     if axis.span is not None and axis.log:
-        found["range"] = [float(np.log10(end)) for end in axis.span]
-    elif axis.span is not None:  # not `range`: a reader's zoom would end when it changes
-        found["autorangeoptions"] = {"minallowed": axis.span[0], "maxallowed": axis.span[1]}
-    return found
+        options["range"] = [float(np.log10(end)) for end in axis.span]
+    elif axis.span is not None:  # changing `range` would reset the user's zoom
+        options["autorangeoptions"] = {"minallowed": axis.span[0], "maxallowed": axis.span[1]}
+    return options
 
 
 def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
     named = chart.legend and len(chart.lines) > 1
     layout |= {"xaxis": _axis(chart.x), "yaxis": _axis(chart.y), "showlegend": named}
     if not any(len(line.x) for line in chart.lines):
-        nothing(layout, chart.empty)
+        show_placeholder(layout, chart.empty)
         for side in ("xaxis", "yaxis"):
-            layout[side]["showticklabels"] = False  # of numbers that stand for nothing
+            layout[side]["showticklabels"] = False  # ticks are meaningless without data
     for line in chart.lines:
         style: Spec = {"stackgroup": "all"} if chart.stacked else {}
         if line.band is not None and line.points:
-            below, above = (plain(np.abs(end - line.y)) for end in line.band)
+            below, above = (to_lists(np.abs(end - line.y)) for end in line.band)
             style["error_y"] = {"array": above, "arrayminus": below, "color": line.colour, "width": 0}
         elif line.band is not None:
             data.append(_band(line, *line.band))
@@ -136,7 +132,7 @@ def _band(line: Line, low: Floats, high: Floats) -> Spec:
         "x": np.concatenate([line.x, line.x[::-1]]),
         "y": np.concatenate([high, low[::-1]]),
         "fill": "toself",
-        "fillcolor": faint(line.colour, 0.18),
+        "fillcolor": with_alpha(line.colour, 0.18),
         "line": {"width": 0},
         "hoverinfo": "skip",
         "showlegend": False,
@@ -147,7 +143,7 @@ def _band(line: Line, low: Floats, high: Floats) -> Spec:
 
 
 def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
-    """Shaded ground, dotted uprights, and at the foot of each that has words a point that carries them."""
+    """Add shaded ranges, dotted event lines, and a hover marker at the base of each labelled line."""
     upright = {"xref": "x", "yref": "paper", "y0": 0, "y1": 1}
     layout["shapes"] = [
         {
@@ -156,7 +152,7 @@ def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
             "layer": "below",
             "x0": span.start,
             "x1": span.end,
-            "fillcolor": faint(span.colour, palette.SHADED),
+            "fillcolor": with_alpha(span.colour, palette.SHADED),
             "line": {"width": 0},
         }
         for span in chart.spans
@@ -171,19 +167,19 @@ def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
         }
         for mark in chart.marks
     ]
-    told = [mark for mark in chart.marks if mark.label]
+    labelled = [mark for mark in chart.marks if mark.label]
     data.append(
         {
             "type": "scatter",
-            "x": [mark.x for mark in told],
-            "y": [_foot(chart)] * len(told),
+            "x": [mark.x for mark in labelled],
+            "y": [_y_min(chart)] * len(labelled),
             "mode": "markers",
             "marker": {
                 "symbol": "triangle-up",
                 "size": 9,
-                "color": [mark.colour for mark in told],
+                "color": [mark.colour for mark in labelled],
             },
-            "text": [mark.label for mark in told],
+            "text": [mark.label for mark in labelled],
             "hovertemplate": "%{text}<extra></extra>",
             "showlegend": False,
             "name": "marks",
@@ -191,7 +187,7 @@ def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
     )
 
 
-def _foot(chart: Lines) -> float:
+def _y_min(chart: Lines) -> float:
     if chart.y.span is not None:
         return chart.y.span[0]
     lowest = [float(np.nanmin(line.y)) for line in chart.lines if len(line.y) and np.isfinite(line.y).any()]
@@ -207,18 +203,18 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
         "showlegend": bool(chart.owner_names),
     }
     if not np.isfinite(chart.values).any():
-        nothing(layout, chart.empty)
-    numbered = chart.values.size <= NUMBERS
+        show_placeholder(layout, chart.empty)
+    numbered = chart.values.size <= MAX_LABELLED_CELLS
     value = f"%{{{'customdata' if chart.log else 'z'}:{'.1%' if chart.shares else ',.4g'}}}"
     data.append(
         {
             "type": "heatmap",
             "name": chart.unit,
-            "z": chart.shown,
+            "z": chart.scaled,
             "colorscale": SCALE,
             "zmin": 0.0,
-            "zmax": chart.most,
-            "showscale": not chart.texts,  # which say more than a scale
+            "zmax": chart.scale_max,
+            "showscale": not chart.texts,  # cell labels make the colour bar redundant
             "colorbar": {
                 "title": {"text": chart.unit, "side": "right"},
                 "thickness": 12,
@@ -268,15 +264,15 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
     }
     layout |= {"barmode": "stack", f"{along}axis": _axis(chart.x), f"{across}axis": names, "showlegend": True}
     if not chart.names:
-        nothing(layout, chart.empty)
+        show_placeholder(layout, chart.empty)
     for label, lengths, colour in chart.parts:
-        there = [name for name, length in zip(chart.names, lengths, strict=False) if length]
+        nonzero = [name for name, length in zip(chart.names, lengths, strict=False) if length]
         data.append(
             {
                 "type": "bar",
-                along: lengths[lengths != 0],  # a part without length would be a line
-                across: there,
-                "customdata": there,
+                along: lengths[lengths != 0],  # a zero-length segment would show as a line
+                across: nonzero,
+                "customdata": nonzero,
                 "name": label,
                 "orientation": "v" if chart.upright else "h",
                 "marker": _fill(colour, predicted=chart.predicted),
@@ -300,7 +296,7 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
 
 
 def _fill(colour: str, *, predicted: bool) -> Spec:
-    """How a bar is filled: solid if measured, hatched if predicted."""
+    """Return the fill style of a bar: solid if measured, hatched if predicted."""
     return {
         "color": colour,
         "pattern": {"shape": "/", "fgcolor": colour, "bgcolor": palette.PAPER}
@@ -323,17 +319,17 @@ def _timeline(chart: Timeline, data: list[Spec], layout: Spec) -> None:
         "showlegend": True,
     }
     if not chart.intervals:
-        nothing(layout, chart.empty)
-    for label, colour in dict.fromkeys((one.label, one.colour) for one in chart.intervals):
-        those = [one for one in chart.intervals if (one.label, one.colour) == (label, colour)]
+        show_placeholder(layout, chart.empty)
+    for label, colour in dict.fromkeys((item.label, item.colour) for item in chart.intervals):
+        intervals = [item for item in chart.intervals if (item.label, item.colour) == (label, colour)]
         data.append(
             {
                 "type": "bar",
-                "y": [chart.lanes[one.lane] for one in those],
-                "x": [one.end_s - one.start_s for one in those],
-                "base": [one.start_s for one in those],
-                "width": [0.16 if one.thin else 0.6 for one in those],
-                "offset": [-0.44 if one.thin else -0.25 for one in those],
+                "y": [chart.lanes[item.lane] for item in intervals],
+                "x": [item.end_s - item.start_s for item in intervals],
+                "base": [item.start_s for item in intervals],
+                "width": [0.16 if item.thin else 0.6 for item in intervals],
+                "offset": [-0.44 if item.thin else -0.25 for item in intervals],
                 "orientation": "h",
                 "name": label,
                 "marker": _fill(colour, predicted=chart.predicted),
@@ -344,9 +340,9 @@ def _timeline(chart: Timeline, data: list[Spec], layout: Spec) -> None:
 
 def _table(chart: TableChart, data: list[Spec], layout: Spec) -> None:
     layout["margin"] = {**layout["margin"], "l": 8, "r": 8, "b": 8}
-    layout["height"] = min(1.5 * layout["height"], 70 + 24 * table_lines(chart, _LETTERS))
+    layout["height"] = min(1.5 * layout["height"], 70 + 24 * table_lines(chart, _TABLE_WIDTH_CHARS))
     if not chart.rows:
-        nothing(layout, chart.empty)
+        show_placeholder(layout, chart.empty)
         return
     fills = [palette.CHOSEN if row == chart.chosen else palette.PAPER for row in range(len(chart.rows))]
     data.append(
@@ -355,13 +351,13 @@ def _table(chart: TableChart, data: list[Spec], layout: Spec) -> None:
             "name": "table",
             "columnwidth": list(chart.widths),
             "header": {
-                "values": [f"<b>{literal(heading)}</b>" for heading in chart.headings],
+                "values": [f"<b>{escape(heading)}</b>" for heading in chart.headings],
                 "align": "left",
                 "fill": {"color": palette.SHADE},
                 "line": {"color": palette.GRID},
             },
             "cells": {
-                "values": [[*map(literal, column)] for column in zip(*chart.rows, strict=True)],
+                "values": [[*map(escape, column)] for column in zip(*chart.rows, strict=True)],
                 "align": "left",
                 "height": 24,
                 "fill": {"color": [fills]},

@@ -1,4 +1,4 @@
-"""How numbers are written in figures, and what stands where in a matrix, shared by both ways of drawing one."""
+"""Cell labels and text layout, shared by the plotly and matplotlib renderers."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ import numpy as np
 
 from moe_fragment.viz.charts import Floats, Heatmap, TableChart
 
-NUMBERS = 144
-"""Most cells of a matrix whose numbers are written in them."""
-TILES = 640
-"""Most tiles of a chart as wide as the page that their texts are written in."""
+MAX_LABELLED_CELLS = 144
+"""Maximum number of cells for which a heatmap is annotated with its values."""
+MAX_LABELLED_TILES = 640
+"""Maximum number of tiles for which a full-width chart shows labels."""
 
 
 def cells(chart: Heatmap) -> list[list[str]]:
-    """What is written in the cells of a matrix: [rows][columns]; nothing where a value is not a number."""
+    """Return the [rows][columns] labels of a heatmap, with empty strings for non-finite values."""
     if chart.texts:
         return [list(row) for row in chart.texts]
     return [[_cell(value, chart.shares) for value in row] for row in chart.values.tolist()]
 
 
 def corners(chart: Heatmap, owner: int) -> tuple[Floats, Floats]:
-    """x and y of the marks of an owner's cells, in their upper left corners where numbers take the middle."""
+    """Return x and y of the markers in an owner's heatmap cells, shifted to the top left if cells are annotated."""
     places = np.argwhere(np.asarray(chart.owners) == owner).reshape(-1, 2).astype(np.float64)
-    aside = 0.34 if chart.values.size <= NUMBERS else 0.0
-    return places[:, 1] - aside, places[:, 0] - aside
+    offset = 0.34 if chart.values.size <= MAX_LABELLED_CELLS else 0.0
+    return places[:, 1] - offset, places[:, 0] - offset
 
 
 def _cell(value: float, shares: bool) -> str:
@@ -36,10 +36,10 @@ def _cell(value: float, shares: bool) -> str:
     return f"{value:,.3g}" if value < 1e3 else f"{value:,.0f}"
 
 
-def table_lines(chart: TableChart, letters: float) -> int:
-    """Lines of text in the rows of a table, one above the other, if so many letters fit side by side."""
-    rooms = [max(4, int(letters * width / sum(chart.widths))) for width in chart.widths]
+def table_lines(chart: TableChart, width_chars: float) -> int:
+    """Estimate the number of text lines in a table after wrapping it to `width_chars` characters."""
+    limits = [max(4, int(width_chars * width / sum(chart.widths))) for width in chart.widths]
     return sum(
-        max(math.ceil(max(len(text), 1) / room) for text, room in zip(row, rooms, strict=True))
+        max(math.ceil(max(len(text), 1) / limit) for text, limit in zip(row, limits, strict=True))
         for row in chart.rows
     )

@@ -1,4 +1,4 @@
-"""Maps and flows as plotly figures."""
+"""Plotly rendering of fleet maps and flow diagrams."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ import numpy as np
 from moe_fragment.viz.charts import Flow, Map
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.geometry import NODE, Band, Curve, bands, curve, label_place, middles, width
-from moe_fragment.viz.render.plotly_specs import Spec, faint, nothing
+from moe_fragment.viz.render.plotly_specs import Spec, show_placeholder, with_alpha
 
-_PARTS = np.array([0.05, 0.2, 0.35, 0.5, 0.65, 0.8, 0.95])
-"""Places along a band where it tells what it is when the pointer comes near."""
+_HOVER_POSITIONS = np.array([0.05, 0.2, 0.35, 0.5, 0.65, 0.8, 0.95])
+"""Relative positions of the invisible hover targets along each flow band."""
 
 _OUTLINE = "M {0} C {0} {0} {0} L {0} C {0} {0} {0} Z".format("%.3f,%.4f")
 
 
 def draw_map(chart: Map, data: list[Spec], layout: Spec) -> None:
-    """Clusters, and links as curves with an arrow half-way."""
+    """Add a fleet map to a plotly figure: clusters as circles, and links as curves with an arrow at the midpoint."""
     hidden = {"visible": False, "range": [-1.6, 1.6], "constrain": "domain"}
     layout |= {"xaxis": hidden, "yaxis": {**hidden, "scaleanchor": "x"}, "showlegend": False}
     curves = [curve(chart.x, chart.y, edge.source, edge.target) for edge in chart.edges]
@@ -27,14 +27,14 @@ def draw_map(chart: Map, data: list[Spec], layout: Spec) -> None:
         {
             "type": "path",
             "path": " ".join(
-                _path(one) for one, other in zip(curves, uses, strict=True) if str(other) == use
+                _path(arc) for arc, other in zip(curves, uses, strict=True) if str(other) == use
             ),
             "line": {"color": _colour(float(use)), "width": width(float(use))},
             "layer": "below",
         }
-        for use in dict.fromkeys(map(str, uses))  # to a tenth, because many shapes take long
+        for use in dict.fromkeys(map(str, uses))  # one shape per decile, since shapes render slowly
     ]
-    halfway = [one.at(0.5) for one in curves]
+    halfway = [arc.at(0.5) for arc in curves]
     data.append(
         {
             "type": "scatter",
@@ -47,11 +47,11 @@ def draw_map(chart: Map, data: list[Spec], layout: Spec) -> None:
             "marker": {
                 "symbol": "arrow",
                 "size": 13,
-                "angle": [one.angle for one in curves],
+                "angle": [arc.angle for arc in curves],
                 "color": 100 * np.array([edge.use for edge in chart.edges]),
                 "cmin": 0,
                 "cmax": 100,
-                "colorscale": [[place / 10, colour] for place, colour in enumerate(palette.USES)],
+                "colorscale": [[place / 10, colour] for place, colour in enumerate(palette.UTILISATION)],
                 "showscale": True,
                 "colorbar": {"title": {"text": chart.unit, "side": "right"}, "thickness": 12},
             },
@@ -65,22 +65,22 @@ def draw_map(chart: Map, data: list[Spec], layout: Spec) -> None:
             "mode": "markers+text",
             "name": "clusters",
             "text": list(chart.names),
-            "textposition": [_beside(x, y) for x, y in zip(chart.x, chart.y, strict=True)],
+            "textposition": [_text_position(x, y) for x, y in zip(chart.x, chart.y, strict=True)],
             "cliponaxis": False,
             "hovertext": list(chart.texts),
             "hovertemplate": "%{hovertext}<extra></extra>",
             "marker": {
                 "size": 18 + 14 * chart.sizes,
                 "color": [palette.cluster(i) for i in range(len(chart.names))],
-                "opacity": 1,  # plotly.js pales large marks
+                "opacity": 1,  # plotly.js makes large markers translucent by default
                 "line": {"width": 1, "color": palette.PAPER},
             },
         }
     )
 
 
-def _beside(x: float, y: float) -> str:
-    """Where the name of a cluster at (x, y) goes: outside the circle that they make."""
+def _text_position(x: float, y: float) -> str:
+    """Return the plotly text position that puts a cluster's name outside the circle of clusters."""
     _, _, side = label_place(x, y)
     if side == "center":
         return "top center" if y > 0 else "bottom center"
@@ -89,20 +89,17 @@ def _beside(x: float, y: float) -> str:
 
 
 def _path(curve: Curve) -> str:
-    """The curve as a path of SVG."""
+    """Format a curve as an SVG path."""
     start, bend, end = (f"{x:.3f},{y:.3f}" for x, y in (curve.start, curve.bend, curve.end))
     return f"M {start} Q {bend} {end}"
 
 
 def _colour(use: float) -> str:
-    return palette.GREY if math.isnan(use) else palette.USES[round(10 * use)]
+    return palette.GREY if math.isnan(use) else palette.UTILISATION[round(10 * use)]
 
 
 def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
-    """Nodes as bars, and what flows between them as bands.
-
-    Not plotly's Sankey diagram, which fades in for half a second whenever a number changes.
-    """
+    """Add a flow diagram to a plotly figure. Plotly's own Sankey trace fades in for 0.5 s on every update."""
     layout |= {
         "xaxis": {"visible": False, "range": [-0.03, 1.03]},
         "yaxis": {"visible": False, "range": [1.02, -0.02]},
@@ -112,25 +109,25 @@ def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
         "margin": {**layout["margin"], "l": 20, "b": 20},
     }
     if not chart.amounts.any():
-        nothing(layout, chart.empty)
+        show_placeholder(layout, chart.empty)
         return
-    nodes, between = bands(chart)
+    nodes, flow_bands = bands(chart)
     layout["shapes"] = [
         {
             "type": "path",
             "path": " ".join(
                 _outline(band)
-                for band, source in zip(between, chart.source, strict=True)
+                for band, source in zip(flow_bands, chart.source, strict=True)
                 if chart.colours[source] == colour
             ),
-            "fillcolor": faint(colour),
+            "fillcolor": with_alpha(colour),
             "fillrule": "nonzero",
             "line": {"width": 0},
             "layer": "below",
         }
         for colour in dict.fromkeys(chart.colours[source] for source in chart.source)
     ]
-    x, y = middles(between, _PARTS)
+    x, y = middles(flow_bands, _HOVER_POSITIONS)
     data += [
         {
             "type": "bar",
@@ -142,7 +139,7 @@ def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
             "marker": {"color": list(chart.colours)},
             "hovertext": [
                 f"{name}: {amount:,.0f} {chart.unit}"
-                for name, amount in zip(chart.names, chart.through, strict=True)
+                for name, amount in zip(chart.names, chart.node_totals, strict=True)
             ],
             "hovertemplate": "%{hovertext}<extra></extra>",
         },
@@ -166,7 +163,7 @@ def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
             "text": [
                 f"{chart.names[source]}, {chart.names[target]}: {amount:,.0f} {chart.unit}"
                 for source, target, amount in zip(chart.source, chart.target, chart.amounts, strict=True)
-                for _ in _PARTS
+                for _ in _HOVER_POSITIONS
             ],
             "hovertemplate": "%{text}<extra></extra>",
         },
@@ -174,5 +171,5 @@ def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
 
 
 def _outline(band: Band) -> str:
-    """The band's outline as a path of SVG."""
+    """Format a band's outline as an SVG path."""
     return _OUTLINE % tuple(place for point in band.outline for place in point)

@@ -1,35 +1,29 @@
-"""All colours of figures and pages: each kind of thing has its own, and each colour a twin for dark themes.
+"""The colour palette of all figures and reports. Charts use light-theme colours, which `DARK` maps to dark ones.
 
-Within a kind, people who cannot tell red from green can tell the colours apart. All stand out of the paper at 3 : 1 or
-more, as WCAG 2.2 asks of graphics, and no colour means two things. Amounts are drawn in matplotlib's cividis, which
-looks alike to readers with and without colour vision deficiency (Nunez et al., PLoS ONE 13, 2018).
-
-Charts say the colours of the light theme. Whoever draws in a dark one looks up each in `DARK`.
+Colours within a category are distinguishable with red-green colour blindness, have the 3:1 contrast that WCAG 2.2
+requires for graphics, and are not reused by other categories. Continuous values use cividis, which looks similar with
+and without colour vision deficiency (Nunez et al., PLoS ONE 13, 2018).
 """
 
 from __future__ import annotations
 
-PAPER, INK, QUIET, GREY, PALE, GRID, SHADE, CHOSEN = (
-    "#ffffff",
-    "#1f1f1f",
-    "#555555",
-    "#868686",
-    "#cccccc",
-    "#e4e4e4",
-    "#f2f2f2",
-    "#fff3d6",
-)
-"""Ground, words and single curves, words of less weight, what is not known or stands for all the others, what was
-not chosen, lines behind curves, heads of tables, and the row of a table that stands out."""
+PAPER = "#ffffff"  # background
+INK = "#1f1f1f"  # text and single curves
+QUIET = "#555555"  # secondary text
+GREY = "#868686"  # unknown or aggregated items
+PALE = "#cccccc"  # unselected items
+GRID = "#e4e4e4"
+SHADE = "#f2f2f2"  # table headers
+CHOSEN = "#fff3d6"  # highlighted table row
 NOTICE = "#d55e00"
-"""Colour of the bar beside a sentence on what went wrong; the same in both themes."""
-WRITTEN = ("#fafafa", "#000000")
-"""Colours of numbers on the dark and on the bright end of the scale of amounts; the same in both themes."""
+"""Colour of the bar next to an error message, in both themes."""
+CELL_TEXT = ("#fafafa", "#000000")
+"""Text colours for dark and bright heatmap cells, in both themes."""
 SHADED = 0.13
-"""How much of a colour is in the ground behind curves."""
+"""Opacity of shaded ranges behind curves."""
 SCALE = "cividis"
-"""Scale of amounts, known to matplotlib and plotly under the same name."""
-_GROUNDS = {
+"""Colour map for continuous values. matplotlib and plotly use the same name."""
+_NEUTRALS = {
     PAPER: "#111111",
     INK: "#ececec",
     QUIET: "#b4b4b4",
@@ -102,45 +96,45 @@ KINDS = {
     "events": _EVENTS,
     "plans": _PLANS,
 }
-"""Things that are told apart by colour: their colours on light paper, and the twins of these on dark."""
-DARK = {light: dark for colours in (_GROUNDS, _USES, *KINDS.values()) for light, dark in colours.items()}
-"""Every colour of the light theme, and what takes its place in a dark one."""
+"""The palette of each category, as a mapping from light-theme to dark-theme colour."""
+DARK = {light: dark for colours in (_NEUTRALS, _USES, *KINDS.values()) for light, dark in colours.items()}
+"""The dark-theme replacement for every light-theme colour."""
 
 PARTS = dict(zip(("compute", "local wait", "WAN wait", "other"), _PARTS, strict=True))
-"""Colours of the parts of a step's time."""
+"""Colours of the components of the step time breakdown."""
 CHANNELS = dict(zip(("dispatch", "combine", "trunk", "heal"), _CHANNELS, strict=True))
-"""Colours of what crosses the WAN."""
-TROUBLE, RECOVERY, HAPPENED = _EVENTS
-"""Colours of events: what went wrong, what went on again, and the others."""
+"""Colours of the WAN traffic channels."""
+FAILURE, RECOVERY, OTHER_EVENT = _EVENTS
+"""Colours of failure events, recovery events and all other events."""
 PLANS = tuple(_PLANS)
-"""Colours of plans, by what crosses between clusters."""
-USES = tuple(_USES)
-"""Colours of links by use, from none of the capacity to all: parts of the scale of amounts that show as lines."""
-MOST = len(_RUNS)
-"""Runs that have a colour each."""
+"""Colours of the plan categories in the planner's charts."""
+UTILISATION = tuple(_USES)
+"""Colours for link utilisation from 0 to 100 %: the part of cividis with enough contrast for thin lines."""
+NUM_RUN_COLOURS = len(_RUNS)
+"""Number of distinct colours available for runs."""
 
 
 def cluster(index: int) -> str:
-    """Colour of a cluster by its place in the fleet; after eight they repeat, as all do."""
-    return _of(_CLUSTERS, index)
+    """Return the colour of the cluster at `index` in the topology. Colours repeat after eight clusters."""
+    return _cycle(_CLUSTERS, index)
 
 
 def run(index: int) -> str:
-    """Colour of a run, or a method of a plan, among those that are compared."""
-    return _of(_RUNS, index)
+    """Return the colour of the run or sync method at `index` in a comparison."""
+    return _cycle(_RUNS, index)
 
 
 def link(index: int) -> str:
-    """Colour of a link between two clusters."""
-    return _of(_LINKS, index)
+    """Return the colour of the link at `index` in a chart."""
+    return _cycle(_LINKS, index)
 
 
-def _of(colours: dict[str, str], index: int) -> str:
+def _cycle(colours: dict[str, str], index: int) -> str:
     return tuple(colours)[index % len(colours)]
 
 
 def tint(colour: str, strength: float) -> str:
-    """A colour mixed with white: hardly there at strength 0, and at 1 still pale enough to be written on in black."""
+    """Blend a colour with white. It is faint at strength 0, and still light enough for black text at strength 1."""
     part = 0.15 + 0.45 * strength
     mixed = (round(255 + part * (int(colour[i : i + 2], 16) - 255)) for i in (1, 3, 5))
     return "#" + "".join(f"{value:02x}" for value in mixed)

@@ -1,4 +1,4 @@
-"""Words of plotly that all kinds of figures share."""
+"""Helpers for building plotly figure specifications."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from moe_fragment.viz.charts import Floats
 from moe_fragment.viz.render import palette
 
 SCALE = get_colorscale(palette.SCALE)
-"""The scale of amounts, which plotly.js does not know by its name."""
+"""The continuous colour map as explicit stops, because plotly.js does not recognize its name."""
 Spec = dict[str, Any]
-"""`data` (a list of traces) and `layout`, as plotly takes them; or a part of one."""
+"""A plotly figure specification (`data` and `layout`), or a part of one."""
 
 
-def nothing(layout: Spec, text: str) -> None:
-    """Say a sentence in the middle of a figure that has nothing to show, and no axes."""
+def show_placeholder(layout: Spec, text: str) -> None:
+    """Hide the axes of an empty figure and show `text` in its centre."""
     for side in ("xaxis", "yaxis"):
         layout[side] = {**layout.get(side, {}), "visible": False}
     where = {"xref": "paper", "yref": "paper", "x": 0.5, "y": 0.5, "showarrow": False}
     layout["annotations"] = [{**where, "text": text, "font": {"size": 13, "color": palette.QUIET}}]
 
 
-def plain(values: Floats) -> list[Any]:
-    """A matrix as lists; None where a value is not a number, which JSON cannot say."""
+def to_lists(values: Floats) -> list[Any]:
+    """Convert an array to nested lists for JSON, replacing non-finite values with None."""
     return np.where(np.isfinite(values), values, None).tolist()  # type: ignore[call-overload]
 
 
-def literal(text: str) -> str:
-    """Text that plotly, which reads some HTML in all it writes, shows as it is."""
+def escape(text: str) -> str:
+    """Escape text so that plotly does not interpret it as HTML."""
     return html.escape(text, quote=False)
 
 
-def faint(colour: str, alpha: float = 0.4) -> str:
-    """A colour through which others can be seen."""
+def with_alpha(colour: str, alpha: float = 0.4) -> str:
+    """Add an alpha channel to a hex colour."""
     return f"{colour}{round(255 * alpha):02x}"

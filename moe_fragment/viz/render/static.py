@@ -1,4 +1,4 @@
-"""Charts as matplotlib pictures: the twin of every figure, for wherever no kernel runs; needs the `notebooks` extra."""
+"""Renders charts with matplotlib, for saved notebooks and reports where no kernel is running."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from PIL import Image
 from moe_fragment.viz.charts import Axis, Bars, Chart, Flow, Heatmap, Lines, Map, TableChart, Tiles, Timeline
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.geometry import NODE, bands, curve, label_place, width
-from moe_fragment.viz.render.labels import NUMBERS, TILES, cells, corners, table_lines
+from moe_fragment.viz.render.labels import MAX_LABELLED_CELLS, MAX_LABELLED_TILES, cells, corners, table_lines
 
 SIZE = (6.4, 3.6)
-"""Size of one chart, inches."""
+"""Default width and height of one chart, in inches."""
 _STYLE: dict[str, Any] = {
     "font.size": 9,
-    "font.sans-serif": ["DejaVu Sans", "Verdana"],  # the first measures, readers without it have one as wide
+    "font.sans-serif": ["DejaVu Sans", "Verdana"],  # Verdana is a fallback of similar width
     "axes.titlesize": 10,
     "axes.titlelocation": "left",
     "axes.grid": True,
@@ -44,48 +44,41 @@ _STYLE: dict[str, Any] = {
     "axes.spines.right": False,
     "legend.frameon": False,
     "legend.fontsize": 8,
-    "svg.fonttype": "none",  # text that a reader can search and select, in a tenth of the bytes
-    "svg.hashsalt": "moe_fragment",  # the same picture, the same bytes
+    "svg.fonttype": "none",  # keeps text searchable, at a tenth of the size
+    "svg.hashsalt": "moe_fragment",  # deterministic output
 }
-_LETTERS = 13
-"""Letters of a table's text in an inch."""
-_LINE, _ROOM = 0.14, 0.4
-"""Height of a line of it and of what is around it, inches."""
-_LEGEND = 9
-"""Most curves of a chart that has a legend."""
+_CHARS_PER_INCH = 13
+_LINE_HEIGHT, _PADDING = 0.14, 0.4
+"""Height of one line of table text, and the padding around a table, in inches."""
+_MAX_LEGEND = 9
+"""Maximum number of curves for which a legend is drawn."""
 
 
 def picture(charts: Sequence[Chart], columns: int = 2, size: tuple[float, float] = SIZE) -> Figure:
-    """Draw charts side by side.
-
-    Args:
-        charts: in reading order.
-        columns: how many in a row.
-        size: width and height of each, inches.
-    """
+    """Draw charts in a grid with `columns` per row. `size` is the width and height of each chart in inches."""
     columns = min(columns, max(1, len(charts)))
-    places = _places(charts, columns)
+    places = _grid_cells(charts, columns)
     heights = dict.fromkeys((row for row, _ in places), size[1]) or {0: size[1]}
     for chart, (row, _) in zip(charts, places, strict=True):
         if isinstance(chart, TableChart):
-            lines = table_lines(chart, size[0] * columns * _LETTERS)
-            heights[row] = min(size[1], _ROOM + _LINE * (lines + len(chart.rows) + 1))
+            lines = table_lines(chart, size[0] * columns * _CHARS_PER_INCH)
+            heights[row] = min(size[1], _PADDING + _LINE_HEIGHT * (lines + len(chart.rows) + 1))
     with mpl.rc_context(_STYLE):
-        drawn = Figure(figsize=(size[0] * columns, sum(heights.values())), layout="constrained")
-        grid = drawn.add_gridspec(len(heights), columns, height_ratios=list(heights.values()))
+        figure = Figure(figsize=(size[0] * columns, sum(heights.values())), layout="constrained")
+        grid = figure.add_gridspec(len(heights), columns, height_ratios=list(heights.values()))
         for chart, place in zip(charts, places, strict=True):
-            axes = drawn.add_subplot(grid[place])
-            _words(chart, axes)
+            axes = figure.add_subplot(grid[place])
+            _draw_title(chart, axes)
             _DRAW[type(chart)](chart, axes)
-    return drawn
+    return figure
 
 
-def _words(chart: Chart, axes: Axes) -> None:
-    """Title, and the caption below it in smaller letters."""
+def _draw_title(chart: Chart, axes: Axes) -> None:
+    """Draw the chart's title, with its caption below in a smaller font."""
     if not chart.caption:
         axes.set_title(chart.title)
         return
-    lines = textwrap.wrap(chart.caption, max(20, int(0.95 * _letters(axes))))
+    lines = textwrap.wrap(chart.caption, max(20, int(0.95 * _width_chars(axes))))
     axes.set_title("\n".join(lines), fontsize=8, color=palette.QUIET, parse_math=False)
     above = 8 + 10 * len(lines)
     axes.annotate(
@@ -93,46 +86,41 @@ def _words(chart: Chart, axes: Axes) -> None:
     )
 
 
-def _places(charts: Sequence[Chart], columns: int) -> list[tuple[int, slice]]:
-    """Row and columns of each chart; a table has a row of its own, and who is last in a row fills it."""
-    found: list[tuple[int, slice]] = []
+def _grid_cells(charts: Sequence[Chart], columns: int) -> list[tuple[int, slice]]:
+    """Return each chart's grid row and columns. Tables get their own row, and the last chart in a row fills it."""
+    positions: list[tuple[int, slice]] = []
     row, column = 0, 0
     for index, chart in enumerate(charts):
         following = charts[index + 1] if index + 1 < len(charts) else None
         ends = (
             column == columns - 1 or isinstance(chart, TableChart) or isinstance(following, TableChart | None)
         )
-        found.append((row, slice(column, None if ends else column + 1)))
+        positions.append((row, slice(column, None if ends else column + 1)))
         row, column = (row + 1, 0) if ends else (row, column + 1)
-    return found
+    return positions
 
 
 def png(charts: Sequence[Chart], columns: int = 2, dpi: int = 80, size: tuple[float, float] = SIZE) -> bytes:
-    """Charts as a PNG file; `size` as of `picture`."""
-    drawn = Image.open(io.BytesIO(_saved(picture(charts, columns, size), "png", dpi=dpi))).convert("RGB")
+    """Render a grid of charts as PNG. `size` is the width and height of each chart in inches."""
+    figure = Image.open(io.BytesIO(_serialize(picture(charts, columns, size), "png", dpi=dpi))).convert("RGB")
     buffer = io.BytesIO()
-    # 256 colours look the same in a quarter of the bytes, which notebooks carry.
-    drawn.quantize(256, method=Image.Quantize.FASTOCTREE, dither=Image.Dither.NONE).save(buffer, "png")
+    # A 256-colour palette looks the same at a quarter of the size, which keeps notebooks small.
+    figure.quantize(256, method=Image.Quantize.FASTOCTREE, dither=Image.Dither.NONE).save(buffer, "png")
     return buffer.getvalue()
 
 
 def svg(chart: Chart, size: tuple[float, float] = SIZE) -> str:
-    """One chart as an SVG element, without anything that differs from one call to the next.
-
-    Args:
-        chart: what to draw.
-        size: width and height, inches.
-    """
-    nothing = dict.fromkeys(("Creator", "Date", "Format", "Type"))
-    text = _saved(picture([chart], size=size), "svg", metadata=nothing, facecolor="none").decode()
+    """Render one chart as a deterministic SVG element. `size` is its width and height in inches."""
+    no_metadata = dict.fromkeys(("Creator", "Date", "Format", "Type"))
+    text = _serialize(picture([chart], size=size), "svg", metadata=no_metadata, facecolor="none").decode()
     return text[text.index("<svg") :]
 
 
-def _saved(drawn: Figure, form: str, **more: Any) -> bytes:
+def _serialize(figure: Figure, form: str, **options: Any) -> bytes:
     buffer = io.BytesIO()
     with mpl.rc_context(_STYLE), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing from")  # a box stands for it, which says enough
-        drawn.savefig(buffer, format=form, **more)
+        warnings.filterwarnings("ignore", "Glyph .* missing from")  # the fallback box is good enough
+        figure.savefig(buffer, format=form, **options)
     return buffer.getvalue()
 
 
@@ -152,24 +140,24 @@ def _both_axes(x: Axis, y: Axis, axes: Axes) -> None:
     _axis(y, axes.yaxis, axes.set_ylim, axes.set_yscale)
 
 
-def _nothing(axes: Axes, text: str) -> None:
+def _placeholder(axes: Axes, text: str) -> None:
     axes.text(0.5, 0.5, text, transform=axes.transAxes, ha="center", va="center", color=palette.QUIET)
 
 
 def _lines(chart: Lines, axes: Axes) -> None:
-    drawn = [line for line in chart.lines if len(line.x)]
-    if not drawn:
-        _nothing(axes, chart.empty)
-        axes.tick_params(labelbottom=False, labelleft=False)  # of numbers that stand for nothing
-    if chart.stacked and drawn:
+    series = [line for line in chart.lines if len(line.x)]
+    if not series:
+        _placeholder(axes, chart.empty)
+        axes.tick_params(labelbottom=False, labelleft=False)  # ticks are meaningless without data
+    if chart.stacked and series:
         axes.stackplot(
-            drawn[0].x,
-            [line.y for line in drawn],
-            labels=[line.label for line in drawn],
-            colors=[line.colour for line in drawn],
+            series[0].x,
+            [line.y for line in series],
+            labels=[line.label for line in series],
+            colors=[line.colour for line in series],
             alpha=0.8,
         )
-    for line in drawn if not chart.stacked else ():
+    for line in series if not chart.stacked else ():
         style: dict[str, Any] = {"color": line.colour, "label": line.label}
         if line.points:
             style |= {"ls": "", "marker": "o", "mfc": "none" if line.predicted else line.colour}
@@ -188,40 +176,40 @@ def _lines(chart: Lines, axes: Axes) -> None:
     for mark in chart.marks:
         axes.axvline(mark.x, color=mark.colour, ls=":", lw=1.2)
     _both_axes(chart.x, chart.y, axes)
-    if chart.legend and 1 < len(drawn) <= _LEGEND:
+    if chart.legend and 1 < len(series) <= _MAX_LEGEND:
         _legend(axes)
 
 
 def _legend(axes: Axes, below: float = 32, **options: Any) -> None:
-    """Draw a legend so many points below the axis, where it hides nothing, in as many columns as fit."""
+    """Draw a legend `below` points under the axes, in as many columns as fit."""
     named = [handle.get_label() for handle in options.get("handles", ())]
     longest = max(map(len, named or axes.get_legend_handles_labels()[1]))
-    columns = min(5, max(1, int(_letters(axes) / (longest + 6))))  # a sign and a gap are as wide as 6
-    # By default the height of an axis and its label.
+    columns = min(5, max(1, int(_width_chars(axes) / (longest + 6))))  # 6 characters for handle and gap
+    # The default offset clears the tick labels and the axis title.
     where = offset_copy(axes.transAxes, axes.get_figure(root=True), y=-below, units="points")
     place: dict[str, Any] = {"loc": "upper left", "bbox_to_anchor": (-0.02, 0), "bbox_transform": where}
     axes.legend(**place, ncols=columns, handlelength=1.2, **options)
 
 
-def _letters(axes: Axes) -> float:
-    """How many letters fit side by side into the columns of the picture that a chart takes."""
+def _width_chars(axes: Axes) -> float:
+    """Estimate how many characters fit across the grid columns that a chart occupies."""
     place = axes.get_subplotspec()
     part = 1.0 if place is None else len(place.colspan) / place.get_gridspec().ncols
-    return part * axes.figure.bbox.width / axes.figure.dpi * _LETTERS
+    return part * axes.figure.bbox.width / axes.figure.dpi * _CHARS_PER_INCH
 
 
 def _heatmap(chart: Heatmap, axes: Axes) -> None:
     axes.grid(visible=False)
     _both_axes(chart.x, chart.y, axes)
     if not np.isfinite(chart.values).any():
-        _nothing(axes, chart.empty)
+        _placeholder(axes, chart.empty)
         return
-    norm = Normalize(0, chart.most)
-    image = axes.imshow(chart.shown, cmap=palette.SCALE, norm=norm, aspect="auto", interpolation="nearest")
+    norm = Normalize(0, chart.scale_max)
+    image = axes.imshow(chart.scaled, cmap=palette.SCALE, norm=norm, aspect="auto", interpolation="nearest")
     form: Any = mpl.ticker.PercentFormatter(1.0, decimals=0) if chart.shares else None
-    if not chart.texts:  # which say more than a scale
+    if not chart.texts:  # cell labels make the colour bar redundant
         axes.figure.colorbar(image, ax=axes, label=chart.unit, format="10^%g" if chart.log else form)
-    if chart.values.size <= NUMBERS:
+    if chart.values.size <= MAX_LABELLED_CELLS:
         _numbers(chart, axes, norm)
     for owner, name in enumerate(chart.owner_names):
         x, y = corners(chart, owner)
@@ -231,10 +219,10 @@ def _heatmap(chart: Heatmap, axes: Axes) -> None:
 
 
 def _numbers(chart: Heatmap, axes: Axes, norm: Normalize) -> None:
-    bright = np.asarray(norm(np.nan_to_num(chart.shown))) > 0.55
+    bright = np.asarray(norm(np.nan_to_num(chart.scaled))) > 0.55
     for row, texts in enumerate(cells(chart)):
         for column, text in enumerate(texts):
-            colour = palette.WRITTEN[int(bright[row, column])]
+            colour = palette.CELL_TEXT[int(bright[row, column])]
             axes.text(column, row, text, ha="center", va="center", fontsize=7, color=colour)
 
 
@@ -242,14 +230,14 @@ def _bars(chart: Bars, axes: Axes) -> None:
     base = np.zeros(len(chart.names))
     places = np.arange(len(chart.names))
     if not len(places):
-        _nothing(axes, chart.empty)
+        _placeholder(axes, chart.empty)
     for _, lengths, colour in chart.parts:
-        look = _fill(colour, predicted=chart.predicted)
-        there = lengths != 0  # of many parts most are in few bars
+        style = _fill(colour, predicted=chart.predicted)
+        nonzero = lengths != 0  # most segments occur in only a few bars
         if chart.upright:
-            axes.bar(places[there], lengths[there], bottom=base[there], **look)
+            axes.bar(places[nonzero], lengths[nonzero], bottom=base[nonzero], **style)
         else:
-            axes.barh(places[there], lengths[there], left=base[there], **look)
+            axes.barh(places[nonzero], lengths[nonzero], left=base[nonzero], **style)
         base = base + lengths
     for place, end, text in zip(places, base, chart.texts, strict=False):
         axes.text(float(end), float(place), f" {text}", va="center", fontsize=8)
@@ -258,14 +246,14 @@ def _bars(chart: Bars, axes: Axes) -> None:
     if not chart.upright:
         axes.invert_yaxis()
     if chart.parts:
-        looks = [
+        handles = [
             Patch(label=label, **_fill(colour, predicted=chart.predicted)) for label, _, colour in chart.parts
         ]
-        _legend(axes, handles=looks)
+        _legend(axes, handles=handles)
 
 
 def _fill(colour: str, *, predicted: bool) -> dict[str, Any]:
-    """How a bar is filled: solid if measured, hatched if predicted."""
+    """Return the fill style of a bar: solid if measured, hatched if predicted."""
     return {"fc": palette.PAPER, "ec": colour, "hatch": "///"} if predicted else {"color": colour}
 
 
@@ -273,11 +261,11 @@ def _map(chart: Map, axes: Axes) -> None:
     axes.axis("off")
     axes.set(xlim=(-1.6, 1.6), ylim=(-1.5, 1.5), aspect="equal")
     norm = Normalize(0, 100)
-    scale = ListedColormap(palette.USES)
+    scale = ListedColormap(palette.UTILISATION)
     for edge in chart.edges:
-        one = curve(chart.x, chart.y, edge.source, edge.target)
+        item = curve(chart.x, chart.y, edge.source, edge.target)
         arrow = FancyArrowPatch(
-            path=Path([one.start, one.bend, one.end], [Path.MOVETO, Path.CURVE3, Path.CURVE3]),
+            path=Path([item.start, item.bend, item.end], [Path.MOVETO, Path.CURVE3, Path.CURVE3]),
             arrowstyle="-|>",
             mutation_scale=9,
             lw=width(edge.use),
@@ -296,11 +284,11 @@ def _map(chart: Map, axes: Axes) -> None:
 def _flow(chart: Flow, axes: Axes) -> None:
     axes.axis("off")
     if not chart.amounts.any():
-        _nothing(axes, chart.empty)
+        _placeholder(axes, chart.empty)
         return
     axes.set(xlim=(-0.6, 1.6), ylim=(1.05, -0.05))
-    nodes, between = bands(chart)
-    parts = chart.through / chart.amounts.sum()
+    nodes, flow_bands = bands(chart)
+    parts = chart.node_totals / chart.amounts.sum()
     for node, ((top, bottom), side) in enumerate(zip(nodes, chart.sides, strict=True)):
         left, right = side - NODE, side + NODE
         axes.fill([left, right, right, left], [top, top, bottom, bottom], color=chart.colours[node])
@@ -308,33 +296,33 @@ def _flow(chart: Flow, axes: Axes) -> None:
         text = f"{chart.names[node]}\n{parts[node]:.0%}"
         axes.text(beside, (top + bottom) / 2, text, ha=where, va="center")
     codes = [Path.MOVETO, *[Path.CURVE4] * 3, Path.LINETO, *[Path.CURVE4] * 3]
-    for band, source in zip(between, chart.source, strict=True):
+    for band, source in zip(flow_bands, chart.source, strict=True):
         axes.add_patch(PathPatch(Path(band.outline, codes), fc=chart.colours[source], alpha=0.4, lw=0))
 
 
 def _timeline(chart: Timeline, axes: Axes) -> None:
     if not chart.intervals:
-        _nothing(axes, chart.empty)
+        _placeholder(axes, chart.empty)
         return
-    for one in chart.intervals:
-        look = _fill(one.colour, predicted=chart.predicted)
-        middle, height = (one.lane + 0.36, 0.16) if one.thin else (one.lane - 0.05, 0.6)
-        axes.barh(middle, one.end_s - one.start_s, left=one.start_s, height=height, **look)
+    for item in chart.intervals:
+        style = _fill(item.colour, predicted=chart.predicted)
+        middle, height = (item.lane + 0.36, 0.16) if item.thin else (item.lane - 0.05, 0.6)
+        axes.barh(middle, item.end_s - item.start_s, left=item.start_s, height=height, **style)
     axes.set_yticks(range(len(chart.lanes)), chart.lanes)
     axes.set_ylim(len(chart.lanes) - 0.5, -0.5)
     _axis(chart.x, axes.xaxis, axes.set_xlim, axes.set_xscale)
-    labels = dict.fromkeys((one.label, one.colour) for one in chart.intervals)
+    labels = dict.fromkeys((item.label, item.colour) for item in chart.intervals)
     _legend(axes, handles=[Patch(color=colour, label=label) for label, colour in labels])
 
 
 def _table(chart: TableChart, axes: Axes) -> None:
     axes.axis("off")
     if not chart.rows:
-        _nothing(axes, chart.empty)
+        _placeholder(axes, chart.empty)
         return
     parts = [width / sum(chart.widths) for width in chart.widths]
-    room = _letters(axes)
-    drawn = axes.table(
+    room = _width_chars(axes)
+    table = axes.table(
         [
             [textwrap.fill(text, max(4, int(room * part))) for text, part in zip(row, parts, strict=True)]
             for row in chart.rows
@@ -345,11 +333,11 @@ def _table(chart: TableChart, axes: Axes) -> None:
         colLoc="left",
         bbox=Bbox.unit(),
     )
-    drawn.auto_set_font_size(False)
-    drawn.set_fontsize(8)
-    for (row, column), cell in drawn.get_celld().items():
+    table.auto_set_font_size(False)
+    table.set_fontsize(8)
+    for (row, column), cell in table.get_celld().items():
         cell.set_text_props(parse_math=False)
-        cell.PAD = 0.008 / parts[column]  # of the cell's width
+        cell.PAD = 0.008 / parts[column]  # relative to the cell width
         cell.set(
             edgecolor=palette.GRID, facecolor=palette.CHOSEN if row - 1 == chart.chosen else palette.PAPER
         )
@@ -359,19 +347,19 @@ def _table(chart: TableChart, axes: Axes) -> None:
 
 def _tiles(chart: Tiles, axes: Axes) -> None:
     axes.grid(visible=False)
-    colours, written = np.ones((*chart.kind.shape, 3)), chart.kind.size <= TILES
+    colours, labelled = np.ones((*chart.kind.shape, 3)), chart.kind.size <= MAX_LABELLED_TILES
     for row, column in np.argwhere(chart.kind >= 0).tolist():
         _, colour = chart.kinds[chart.kind[row, column]]
         colours[row, column] = mpl.colors.to_rgb(palette.tint(colour, float(chart.strength[row, column])))
-        if written:
+        if labelled:
             text = chart.texts[row][column]
             axes.text(column, row, text, ha="center", va="center", fontsize=8, parse_math=False)
     axes.imshow(colours, aspect="auto", interpolation="nearest")
     rows, columns = chart.kind.shape
     axes.vlines(np.arange(1, columns) - 0.5, -0.5, rows - 0.5, color="white", lw=1)
-    if written:
+    if labelled:
         axes.hlines(np.arange(1, rows) - 0.5, -0.5, columns - 0.5, color="white", lw=1)
-    narrow = max(map(len, chart.x.ticks)) * columns > _LETTERS * axes.bbox.width / axes.figure.dpi
+    narrow = max(map(len, chart.x.ticks)) * columns > _CHARS_PER_INCH * axes.bbox.width / axes.figure.dpi
     axes.xaxis.tick_top()
     axes.set_xticks(range(columns), chart.x.ticks, rotation=90 if narrow else 0, parse_math=False)
     every = math.ceil(rows / 16)

@@ -1,4 +1,4 @@
-"""Tiles as plotly figures."""
+"""Plotly rendering of `Tiles` charts (categorical heatmaps)."""
 
 from __future__ import annotations
 
@@ -8,46 +8,46 @@ import numpy as np
 
 from moe_fragment.viz.charts import Axis, Tiles
 from moe_fragment.viz.render import palette
-from moe_fragment.viz.render.labels import TILES
-from moe_fragment.viz.render.plotly_specs import Spec, literal, plain
+from moe_fragment.viz.render.labels import MAX_LABELLED_TILES
+from moe_fragment.viz.render.plotly_specs import Spec, escape, to_lists
 
 
 def draw_tiles(chart: Tiles, data: list[Spec], layout: Spec) -> None:
-    """One matrix whose colour scale has a stretch for each kind, from pale to strong."""
+    """Add tiles to a plotly figure as one heatmap whose colour scale has a segment for each category."""
     layout |= {
-        "xaxis": {**_names(chart.x), "side": "top"},
+        "xaxis": {**_category_axis(chart.x), "side": "top"},
         "yaxis": {
-            **_names(chart.y, every=math.ceil(len(chart.y.ticks) / 16)),
+            **_category_axis(chart.y, every=math.ceil(len(chart.y.ticks) / 16)),
             "range": [len(chart.y.ticks) - 0.5, -0.5],
         },
         "showlegend": any(label for label, _ in chart.kinds),
         "legend": {**layout["legend"], "yanchor": "top", "y": -0.02},
-        # Room for names of rows, so that the columns of two charts stand below each other.
+        # A fixed left margin aligns the columns of stacked charts.
         "margin": {**layout["margin"], "l": 110, "t": 40, "b": 30},
     }
-    count, written = len(chart.kinds), chart.kind.size <= TILES
+    count, labelled = len(chart.kinds), chart.kind.size <= MAX_LABELLED_TILES
     scale = [
         [(index + end) / count, palette.tint(colour, end)]
         for index, (_, colour) in enumerate(chart.kinds)
         for end in (0, 1)
     ]
-    # Never at the very end of a stretch, where the next one begins.
+    # Avoid the segment boundaries, where the next category's colour begins.
     places = np.where(chart.kind < 0, np.nan, chart.kind + 0.01 + 0.98 * chart.strength)
     data.append(
         {
             "type": "heatmap",
             "name": "tiles",
-            "z": plain(places),
+            "z": to_lists(places),
             "zmin": 0,
             "zmax": count,
             "colorscale": scale,
             "showscale": False,
             "xgap": 1,
-            "ygap": int(written),
-            "text": [[literal(text) for text in row] for row in chart.texts],
-            "texttemplate": "%{text}" if written else "",
+            "ygap": int(labelled),
+            "text": [[escape(text) for text in row] for row in chart.texts],
+            "texttemplate": "%{text}" if labelled else "",
             "textfont": {"size": 10, "color": "black"},
-            "customdata": [[literal(text) for text in row] for row in chart.more],
+            "customdata": [[escape(text) for text in row] for row in chart.hover],
             "hovertemplate": "%{customdata}<extra></extra>",
         }
     )
@@ -59,19 +59,19 @@ def draw_tiles(chart: Tiles, data: list[Spec], layout: Spec) -> None:
                 "x": [None],
                 "y": [None],
                 "mode": "markers",
-                "name": literal(label),
+                "name": escape(label),
                 "showlegend": bool(label),
                 "marker": marker,
             }
         )
 
 
-def _names(axis: Axis, every: int = 1) -> Spec:
-    """An axis with `every` so manieth name."""
+def _category_axis(axis: Axis, every: int = 1) -> Spec:
+    """Return a categorical axis whose tick labels are `every` categories apart."""
     return {
         "title": {"text": axis.label, "standoff": 6},
         "tickvals": list(range(0, len(axis.ticks), every)),
-        "ticktext": [literal(tick) for tick in axis.ticks[::every]],
+        "ticktext": [escape(tick) for tick in axis.ticks[::every]],
         "range": [-0.5, len(axis.ticks) - 0.5],
         "automargin": True,
         "showgrid": False,

@@ -1,10 +1,9 @@
-"""Figures in a notebook: plotly.js behind a widget of our own.
+"""A lightweight notebook widget that displays plotly figures.
 
-plotly's own widget sends its five megabytes of script with every figure; a view of seven takes a minute to open on a
-busy machine. Here the script travels once per kernel, compressed, and a figure is a specification that plotly.js
-compares with the one before: what a reader zoomed into or hid stays. Colours are those of the light theme; the page has
-their twins for a dark one, and looks itself which it is in. A static picture that follows the view in the
-notebook is hidden once a figure is drawn, and stays where none can be.
+Plotly's FigureWidget sends its 5 MB script with every figure, so a view with seven takes a minute to open on a busy
+machine. This widget sends the script once per kernel, compressed, and updates figures in place, which preserves zoom
+and hidden traces. The browser detects a dark theme and substitutes colours itself. The static fallback image below a
+view is hidden once a figure has rendered.
 """
 
 from __future__ import annotations
@@ -23,20 +22,20 @@ import numpy as np
 import traitlets
 
 from moe_fragment.viz.render import palette
-from moe_fragment.viz.render.plotly_specs import Spec, plain
+from moe_fragment.viz.render.plotly_specs import Spec, to_lists
 
 _MODULE = files("moe_fragment.viz.render").joinpath("drawing.js").read_text(encoding="utf-8")
-_PARTS = ("data", "layout", "words")
-_MANY = 200
-"""Least length of a list of numbers that is sent in binary form, which takes a tenth of the time."""
+_PARTS = ("data", "layout", "heading")
+_MIN_BINARY_SIZE = 200
+"""Arrays with at least this many elements are sent in binary form, which is ten times faster."""
 
 
 class Library(anywidget.AnyWidget):
-    """Carries plotly.js to the browser; one for all figures of a kernel."""
+    """A hidden widget that delivers plotly.js to the browser, shared by all figures of a kernel."""
 
     _esm = _MODULE
     script = traitlets.Bytes().tag(sync=True)
-    """Text of plotly.js, compressed by gzip."""
+    """The gzip-compressed source of plotly.js."""
 
 
 @cache
@@ -48,76 +47,80 @@ _libraries: list[Library] = []
 
 
 def library() -> Library:
-    """The `Library` of this kernel; a new one if somebody closed it."""
+    """Return this kernel's `Library` widget, creating one if there is none or it was closed."""
     if not _libraries or _libraries[-1].comm is None:
         _libraries[:] = [Library(script=_script())]
     return _libraries[-1]
 
 
 class Drawing(anywidget.AnyWidget):
-    """Figures beside and below each other; one widget, so that all that changed travels in one message.
+    """A grid of plotly figures in a single widget, so that all updates are sent in one message.
 
     Args:
-        specs: of each figure by name: `data` and `layout`, as plotly takes them (arrays may be numpy's), and `words`:
-            title and caption.
-        wide: of each figure whether it has a row of its own; of others there are two in a row.
-        act: called with the name of a figure and the key of its point (or name of its bar) whenever one is clicked.
+        specs: per figure, plotly's `data` and `layout` (numpy arrays are allowed) and `heading` (title and caption).
+        wide: whether each figure takes a full row rather than half of one.
+        on_click: called with the figure's name and the key of the clicked point or bar.
     """
 
     _esm = _MODULE
     library = traitlets.Unicode().tag(sync=True)
-    """Where the browser finds the script."""
-    own = traitlets.Unicode().tag(sync=True)
-    """And this widget itself."""
+    """Model id of the `Library` widget from which the browser loads plotly.js."""
+    widget_id = traitlets.Unicode().tag(sync=True)
+    """Model id of this widget, which the front end uses to attach its message handler."""
     wide = traitlets.Dict().tag(sync=True)
-    twins = traitlets.Dict().tag(sync=True)
-    """Colours, and what takes their place in a dark theme."""
+    dark_colours = traitlets.Dict().tag(sync=True)
+    """The dark-theme replacement for each light-theme colour."""
     version = traitlets.Int().tag(sync=True)
-    """Version of all figures together: one more whenever some are drawn anew."""
+    """A counter incremented on every update, which lets the browser detect lost messages."""
 
     def __init__(
-        self, specs: Mapping[str, Spec], wide: Mapping[str, bool], act: Callable[[str, str], None]
+        self, specs: Mapping[str, Spec], wide: Mapping[str, bool], on_click: Callable[[str, str], None]
     ) -> None:
-        texts = _texts(specs)
-        # As JSON: widgets compare and copy what they send, which takes long for anything but a text.
+        texts = _serialize(specs)
+        # Use JSON strings, because widgets compare and copy their state, which is slow for nested containers.
         self.add_traits(**{name: traitlets.Unicode().tag(sync=True) for name in texts})
-        own = uuid4().hex
+        widget_id = uuid4().hex
         super().__init__(
-            model_id=own, own=own, library=library().model_id, wide=dict(wide), twins=palette.DARK, **texts
+            model_id=widget_id,
+            widget_id=widget_id,
+            library=library().model_id,
+            wide=dict(wide),
+            dark_colours=palette.DARK,
+            **texts,
         )
-        self._act = act
-        self.on_msg(self._heard)
+        self._on_click = on_click
+        self.on_msg(self._on_message)
 
     def draw(self, specs: Mapping[str, Spec]) -> None:
-        """Show others in place of some figures."""
+        """Replace the figures named in `specs`, leaving the others unchanged."""
         with self.hold_sync():
-            for name, text in _texts(specs).items():
+            for name, text in _serialize(specs).items():
                 setattr(self, name, text)
             self.version += 1
 
-    def _heard(self, _: Any, content: dict[str, Any], __: Any) -> None:
+    def _on_message(self, _: Any, content: dict[str, Any], __: Any) -> None:
         if "clicked" in content:
             figure, key = content["clicked"]
-            self._act(str(figure), str(key))
-        elif "has" in content:  # see `keepUp` in drawing.js
+            self._on_click(str(figure), str(key))
+        elif "has" in content:  # see `pollVersion` in drawing.js
             if content["has"] != self.version:
                 self.send_state()
             self.send({"sent": self.version})
 
 
-def _texts(specs: Mapping[str, Spec]) -> dict[str, str]:
-    """Data, layout and words of each figure: apart, because some often stay as they were."""
+def _serialize(specs: Mapping[str, Spec]) -> dict[str, str]:
+    """Serialize each figure's data, layout and heading separately, so that unchanged parts are not resent."""
     return {f"{part}_{name}": _json(spec[part]) for name, spec in specs.items() for part in _PARTS}
 
 
 def _json(value: Any) -> str:
-    return json.dumps(value, default=_plain, allow_nan=False, separators=(",", ":"))
+    return json.dumps(value, default=_encode_numpy, allow_nan=False, separators=(",", ":"))
 
 
-def _plain(value: Any) -> Any:
-    """What JSON can say of numpy's arrays and numbers; many of them in binary form, for `parse` in `drawing.js`."""
+def _encode_numpy(value: Any) -> Any:
+    """Convert a numpy value for JSON. Large float arrays are base64-encoded for `parse` in `drawing.js`."""
     if not isinstance(value, np.ndarray) or value.dtype.kind != "f":
         return value.tolist()
-    if value.size < _MANY:
-        return plain(value)
+    if value.size < _MIN_BINARY_SIZE:
+        return to_lists(value)
     return {"shape": value.shape, "binary": base64.b64encode(value.astype("<f8").tobytes()).decode()}

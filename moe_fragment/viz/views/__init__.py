@@ -1,1 +1,1 @@
-"""Widgets over runs and plans, one module a view."""
+"""Interactive notebook widgets for runs and plans, with one module per view."""

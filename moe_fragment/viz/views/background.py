@@ -1,4 +1,4 @@
-"""Answers that take a while, worked out beside the kernel: only the newest question counts."""
+"""A debounced background worker that processes only the most recent request."""
 
 from __future__ import annotations
 
@@ -8,92 +8,92 @@ from collections.abc import Callable
 from functools import partial
 from typing import Generic, TypeVar
 
-_Asked = TypeVar("_Asked")
-_Answer = TypeVar("_Answer")
+_Request = TypeVar("_Asked")
+_Result = TypeVar("_Answer")
 
 SETTLE_S = 0.15
-"""A question is begun when it has been the newest for so long: a slider that is dragged asks many."""
+"""Debounce delay in seconds before work starts, because dragging a slider submits many requests."""
 
 
-class Outdated(Exception):
-    """There is a newer question: raised to end work that nobody waits for."""
+class Superseded(Exception):
+    """Raised inside the worker to abort a request that was superseded or cancelled."""
 
 
-class Newest(Generic[_Asked, _Answer]):
-    """Works on the newest question, on a thread that lives as long as there is one.
+class BackgroundWorker(Generic[_Request, _Result]):
+    """Processes the most recent request on a background thread, which exits when idle.
 
     Args:
-        work: question to answer; calls what it gets besides often, which ends it when there is a newer question.
-        tell: gets question and answer, on that thread; never of a question that is known to be outdated.
+        work: computes the result. It must often call its second argument, which raises if the request is superseded.
+        on_result: called on the worker thread with the request and result, unless the request is known to be stale.
     """
 
     def __init__(
         self,
-        work: Callable[[_Asked, Callable[[], None]], _Answer],
-        tell: Callable[[_Asked, _Answer], None],
+        work: Callable[[_Request, Callable[[], None]], _Result],
+        on_result: Callable[[_Request, _Result], None],
     ) -> None:
-        self._work, self._tell = work, tell
-        self._change = threading.Condition()
-        self._question: _Asked | None = None
-        self._number = 0
+        self._work, self._on_result = work, on_result
+        self._condition = threading.Condition()
+        self._request: _Request | None = None
+        self._generation = 0
         self._thread: threading.Thread | None = None
 
-    def ask(self, question: _Asked) -> None:
-        """Work on this question from now on; asking it again changes nothing."""
-        with self._change:
-            if question == self._question:
+    def submit(self, request: _Request) -> None:
+        """Replace the pending request. Submitting an equal request again has no effect."""
+        with self._condition:
+            if request == self._request:
                 return
-            self._question = question
-            self._number += 1
-            self._change.notify_all()
+            self._request = request
+            self._generation += 1
+            self._condition.notify_all()
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="moe-fragment-plan", daemon=True)
                 self._thread.start()
 
-    def drop(self) -> None:
-        """Forget the question: nobody waits for an answer any more."""
-        with self._change:
-            self._question = None
-            self._number += 1
-            self._change.notify_all()
+    def cancel(self) -> None:
+        """Cancel the pending request."""
+        with self._condition:
+            self._request = None
+            self._generation += 1
+            self._condition.notify_all()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Waits until the newest question is answered; False if that takes longer."""
-        with self._change:
-            return self._change.wait_for(lambda: self._thread is None, timeout_s)
+        """Wait until the worker is idle, and return False on timeout."""
+        with self._condition:
+            return self._condition.wait_for(lambda: self._thread is None, timeout_s)
 
     def _run(self) -> None:
         try:
             while (newest := self._next()) is not None:
-                with contextlib.suppress(Outdated):
-                    self._answer(*newest)
+                with contextlib.suppress(Superseded):
+                    self._process(*newest)
         finally:
-            with self._change:
+            with self._condition:
                 if self._thread is threading.current_thread():
                     self._thread = None
-                self._change.notify_all()
+                self._condition.notify_all()
 
-    def _next(self) -> tuple[int, _Asked] | None:
-        """Number and question to begin with, once nobody asks another; None if the newest is answered."""
-        with self._change:
-            while self._question is not None:
-                number = self._number
-                if not self._change.wait_for(partial(self._is_old, number), SETTLE_S):
-                    return number, self._question
-            self._thread = None  # here, so that whoever asks from now on starts another
+    def _next(self) -> tuple[int, _Request] | None:
+        """Return (generation, request) once the debounce delay has passed, or None if no request is pending."""
+        with self._condition:
+            while self._request is not None:
+                generation = self._generation
+                if not self._condition.wait_for(partial(self._is_superseded, generation), SETTLE_S):
+                    return generation, self._request
+            self._thread = None  # cleared under the lock, so that the next submit starts a new thread
             return None
 
-    def _answer(self, number: int, question: _Asked) -> None:
-        answer = self._work(question, partial(self._check, number))
-        self._check(number)
-        self._tell(question, answer)
-        with self._change:
-            if self._number == number:
-                self._question = None
+    def _process(self, generation: int, request: _Request) -> None:
+        result = self._work(request, partial(self._check, generation))
+        self._check(generation)
+        self._on_result(request, result)
+        with self._condition:
+            if self._generation == generation:
+                self._request = None
 
-    def _is_old(self, number: int) -> bool:
-        return self._number != number
+    def _is_superseded(self, generation: int) -> bool:
+        return self._generation != generation
 
-    def _check(self, number: int) -> None:
-        if self._is_old(number):
-            raise Outdated
+    def _check(self, generation: int) -> None:
+        if self._is_superseded(generation):
+            raise Superseded

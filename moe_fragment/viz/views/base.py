@@ -1,7 +1,7 @@
-"""What all views share: controls above, figures below, a picture for readers without a kernel, and following.
+"""The base class of notebook views: controls, figures, live updates and a static fallback image.
 
-A view is a widget. Its controls are plain ipywidgets, known by name: `state` reads them, `set` changes them, and a
-change redraws. Where no kernel runs (a saved notebook, a page made from one) its picture shows instead.
+Controls are named ipywidgets. `state` reads them, `set` changes them, and every change redraws the figures. Without a
+kernel, as in a saved notebook, the static image is shown instead.
 """
 
 from __future__ import annotations
@@ -9,50 +9,51 @@ from __future__ import annotations
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Self
 
 import ipywidgets as widgets
 from IPython.display import Image
 
 from moe_fragment.viz.charts import Chart, TableChart, Tiles
-from moe_fragment.viz.errors import ViewError, sentences
+from moe_fragment.viz.errors import ViewError, user_errors
+from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.interactive import spec
 from moe_fragment.viz.render.static import png
 from moe_fragment.viz.render.widget import Drawing, library
 from moe_fragment.viz.views.notices import notice
-from moe_fragment.viz.views.static_fallback import Still
+from moe_fragment.viz.views.static_fallback import StaticFallback
 
-_REST = 5.0
-"""How many times longer following rests than it works."""
+_IDLE_RATIO = 5.0
+"""Minimum ratio of idle time to refresh time while a view follows a live run."""
 
 
 class View(widgets.VBox):
-    """Base of all views; `panels` has the chart that each figure shows, by name.
+    """Base class of all views. `panels` holds the currently displayed charts by name.
 
     Args:
-        controls: by name, in the order shown; their `value` is the state.
-        columns: figures in a row.
-        height: of a figure, pixels.
+        controls: widgets by name, in display order.
+        columns: figures per row.
+        height: figure height in pixels.
     """
 
     _follower: FollowThread | None = None
-    """What follows the run. Set on the class, since a view that could not be made is closed too."""
-    _still: Still | None = None
-    """The picture in the notebook."""
+    """The live update thread. This is a class default because `close` also runs if the constructor fails."""
+    _fallback: StaticFallback | None = None
+    """The static image that a saved notebook shows in place of the widget."""
 
     def __new__(cls, *args: Any, **options: Any) -> Self:
-        """Send plotly.js first: the browser takes as long to start it as this process to read a run."""
+        """Send plotly.js first, so that the browser loads it while the constructor reads the run."""
         library()
         return super().__new__(cls, *args, **options)
 
     def __init__(self, controls: Mapping[str, Any], *, columns: int = 2, height: int = 340) -> None:
         self._controls = dict(controls)
         self._columns = columns
-        self._busy = threading.RLock()
+        self._lock = threading.RLock()
         self.notice = widgets.HTML(layout={"width": "100%"})
         self._height = height
-        with sentences():
+        with user_errors():
             self.panels = self.charts()
         self._drawing = Drawing(
             {name: spec(chart, height) for name, chart in self.panels.items()},
@@ -69,49 +70,41 @@ class View(widgets.VBox):
         if "follow" in self._controls:
             self._controls["follow"].observe(self._toggled, "value")
 
-    # -- what a view says -------------------------------------------------------------------------------------
-
     @abstractmethod
     def charts(self) -> dict[str, Chart]:
-        """What to draw, by name, for the present state; the names are always the same.
+        """Build the charts for the current control values, always under the same names.
 
-        A chart that is the same object as before is not drawn again.
+        A chart that is the same object as in the previous call is not redrawn.
         """
 
     def toolbar(self) -> list[Any]:
-        """The controls as they are shown."""
+        """Return the widgets to display above the figures."""
         return list(self._controls.values())
 
-    def grown(self) -> bool:
-        """Read what was appended to what this view shows; True when there was anything."""
+    def poll(self) -> bool:
+        """Read new data from the underlying runs and return whether there was any."""
         return False
 
     def clicked(self, panel: str, key: str) -> None:
-        """React to a click on the point with that key, or the bar of that name, of a figure."""
-
-    # -- what people and tests do with it ---------------------------------------------------------------------
+        """Handle a click on the point or bar identified by `key` in the figure `panel`."""
 
     @property
     def state(self) -> dict[str, Any]:
-        """Value of every control."""
+        """The current value of every control, by name."""
         return {name: control.value for name, control in self._controls.items()}
 
     def set(self, **values: Any) -> None:
-        """Change controls by name, and redraw once.
-
-        Raises:
-            ViewError: there is no such control, or it cannot take the value.
-        """
+        """Change controls by name and redraw once. Raise ViewError for an unknown control or an invalid value."""
         for name in values:
             if name not in self._controls:
                 raise ViewError(f"{name}: no such control, expected one of {', '.join(self._controls)}")
-        with self._busy:
+        with self._lock:
             before = self.state
             for control in self._controls.values():
                 control.unobserve(self._changed, "value")
             try:
                 for name, value in values.items():
-                    _put(self._controls[name], name, value)
+                    _set_control(self._controls[name], name, value)
             except ViewError:
                 for name in values:
                     self._controls[name].value = before[name]
@@ -122,13 +115,13 @@ class View(widgets.VBox):
             self.redraw()
 
     def redraw(self) -> None:
-        """Draw what the present state asks for."""
-        with self._busy:
+        """Rebuild the charts for the current control values and update those that changed."""
+        with self._lock:
             try:
-                with sentences():
+                with user_errors():
                     charts = self.charts()
             except ViewError as error:
-                self.say(str(error))
+                self.show_message(str(error))
                 return
             before, self.panels = self.panels, charts
             self._drawing.draw(
@@ -138,63 +131,64 @@ class View(widgets.VBox):
                     if chart is not before[name]
                 }
             )
-            if self._still is not None:
-                self._still.outdated()
+            if self._fallback is not None:
+                self._fallback.invalidate()
 
-    def say(self, text: str, *, trouble: bool = True) -> None:
-        """Show a sentence above the figures; an empty one takes it away.
-
-        Args:
-            text: the sentence.
-            trouble: whether something went wrong.
-        """
+    def show_message(self, text: str, *, trouble: bool = True) -> None:
+        """Show a message above the figures, styled as an error if `trouble` is set. An empty string clears it."""
         self.notice.value = notice(text, trouble=trouble)
 
     def picture(self) -> bytes:
-        """All figures as a PNG file."""
+        """Render all figures as one PNG image."""
         return png(list(self.panels.values()), self._columns)
 
-    def look(self) -> None:
-        """Show what is new, if there is anything; what goes wrong is said."""
-        with self._busy:
+    def refresh(self) -> None:
+        """Read new data and redraw if there is any. Errors are displayed in the view rather than raised."""
+        with self._lock:
             try:
-                with sentences():
-                    news = self.grown()
-                if news:
-                    self.say("")
+                with user_errors():
+                    changed = self.poll()
+                if changed:
+                    self.show_message("")
                     self.redraw()
             except ViewError as error:
-                self.say(str(error))
-            except Exception as error:  # what is half-written now may be whole at the next look
-                self.say(f"cannot be shown at the moment ({type(error).__name__}: {error})")
+                self.show_message(str(error))
+            except Exception as error:  # a partially written file may be complete at the next refresh
+                self.show_message(f"the view could not be refreshed ({type(error).__name__}: {error})")
 
     def follow(self, every_s: float = 0.4) -> None:
-        """Look for news until `stop`, and redraw; the kernel stays free."""
+        """Refresh the view on a background thread, at most once every `every_s` seconds, until `stop` is called."""
         if self._follower is None:
             self._follower = FollowThread(self, every_s)
-            self._press(down=True)
+            self._set_follow_button(down=True)
 
     def stop(self) -> None:
-        """Stop following after a last look, which is also what readers without a kernel will see."""
+        """Stop live updates, refresh once more, and update the static fallback image."""
         follower, self._follower = self._follower, None
         if follower is None:
             return
         follower.stop()
-        self._press(down=False)
-        self.look()
-        if self._still is not None:
-            self._still.renew()
+        self._set_follow_button(down=False)
+        self.refresh()
+        if self._fallback is not None:
+            self._fallback.renew()
 
     def close(self) -> None:
-        """Stop, and take the view away."""
-        still, self._still = self._still, None
-        if still is not None:
-            still.end()
+        """Stop live updates and remove the widget."""
+        fallback, self._fallback = self._fallback, None
+        if fallback is not None:
+            fallback.end()
         self.stop()
         super().close()
 
+    look, say = refresh, show_message  # backward-compatible aliases
+
+    def grown(self) -> bool:
+        """Call `poll`, for which this is the backward-compatible name."""
+        return self.poll()
+
     def _ipython_display_(self) -> None:
-        self._still = Still(self, lambda: Image(self.picture()))
+        self._fallback = StaticFallback(self, lambda: Image(self.picture()))
 
     def _changed(self, change: Any) -> None:
         self.redraw()
@@ -205,34 +199,39 @@ class View(widgets.VBox):
         else:
             self.stop()
 
-    def _press(self, *, down: bool) -> None:
-        """Show in the control, if there is one, whether this follows."""
+    def _set_follow_button(self, *, down: bool) -> None:
+        """Set the `follow` toggle button, if the view has one."""
         if "follow" in self._controls:
             self._controls["follow"].value = down
 
 
-def _put(control: Any, name: str, value: Any) -> None:
+def _set_control(control: Any, name: str, value: Any) -> None:
     try:
         control.value = value
     except Exception as error:
-        raise ViewError(f"{name}: cannot be {value!r} ({error})") from None
-    if hasattr(control, "max") and control.value != value:  # a slider goes as far as it can
+        raise ViewError(f"{name}: invalid value {value!r} ({error})") from None
+    if hasattr(control, "max") and control.value != value:  # sliders silently clamp
         raise ViewError(f"{name}: {value} is not between {control.min} and {control.max}")
 
 
-def take_out(shown: widgets.TagsInput, name: str) -> None:
-    """Remove one of the names in a control.
-
-    Raises:
-        ViewError: it is not among them.
-    """
+def remove_tag(shown: widgets.TagsInput, name: str) -> None:
+    """Remove a name from a tags control. Raise ViewError if the name is not in it."""
     if name not in shown.value:
         raise ViewError(f"{name}: not shown, expected one of {', '.join(shown.value)}")
     shown.value = [other for other in shown.value if other != name]
 
 
+def assign_colours(slots: dict[str, int], shown: Collection[str]) -> dict[str, str]:
+    """Return a colour per shown run, updating `slots` so that runs keep their colours as others come and go."""
+    for name in slots.keys() - set(shown):
+        del slots[name]
+    for name in shown:
+        slots.setdefault(name, min(set(range(palette.NUM_RUN_COLOURS)) - set(slots.values()), default=0))
+    return {name: palette.run(slot) for name, slot in slots.items()}
+
+
 class FollowThread:
-    """A thread that looks for news of a view; it ends with `stop`, or with the process."""
+    """A daemon thread that refreshes a view periodically until it is stopped."""
 
     def __init__(self, view: View, every_s: float) -> None:
         self._view, self._every_s = view, every_s
@@ -241,17 +240,17 @@ class FollowThread:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread, after what it is just doing."""
+        """Signal the thread to exit and wait for any refresh in progress."""
         self._stop.set()
-        with self._view._busy:  # not a join: whoever asks may be what the thread waits for
+        with self._view._lock:  # joining could deadlock, because the caller may hold this lock
             pass
 
     def _run(self) -> None:
         wait_s = self._every_s
         while not self._stop.wait(wait_s):
             began = time.monotonic()
-            with self._view._busy:
+            with self._view._lock:
                 if not self._stop.is_set():
-                    self._view.look()
-            # On a slow or busy machine less often, or a training beside it hardly gets a turn.
-            wait_s = max(self._every_s, _REST * (time.monotonic() - began))
+                    self._view.refresh()
+            # Back off on a slow or busy machine, to leave CPU time for training.
+            wait_s = max(self._every_s, _IDLE_RATIO * (time.monotonic() - began))

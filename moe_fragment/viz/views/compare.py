@@ -1,4 +1,4 @@
-"""Runs over each other: what was reached for how much, and what was different about them."""
+"""A notebook view that compares the loss, cost and recipes of several runs."""
 
 from __future__ import annotations
 
@@ -10,32 +10,28 @@ import ipywidgets as widgets
 
 from moe_fragment.observe import RunLogError
 from moe_fragment.viz.charts import Chart
-from moe_fragment.viz.data.comparison import Compared
-from moe_fragment.viz.data.progress import Followed
-from moe_fragment.viz.errors import ViewError, sentences
+from moe_fragment.viz.data.comparison import RunSnapshot
+from moe_fragment.viz.data.progress import RunTracker
+from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import comparison as figures
-from moe_fragment.viz.render import palette
-from moe_fragment.viz.views.base import View, take_out
+from moe_fragment.viz.views.base import View, assign_colours, remove_tag
 
-MOST = 8
-"""Runs at once, as many as there are colours."""
+MAX_RUNS = 8
+"""Maximum number of runs shown at once, limited by the palette."""
 
 
 class CompareView(View):
-    """Overlaid loss curves, time of a step, totals, and the fields in which recipes differ.
+    """Compares the runs in the given directories: loss curves, step time, totals and recipe differences.
 
-    Controls: `x` (`step`, `tokens`, `wan_bytes` or `seconds`), `loss` (`training` or `held-out`), `smooth` (mean over
-    so many steps), `runs` (names of those shown), `add` (directory of another), `follow` (read on while they train).
-
-    Args:
-        runs: run directories.
+    Controls: `x` (`step`, `tokens`, `wan_bytes` or `seconds`), `loss` (`training` or `held-out`), `smooth` (steps to
+    average), `runs` (names shown), `add` (a run directory to add) and `follow` (live updates).
 
     Raises:
-        ViewError: one of them cannot be read.
+        ViewError: if a run cannot be read.
     """
 
     def __init__(self, runs: Iterable[str | Path]) -> None:
-        self._runs: dict[str, Followed] = {}
+        self._runs: dict[str, RunTracker] = {}
         self._names: dict[Path, str] = {}
         self._slots: dict[str, int] = {}
         self._x = widgets.ToggleButtons(
@@ -59,9 +55,9 @@ class CompareView(View):
             placeholder="add a run directory", continuous_update=False, layout={"width": "230px"}
         )
         self._follow = widgets.ToggleButton(description="follow", icon="refresh", layout={"width": "90px"})
-        self._follow.tooltip = "read on while runs train"
+        self._follow.tooltip = "update while the runs train"
         for run in runs:
-            self._enter(run)
+            self._load_run(run)
         super().__init__(
             {
                 "x": self._x,
@@ -72,91 +68,72 @@ class CompareView(View):
                 "follow": self._follow,
             }
         )
-        self._add.observe(self._typed, "value")
+        self._add.observe(self._on_path_entered, "value")
 
     def add(self, run: str | Path) -> None:
-        """Show another run.
-
-        Raises:
-            ViewError: it cannot be read, or there is no room.
-        """
-        self._enter(run)
+        """Add a run directory to the comparison. Raise ViewError if it is unreadable or too many runs are shown."""
+        self._load_run(run)
 
     def remove(self, name: str) -> None:
-        """Show a run no more.
-
-        Raises:
-            ViewError: it is not shown.
-        """
-        take_out(self._shown, name)
+        """Remove a run from the comparison. Raise ViewError if it is not shown."""
+        remove_tag(self._shown, name)
 
     def charts(self) -> dict[str, Chart]:
-        """Losses, time of a step, totals, and differences between recipes."""
-        runs = {name: Compared.of(self._runs[name]) for name in self._shown.value}
-        held_out = self._loss.value == "held-out"
+        """Build the loss, step time, totals and recipe difference charts."""
+        runs = {name: RunSnapshot.of(self._runs[name]) for name in self._shown.value}
+        held_out, colours = self._loss.value == "held-out", assign_colours(self._slots, runs)
         return {
-            "loss": figures.losses(
-                runs, self._colours(), self._x.value, self._smooth.value, held_out=held_out
-            ),
-            "time": figures.times(runs),
+            "loss": figures.losses(runs, colours, self._x.value, self._smooth.value, held_out=held_out),
+            "time": figures.step_times(runs),
             "totals": figures.totals(runs),
             "recipes": figures.recipes(runs),
         }
 
-    def grown(self) -> bool:
-        """Read more steps of all runs; one that was taken away is said and does not keep the others."""
-        news, trouble = False, ""
+    def poll(self) -> bool:
+        """Read new steps of all runs. An unreadable run raises ViewError only after the others have been updated."""
+        changed, problem = False, ""
         for run in self._runs.values():
             try:
-                news |= run.look()
+                changed |= run.refresh()
             except (RunLogError, OSError) as error:
-                trouble = str(error)
-        if trouble:
-            if news:
+                problem = str(error)
+        if problem:
+            if changed:
                 self.redraw()
-            raise ViewError(trouble)
-        return news
+            raise ViewError(problem)
+        return changed
 
-    def _enter(self, run: str | Path) -> None:
-        """Read a run and show it; one that is known is read anew."""
-        followed = Followed(run)
-        with sentences():
-            followed.look()
-        assert followed.run is not None
+    def _load_run(self, run: str | Path) -> None:
+        """Load a run and show it. A run that was loaded before is reloaded."""
+        tracker = RunTracker(run)
+        with user_errors():
+            tracker.refresh()
+        assert tracker.run is not None
         path = Path(run).resolve()
-        name = self._names.get(path, followed.run.log.name)
+        name = self._names.get(path, tracker.run.log.name)
         if name in self._runs and path not in self._names:
             name = f"{path.parent.name}/{name}"
-        if name not in self._shown.value and len(self._shown.value) >= MOST:
-            raise ViewError(f"{MOST} runs are shown already; remove one first")
-        self._runs[name], self._names[path] = followed, name
+        if name not in self._shown.value and len(self._shown.value) >= MAX_RUNS:
+            raise ViewError(f"{MAX_RUNS} runs are shown already; remove one first")
+        self._runs[name], self._names[path] = tracker, name
         self._shown.allowed_tags = list(self._runs)
-        self._add.options = _beside(path)
+        self._add.options = _sibling_runs(path)
         if name not in self._shown.value:
             self._shown.value = [*self._shown.value, name]
 
-    def _colours(self) -> dict[str, str]:
-        """A curve keeps its colour while others come and go."""
-        shown = self._shown.value
-        self._slots = {name: slot for name, slot in self._slots.items() if name in shown}
-        for name in shown:
-            free = set(range(MOST)) - set(self._slots.values())
-            self._slots.setdefault(name, min(free, default=0))
-        return {name: palette.run(slot) for name, slot in self._slots.items()}
-
-    def _typed(self, change: Any) -> None:
+    def _on_path_entered(self, change: Any) -> None:
         if not change["new"]:
             return
         try:
             self.add(change["new"])
-            self.say("")
+            self.show_message("")
         except ViewError as error:
-            self.say(str(error))
+            self.show_message(str(error))
         self._add.value = ""
 
 
-def _beside(path: Path) -> list[str]:
-    """Runs in the same place, which one may want to add."""
+def _sibling_runs(path: Path) -> list[str]:
+    """List the run directories next to `path`, as suggestions for the `add` control."""
     return sorted(str(other) for other in path.parent.iterdir() if any(other.glob("*/schema.json")))
 
 

@@ -1,8 +1,8 @@
-"""Convergence under compression: what strategies, H and codecs save in bytes and cost in loss."""
+"""A notebook view of how sync strategy, sync interval and codec trade traffic against loss."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,51 +12,47 @@ import pandas as pd
 from moe_fragment.observe import RunLogError
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.data.codecs import PLAIN
-from moe_fragment.viz.data.sweep import LABELS, Settings, of_run, read_sweep
-from moe_fragment.viz.errors import ViewError, sentences
+from moe_fragment.viz.data.sweep import LABELS, Settings, from_run, read_sweep
+from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import compression as figures
-from moe_fragment.viz.render import palette
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.training import Training
-from moe_fragment.viz.views.base import View, take_out
+from moe_fragment.viz.views.base import View, assign_colours, remove_tag
 from moe_fragment.viz.views.new_run import NewRun
 
-MOST = 7
-"""Curves at once, as many as there are colours beside grey."""
-_FIRST = 5
-"""Curves that a view opens with."""
+MAX_CURVES = 7
+"""Maximum number of curves shown at once, limited by the palette."""
+_INITIAL_CURVES = 5
 
 
 _FACETS: dict[str, tuple[str, Callable[[Settings], Any]]] = {
-    "strategy": ("strategy", lambda one: LABELS.get(one.strategy, one.strategy)),
-    "every": ("H (steps)", lambda one: one.every),
-    "codec": ("codec", lambda one: one.codec.name.replace(PLAIN, "none")),
-    "density": ("density", lambda one: one.codec.part),
-    "bits": ("bits per value", lambda one: f"{one.codec.bits:g}"),
+    "strategy": ("strategy", lambda sync: LABELS.get(sync.strategy, sync.strategy)),
+    "every": ("H (steps)", lambda sync: sync.every),
+    "codec": ("codec", lambda sync: sync.codec.name.replace(PLAIN, "none")),
+    "density": ("density", lambda sync: sync.codec.density_label),
+    "bits": ("bits per value", lambda sync: f"{sync.codec.bits:g}"),
 }
-"""Control to its heading, and to what it chooses runs by."""
+"""For each filter control, its heading and a function that returns the filtered setting."""
 
 
 class CompressionView(View):
-    """Loss of runs against steps, bytes and time; error of codecs, error feedback, distance of trunk copies.
+    """Shows the loss, traffic, compression error and replica distance of the runs in a sweep.
 
-    Controls: `strategy`, `every` (H), `codec`, `density`, `bits` (each any number of values, none for all; the first
-    runs that match get curves), `runs` (names of those that have one), `x` (`wan_bytes`, `step` or `seconds`). A click
-    on a point of the figure `cost` adds or removes that run's curve. With `sweep_file` there is a row that trains
-    a new run.
+    Controls: the filters `strategy`, `every` (H), `codec`, `density` and `bits` (empty matches all; the first matches
+    get curves), `runs` (names with a curve) and `x` (`wan_bytes`, `step` or `seconds`). Clicking a point in the `cost`
+    figure toggles that run's curve.
 
     Args:
-        sweep: what `moe-fragment sweep` wrote, as `frames_sweep.read_sweep` takes it.
-        runs: names of the curves to begin with, and directories of other runs to compare; without any, the runs with
-            the most seeds.
-        sweep_file: the YAML file of the sweep, whose recipe and settings new runs have.
+        sweep: the output directory of `moe-fragment sweep`.
+        runs: names of sweep runs or other run directories to show initially. Defaults to the runs with most seeds.
+        sweep_file: the sweep's YAML file. If given, the view can train new runs with the sweep's recipe.
 
     Raises:
-        ViewError: one of them cannot be read.
+        ViewError: if the sweep or a run cannot be read.
     """
 
     new: NewRun | None = None
-    """The row that trains a new run."""
+    """The controls for training a new run; None without `sweep_file`."""
 
     def __init__(
         self, sweep: str | Path, runs: Sequence[str | Path | Run] = (), sweep_file: str | Path | None = None
@@ -67,54 +63,40 @@ class CompressionView(View):
         self._slots: dict[str, int] = {}
         self._facets = {name: self._facet(name) for name in _FACETS}
         self._shown = widgets.TagsInput(allowed_tags=list(self._runs), allow_duplicates=False)
-        self._shown.layout = {"flex": "1"}  # its free end is where a name can be typed
+        self._shown.layout = {"flex": "1"}  # leaves space to type a name
         by_seeds = sorted(self._runs, key=lambda name: -self._runs[name].seeds)
-        self._first = [self._known(run) for run in runs] or by_seeds[:_FIRST]
-        self._shown.value = self._first[:MOST]
-        self._shown.observe(self._limited, "value")
+        self._initial = [self._resolve_run(run) for run in runs] or by_seeds[:_INITIAL_CURVES]
+        self._shown.value = self._initial[:MAX_CURVES]
+        self._shown.observe(self._enforce_limit, "value")
         self._x = widgets.ToggleButtons(
             options=[("WAN bytes", "wan_bytes"), ("steps", "step"), ("time", "seconds")],
             style={"button_width": "96px"},
         )
         for control in self._facets.values():
-            control.observe(self._filtered, "value")
-        self.new = None if sweep_file is None else NewRun(sweep_file, self._runs.values(), self._begun)
+            control.observe(self._apply_filters, "value")
+        self.new = None if sweep_file is None else NewRun(sweep_file, self._runs.values(), self._on_start)
         chosen = {"runs": self._shown, "x": self._x, **(self.new.controls if self.new else {})}
-        super().__init__({**self._facets, **chosen}, height=380)  # of which long names take a part
-
-    # -- what people do with it --------------------------------------------------------------------------------
+        super().__init__({**self._facets, **chosen}, height=380)  # extra height for long legends
 
     def add(self, run: str | Path | Run) -> None:
-        """Show a curve: a run of the sweep by its name, or any other by its directory.
-
-        Raises:
-            ViewError: there is no such run, or no room.
-        """
-        name = self._known(run)
+        """Add a curve by sweep run name or run directory. Raise ViewError if it is unknown or too many are shown."""
+        name = self._resolve_run(run)
         if name not in self._shown.value:
-            if len(self._shown.value) >= MOST:
-                raise ViewError(f"{MOST} curves are shown already; remove one first")
+            if len(self._shown.value) >= MAX_CURVES:
+                raise ViewError(f"{MAX_CURVES} curves are shown already; remove one first")
             self._shown.value = [*self._shown.value, name]
 
     def remove(self, name: str) -> None:
-        """Take a curve away.
-
-        Raises:
-            ViewError: it is not shown.
-        """
-        take_out(self._shown, name)
+        """Remove a run's curve. Raise ViewError if it is not shown."""
+        remove_tag(self._shown, name)
 
     def numbers(self, *names: str) -> pd.DataFrame:
-        """What runs lost and sent, the means over their seeds.
+        """Return loss and traffic of the named runs (default: those shown), averaged over seeds.
 
-        Args:
-            names: of runs; none for those that are shown. The first is what the bytes of all are compared with.
-
-        Raises:
-            ViewError: there is no such run.
+        The traffic reduction is relative to the first run. An unknown name raises ViewError.
         """
-        with self._busy, sentences():
-            if self.grown():
+        with self._lock, user_errors():
+            if self.poll():
                 self.redraw()
         if missing := [name for name in names if name not in self._runs]:
             raise ViewError(f"{missing[0]}: no such run")
@@ -130,38 +112,29 @@ class CompressionView(View):
         )
 
     def train(self, **choices: Any) -> Training:
-        """Start a new run, as the button does.
-
-        Args:
-            choices: `strategy`, `every`, `codec`, `steps`, as the controls of the new run take them.
-
-        Returns:
-            the training: `wait`, `stop`, `running`.
-        """
+        """Start training a new run in the background. `choices` may set `strategy`, `every`, `codec` and `steps`."""
         if self.new is None:
-            raise ViewError("a new run needs the file of the sweep: CompressionView(..., sweep_file=...)")
+            raise ViewError("training needs the sweep's YAML file: CompressionView(..., sweep_file=...)")
         self.set(**{f"new_{name}": value for name, value in choices.items()})
         return self.new.training.start()
 
-    # -- what a view says --------------------------------------------------------------------------------------
-
     def charts(self) -> dict[str, Chart]:
-        """Loss, cost of every run, and what was measured at merges."""
+        """Build the loss, traffic and outer-step metric charts."""
         shown = {name: self._runs[name] for name in self._shown.value}
-        colours = self._colours(shown)
+        colours = assign_colours(self._slots, shown)
         # Later points lie on top of others.
         matching = self._matching()
         points = sorted(self._runs, key=lambda name: (name in shown, name in matching))
         return {
             "loss": figures.loss(shown, colours, self._x.value),
             "cost": figures.cost([self._runs[name] for name in points], colours, matching),
-            "error": figures.merged(shown, colours, "codec_error"),
-            "owed": figures.merged(shown, colours, "error_feedback_norm"),
-            "apart": figures.merged(shown, colours, "trunk_distance"),
+            "error": figures.outer_step_metric(shown, colours, "codec_error"),
+            "owed": figures.outer_step_metric(shown, colours, "error_feedback_norm"),
+            "apart": figures.outer_step_metric(shown, colours, "trunk_distance"),
         }
 
     def toolbar(self) -> list[Any]:
-        """What the loss is drawn against, the curves that are shown, and behind a button each the rest."""
+        """Return the axis selector, the curve list, and the collapsible filter and new-run controls."""
         lists = widgets.Box(
             [
                 widgets.VBox([widgets.Label(text), self._controls[name]])
@@ -169,82 +142,80 @@ class CompressionView(View):
             ],
             layout={"flex_flow": "row wrap", "width": "100%"},
         )
-        choose = _opens(lists, "choose runs", "by strategy, H, codec, density and bits per value")
+        choose = _disclosure_button(lists, "choose runs", "by strategy, H, codec, density and bits per value")
         first = [widgets.Label("loss against"), self._x, choose]
         hidden = [lists]
         if self.new is not None:
-            self._train = _opens(self.new, "new run", "train another one beside these")
+            self._train = _disclosure_button(self.new, "new run", "train an additional run")
             first.append(self._train)
             hidden.append(self.new)
-        self._shown.tooltip = "curves; a click on a point of the figure of every run adds or removes one"
+        self._shown.tooltip = "click a point in the scatter plot to add or remove its curve"
         shown = widgets.HBox([widgets.Label("curves"), self._shown], layout={"width": "100%"})
         return [*first, shown, *hidden]
 
     def clicked(self, panel: str, key: str) -> None:
-        """Show the curve of a run of the sweep, or take it away."""
+        """Toggle the curve of the run whose point was clicked."""
         if panel == "cost":
             self._toggle(key)
 
-    def grown(self) -> bool:
-        """Read more of the runs that have a log, and show those that have just begun."""
+    def poll(self) -> bool:
+        """Read new steps of live runs, add runs that have just started, and return whether anything changed."""
         busy = any(training.running for training in self._trainings)
-        news = [self._adopted(training) for training in self._trainings]
+        changes = [self._attach(training) for training in self._trainings]
         for name, run in self._live.items():
             if run.log.refresh():
-                self._runs[name] = of_run(run, new=self._runs[name].new)
-                news.append(True)
-        if self._trainings and not busy and not any(news):
+                self._runs[name] = from_run(run, new=self._runs[name].new)
+                changes.append(True)
+        if self._trainings and not busy and not any(changes):
             self._trainings.clear()
             if self.new is not None:
                 self.new.prepare()
             self.stop()
-        return any(news)
+        return any(changes)
 
     def close(self) -> None:
-        """Closes the view and stops the run that it trains."""
+        """Close the view and stop any run that it is training."""
         if self.new is not None:
             self.new.training.stop()
         super().close()
 
-    def _begun(self, training: Training) -> None:
+    def _on_start(self, training: Training) -> None:
         self._trainings.append(training)
         self._train.value = True
         self.follow()
 
-    def _adopted(self, training: Training) -> bool:
-        """Show a training's curve as soon as it has a log."""
+    def _attach(self, training: Training) -> bool:
+        """Add a new run's curve once its log exists, and return whether it was added by this call."""
         if training.name in self._live:
             return False
         try:
             run = Run(training.run_dir)
         except RunLogError:
-            return False  # not yet
-        name = self._enter(run, new=True)
-        self._shown.value = [*self._shown.value[: MOST - 1], name]
+            return False  # no log yet
+        name = self._register_run(run, new=True)
+        self._shown.value = [*self._shown.value[: MAX_CURVES - 1], name]
         return True
 
-    # -- which runs --------------------------------------------------------------------------------------------
-
-    def _known(self, run: str | Path | Run) -> str:
-        """Name of a run, which is read if it is not one of the sweep."""
+    def _resolve_run(self, run: str | Path | Run) -> str:
+        """Return a run's name in this view, loading the run first if it is not known yet."""
         if isinstance(run, str) and run in self._runs:
             return run
-        with sentences():
+        with user_errors():
             opened = run if isinstance(run, Run) else Run(run)
             for name, other in self._live.items():
                 if other.log.paths == opened.log.paths:
                     return name
-            return self._enter(opened, new=False)
+            return self._register_run(opened, new=False)
 
-    def _enter(self, run: Run, *, new: bool) -> str:
+    def _register_run(self, run: Run, *, new: bool) -> str:
         name = run.log.name if run.log.name not in self._runs else f"{run.log.name} (added)"
         self._live[name] = run
-        self._runs[name] = of_run(run, new=new)
+        self._runs[name] = from_run(run, new=new)
         self._shown.allowed_tags = list(self._runs)
         return name
 
     def _matching(self) -> list[str]:
-        """Runs that have one of the chosen values in each list; those that were added always do."""
+        """Return the runs that pass all filters. Runs added from outside the sweep always pass."""
         wanted = {name: self._facets[name].value for name in _FACETS if self._facets[name].value}
         return [
             name
@@ -253,15 +224,15 @@ class CompressionView(View):
             or all(_FACETS[by][1](run.settings) in values for by, values in wanted.items())
         ]
 
-    def _filtered(self, _: Any) -> None:
-        """The first runs that match get curves; without any filter, those of the beginning."""
+    def _apply_filters(self, _: Any) -> None:
+        """Show the first runs that pass the filters, or the initial runs if no filter is set."""
         chosen = any(control.value for control in self._facets.values())
-        found = self._matching() if chosen else [*self._first, *self._live]
-        found = list(dict.fromkeys(sorted(found, key=lambda name: name not in self._live)))
-        self._shown.value = found[:MOST]
-        left = len(found) - MOST
-        more = f"{left} more runs match: click their points to see them" if left > 0 else ""
-        self.say(more, trouble=False)
+        names = self._matching() if chosen else [*self._initial, *self._live]
+        names = list(dict.fromkeys(sorted(names, key=lambda name: name not in self._live)))
+        self._shown.value = names[:MAX_CURVES]
+        omitted = len(names) - MAX_CURVES
+        message = f"{omitted} more runs match: click their points to see them" if omitted > 0 else ""
+        self.show_message(message, trouble=False)
 
     def _toggle(self, name: str) -> None:
         try:
@@ -270,33 +241,25 @@ class CompressionView(View):
             else:
                 self.add(name)
         except ViewError as error:
-            self.say(str(error))
+            self.show_message(str(error))
 
-    def _limited(self, change: Any) -> None:
-        if len(change["new"]) > MOST:
+    def _enforce_limit(self, change: Any) -> None:
+        if len(change["new"]) > MAX_CURVES:
             self._shown.value = change["old"]
-            self.say(f"{MOST} curves are shown already; remove one first")
-
-    def _colours(self, shown: Iterable[str]) -> dict[str, str]:
-        """A curve keeps its colour while others come and go."""
-        self._slots = {name: slot for name, slot in self._slots.items() if name in shown}
-        for name in shown:
-            free = set(range(MOST)) - set(self._slots.values())
-            self._slots.setdefault(name, min(free, default=0))
-        return {name: palette.run(slot) for name, slot in self._slots.items()}
+            self.show_message(f"{MAX_CURVES} curves are shown already; remove one first")
 
     def _facet(self, name: str) -> widgets.SelectMultiple:
-        """A list of what the sweep's runs have, to choose any number of."""
+        """Create a multi-select filter over the values of one setting in the sweep."""
         _, value = _FACETS[name]
-        found = list(dict.fromkeys(value(run.settings) for run in self._runs.values()))
+        options = list(dict.fromkeys(value(run.settings) for run in self._runs.values()))
         if name in ("every", "bits"):
-            found.sort(key=float)
-        return widgets.SelectMultiple(options=found, rows=6, layout={"width": "135px"})
+            options.sort(key=float)
+        return widgets.SelectMultiple(options=options, rows=6, layout={"width": "135px"})
 
 
-def _opens(hidden: Any, label: str, about: str) -> widgets.ToggleButton:
-    """A button that shows what is hidden at first."""
-    button = widgets.ToggleButton(description=label, tooltip=about, layout={"width": "110px"})
+def _disclosure_button(hidden: Any, label: str, tooltip: str) -> widgets.ToggleButton:
+    """Create a toggle button that reveals the initially hidden widget."""
+    button = widgets.ToggleButton(description=label, tooltip=tooltip, layout={"width": "110px"})
 
     def change(_: Any = None) -> None:
         hidden.layout.display = "" if button.value else "none"

@@ -1,4 +1,4 @@
-"""What `moe-fragment diagnose` finds in a run, each finding with the picture of its evidence."""
+"""A notebook view of the findings of `moe-fragment diagnose`, with charts of their evidence."""
 
 from __future__ import annotations
 
@@ -11,40 +11,34 @@ from moe_fragment.diagnosis import diagnose
 from moe_fragment.diagnosis.evidence import Evidence
 from moe_fragment.diagnosis.render import headline
 from moe_fragment.viz.charts import Chart
-from moe_fragment.viz.errors import ViewError, sentences
+from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import diagnosis as figures
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.views.base import View
 
 ALL = 0
-"""Value of the control that stands for all findings."""
+"""The value of the `finding` control that selects the overview."""
 
 
 class DiagnosisView(View):
-    """All findings over loss and time, or one beside its evidence; `diagnosis` has them.
+    """Shows an overview of a run's findings, or one finding with its evidence. `diagnosis` holds the raw result.
 
-    Control: `finding` (its number from 1, the gravest first; 0 for all).
-
-    Args:
-        run: as `viz.Run` takes it, or one.
-        finding: shown at first.
+    Control: `finding` (1 for the most severe, 2 for the next, and so on; 0 for the overview).
 
     Raises:
-        ViewError: it cannot be read, or has no such finding.
+        ViewError: if the run cannot be read or has no such finding.
     """
 
     def __init__(self, run: Run | str | Path | Sequence[str | Path], finding: int = ALL) -> None:
-        with sentences():
+        with user_errors():
             log = (run if isinstance(run, Run) else Run(run)).log
             self._evidence = Evidence(log)
             self.diagnosis = diagnose(log)
         findings = self.diagnosis.findings
         if finding not in range(len(findings) + 1):
-            raise ViewError(
-                f"finding: expected 0 for all, or one of the {len(findings)} of the run, got {finding!r}"
-            )
+            raise ViewError(f"finding: expected 0 (overview) to {len(findings)}, got {finding!r}")
         self._finding = widgets.Dropdown(
-            options=[("all", ALL), *((f"{at}. {headline(each)}", at) for at, each in enumerate(findings, 1))],
+            options=[("all", ALL), *((f"{i}. {headline(item)}", i) for i, item in enumerate(findings, 1))],
             value=finding,
             description="finding",
             layout={"width": "600px", "max_width": "100%"},
@@ -53,17 +47,17 @@ class DiagnosisView(View):
         super().__init__({"finding": self._finding})
 
     def charts(self) -> dict[str, Chart]:
-        """What was seen, what tells its cause, and the words."""
+        """Build the anomaly chart, the evidence chart and the table of details."""
         evidence, findings = self._evidence, self.diagnosis.findings
         if self._finding.value == ALL:
             return {
-                "seen": figures.scalar(evidence, "loss", [each for each in findings if not each.lost_s]),
-                "evidence": figures.scalar(evidence, "step_s", [each for each in findings if each.lost_s]),
+                "seen": figures.scalar(evidence, "loss", [item for item in findings if not item.lost_s]),
+                "evidence": figures.scalar(evidence, "step_s", [item for item in findings if item.lost_s]),
                 "words": figures.overview(findings, self.diagnosis.unseen),
             }
         finding = findings[self._finding.value - 1]
         return {
-            "seen": figures.seen(evidence, finding),
-            "evidence": figures.telling(evidence, finding),
-            "words": figures.words(finding, self._finding.value),
+            "seen": figures.anomaly_chart(evidence, finding),
+            "evidence": figures.evidence_chart(evidence, finding),
+            "words": figures.details_table(finding, self._finding.value),
         }

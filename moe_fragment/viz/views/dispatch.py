@@ -1,4 +1,4 @@
-"""Bytes per token and loss, as what tokens may take of the links goes down."""
+"""A notebook view of how reducing cross-cluster dispatch traffic affects the loss."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from moe_fragment.viz.figures import dispatch as figures
 from moe_fragment.viz.views.base import View
 
 
-class TravelView(View):
-    """The runs of a sweep against its first, and the seeds of one of them; `runs` has the numbers.
+class DispatchView(View):
+    """Compares the dispatch traffic and loss of a sweep's runs with its first run. `runs` holds the data.
 
-    Control: `budget`, the name of a run; they are in the order of their bytes.
+    Control: `budget` (a run name; the slider orders runs by bytes per token).
 
     Args:
-        sweep: its directory, or its `table.csv`.
+        sweep: a sweep directory or its `table.csv`.
 
     Raises:
-        ViewError: it cannot be read, or has no runs with seeds in common.
+        ViewError: if the sweep cannot be read or its runs share no seeds.
     """
 
     def __init__(self, sweep: str | Path) -> None:
-        self._found = savings(sweep)
-        self.runs = {run.name: run for run in self._found.runs}
+        self._savings = savings(sweep)
+        self.runs = {run.name: run for run in self._savings.runs}
         self._budget = widgets.SelectionSlider(
             options=[(f"{run.bytes_per_token:,.0f} B", name) for name, run in self.runs.items()],
-            value=max(self._found.runs, key=lambda run: run.means == "budget").name,
+            value=max(self._savings.runs, key=lambda run: run.means == "budget").name,
             description="budget per token",
             layout={"width": "480px"},
             style={"description_width": "110px"},
@@ -37,11 +37,17 @@ class TravelView(View):
         super().__init__({"budget": self._budget})
 
     def charts(self) -> dict[str, Chart]:
-        """All runs, and the chosen one."""
+        """Build the trade-off chart of all runs and the per-seed chart of the selected run."""
         chosen = self.runs[self._budget.value]
-        return {"trade": figures.trade(self._found, chosen), "pairs": figures.pairs(self._found, chosen)}
+        return {
+            "trade": figures.trade_off(self._savings, chosen),
+            "pairs": figures.loss_by_seed(self._savings, chosen),
+        }
 
     def clicked(self, panel: str, key: str) -> None:
-        """A point chooses its run."""
+        """Select the run whose point was clicked."""
         if key in self.runs:
             self.set(budget=key)
+
+
+TravelView = DispatchView  # backward-compatible alias

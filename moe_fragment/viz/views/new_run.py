@@ -1,4 +1,4 @@
-"""Trains one more run like those of a sweep, with another strategy, H or codec, while the notebook stays usable."""
+"""Notebook controls for training an additional sweep run with a different strategy, sync interval or codec."""
 
 from __future__ import annotations
 
@@ -16,71 +16,69 @@ from moe_fragment.settings import strategies
 from moe_fragment.shipped import find
 from moe_fragment.viz.data.codecs import PLAIN
 from moe_fragment.viz.data.sweep import LABELS, SeededRun, Settings
-from moe_fragment.viz.errors import ViewError, sentences
+from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.training import Training
 
 _SEEDS = ("model.seed", "data.seed", "train.seed")
-_PARTS = (1, 2, 5)
-"""What the sweep's steps are divided by for a shorter run."""
+_STEP_DIVISORS = (1, 2, 5)
+"""Divisors of the sweep's step count that are offered for shorter runs."""
 
 
 class NewRun(widgets.VBox):
-    """What can be chosen is what the runs of the sweep have, in any combination; at first what most have.
+    """Controls that train a new run from any combination of a sweep's settings, defaulting to the most common.
 
-    With fewer steps than they the learning rate falls sooner: then only the ends of curves compare.
+    A shorter run decays its learning rate sooner, so only the end of its curve is comparable.
 
     Args:
-        sweep: its file, or the name of a shipped one, whose recipe and settings the new run has.
-        runs: of the sweep.
-        begun: called with each training that starts.
+        sweep: a sweep file, or the name of a bundled sweep.
 
     Raises:
-        ViewError: the file cannot be read, or is not a sweep's.
+        ViewError: if the file is unreadable or is not a sweep file.
     """
 
     def __init__(
-        self, sweep: str | Path, runs: Iterable[SeededRun], begun: Callable[[Training], None]
+        self, sweep: str | Path, runs: Iterable[SeededRun], on_start: Callable[[Training], None]
     ) -> None:
-        self._begun = begun
+        self._on_start = on_start
         path = Path(sweep)
-        with sentences():
+        with user_errors():
             file = find(path, "sweep")
-            written = load_yaml(file)
-        if "recipe" not in written:
-            raise ViewError(f"{path}: recipe: a sweep file has one, but this has none")
-        with sentences():
-            self._recipe = find(str(written["recipe"]), "recipe", file.parent)
-        self._common: dict[str, Any] = dict(written.get("set") or {})
+            config = load_yaml(file)
+        if "recipe" not in config:
+            raise ViewError(f"{path}: recipe: required in a sweep file, but not given")
+        with user_errors():
+            self._recipe = find(str(config["recipe"]), "recipe", file.parent)
+        self._common: dict[str, Any] = dict(config.get("set") or {})
         steps = self._common.get("train.steps")
         if not isinstance(steps, int):
-            raise ViewError(f"{path}: set: expected train.steps, which new runs have at most")
+            raise ViewError(f"{path}: set: expected train.steps, which sets the length of new runs")
         settings = [run.settings for run in runs]
-        names = {one.strategy: None for one in settings}
-        self._codecs = {_codec_label(one): one for one in settings}
+        names = {item.strategy: None for item in settings}
+        self._codecs = {_codec_label(item): item for item in settings}
         self.controls: dict[str, Any] = {
             "new_strategy": _dropdown("strategy", [(LABELS.get(n, n), n) for n in names], 130),
-            "new_every": _dropdown("H", sorted({one.every for one in settings}), 70),
+            "new_every": _dropdown("H", sorted({item.every for item in settings}), 70),
             "new_codec": _dropdown("codec", list(self._codecs), 170),
-            "new_steps": _dropdown("steps", [steps // part for part in _PARTS], 70),
+            "new_steps": _dropdown("steps", [steps // part for part in _STEP_DIVISORS], 70),
         }
-        self.controls["new_strategy"].value = mode(one.strategy for one in settings)
-        self.controls["new_every"].value = mode(one.every for one in settings)
+        self.controls["new_strategy"].value = mode(item.strategy for item in settings)
+        self.controls["new_every"].value = mode(item.every for item in settings)
         self._slot = widgets.Box()
-        self.training = self._prepared()
+        self.training = self._make_training()
         row = widgets.HBox([widgets.HTML("<b>new run</b>"), *self.controls.values()])
         super().__init__([row, self._slot], layout={"width": "100%"})
         for control in self.controls.values():
             control.observe(lambda _: self.prepare(), "value")
 
     def prepare(self) -> None:
-        """Make ready what is chosen, unless a run is under way: that keeps its bar and its buttons until it ends."""
+        """Replace `training` to match the selected settings, unless it is still running."""
         if not self.training.running and self.training.overrides != tuple(self._overrides()):
-            old, self.training = self.training, self._prepared()
+            old, self.training = self.training, self._make_training()
             old.close()
 
-    def _prepared(self) -> Training:
-        training = _Announced(
-            self._recipe, *self._overrides(), begun=self._begun, newest=lambda: self.training
+    def _make_training(self) -> Training:
+        training = _ObservedTraining(
+            self._recipe, *self._overrides(), on_start=self._on_start, newest=lambda: self.training
         )
         self._slot.children = [training]
         return training
@@ -89,14 +87,14 @@ class NewRun(widgets.VBox):
         strategy, every, codec, steps = (control.value for control in self.controls.values())
         chosen = self._codecs[codec]
         sync: dict[str, Any] = {"strategy": strategy}
-        rare = "every" in strategies.STRATEGIES[strategy].options
-        if rare:
+        periodic = "every" in strategies.STRATEGIES[strategy].options
+        if periodic:
             sync["every"] = every
         if chosen.codec.name != PLAIN:
-            sync["codec"] = chosen.codec.written
+            sync["codec"] = chosen.codec.config
             if chosen.feedback or chosen.codec.bits <= 2:
                 sync["error_feedback"] = 0.95 if chosen.feedback else 0
-        parts = [strategy, *([f"H{every}"] if rare else []), codec, str(steps)]
+        parts = [strategy, *([f"H{every}"] if periodic else []), codec, str(steps)]
         name = re.sub(r"[^A-Za-z0-9._]+", "-", "-".join(["new", *parts]))
         settings = {
             **self._common,
@@ -108,23 +106,23 @@ class NewRun(widgets.VBox):
         return [f"{dotted}={json.dumps(value)}" for dotted, value in settings.items()]
 
 
-class _Announced(Training):
-    """Says when it starts, whoever starts it; if another has taken its place, that one starts.
+class _ObservedTraining(Training):
+    """A `Training` that calls `on_start` when it starts, and forwards `start` to its replacement if it has one.
 
-    A page that is late still has the old button when a reader has chosen something else.
+    Forwarding is needed because a lagging browser may still show the old button after the settings have changed.
     """
 
     def __init__(
-        self, *arguments: Any, begun: Callable[[Training], None], newest: Callable[[], Training]
+        self, *arguments: Any, on_start: Callable[[Training], None], newest: Callable[[], Training]
     ) -> None:
-        self._begun, self._newest = begun, newest
+        self._on_start, self._newest = on_start, newest
         super().__init__(*arguments)
 
     def start(self) -> Training:
         if (newest := self._newest()) is not self:
             return newest.start()
         super().start()
-        self._begun(self)
+        self._on_start(self)
         return self
 
 

@@ -1,4 +1,4 @@
-"""Sentences beside widgets: they wrap wherever they are, and are in the letters of whichever theme there is."""
+"""Status and error messages for widgets, which wrap and inherit the notebook theme."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from moe_fragment.viz.render import palette
 
 
 def notice(text: str, *, trouble: bool = False) -> str:
-    """HTML of a sentence, with a bar beside it if it is about something that went wrong; nothing for an empty one."""
+    """Format a message as HTML, with a coloured bar if `trouble` is set. Empty text gives an empty string."""
     if not text:
         return ""
     bar = f"border-left: 4px solid {palette.NOTICE}; padding-left: 8px; margin: 4px 0; " if trouble else ""

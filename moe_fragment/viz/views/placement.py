@@ -1,4 +1,4 @@
-"""Where the tokens of a run go now, and where they would with the placement that `moe-fragment place` proposes."""
+"""A notebook view that compares dispatch traffic under the current and the proposed expert placement."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import ipywidgets as widgets
 from moe_fragment.planning.placement import Proposal
 from moe_fragment.viz.charts import Chart, ceiling
 from moe_fragment.viz.data.placement import proposal_for
-from moe_fragment.viz.errors import sentences
+from moe_fragment.viz.errors import user_errors
 from moe_fragment.viz.figures import placement as figures
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.views.base import View
@@ -20,19 +20,16 @@ ALL = -1
 
 
 class PlaceView(View):
-    """Visits of tokens to clusters before and after, and what each layer saves; `proposal` has the placement.
+    """Shows the traffic that the placement proposed by `moe-fragment place` would save. `proposal` holds the result.
 
     Control: `layer` (-1 for all).
 
-    Args:
-        run: as `viz.Run` takes it, or one.
-
     Raises:
-        ViewError: it cannot be read, or no token of it crosses.
+        ViewError: if the run cannot be read or has no cross-cluster dispatch.
     """
 
     def __init__(self, run: Run | str | Path | Sequence[str | Path]) -> None:
-        with sentences():
+        with user_errors():
             self.run = run if isinstance(run, Run) else Run(run)
             self.proposal: Proposal = proposal_for(self.run)
         self._layer = widgets.Dropdown(
@@ -45,15 +42,19 @@ class PlaceView(View):
         super().__init__({"layer": self._layer})
 
     def charts(self) -> dict[str, Chart]:
-        """A matrix for each placement, in the same colours, and the layers."""
+        """Build both dispatch matrices on one colour scale, and the chart of savings per layer."""
         now, proposed, tokens = self.proposal.now, self.proposal.proposed, self.proposal.chosen
         layers = slice(None) if self._layer.value == ALL else slice(self._layer.value, self._layer.value + 1)
         before_CC, after_CC = (one.visits_LCC[layers].sum(axis=0) for one in (now, proposed))
         top = max(ceiling(before_CC), ceiling(after_CC))
         return {
-            "now": figures.visits(self.run.clusters, before_CC, top=top, proposed=False, tokens=tokens),
-            "proposed": figures.visits(self.run.clusters, after_CC, top=top, proposed=True, tokens=tokens),
-            "layers": figures.saved(
+            "now": figures.dispatch_matrix(
+                self.run.clusters, before_CC, top=top, proposed=False, tokens=tokens
+            ),
+            "proposed": figures.dispatch_matrix(
+                self.run.clusters, after_CC, top=top, proposed=True, tokens=tokens
+            ),
+            "layers": figures.savings_by_layer(
                 self.run.layer_names,
                 now.crossing_LC.sum(axis=1),
                 proposed.crossing_LC.sum(axis=1),

@@ -1,4 +1,4 @@
-"""Plan a fleet: what clusters joined by slow links can train, answered while sliders move."""
+"""An interactive notebook view of the planner's predictions for a fleet."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.topology import Topology
 from moe_fragment.units import exact_duration, exact_rate, parse_duration, parse_rate
 from moe_fragment.viz.charts import Bars, Chart
-from moe_fragment.viz.data.fleets import even_fleet, joined, longest_rtt_s, slowest_bytes_per_s
-from moe_fragment.viz.data.planning import Comparison, SearchQuestion, ranked
-from moe_fragment.viz.errors import ViewError, sentences
+from moe_fragment.viz.data.fleets import even_fleet, longest_rtt_s, scale_links, slowest_bytes_per_s
+from moe_fragment.viz.data.planning import Comparison, SearchRequest, ranked
+from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import planning as figures
 from moe_fragment.viz.render.static import png
-from moe_fragment.viz.views.background import Newest
+from moe_fragment.viz.views.background import BackgroundWorker
 from moe_fragment.viz.views.base import View
 
 _RATES = [
@@ -37,28 +37,26 @@ _RATES = [
 _RTTS = [f"{number} ms" for number in (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, 50, 70, 100, 150, 200, 300)]
 _EVERY = (2, 5, 10, 20, 30, 50, 100, 200, 300, 500)
 _SIZES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
-_MOST_CLUSTERS = 8
+_MAX_CLUSTERS = 8
 _WIDE = {"description_width": "80px"}
 
 
 class PlanView(View):
-    """Ranked plans, compute utilisation by bandwidth, bandwidth needed, a timeline of each method, cost and memory.
+    """Shows ranked plans, compute utilisation, required bandwidth, sync timelines, cost and memory for a fleet.
 
-    Controls: `model`; `clusters` (of a topology the first so many); `accelerator` and `size` of each cluster (not with
-    a topology); `bandwidth` of the slowest link and `rtt` of the longest, with which all others change in proportion;
-    `every`, the H of the methods that are compared, while the search for the best plan chooses its own; `objective`;
-    `plan`, the place in the ranking of the one that is told about and saved, which a click on its bar chooses too.
+    Controls, initialized by the arguments of the same name: `model`; `clusters` (with a topology, its first N);
+    `accelerator` and `size` per cluster (only without a topology); `bandwidth` of the slowest link and `rtt` of the
+    longest, which scale all links; `every`, the sync interval H of the compared methods (the search picks its own);
+    `objective`; and `plan`, the index of the plan to explain and save, which can also be selected by clicking its bar.
 
     Args:
-        topology: a file or a topology; None for an even fleet.
-        model: a name of the planner's catalogue.
-        clusters, accelerator, size, bandwidth, rtt, every, objective: where the controls begin.
-        sequence_length: tokens.
-        batch: sequences per step over the whole fleet.
-        tokens: of the whole training, for its days and dollars.
+        topology: a topology or its file; None for a homogeneous fleet.
+        model: a model name from the planner's catalogue.
+        batch: the global batch size in sequences.
+        tokens: total training tokens, for estimating duration and cost.
 
     Raises:
-        ViewError: one sentence on what cannot be.
+        ViewError: if an argument is invalid.
     """
 
     def __init__(
@@ -77,236 +75,221 @@ class PlanView(View):
         batch: int = 1024,
         tokens: float = 1e11,
     ) -> None:
-        self._search: Newest[tuple[SearchQuestion, int], Plan | str] = Newest(self._work, self._found)
-        with sentences():
+        self._search: BackgroundWorker[tuple[SearchRequest, int], Plan | str] = BackgroundWorker(
+            self._work, self._on_result
+        )
+        with user_errors():
             self._topology = Topology.load(topology) if isinstance(topology, str | Path) else topology
-            self._given = {"sequence_length": sequence_length, "batch": batch, "tokens": tokens}
+            self._job_options = {"sequence_length": sequence_length, "batch": batch, "tokens": tokens}
             self._comparison = Comparison()
-            self._answer: tuple[SearchQuestion | None, Plan | str] = None, ""
+            self._answer: tuple[SearchRequest | None, Plan | str] = None, ""
             self._missing = False
             self._listed: tuple[Planned, ...] = ()
-            self._about: Planned | None = None
-            self._place = 0
+            self._selected: Planned | None = None
+            self._selected_index = 0
             self.rows: tuple[Planned, ...] = ()
-            """Plans of the ranking, the best first."""
-            self.told: tuple[str, ...] = ()
-            """What the plan says in words."""
+            """The ranked plans, best first."""
+            self.advice: tuple[str, ...] = ()
+            """The explanation of the selected plan, followed by the planner's advice."""
             if every < 1:
                 raise ViewError(f"every: expected at least 1 step between two syncs, got {every}")
             controls = {
-                "model": _list("model", tuple(models()), model),
+                "model": _dropdown("model", tuple(models()), model),
                 "clusters": self._clusters(clusters),
                 **({} if self._topology else _hardware(accelerator, size)),
                 "bandwidth": self._rate(bandwidth),
                 "rtt": self._rtt(rtt),
                 "every": _slider("H", _EVERY, every, key=float),
-                "objective": _list("rank by", ("fastest", "cheapest"), objective),
-                "plan": widgets.Dropdown(
-                    options=[("-", 0)], description="about plan", layout={"width": "440px"}
-                ),
+                "objective": _dropdown("rank by", ("fastest", "cheapest"), objective),
+                "plan": widgets.Dropdown(options=[("-", 0)], description="plan", layout={"width": "440px"}),
             }
-            self._words = widgets.HTML(layout={"flex": "1 1 100%"})
+            self._advice_html = widgets.HTML(layout={"flex": "1 1 100%"})
             self._file = widgets.Text("planned.yaml", description="save as", layout={"width": "260px"})
             self._save = widgets.Button(description="save as a recipe")
             self._saved = widgets.HTML()
             super().__init__(controls, height=380)
         self._save.on_click(self._save_clicked)
-        self._ask()
+        self._request_search()
 
     def toolbar(self) -> list[Any]:
-        """The controls with what saves a recipe, and below them what the plan says."""
-        return [*super().toolbar(), self._file, self._save, self._saved, self._words]
+        """Return the controls, the widgets for saving a recipe, and the planner's advice."""
+        return [*super().toolbar(), self._file, self._save, self._saved, self._advice_html]
 
-    # -- what is asked ----------------------------------------------------------------------------------------
+    @property
+    def told(self) -> tuple[str, ...]:
+        """Backward-compatible alias of `advice`."""
+        return self.advice
 
-    def question(self) -> SearchQuestion:
-        """What the controls ask of the planner.
-
-        Raises:
-            ConfigError, FieldError: it makes no sense.
-        """
-        now = self.state
+    def question(self) -> SearchRequest:
+        """Build the planner's inputs from the controls. Raise ConfigError or FieldError if they are invalid."""
+        state = self.state
         topology = self._topology
         if topology is None:
-            topology = even_fleet(clusters=now["clusters"], size=now["size"], accelerator=now["accelerator"])
+            topology = even_fleet(
+                clusters=state["clusters"], size=state["size"], accelerator=state["accelerator"]
+            )
         else:
-            topology = topology.only(topology.names[: now["clusters"]])
-        topology = joined(
-            topology, bytes_per_s=parse_rate(now["bandwidth"]), rtt_s=parse_duration(now["rtt"])
+            topology = topology.only(topology.names[: state["clusters"]])
+        topology = scale_links(
+            topology, bytes_per_s=parse_rate(state["bandwidth"]), rtt_s=parse_duration(state["rtt"])
         )
-        return SearchQuestion(Job(model=now["model"], **self._given), topology, now["objective"])
+        return SearchRequest(Job(model=state["model"], **self._job_options), topology, state["objective"])
 
     @property
     def plan(self) -> Plan:
-        """The ranked plan of the present question; waits for it.
-
-        Raises:
-            ViewError: there is none, and why.
-        """
+        """The search result for the current controls. Blocks until it is ready; raises ViewError if no plan fits."""
         question = self.question()
         while self._answer[0] != question and not self._search.wait(0.05):
             pass
-        with self._busy:  # until it is drawn
-            found = self._answer[1]
-        if isinstance(found, str):
-            raise ViewError(found)
-        return found
+        with self._lock:  # wait for the redraw to finish
+            result = self._answer[1]
+        if isinstance(result, str):
+            raise ViewError(result)
+        return result
 
     @property
     def chosen(self) -> Planned:
-        """The row that the control `plan` points at.
-
-        Raises:
-            ViewError: nothing fits.
-        """
+        """The plan selected in the `plan` control. Raises ViewError if no plan fits."""
         if not self.rows:
             raise ViewError(str(self._answer[1]) or "there is no plan")
         return self.rows[self.state["plan"]]
 
-    # -- what is drawn ----------------------------------------------------------------------------------------
-
     def charts(self) -> dict[str, Chart]:
-        """All five; methods at once, the ranked plan as far as it is known."""
+        """Build the charts without waiting for the search. The ranking is partial until the search finishes."""
         question, every = self.question(), self.state["every"]
         fleet, _ = question.fleet()
         check(question.job, fleet, question.objective)
         methods = self._comparison.methods(question.job, fleet, every)
         self._missing = methods.missing
         known = self._answer[0] == question
-        found = self._answer[1] if known else None
-        plan = found if isinstance(found, Plan) else None
+        result = self._answer[1] if known else None
+        plan = result if isinstance(result, Plan) else None
         self.rows = ranked(plan, list(methods.rows.values()), question.objective)
-        self._offer()
-        self._tell(plan)
-        if isinstance(found, str):
-            self.say(found)
+        self._update_plan_options()
+        self._update_advice(plan)
+        if isinstance(result, str):
+            self.show_message(result)
         else:
-            self.say("" if known and not self._missing else "planning ...", trouble=False)
-        words = "" if known else f" at H = {every}, others are being planned"
+            self.show_message("" if known and not self._missing else "planning ...", trouble=False)
+        suffix = "" if known else f" at H = {every} (search in progress)"
         return {
-            "plans": figures.ranked_plans(self.rows, words),
+            "plans": figures.ranked_plans(self.rows, suffix),
             "utilisation": figures.utilisation_curves(methods, every),
             "needed": figures.needed_bandwidth(methods, every),
             "timeline": figures.timelines(methods, every),
-            "table": figures.plan_table(self.rows, self.state["plan"] if self.rows else None, words),
+            "table": figures.plan_table(self.rows, self.state["plan"] if self.rows else None, suffix),
         }
 
     def clicked(self, panel: str, key: str) -> None:
-        """Choose the plan of a bar."""
+        """Select the plan whose bar was clicked."""
         chart = self.panels["plans"]
         if panel == "plans" and isinstance(chart, Bars) and key in chart.names:
             self._controls["plan"].value = chart.names.index(key)
 
     def redraw(self) -> None:
-        """Draw what is known, and plan what is not."""
+        """Draw the available results and start a background search for the rest."""
         super().redraw()
-        self._ask()
+        self._request_search()
 
     def picture(self) -> bytes:
-        """All figures and sentences as a PNG file, once everything is planned."""
+        """Wait for the search, then render all figures and the advice as one PNG image."""
         self._search.wait()
         charts = list(self.panels.values())
-        return png([*charts, figures.sentences(self.told)], self._columns)
+        return png([*charts, figures.advice_table(self.advice)], self._columns)
 
-    def _offer(self) -> None:
-        """List the ranking in the control `plan`; who chose a plan goes on reading about it wherever it ranks."""
+    def _update_plan_options(self) -> None:
+        """Fill the `plan` control with the ranking, keeping the user's selection even if its rank has changed."""
         pick = self._controls["plan"]
-        if pick.value != self._place:
-            self._about = self._listed[pick.value] if pick.value else None
+        if pick.value != self._selected_index:
+            self._selected = self._listed[pick.value] if pick.value else None
         self._listed = self.rows
         options = [
-            (f"{place} {row.name}, {row.placement}", place - 1)
-            for place, row in enumerate(self.rows, start=1)
+            (f"{index} {row.name}, {row.placement}", index - 1)
+            for index, row in enumerate(self.rows, start=1)
         ]
         if options != list(pick.options):
-            with contextlib.suppress(ValueError):  # it is not observed before the view is whole
+            with contextlib.suppress(ValueError):  # no observer is attached during construction
                 pick.unobserve(self._changed, "value")
             pick.options = options or [("-", 0)]
-            pick.value = _found_again(self._about, self.rows)
+            pick.value = _find_plan(self._selected, self.rows)
             pick.observe(self._changed, "value")
-        self._place = pick.value
+        self._selected_index = pick.value
 
-    def _tell(self, plan: Plan | None) -> None:
-        """Say in words what there is to say."""
-        told = []
+    def _update_advice(self, plan: Plan | None) -> None:
+        """Display the explanation of the selected plan and the planner's advice."""
+        lines = []
         if self.rows:
             row = self.chosen
-            told.append(f"{row.name}, {row.placement}, on {', '.join(row.clusters)}: {why(row)}")
-        self.told = (*told, *(() if plan is None else (*plan.advice, *plan.unlaunched)))
-        self._words.value = "".join(
-            f'<div style="line-height: 1.5">{html.escape(text)}.</div>' for text in self.told
+            lines.append(f"{row.name}, {row.placement}, on {', '.join(row.clusters)}: {why(row)}")
+        self.advice = (*lines, *(() if plan is None else (*plan.advice, *plan.unlaunched)))
+        self._advice_html.value = "".join(
+            f'<div style="line-height: 1.5">{html.escape(text)}.</div>' for text in self.advice
         )
 
-    # -- the search -------------------------------------------------------------------------------------------
-
-    def _ask(self) -> None:
-        """Plan what is not known."""
+    def _request_search(self) -> None:
+        """Start a background search if the current results are outdated or incomplete."""
         with contextlib.suppress(ConfigError, FieldError):
             question = self.question()
             if question != self._answer[0] or self._missing:
-                self._search.ask((question, self.state["every"]))
+                self._search.submit((question, self.state["every"]))
 
-    def _work(self, asked: tuple[SearchQuestion, int], check: Callable[[], None]) -> Plan | str:
-        """The plan, or why there is none; also works out the methods that take seconds."""
-        question, every = asked
+    def _work(self, request: tuple[SearchRequest, int], check: Callable[[], None]) -> Plan | str:
+        """Run the search and the expensive method predictions. Return the plan, or an error message."""
+        question, every = request
         answer = self._answer[1]
         try:
             if question != self._answer[0]:
                 answer = question.plan(check)
-                self._found(asked, answer)
+                self._on_result(request, answer)
             self._comparison.methods(question.job, question.fleet()[0], every, check)
         except (ConfigError, FieldError) as error:
             return str(error)
         return answer
 
-    def _found(self, asked: tuple[SearchQuestion, int], answer: Plan | str) -> None:
-        with self._busy:
-            self._answer = asked[0], answer
+    def _on_result(self, request: tuple[SearchRequest, int], answer: Plan | str) -> None:
+        with self._lock:
+            self._answer = request[0], answer
             self.redraw()
 
-    # -- recipes ----------------------------------------------------------------------------------------------
-
     def save(self, path: str | Path) -> Path:
-        """Write the chosen plan as a recipe with its topology, which `moe-fragment launch` takes.
+        """Write the selected plan and its topology as a recipe for `moe-fragment launch`.
 
         Raises:
-            ViewError: `launch` cannot run that plan, or there is such a file; one sentence.
+            ViewError: if the plan cannot be launched or the file already exists.
         """
-        with sentences():
+        with user_errors():
             return write_recipe(self.chosen, self.question().topology, Path(path))
 
     def _save_clicked(self, _: Any) -> None:
         self._save.disabled = True
         self._saved.value = "writing ..."
-        threading.Thread(target=self._save_and_say, name="moe-fragment-save", daemon=True).start()
+        threading.Thread(target=self._save_and_report, name="moe-fragment-save", daemon=True).start()
 
-    def _save_and_say(self) -> None:
+    def _save_and_report(self) -> None:
         try:
             path = self.save(self._file.value)
             hosts = "" if self._topology else "put your hosts into its topology, then "
-            said = f"{path} is written: {hosts}moe-fragment launch {shlex.quote(str(path))}"
+            message = f"Wrote {path}: {hosts}run moe-fragment launch {shlex.quote(str(path))}"
         except ViewError as error:
-            said = str(error)
+            message = str(error)
         finally:
             self._save.disabled = False
-        self._saved.value = html.escape(said)
+        self._saved.value = html.escape(message)
 
     def close(self) -> None:
-        """Stop planning, and take the view away."""
-        with contextlib.suppress(AttributeError):  # a view that could not be made is closed too
-            self._search.drop()
+        """Cancel the background search and remove the widget."""
+        with contextlib.suppress(AttributeError):  # `close` also runs if the constructor fails
+            self._search.cancel()
         super().close()
 
-    # -- controls ---------------------------------------------------------------------------------------------
-
     def _clusters(self, given: int | None) -> Any:
-        most = _MOST_CLUSTERS if self._topology is None else len(self._topology.names)
-        if most < 2:
-            raise ViewError(f"topology: expected at least 2 clusters, got {most}")
-        begin = given if given is not None else 2 if self._topology is None else most
-        if not 2 <= begin <= most:
-            raise ViewError(f"clusters: expected 2 to {most}, got {begin}")
-        return _slider("clusters", tuple(range(2, most + 1)), begin, key=float)
+        limit = _MAX_CLUSTERS if self._topology is None else len(self._topology.names)
+        if limit < 2:
+            raise ViewError(f"topology: expected at least 2 clusters, got {limit}")
+        initial = given if given is not None else 2 if self._topology is None else limit
+        if not 2 <= initial <= limit:
+            raise ViewError(f"clusters: expected 2 to {limit}, got {initial}")
+        return _slider("clusters", tuple(range(2, limit + 1)), initial, key=float)
 
     def _rate(self, given: str | None) -> Any:
         if given is None:
@@ -321,32 +304,32 @@ class PlanView(View):
         return _slider("round trip", _RTTS, given, key=parse_duration)
 
 
-def _found_again(about: Planned | None, rows: Sequence[Planned]) -> int:
-    """Place of a plan in another ranking, or of one of its kind; else of the best."""
-    if about is not None:
-        for place, row in enumerate(rows):
-            if (row.name, row.placement) == (about.name, about.placement):
-                return place
-        for place, row in enumerate(rows):
-            if (row.method, row.placement) == (about.method, about.placement):
-                return place
+def _find_plan(selected: Planned | None, rows: Sequence[Planned]) -> int:
+    """Return the index of `selected` in a new ranking, falling back to the same method and then to the best plan."""
+    if selected is not None:
+        for index, row in enumerate(rows):
+            if (row.name, row.placement) == (selected.name, selected.placement):
+                return index
+        for index, row in enumerate(rows):
+            if (row.method, row.placement) == (selected.method, selected.placement):
+                return index
     return 0
 
 
 def _hardware(accelerator: str, size: int) -> dict[str, Any]:
     rows = accelerators()
-    able = tuple(name for name, row in rows.items() if "bf16" not in row.lacks)
+    supported = tuple(name for name, row in rows.items() if "bf16" not in row.lacks)
     try:
         name = find_accelerator(rows, accelerator)
     except ValueError as error:
         raise ViewError(f"accelerator: {error}") from None
     return {
-        "accelerator": _list("accelerator", able, name),
+        "accelerator": _dropdown("accelerator", supported, name),
         "size": _slider("per cluster", _SIZES, size, key=float),
     }
 
 
-def _list(label: str, options: Sequence[str], value: str) -> Any:
+def _dropdown(label: str, options: Sequence[str], value: str) -> Any:
     if value not in options:
         raise ViewError(f"{label}: expected one of {', '.join(options)}, got {value!r}")
     return widgets.Dropdown(
@@ -355,7 +338,7 @@ def _list(label: str, options: Sequence[str], value: str) -> Any:
 
 
 def _slider(label: str, options: Sequence[Any], value: Any, *, key: Callable[[Any], float]) -> Any:
-    """A slider over values that are written with their unit; one that is not among them finds its place."""
+    """Create a slider over discrete options, inserting `value` in `key` order if it is not among them."""
     numbers = [key(option) for option in options]
     given = key(value)
     if given in numbers:

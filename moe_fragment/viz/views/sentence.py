@@ -1,4 +1,4 @@
-"""Type a sentence and see, token by token, which experts it uses and where they are."""
+"""A notebook view of the experts and clusters that process each token of a sentence."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from moe_fragment.observe.text_routing import RoutedText
 from moe_fragment.placement import Placement
 from moe_fragment.topology import Topology
 from moe_fragment.viz.charts import Chart
-from moe_fragment.viz.data.token_routes import journeys
-from moe_fragment.viz.errors import ViewError, sentences
+from moe_fragment.viz.data.token_routes import trace_routes
+from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import sentence as figures
 from moe_fragment.viz.render.static import png
 from moe_fragment.viz.run import Run
@@ -22,24 +22,22 @@ from moe_fragment.viz.views.base import View
 ALL = -1
 """Value of the layer control that stands for all layers."""
 _HEIGHT = 300
-"""Height of a figure, pixels."""
+"""Height of an interactive figure, in pixels."""
 _SIZE = (12.8, 3.0)
-"""Size of a figure without a kernel, inches."""
+"""Size of a figure in the static fallback image, in inches."""
 
 
 class SentenceView(View):
-    """Experts of each token by layer, and the clusters it visits.
+    """Shows the experts that each token selects per layer, and the clusters to which it is dispatched.
 
-    Controls: `text`, `home` (the cluster that reads it), `layer` (-1 for all), `first` (token to begin with, where the
-    text is too long to be seen at once).
+    Controls: `text`, `home` (the source cluster), `layer` (-1 for all) and `first` (first token shown of a long text).
 
     Args:
-        route: makes a `RoutedText` of a text; `moe_fragment.models.routing.route_text` with a model and its tokenizer.
-        placement: of the experts, or a run that has one (as `viz.Run` takes it).
-        text: to begin with.
+        route: `moe_fragment.models.routing.route_text` with the model and tokenizer bound.
+        placement: an expert placement, or a run or run directory that has one.
 
     Raises:
-        ViewError: the text cannot be routed, or the placement is missing or of another model.
+        ViewError: if the text cannot be routed, or the placement is missing or does not match the model.
     """
 
     def __init__(
@@ -49,8 +47,8 @@ class SentenceView(View):
         text: str = "An expert is where you find one.",
     ) -> None:
         self._route = route
-        with sentences():
-            self._placement, self._topology = _placed(placement)
+        with user_errors():
+            self._placement, self._topology = _load_placement(placement)
         self._routed: tuple[str, RoutedText] | None = None
         self._text = widgets.Text(
             text,
@@ -60,9 +58,9 @@ class SentenceView(View):
             style={"description_width": "36px"},
         )
         self._home = _choice(
-            "home cluster", [(name, i) for i, name in enumerate(self._placement.clusters)], 90
+            "source cluster", [(name, i) for i, name in enumerate(self._placement.clusters)], 90
         )
-        with sentences():
+        with user_errors():
             layers = [(str(layer), index) for index, layer in enumerate(self._route_text().layers)]
         self._layer = _choice("layer", [("all", ALL), *layers], 40)
         self._first = widgets.BoundedIntText(
@@ -72,35 +70,35 @@ class SentenceView(View):
         super().__init__(controls, height=_HEIGHT)
 
     def charts(self) -> dict[str, Chart]:
-        """Experts of each token, and the clusters it visits."""
+        """Build the charts of experts and clusters per token."""
         routed = self._route_text()
         home = self._home.value
         near = self._topology.near(self._placement.clusters[home]) if self._topology is not None else ()
-        ways = journeys(routed, self._placement, home, near)
+        routes = trace_routes(routed, self._placement, home, near)
         layer = None if self._layer.value == ALL else self._layer.value
         hidden = len(routed.tokens) - figures.WIDTH
         self._first.layout.display = "" if hidden > 0 else "none"
         first = max(0, min(self._first.value - 1, hidden))
-        self.say("")
+        self.show_message("")
         clusters = self._placement.clusters
         return {
-            "experts": figures.chosen_experts(routed, ways, clusters, layer, first),
-            "visits": figures.visits(routed, ways, clusters, layer, first),
+            "experts": figures.chosen_experts(routed, routes, clusters, layer, first),
+            "visits": figures.cluster_usage(routed, routes, clusters, layer, first),
         }
 
     def picture(self) -> bytes:
-        """Both figures as a PNG file, as wide as a page."""
+        """Render both figures as one full-width PNG image."""
         return png(list(self.panels.values()), columns=1, size=_SIZE)
 
     def _route_text(self) -> RoutedText:
-        """What was made of the text; the model runs once for each."""
+        """Return the routing of the current text, running the model only if the text has changed."""
         text = self._text.value
         if self._routed is None or self._routed[0] != text:
             self._routed = text, self._route(text)
         return self._routed[1]
 
 
-def _placed(given: Placement | Run | str | Path) -> tuple[Placement, Topology | None]:
+def _load_placement(given: Placement | Run | str | Path) -> tuple[Placement, Topology | None]:
     if isinstance(given, Placement):
         return given, None
     run = given if isinstance(given, Run) else Run(given)

@@ -1,7 +1,7 @@
-"""What stands below a widget in a saved notebook, for readers without a kernel.
+"""Static output that replaces a widget in a saved notebook when no kernel is running.
 
-JupyterLab says "model not found" in place of a widget whose kernel is gone. That is hidden here where something better
-stands below it, which in turn is hidden as long as the widget lives.
+JupyterLab shows "model not found" for a widget whose kernel is gone. CSS hides that message, and hides the static
+output while the widget is alive.
 """
 
 from __future__ import annotations
@@ -18,17 +18,12 @@ _STYLE = HTML("""<span class="moe-fragment-live"></span><style>
 .jp-OutputArea-child:has(.moe-fragment-live) + :has(> .jupyter-widgets):not(:has(> .jupyter-widgets > *)),
 .jp-OutputArea-child:has(.moe-fragment-drawn, > * > .moe-fragment-training) + * { display: none; }
 </style>""")
-_QUIET_S, _LONGEST_S = 3.0, 60.0
-"""Nothing has changed for so long, or it has gone on changing for so long: time for another picture."""
+_DEBOUNCE_S, _MAX_DELAY_S = 3.0, 60.0
+"""The fallback is re-rendered after this many seconds without a change, or at the latest after the maximum delay."""
 
 
-class Still:
-    """Shows a widget and what stands for it.
-
-    Args:
-        widget: the widget.
-        draw: makes what stands for it, which IPython can display; called again when that is out of date.
-    """
+class StaticFallback:
+    """Displays a widget followed by its static fallback, which `draw` returns as an IPython display object."""
 
     def __init__(self, widget: Any, draw: Callable[[], Any]) -> None:
         self._draw = draw
@@ -39,22 +34,22 @@ class Still:
         display({**widget._repr_mimebundle_(), "text/plain": name}, raw=True)
         self._shown = display(draw(), display_id=True)
 
-    def outdated(self) -> None:
-        """The widget shows something else; draw that soon, when nobody waits for anything else."""
+    def invalidate(self) -> None:
+        """Schedule a debounced update of the fallback after the widget has changed."""
         now = time.monotonic()
         self._since = self._since or now
         self.end()
-        self._timer = threading.Timer(min(_QUIET_S, self._since + _LONGEST_S - now), self.renew)
+        self._timer = threading.Timer(min(_DEBOUNCE_S, self._since + _MAX_DELAY_S - now), self.renew)
         self._timer.daemon = True
         self._timer.start()
 
     def renew(self) -> None:
-        """Draw the picture now."""
+        """Re-render the fallback immediately."""
         self.end()
         self._since = None
         self._shown.update(self._draw())
 
     def end(self) -> None:
-        """Draw no more pictures; the last one stays."""
+        """Cancel any scheduled update, keeping the current fallback."""
         if self._timer is not None:
             self._timer.cancel()

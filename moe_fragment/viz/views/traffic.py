@@ -1,4 +1,4 @@
-"""Routing traffic of a run: where its tokens go, over which links, and to which experts."""
+"""A notebook view of a run's token dispatch, link utilisation and expert load."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 import ipywidgets as widgets
 
 from moe_fragment.viz.charts import Chart
-from moe_fragment.viz.data import traffic as frames
-from moe_fragment.viz.errors import sentences
+from moe_fragment.viz.data import traffic as traffic_data
+from moe_fragment.viz.errors import user_errors
 from moe_fragment.viz.figures.run_traffic import traffic_charts
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.views.base import View
@@ -18,27 +18,24 @@ from moe_fragment.viz.views.base import View
 ALL = -1
 """Value of the layer control that stands for all layers."""
 _FRAMES = 200
-"""Pictures that playing a whole run takes."""
-_REACH = 10_000
-"""Steps that the slider goes back at least, while a run is followed for days: memory has an end."""
+"""Target number of animation frames when playing back a whole run."""
+_HISTORY_STEPS = 10_000
+"""Minimum number of past steps kept while following a run. Older steps are released to bound memory."""
 
 
 class TrafficView(View):
-    """Map of clusters and links, token matrix, load of experts, flow of tokens, remote fraction, bytes of links.
+    """Shows a run's link utilisation, dispatch matrix, expert load, token flow and traffic over time.
 
-    Controls: `step` (the last one shown), `window` (over how many steps), `layer` (-1 for all), `follow` (stay at the
-    newest step), `play`. While a long run is followed, `step` reaches back 10,000 steps; a new view has them all.
-
-    Args:
-        run: as `viz.Run` takes it, or one.
+    Controls: `step` (the last step shown), `window` (steps to average), `layer` (-1 for all), `follow` (track the
+    latest step) and `play`. While following a long run, `step` reaches back 10,000 steps; a new view has all steps.
 
     Raises:
-        ViewError: it cannot be read.
+        ViewError: if the run cannot be read.
     """
 
     def __init__(self, run: Run | str | Path | Sequence[str | Path]) -> None:
-        with sentences():
-            # A run of its own, because following one forgets steps.
+        with user_errors():
+            # Open a private copy, because following a run releases old steps.
             self._open(Run(run.log.paths if isinstance(run, Run) else run))
             names = self.run.layer_names
         first, last = self._span()
@@ -63,7 +60,7 @@ class TrafficView(View):
         self._window = widgets.Dropdown(
             options=[1, 10, 100, 1000],
             value=10,
-            description="mean of steps",
+            description="steps averaged",
             layout={"width": "190px"},
             style={"description_width": "105px"},
         )
@@ -72,36 +69,36 @@ class TrafficView(View):
         super().__init__(
             {"step": self._step, "layer": self._layer, "window": self._window, "follow": self._follow}
         )
-        # Not in the browser, which would ask the kernel about the buttons ahead of the slider. After the figures.
+        # Link in the kernel, after the redraw observer. A browser-side link would report the buttons before the slider.
         self._link = widgets.link((self._step, "value"), (self._play, "value"))
 
     def toolbar(self) -> list[Any]:
-        """The controls, with the buttons that play."""
+        """Return the playback buttons followed by the controls."""
         return [self._play, self._step, self._layer, self._window, self._follow]
 
     def charts(self) -> dict[str, Chart]:
-        """Map, token matrix, loads of experts, flow of tokens, and what crossed over time."""
+        """Build the routing traffic charts for the selected step, window and layer."""
         step = self._step.value
         return traffic_charts(
             self.run,
-            frames.window(self.run.log, step, self._window.value),
+            traffic_data.window(self.run.log, step, self._window.value),
             None if self._layer.value == ALL else self._layer.value,
             self._history,
-            here=step,
+            marked_step=step,
         )
 
-    def grown(self) -> bool:
-        """Read more steps of the run."""
+    def poll(self) -> bool:
+        """Read new steps, extend the slider, and return whether there were any."""
         log = self.run.log
         if not log.refresh():
             return False
-        if log.lives != self._lives:  # steps that were read may be gone
+        if log.attempts != self._attempts:  # a resume may have rolled back steps
             self._open(Run(log.paths))
         else:
-            self._crossed.read(log)
-            self._history = self._crossed.history
-            if len(log.step_numbers) > 2 * _REACH:
-                log.forget(min(int(log.step_numbers[-_REACH]), self._crossed.since + 1))
+            self._traffic.read(log)
+            self._history = self._traffic.history
+            if len(log.step_numbers) > 2 * _HISTORY_STEPS:
+                log.forget(min(int(log.step_numbers[-_HISTORY_STEPS]), self._traffic.since + 1))
         first, last = self._span()
         at_end = self._follow.value
         with self.hold_trait_notifications():
@@ -116,9 +113,9 @@ class TrafficView(View):
         return True
 
     def _open(self, run: Run) -> None:
-        self.run, self._crossed = run, frames.Crossed(run.log)
-        self._history = self._crossed.history
-        self._lives: int = run.log.lives
+        self.run, self._traffic = run, traffic_data.TrafficAccumulator(run.log)
+        self._history = self._traffic.history
+        self._attempts: int = run.log.attempts
 
     def _span(self) -> tuple[int, int]:
         steps = self.run.log.step_numbers

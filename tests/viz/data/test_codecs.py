@@ -1,4 +1,4 @@
-"""Codecs as recipes and tables of sweeps write them, against what the codecs themselves say."""
+"""Tests that codec display properties match the real codecs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_density_and_bits_are_those_of_the_codec(written: Any, label: str) -> No
     assert found.density == (codec.sparsifier.density if codec.sparsifier else 1.0)
 
 
-def test_the_text_of_a_table() -> None:
+def test_codec_is_parsed_from_a_table_cell() -> None:
     assert encoding("{topk: {k: 256}}") == encoding({"topk": {"k": 256}})
     assert encoding(math.nan).name == "fp32"
 

@@ -1,4 +1,4 @@
-"""Fleets that sliders make."""
+"""Tests for the topologies that the planner view builds."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import math
 import pytest
 
 from moe_fragment.schema import FieldError
-from moe_fragment.viz.data.fleets import even_fleet, joined, longest_rtt_s, slowest_bytes_per_s
+from moe_fragment.viz.data.fleets import even_fleet, longest_rtt_s, scale_links, slowest_bytes_per_s
 from tests.viz.recorded import topology
 
 
-def test_even_fleet_has_hosts_to_be_replaced() -> None:
-    """Eight accelerators in a machine; fewer in a smaller one."""
+def test_even_fleet_has_placeholder_hosts() -> None:
+    """A node has up to eight accelerators."""
     fleet = even_fleet(clusters=3, size=24, accelerator="h100")
     assert fleet.names == ("lab-1", "lab-2", "lab-3")
     assert [host.host for host in fleet.clusters[1].hosts] == [f"lab-2-node-{node}" for node in (1, 2, 3)]
@@ -22,25 +22,25 @@ def test_even_fleet_has_hosts_to_be_replaced() -> None:
 
 
 def test_links_change_in_proportion() -> None:
-    """The slowest gets the rate, the longest the round trip; what is given already stays as it is."""
+    """Scaling to the current bandwidth and latency returns the same topology."""
     given = topology(3)
-    found = joined(given, bytes_per_s=1e6, rtt_s=0.1)
+    found = scale_links(given, bytes_per_s=1e6, rtt_s=0.1)
     assert slowest_bytes_per_s(found) == pytest.approx(1e6)
     assert longest_rtt_s(found) == pytest.approx(0.1)
     rates = [link.bandwidth_bytes_per_s / 1e6 for link in found.links]
     before = [link.bandwidth_bytes_per_s / slowest_bytes_per_s(given) for link in given.links]
     assert rates == pytest.approx(before)
-    assert joined(given, bytes_per_s=slowest_bytes_per_s(given), rtt_s=longest_rtt_s(given)) is given
+    assert scale_links(given, bytes_per_s=slowest_bytes_per_s(given), rtt_s=longest_rtt_s(given)) is given
 
 
 def test_links_without_a_limit_or_a_delay_get_one() -> None:
-    """There is no proportion to keep."""
+    """Infinite bandwidth and zero latency cannot be scaled, so they are replaced."""
     even = even_fleet(clusters=2, size=8, accelerator="h100")
     unlimited = even.model_copy(
         update={
             "links": tuple(link.model_copy(update={"bandwidth_bytes_per_s": math.inf}) for link in even.links)
         }
     )
-    found = joined(unlimited, bytes_per_s=1e9, rtt_s=0.02)
+    found = scale_links(unlimited, bytes_per_s=1e9, rtt_s=0.02)
     assert {link.bandwidth_bytes_per_s for link in found.links} == {1e9}
     assert {link.one_way_s for link in found.links} == {0.01}

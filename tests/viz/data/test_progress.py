@@ -1,4 +1,4 @@
-"""A run that is followed: the same numbers as read at once, in bounded space, whatever happens to it meanwhile."""
+"""Tests that incremental run tracking matches a full read and uses bounded memory."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import pytest
 
 from moe_fragment.observe import RunLog, RunLogError
 from moe_fragment.viz.data import progress
-from moe_fragment.viz.data.progress import Followed
-from moe_fragment.viz.data.throughput import now
+from moe_fragment.viz.data.progress import RunTracker
+from moe_fragment.viz.data.throughput import current_status
 from tests.viz.recorded import Recorded
 
 Record = Callable[..., Recorded]
@@ -22,66 +22,65 @@ Record = Callable[..., Recorded]
 
 @pytest.fixture(autouse=True)
 def _few_bins(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Allow few bins, so that runs of hundreds of steps are long ones."""
-    monkeypatch.setattr(progress, "MOST", 40)
-    monkeypatch.setattr(progress, "_LAG", 400)
+    """Lower the bin limit, so that short runs exercise rebinning."""
+    monkeypatch.setattr(progress, "MAX_POINTS", 40)
+    monkeypatch.setattr(progress, "_MAX_LAG", 400)
 
 
-def same(one: progress.Progress, other: progress.Progress) -> None:
-    """All fields are equal, but for rounding."""
+def assert_close(one: progress.Progress, other: progress.Progress) -> None:
     for name, values in vars(one).items():
         np.testing.assert_allclose(values, vars(other)[name], rtol=1e-12, err_msg=name)
 
 
-def test_piece_by_piece_is_as_at_once(tmp_path: Path, record: Record) -> None:
+def test_incremental_read_matches_a_full_read(tmp_path: Path, record: Record) -> None:
     """Bins double their width as the run grows; sums over them stay those of the log."""
-    run, followed = record(tmp_path / "run"), Followed(tmp_path / "run")
-    assert followed.look()
-    assert now(followed) is None
+    run, tracker = record(tmp_path / "run"), RunTracker(tmp_path / "run")
+    assert tracker.refresh()
+    assert current_status(tracker) is None
     for steps in (1, 2, 30, 1, 17, 200, 3, 3):
         run.write(steps)
-        assert followed.look()
-        assert not followed.look()
-        assert len(followed.all) <= 40
-        assert followed.complete == run.step
-        at_once = Followed(run.home)
-        at_once.look()
-        same(followed.all, at_once.all)
+        assert tracker.refresh()
+        assert not tracker.refresh()
+        assert len(tracker.all) <= 40
+        assert tracker.complete == run.step
+        at_once = RunTracker(run.home)
+        at_once.refresh()
+        assert_close(tracker.all, at_once.all)
     log = RunLog(run.home)
-    assert followed.width == 8
-    assert followed.all.count.sum() == run.step == 257
-    assert followed.all.of("tokens").sum() == log.steps["tokens"].sum()
-    assert followed.all.sent.sum() == log.wan["sent_bytes"].sum()
-    at = now(followed)
-    assert at is not None
-    assert (at.step, at.loss) == (257, pytest.approx(log.summary()["final_loss"]))
+    assert tracker.width == 8
+    assert tracker.all.count.sum() == run.step == 257
+    assert tracker.all.metric("tokens").sum() == log.steps["tokens"].sum()
+    assert tracker.all.sent.sum() == log.wan["sent_bytes"].sum()
+    status = current_status(tracker)
+    assert status is not None
+    assert (status.step, status.loss) == (257, pytest.approx(log.summary()["final_loss"]))
 
 
-def test_a_cluster_that_is_behind_completes_its_steps(tmp_path: Path, record: Record) -> None:
+def test_lagging_cluster_is_counted_when_it_catches_up(tmp_path: Path, record: Record) -> None:
     run = record(tmp_path / "run", clusters=2).write(110)
     late = run.home / "bob" / "metrics.jsonl"
     lines = late.read_bytes().splitlines(keepends=True)
     late.write_bytes(b"".join(lines[:50]))
-    followed = Followed(run.home)
-    followed.look()
-    assert (followed.complete, followed.all.steps[-1]) == (50, 110)
+    tracker = RunTracker(run.home)
+    tracker.refresh()
+    assert (tracker.complete, tracker.all.steps[-1]) == (50, 110)
     with late.open("ab") as file:
         file.writelines(lines[50:])
-    followed.look()
-    assert followed.complete == 110
-    assert followed.all.of("recorded").sum(axis=0).tolist() == [110, 110]
+    tracker.refresh()
+    assert tracker.complete == 110
+    assert tracker.all.metric("recorded").sum(axis=0).tolist() == [110, 110]
 
 
-def test_steps_that_a_resumed_run_takes_back_are_gone(tmp_path: Path, record: Record) -> None:
-    run, followed = record(tmp_path / "run").write(300), Followed(tmp_path / "run")
-    followed.look()
+def test_resume_drops_rolled_back_steps(tmp_path: Path, record: Record) -> None:
+    run, tracker = record(tmp_path / "run").write(300), RunTracker(tmp_path / "run")
+    tracker.refresh()
     run.resume(100)
-    followed.look()
-    assert followed.complete == 100
+    tracker.refresh()
+    assert tracker.complete == 100
     run.write(10)
-    followed.look()
-    assert followed.all.count.sum() == followed.complete == 110
-    assert followed.all.of("tokens").sum() == RunLog(run.home).steps["tokens"].sum()
+    tracker.refresh()
+    assert tracker.all.count.sum() == tracker.complete == 110
+    assert tracker.all.metric("tokens").sum() == RunLog(run.home).steps["tokens"].sum()
 
 
 def test_clusters_whose_logs_appear_later_are_read_from_their_beginning(
@@ -89,46 +88,47 @@ def test_clusters_whose_logs_appear_later_are_read_from_their_beginning(
 ) -> None:
     run = record(tmp_path / "run", clusters=2).write(100)
     (run.home / "bob").rename(tmp_path / "bob")
-    followed = Followed(run.home)
-    followed.look()
-    assert followed.all.of("recorded").sum(axis=0).tolist() == [100, 0]
+    tracker = RunTracker(run.home)
+    tracker.refresh()
+    assert tracker.all.metric("recorded").sum(axis=0).tolist() == [100, 0]
     (tmp_path / "bob").rename(run.home / "bob")
-    assert followed.look()
-    assert followed.all.of("recorded").sum(axis=0).tolist() == [100, 100]
+    assert tracker.refresh()
+    assert tracker.all.metric("recorded").sum(axis=0).tolist() == [100, 100]
 
 
-def test_a_run_that_is_taken_away_stays_in_sight_and_comes_back(tmp_path: Path, record: Record) -> None:
-    followed = Followed(tmp_path / "run")
+def test_deleted_run_keeps_its_data_until_it_is_recreated(tmp_path: Path, record: Record) -> None:
+    tracker = RunTracker(tmp_path / "run")
     for _ in range(2):
         with pytest.raises(RunLogError, match="no such run directory"):
-            followed.look()
+            tracker.refresh()
     run = record(tmp_path / "run").write(100)
-    followed.look()
+    tracker.refresh()
     shutil.rmtree(run.home)
     for _ in range(2):
         with pytest.raises(RunLogError, match="no such run directory"):
-            followed.look()
-    assert followed.all.count.sum() == 100
+            tracker.refresh()
+    assert tracker.all.count.sum() == 100
     record(tmp_path / "run").write(7)
-    assert followed.look()
-    assert followed.all.count.sum() == 7
+    assert tracker.refresh()
+    assert tracker.all.count.sum() == 7
 
 
-def test_following_for_long_takes_no_more_memory(tmp_path: Path, record: Record) -> None:
-    """A fraction of what was written: where each record is."""
-    run, followed = record(tmp_path / "run", clusters=2, layers=1).write(500), Followed(tmp_path / "run")
-    followed.look()
+@pytest.mark.slow
+def test_memory_stays_bounded(tmp_path: Path, record: Record) -> None:
+    """Only the record index grows, which is a fraction of the log's size."""
+    run, tracker = record(tmp_path / "run", clusters=2, layers=1).write(500), RunTracker(tmp_path / "run")
+    tracker.refresh()
     written = sum(path.stat().st_size for path in run.home.glob("*/metrics.jsonl"))
     tracemalloc.start()
     try:
         for _ in range(20):
             run.write(50)
-            followed.look()
+            tracker.refresh()
         gc.collect()
         taken, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     written = sum(path.stat().st_size for path in run.home.glob("*/metrics.jsonl")) - written
-    assert followed.complete == 1500
+    assert tracker.complete == 1500
     assert taken < written / 3
-    assert len(followed.recent) <= 40 + 2 * followed.width
+    assert len(tracker.recent) <= 40 + 2 * tracker.width

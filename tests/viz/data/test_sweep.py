@@ -1,4 +1,4 @@
-"""Runs of a sweep from its tables, and others from their logs."""
+"""Tests for loading runs from sweep tables and run logs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.viz import Run, ViewError
-from moe_fragment.viz.data.sweep import of_run, read_sweep
+from moe_fragment.viz.data.sweep import from_run, read_sweep
 from tests.train.runs import ROOT
 from tests.viz.recorded import Recorded
 from tests.viz.sweeps import write_tables
@@ -27,12 +27,12 @@ def test_means_and_bands_over_seeds(tmp_path: Path) -> None:
         [3, 6],
     ]
     assert (plain.final_loss, plain.bytes_per_step) == (pytest.approx(2.1), 1000)
-    steps, owed = runs["owing"].merged("error_feedback_norm")
-    assert (list(steps), list(owed.mean)) == ([30, 60], [0.8, 1.1])
-    assert not len(runs["tight"].merged("error_feedback_norm")[0])
+    steps, residual = runs["owing"].outer_step_metric("error_feedback_norm")
+    assert (list(steps), list(residual.mean)) == ([30, 60], [0.8, 1.1])
+    assert not len(runs["tight"].outer_step_metric("error_feedback_norm")[0])
 
 
-def test_labels_say_what_makes_a_run_different(tmp_path: Path) -> None:
+def test_labels_show_the_distinguishing_settings(tmp_path: Path) -> None:
     labels = [run.label for run in read_sweep(write_tables(tmp_path)).values()]
     assert labels == [
         "all-reduce",
@@ -52,17 +52,17 @@ def test_a_run_from_its_log(tmp_path: Path) -> None:
     sync = {"strategy": "diloco", "every": 8, "codec": "int8", "error_feedback": None}
     recorded = Recorded(tmp_path / "mine", clusters=2, sync=sync)
     run = Run(tmp_path / "mine")
-    assert of_run(run).final_loss != of_run(run).final_loss, "nothing yet, not a number"
+    assert from_run(run).final_loss != from_run(run).final_loss, "nothing yet, not a number"
     recorded.write(16)
     for writer in recorded.writers:
         writer.evaluation(16, 2.5, 10)
         writer.close()
     run.log.refresh()
-    found = of_run(run, new=True)
+    found = from_run(run, new=True)
     assert found.label == "new: DiLoCo H 8, int8"
     assert (found.final_loss, list(found.at("step"))) == (2.5, [16])
     assert found.bytes_per_step == pytest.approx(run.log.wan_bytes()[..., 0].sum() / 16)
-    assert list(found.merged("codec_error")[0]) == [8, 16]
+    assert list(found.outer_step_metric("codec_error")[0]) == [8, 16]
 
 
 def test_tables_that_cannot_be_read(tmp_path: Path) -> None:
@@ -70,8 +70,8 @@ def test_tables_that_cannot_be_read(tmp_path: Path) -> None:
         read_sweep(tmp_path)
     write_tables(tmp_path)
     (tmp_path / "curves.csv").write_text("a,b\n1,2\n")
-    with pytest.raises(ViewError, match=r"curves\.csv: not of a sweep, there is no column 'run'"):
+    with pytest.raises(ViewError, match=r"curves\.csv: not a sweep table; it has no column 'run'"):
         read_sweep(tmp_path)
     (tmp_path / "curves.csv").write_text("")
-    with pytest.raises(ViewError, match=r"curves\.csv: not a table"):
+    with pytest.raises(ViewError, match=r"curves\.csv: not a valid CSV file"):
         read_sweep(tmp_path)

@@ -1,4 +1,4 @@
-"""The page of a run: what it says is what the run log says, it stands alone, and bad input leaves nothing behind."""
+"""Tests that the HTML report matches the run log, is self-contained, and handles invalid input."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from moe_fragment.viz import ViewError, write_page
 from tests.viz.recorded import Recorded
 
 NAME = 'r&d <i>"quoted"'
-"""A directory that somebody could have."""
+"""A run name that needs HTML escaping."""
 VOID = {"meta", "img", "br", "link"}
 LIMIT_BYTES = 1_000_000
 
 
 class Page(HTMLParser):
-    """Elements, texts and identifiers of a page; fails where one is not closed."""
+    """Collects the tags, text and ids of a page, and fails on unclosed elements."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Page(HTMLParser):
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Three clusters, 20 steps, merges, an evaluation and an event."""
+    """Write a 20-step run of three clusters with outer steps, an evaluation and an event."""
     home = tmp_path_factory.mktemp("page") / NAME
     recorded = Recorded(home, sync={"preset": "diloco", "every": 8}, note="</pre><script>alert(1)</script>")
     recorded.write(20)
@@ -69,14 +69,15 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def written(run: Path) -> Path:
-    """Its page."""
+    """Write the run's report."""
     return write_page(run)
 
 
-def test_says_what_the_log_says(run: Path, written: Path) -> None:
+@pytest.mark.slow
+def test_report_matches_the_log(run: Path, written: Path) -> None:
     assert written == run / "report.html"
     page, summary = Page(written), RunLog(run).summary()
-    said = " ".join(page.texts)
+    content = " ".join(page.texts)
     assert f"Run {NAME} (emulated links)" in page.texts
     for text in (
         "1.234",
@@ -86,13 +87,14 @@ def test_says_what_the_log_says(run: Path, written: Path) -> None:
         "<b>ada & bob</b> lost each other",
         "</pre><script>alert(1)</script>",
     ):
-        assert text in said, text
-    order = [said.index(f" {title} ") for title in ("What ran", "Result", "Where the tokens went", "Events")]
+        assert text in content, text
+    order = [content.index(f" {title} ") for title in ("Setup", "Result", "Routing traffic", "Events")]
     assert order == sorted(order)
 
 
-def test_stands_alone_and_can_be_read_aloud(written: Path) -> None:
-    """No script, nothing fetched, every figure named by texts that are there, every identifier once."""
+@pytest.mark.slow
+def test_report_is_self_contained_and_accessible(written: Path) -> None:
+    """It has no scripts or external resources, every figure is labelled, and ids are unique."""
     page = Page(written)
     assert not page.tags.keys() & {"script", "link", "iframe", "object"}
     links = [value for name, value in page.attributes if name in ("href", "src", "xlink:href")]
@@ -110,40 +112,41 @@ def test_stands_alone_and_can_be_read_aloud(written: Path) -> None:
 
 def test_cluster_without_a_log_is_named(run: Path, tmp_path: Path) -> None:
     shutil.copytree(run, tmp_path / "part", ignore=shutil.ignore_patterns("bob"))
-    said = " ".join(Page(write_page(tmp_path / "part")).texts)
-    assert "Without the logs of bob" in said
-    assert "Copy their run directories beside those of ada, cyd" in said
+    content = " ".join(Page(write_page(tmp_path / "part")).texts)
+    assert "The logs of bob are missing" in content
+    assert "Copy their directories next to those of ada, cyd" in content
 
 
-def test_says_all_that_the_terminal_says(run: Path, written: Path) -> None:
-    """Both show the same tables."""
-    said, summary = " ".join(Page(written).texts), RunLog(run).summary()
-    for table in (tables.overview(summary), tables.seconds(summary)):
+@pytest.mark.slow
+def test_report_includes_the_terminal_tables(run: Path, written: Path) -> None:
+    content, summary = " ".join(Page(written).texts), RunLog(run).summary()
+    for table in (tables.overview(summary), tables.time_breakdown(summary)):
         for text in (table.caption, *table.headings, *(cell for row in table.rows for cell in row)):
-            assert text in said, text
+            assert text in content, text
 
 
 def test_large_fleet_makes_a_small_page(tmp_path: Path) -> None:
-    """Eight clusters, 64 layers of 64 experts: what is large is a picture, not an element for each cell."""
+    """Large heatmaps are embedded as images rather than one element per cell."""
     Recorded(tmp_path / "large", clusters=8, layers=64, experts=64).write(8).close()
     assert write_page(tmp_path / "large").stat().st_size < LIMIT_BYTES
 
 
-def test_bad_input_is_a_sentence_and_leaves_nothing_behind(run: Path, tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_invalid_input_raises_and_leaves_no_files(run: Path, tmp_path: Path) -> None:
     half, unknown = tmp_path / "half", tmp_path / "unknown"
     for path, schema in ((half, '{"version": 1'), (unknown, '{"version": 99}')):
         (path / "ada").mkdir(parents=True)
         (path / "ada" / "schema.json").write_text(schema)
     (tmp_path / "empty").mkdir()
     Recorded(tmp_path / "begun").close()
-    for name, sentence in (
+    for name, message in (
         ("none", "no such run directory"),
         ("empty", "holds no run log"),
         ("half", "half-written"),
         ("unknown", "schema version 99"),
         ("begun", "has not finished its first step"),
     ):
-        with pytest.raises(RunLogError, match=sentence):
+        with pytest.raises(RunLogError, match=message):
             write_page(tmp_path / name)
         assert list((tmp_path / name).glob("*.html*")) == []
     (taken := tmp_path / "taken.html").mkdir()
@@ -155,19 +158,23 @@ def test_bad_input_is_a_sentence_and_leaves_nothing_behind(run: Path, tmp_path: 
 
 @pytest.mark.browser
 def test_opens_from_disk_and_prints(written: Path, tmp_path: Path) -> None:
-    """In a real browser, wide and on a phone: nothing asked of a network, no error, no sideways scrolling."""
-    # A thread, because only one Playwright can be in each, and the notebooks' tests keep theirs.
+    """At desktop and phone widths there are no network requests, console errors or horizontal scrolling."""
+    # Playwright allows one instance per thread, and the notebook tests keep theirs open.
     with ThreadPoolExecutor(1) as thread:
-        requests, errors, widths, papers = thread.submit(_open, written, tmp_path / "page.pdf").result()
+        requests, errors, widths, backgrounds = thread.submit(_open, written, tmp_path / "page.pdf").result()
     assert requests == [written.as_uri()] * 2
     assert errors == []
     assert widths == [1280, 390]
-    assert papers == {"light": "rgb(255, 255, 255)", "dark": "rgb(17, 17, 17)", "print": "rgb(255, 255, 255)"}
+    assert backgrounds == {
+        "light": "rgb(255, 255, 255)",
+        "dark": "rgb(17, 17, 17)",
+        "print": "rgb(255, 255, 255)",
+    }
     assert (tmp_path / "page.pdf").read_bytes().count(b"/Type /Page\n") in range(3, 8)
 
 
 def _open(page: Path, pdf: Path) -> tuple[list[str], list[str], list[int], dict[str, str]]:
-    """Requests, what the console said, how wide the page was in each window, and its ground by theme and on paper."""
+    """Open the report and return its requests, console messages, page widths and background colours."""
     from playwright.sync_api import sync_playwright
 
     requests: list[str] = []
@@ -187,16 +194,16 @@ def _open(page: Path, pdf: Path) -> tuple[list[str], list[str], list[int], dict[
             tab.set_viewport_size({"width": width, "height": 800})
             tab.goto(page.as_uri())
             widths.append(tab.evaluate("document.documentElement.scrollWidth"))
-        papers = {}
+        backgrounds = {}
         for name, media in (
             ("light", {"color_scheme": "light"}),
             ("dark", {"color_scheme": "dark"}),
             ("print", {"color_scheme": "dark", "media": "print"}),
         ):
             tab.emulate_media(**media)
-            papers[name] = tab.evaluate("getComputedStyle(document.body).backgroundColor")
+            backgrounds[name] = tab.evaluate("getComputedStyle(document.body).backgroundColor")
             tab.screenshot(path=str(pdf.with_name(f"{name}.png")), full_page=True)
         tab.emulate_media(media="screen")
         tab.pdf(path=str(pdf), prefer_css_page_size=True)
         browser.close()
-    return requests, errors, widths, papers
+    return requests, errors, widths, backgrounds

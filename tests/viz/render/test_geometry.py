@@ -1,4 +1,4 @@
-"""Where links and flows are drawn."""
+"""Tests for the layout of fleet maps and flow diagrams."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from moe_fragment.viz.render.interactive import spec
 
 
 def test_a_link_goes_from_its_source_to_its_target() -> None:
-    """Of two clusters, one at the left and one at the right; the two directions stand apart."""
+    """The two directions between a left and a right cluster do not overlap."""
     x, y = circle(2)
     there, back = curve(x, y, 0, 1), curve(x, y, 1, 0)
     assert (there.start[0], there.end[0]) == (-back.start[0], -back.end[0])
@@ -23,7 +23,7 @@ def test_a_link_goes_from_its_source_to_its_target() -> None:
     assert (there.angle, back.angle) == (pytest.approx(90), pytest.approx(-90))
 
 
-def test_a_map_draws_each_link_by_its_use() -> None:
+def test_link_width_shows_utilisation() -> None:
     x, y = circle(2)
     edges = (Edge(source=0, target=1, use=1.0, text="out"), Edge(source=1, target=0, use=0.0, text="back"))
     names = ("left", "right")
@@ -42,7 +42,7 @@ def test_a_map_draws_each_link_by_its_use() -> None:
     assert clusters["textposition"] == ["middle left", "middle right"]
 
 
-def test_a_flow_is_as_high_as_its_amounts() -> None:
+def test_flow_heights_are_proportional_to_amounts() -> None:
     """Two sources of 30 and 10, the first half to each of two targets."""
     chart = Flow(
         title="",

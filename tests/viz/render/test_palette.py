@@ -1,4 +1,4 @@
-"""Colours: told apart by people with any kind of eyes, seen in both themes, and none for two things."""
+"""Tests for colour-blind safety, contrast and uniqueness of the palette."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.plotly_specs import SCALE
 
 Floats = npt.NDArray[np.float64]
-EYES = {
+VISION_TYPES = {
     "normal": np.eye(3),
     "deuteranopia": np.array(
         [[0.367322, 0.860646, -0.227968], [0.280085, 0.672501, 0.047413], [-0.011820, 0.042940, 0.968881]]
@@ -36,8 +36,8 @@ _OPPONENTS = np.array(
         [0.0259040371, 0.7827717662, -0.8086757660],
     ]
 )
-LEAST = 0.075
-"""Distance in Oklab (B. Ottosson, 2020) of two colours that are side by side in a legend."""
+MIN_DISTANCE = 0.075
+"""Minimum Oklab distance (B. Ottosson, 2020) between two colours of one legend."""
 
 
 def linear(colours: list[str]) -> Floats:
@@ -47,25 +47,28 @@ def linear(colours: list[str]) -> Floats:
 
 
 def contrast(colours: list[str], paper: str) -> Floats:
-    """[n] as WCAG 2.2 has it."""
+    """Return the WCAG 2.2 contrast ratio of each colour against the background."""
     light, ground = (linear(some) @ [0.2126, 0.7152, 0.0722] + 0.05 for some in (colours, [paper]))
     return np.maximum(light, ground) / np.minimum(light, ground)
 
 
-@pytest.mark.parametrize("eyes", EYES)
+@pytest.mark.parametrize("eyes", VISION_TYPES)
 @pytest.mark.parametrize("kind", palette.KINDS)
-def test_colours_of_a_kind_are_told_apart(kind: str, eyes: str) -> None:
+def test_colours_of_a_category_are_distinguishable(kind: str, eyes: str) -> None:
     pairs = palette.KINDS[kind]
     for colours in (list(pairs), list(pairs.values())):
-        seen = np.cbrt(np.clip(linear(colours) @ EYES[eyes].T, 0, 1) @ _CONES.T) @ _OPPONENTS.T
-        apart = np.linalg.norm(seen[:, None] - seen[None], axis=-1) + np.eye(len(colours))
-        assert apart.min() > LEAST, [colours[place] for place in np.argwhere(apart == apart.min())[0]]
+        seen = np.cbrt(np.clip(linear(colours) @ VISION_TYPES[eyes].T, 0, 1) @ _CONES.T) @ _OPPONENTS.T
+        distances = np.linalg.norm(seen[:, None] - seen[None], axis=-1) + np.eye(len(colours))
+        assert distances.min() > MIN_DISTANCE, [
+            colours[place] for place in np.argwhere(distances == distances.min())[0]
+        ]
 
 
-def test_colours_stand_out_in_both_themes_and_mean_one_thing() -> None:
+def test_colours_are_unique_and_have_enough_contrast() -> None:
     pairs = [pair for kind in palette.KINDS.values() for pair in kind.items()]
     pairs += [
-        (colour, palette.DARK[colour]) for colour in (palette.INK, palette.QUIET, palette.GREY, *palette.USES)
+        (colour, palette.DARK[colour])
+        for colour in (palette.INK, palette.QUIET, palette.GREY, *palette.UTILISATION)
     ]
     light, dark = ([pair[theme] for pair in pairs] for theme in (0, 1))
     assert contrast(light, palette.PAPER).min() >= 3.0

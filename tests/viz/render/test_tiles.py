@@ -1,4 +1,4 @@
-"""Both ways of drawing tiles give each the same colour and words."""
+"""Tests that plotly and matplotlib render tiles with the same colours and labels."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def tiles(rows: int = 2) -> Tiles:
         kind=kind,
         strength=np.linspace(0, 1, kind.size).reshape(kind.shape),
         texts=(("1", "2", "", "&"),) * rows,
-        more=(("one", "two", "", "<b>"),) * rows,
+        hover=(("one", "two", "", "<b>"),) * rows,
     )
 
 
-def test_a_colour_says_kind_and_strength() -> None:
+def test_colour_encodes_category_and_strength() -> None:
     chart = tiles()
     heatmap, *legend = spec(chart)["data"]
     places, colours = zip(*heatmap["colorscale"], strict=True)
@@ -35,7 +35,7 @@ def test_a_colour_says_kind_and_strength() -> None:
         if chart.kind[row, column] < 0:
             assert place is None
             continue
-        # Where two stretches meet there are two colours: look inside the one of the place.
+        # Segment boundaries have two colours, so interpolate within this tile's segment.
         first = 2 * int(place)
         low, high = (np.array(to_rgb(colours[end])) for end in (first, first + 1))
         part = (place / heatmap["zmax"] - places[first]) / (places[first + 1] - places[first])
@@ -44,7 +44,7 @@ def test_a_colour_says_kind_and_strength() -> None:
     assert [trace["showlegend"] for trace in legend] == [True, True, False]
 
 
-def test_words_are_shown_as_they_are_where_they_fit() -> None:
+def test_labels_are_escaped_and_shown_if_they_fit() -> None:
     heatmap, *_ = spec(tiles())["data"]
     assert heatmap["text"][0] == ["1", "2", "", "&amp;"]
     assert heatmap["customdata"][0][3] == "&lt;b&gt;"

@@ -1,4 +1,4 @@
-"""What the browser is told about figures."""
+"""Tests for the messages between the figure widget and the browser."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from moe_fragment.viz.render.interactive import spec
 from moe_fragment.viz.render.widget import Drawing, library
 
 
-def test_a_click_tells_what_it_was_on() -> None:
-    """Not its place, which another figure may have by then: bars without length are left out."""
+def test_click_reports_the_key() -> None:
+    """An index would be unreliable, because figures change and zero-length bars are omitted."""
     clicks: list[tuple[str, str]] = []
     lengths = np.array([0.0, 2.0, 1.0])
     chart = Bars(title="", x=Axis(label=""), names=("a", "b", "c"), parts=(("part", lengths, "#000000"),))
@@ -28,14 +28,14 @@ def test_a_click_tells_what_it_was_on() -> None:
     assert clicks == [("bars", "c")]
 
 
-def test_a_page_that_missed_a_message_gets_everything_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_is_resent_after_a_lost_message(monkeypatch: pytest.MonkeyPatch) -> None:
     chart = Lines(title="before", x=Axis(label=""), y=Axis(label=""), lines=())
     drawing = Drawing({"curves": spec(chart)}, {"curves": False}, lambda panel, key: None)
     sent: list[dict[str, Any]] = []
     monkeypatch.setattr(drawing, "_send", lambda message, buffers=None: sent.append(message))
     drawing.draw({"curves": spec(replace(chart, title="after"))})
     (lost,) = sent
-    assert lost["state"] == {"words_curves": '["after",""]', "version": 1}
+    assert lost["state"] == {"heading_curves": '["after",""]', "version": 1}
     for has, answers in ((1, ["custom"]), (0, ["update", "custom"]), (-1, ["update", "custom"])):
         sent.clear()
         drawing._handle_custom_msg({"has": has}, [])
@@ -44,16 +44,15 @@ def test_a_page_that_missed_a_message_gets_everything_again(monkeypatch: pytest.
         assert len(sent) == 1 or sent[0]["state"].items() >= lost["state"].items()
 
 
-def test_texts_of_a_run_are_no_colours_and_colours_have_twins() -> None:
-    """The page changes colours for a dark theme: all that figures use are known to it."""
+def test_all_figure_colours_have_dark_variants() -> None:
     line = Line(label="#ffffff", x=np.ones(1), y=np.ones(1), colour=palette.cluster(0))
     drawn = spec(Lines(title="", x=Axis(label=""), y=Axis(label=""), lines=(line,)))
     found = {colour for colour in re.findall("#[0-9a-f]{6}", str(drawn)) if colour != line.label}
     assert found <= palette.DARK.keys()
 
 
-def test_a_curve_is_the_same_wherever_it_stands() -> None:
-    """Or a reader who hid one would find another hidden when a curve before it goes."""
+def test_trace_uid_is_independent_of_position() -> None:
+    """Otherwise, removing a trace would change which trace is hidden."""
 
     def curves(*names: str) -> Lines:
         lines = tuple(Line(label=name, x=np.ones(1), y=np.ones(1), colour="#000000") for name in names)
@@ -65,7 +64,7 @@ def test_a_curve_is_the_same_wherever_it_stands() -> None:
     assert second["data"][0]["uid"] == names[1]
 
 
-def test_closing_all_widgets_does_not_end_drawing() -> None:
+def test_library_is_recreated_after_closing_all_widgets() -> None:
     first = library()
     assert library() is first
     widgets.Widget.close_all()
