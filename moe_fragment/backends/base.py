@@ -10,10 +10,15 @@ from typing import Any
 import torch
 
 from moe_fragment.data.batch import Batch
+from moe_fragment.fabric import FleetError
 from moe_fragment.models.fragment import Fragmented
 from moe_fragment.models.loss import Losses, micro_batch_losses
 from moe_fragment.sync.sharded_state import Gather, ShardedState, expert_name
 from moe_fragment.sync.sharded_state import Shared as Shared
+
+
+class BrokenChainError(FleetError):
+    """Raised on all remaining clusters when a cluster of a cross-cluster pipeline is lost."""
 
 
 @dataclass

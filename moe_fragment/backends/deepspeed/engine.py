@@ -1,8 +1,8 @@
-"""A DeepSpeed engine around a fragmented model, inside one cluster: what runs micro-batches, and takes steps."""
+"""The back end that runs micro-batches and optimizer steps through a DeepSpeed engine."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -16,25 +16,24 @@ from moe_fragment.experts.forward_backward_overlap import Ahead
 from moe_fragment.experts.interface import ATTRIBUTE, PAUSES
 from moe_fragment.models.loss import Losses
 from moe_fragment.optim.muon_parameters import Matrices
+from moe_fragment.optim.state_layout import StateLayout
 from moe_fragment.sync.sharded_state import Gather, ShardedState
 
 
 class ClusterEngine(Backend):
-    """What a rank trains with: DeepSpeed's engine around the model, or its part of it.
+    """Trains a fragmented model, or one pipeline stage of it, with the result of `deepspeed.initialize`.
 
     Args:
-        engine: from `deepspeed.initialize`.
-        model: the fragmented transformers model (of a pipeline, this stage of it) that the engine trains.
-        local_experts: what this rank trains besides.
-        matrices: what Muon moves, by parameter name; None under AdamW.
-        turns: parts in which micro-batches take turns (`experts.turns`).
-        ahead: whether a forward runs in the waits of the backward before it (`experts.ahead`).
+        local_experts: this rank's experts under expert parallelism, which DeepSpeed does not manage.
+        matrices: the layout of each parameter that Muon updates, by name; None for other optimizers.
+        turns: number of interleaved chunks per micro-batch (`experts.interleave`).
+        ahead: whether to run the next forward while a backward waits for other clusters.
     """
 
     mirrored: frozenset[str] = frozenset()
-    """Parameters of this rank that count as another stage's."""
+    """Names of the parameters on this rank that another pipeline stage owns (a tied embedding)."""
     is_in_last_backward = False
-    """Whether the backward that runs is of a step's last micro-batch."""
+    """Whether the backward pass of the step's last micro-batch is running."""
 
     def __init__(
         self,
@@ -58,9 +57,12 @@ class ClusterEngine(Backend):
             pauses = PAUSES * turns * len(self.fragmented.layers)
             self._ahead = Ahead(self.device, lead=turns // 2, pauses=pauses)
         self.matrices = matrices
+        self.optimizer_name = "adamw" if matrices is None else "muon"
+        self.state_layouts: Sequence[StateLayout] = ()
+        """The state layout of each parameter group of a user's optimizer; empty for the built-in optimizers."""
 
     def sharded_state(self, gather: Gather, *, equal_copies: bool = False) -> ShardedState:
-        return ZeroShards(self, self.fragmented, gather, equal_copies=equal_copies)
+        return ZeroShards(self, gather, equal_copies=equal_copies)
 
     def _full_shape(self, parameter: torch.Tensor) -> torch.Size:
         return full_shape(parameter)
@@ -75,9 +77,8 @@ class ClusterEngine(Backend):
             super()._run_passes(count, forward, backward)
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
-        """Of the next micro-batch, whatever forwards have run since its own; after the `last` gradients are reduced."""
         if hasattr(self.deepspeed.optimizer, "clear_backward_seen_flag"):
-            # ZeRO tells one backward from the next by a forward between them.
+            # ZeRO expects a forward between two backward passes, which overlapped schedules do not always have.
             self.deepspeed.optimizer.clear_backward_seen_flag()
         self.is_in_last_backward = last
         self.deepspeed.backward(loss)
@@ -86,11 +87,10 @@ class ClusterEngine(Backend):
             self.deepspeed.step()
 
     def step(self) -> None:
-        """DeepSpeed's optimizer step with the gradients that are set."""
+        """Run DeepSpeed's optimizer step with the current gradients."""
         self.deepspeed.step()
 
     def destroy(self) -> None:
-        """Give up what DeepSpeed holds."""
         if self._ahead is not None:
             self._ahead.close()
         self.deepspeed.destroy()

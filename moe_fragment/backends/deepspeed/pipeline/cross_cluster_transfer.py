@@ -17,17 +17,14 @@ from typing import Any
 
 import torch
 
+from moe_fragment.backends.base import BrokenChainError as BrokenChainError
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
 from moe_fragment.backends.deepspeed.pipeline.stages import StageRange
 from moe_fragment.codecs.dispatch_quantization import VectorLayout
 from moe_fragment.data.batch import Batch
-from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.pipeline_transfer import Inflow, Outflow
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
-
-
-class BrokenChainError(FleetError):
-    """A cluster that holds layers is not there; all who are left raise it alike."""
 
 
 class _Answered(torch.autograd.Function):

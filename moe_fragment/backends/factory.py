@@ -1,0 +1,76 @@
+"""Choose the back end for a user's own model and optimizer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from moe_fragment.backends.base import Backend
+from moe_fragment.backends.pytorch import PyTorchBackend
+
+
+def wrap(model: nn.Module, optimizer: Any = None, *, accumulation: int | None = None) -> Backend:
+    """Build the back end that trains an already fragmented model. Collective over the default process group.
+
+    Args:
+        model: the fragmented model on its device, or a peft model, DDP wrapper or DeepSpeed engine around it.
+        optimizer: the torch optimizer of the model's trainable parameters. A DeepSpeed engine has its own.
+        accumulation: micro-batches per step. Defaults to a DeepSpeed engine's setting, and otherwise to 1.
+
+    Raises:
+        ValueError: the model, the optimizer or the engine cannot be trained across clusters.
+    """
+    if accumulation is not None and accumulation < 1:
+        raise ValueError(f"accumulation must be at least 1, got {accumulation}.")
+    if _is_from(model, "deepspeed.runtime.pipe"):
+        raise ValueError(
+            "DeepSpeed's PipelineEngine is not supported in a script. Use ZeRO, or a recipe with pipeline.stages."
+        )
+    module = _find_fragmented(model)
+    if _is_from(model, "deepspeed."):
+        from moe_fragment.backends.deepspeed.user_engine import wrap_engine
+
+        return wrap_engine(model, module, optimizer, accumulation)
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        raise ValueError(
+            f"Expected a torch optimizer, got {type(optimizer).__name__}. Pass the model with its optimizer, or the "
+            f"engine that deepspeed.initialize returned."
+        )
+    return PyTorchBackend(model, module, optimizer, accumulation or 1)
+
+
+def _is_from(model: nn.Module, package: str) -> bool:
+    """Return whether the model inherits from a class of `package`, without importing that package."""
+    return any(base.__module__.startswith(package) for base in type(model).__mro__)
+
+
+def _find_fragmented(model: nn.Module) -> Any:
+    """Return the fragmented model inside its wrappers, after checking that it holds all trainable parameters."""
+    module: Any = next((inner for inner in model.modules() if "fragmented" in vars(inner)), None)
+    if module is None:
+        raise ValueError(f"{type(model).__name__} is not fragmented. Call fleet.fragment(model) first.")
+    if any(_is_from(inner, "torch.distributed.fsdp") for inner in model.modules()):
+        raise ValueError("FSDP is not supported. Use DeepSpeed ZeRO-3 to shard the model inside a cluster.")
+    if module.fragmented.parallel is not None:
+        raise ValueError(
+            "Expert parallelism inside a cluster is not supported in a script. Disable it, or use a recipe."
+        )
+    submodules = dict(module.named_modules())
+    for layer in module.fragmented.layers:
+        if submodules.get(layer.name) is not layer.module or layer.name.endswith(".base_layer"):
+            raise ValueError(
+                f"The routed experts {layer.name} are wrapped in another module, so their parameters cannot be "
+                f"assigned to clusters. With peft, remove them from target_modules and target_parameters."
+            )
+    trainable = {parameter for parameter in module.parameters() if parameter.requires_grad}
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and parameter not in trainable:
+            raise ValueError(
+                f"{name} is trainable but outside the fragmented {type(module).__name__}, so it would not be "
+                f"synchronized. Register it in that model, or freeze it."
+            )
+    if not trainable:
+        raise ValueError(f"{type(module).__name__} has no trainable parameter on this cluster. Unfreeze one.")
+    return module
