@@ -20,8 +20,8 @@ from matplotlib.figure import Figure
 
 from moe_fragment.planning import Plan, predict
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.query import Question
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.query import PlanQuery
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.viz.figures.planning import COLOURS, kind
 
 HERE = Path(__file__).parent
@@ -43,7 +43,7 @@ class Example:
 
     def plan(self) -> Plan:
         """Run the planner for this example."""
-        question = Question(
+        question = PlanQuery(
             model=self.model,
             topology=TOPOLOGIES / f"{self.name}.yaml",
             sequence_length=self.sequence_length,
@@ -59,17 +59,17 @@ EXAMPLES = (
 )
 
 
-def plan_label(row: Planned) -> str:
+def plan_label(row: PlanRow) -> str:
     """Return a label with the plan's sync strategy and expert exchange mode."""
     every = row.candidate.exchange_every
     also = f" every {every} steps" if every > 1 else ""
     return row.name if len(row.clusters) == 1 else f"{row.name}: {kind(row)}{also}"
 
 
-def best_plans(rows: Sequence[Planned]) -> list[Planned]:
+def best_plans(rows: Sequence[PlanRow]) -> list[PlanRow]:
     """Select the best plan per kind, then per kind and strategy, up to `MAX_PLANS` in ranking order."""
     fitting = [row for row in rows if not row.too_full]
-    result: dict[object, Planned] = {}
+    result: dict[object, PlanRow] = {}
     for key in (kind, lambda row: (kind(row), row.candidate.strategy, len(row.clusters))):
         for row in fitting:
             if row not in result.values() and len(result) < MAX_PLANS:
@@ -77,7 +77,7 @@ def best_plans(rows: Sequence[Planned]) -> list[Planned]:
     return sorted(result.values(), key=fitting.index)
 
 
-def plot_throughput(axes: Axes, rows: Sequence[Planned]) -> None:
+def plot_throughput(axes: Axes, rows: Sequence[PlanRow]) -> None:
     """Plot the useful tokens per second of each plan."""
     places = range(len(rows), 0, -1)
     for place, row in zip(places, rows, strict=True):
@@ -105,9 +105,9 @@ def plot_throughput(axes: Axes, rows: Sequence[Planned]) -> None:
     axes.set_axisbelow(True)
 
 
-def plot_utilisation(axes: Axes, job: Job, rows: Sequence[Planned]) -> None:
+def plot_utilisation(axes: Axes, job: Job, rows: Sequence[PlanRow]) -> None:
     """Plot compute utilisation against cross-cluster bandwidth for the best plan of each kind."""
-    best: dict[str, Planned] = {}
+    best: dict[str, PlanRow] = {}
     for row in rows:
         if len(row.clusters) > 1:
             best.setdefault(kind(row), row)

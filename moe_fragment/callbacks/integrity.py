@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -22,7 +22,9 @@ import torch
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
-from moe_fragment.runtime.optimizer_step import Stepper
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.optimizer_step import StepExecutor
 
 _BUCKETS = 65521
 """Of pairs of tokens; a prime."""
@@ -79,7 +81,7 @@ def flipped_bit(before: int, after: int, bits: int) -> int | None:
     return least.bit_length() - 1 if least.bit_count() == 1 else None
 
 
-class Witness:
+class IntegrityMonitor:
     """Watches one rank.
 
     Args:
@@ -87,7 +89,7 @@ class Witness:
         fabric: of this rank.
     """
 
-    def __init__(self, stepper: Stepper, fabric: Fabric) -> None:
+    def __init__(self, stepper: StepExecutor, fabric: Fabric) -> None:
         self._shards, self._engine, self._fabric = stepper.shards, stepper.engine, fabric
         self._parameters = dict(stepper.engine.module.named_parameters())
         self._kept_equal = stepper.sync.trunk_is_global
@@ -100,10 +102,11 @@ class Witness:
         self._recomputed = math.nan
         self._shards.before_step, self._shards.after_publish = self._before_update, self._unseal
 
-    def read(self, batches: Callable[[], list[Batch]]) -> list[Batch]:
+    def read(self, batches: Callable[[], list[Any]]) -> list[Any]:
         """What `batches` gives, timed."""
         began_s = time.monotonic()
-        self._batches = read = batches()
+        read = batches()
+        self._batches = [batch for batch in read if isinstance(batch, Batch)]
         self._read_s += time.monotonic() - began_s
         return read
 
@@ -113,7 +116,7 @@ class Witness:
         own = [self._read_s, *self._text.surprise(self._batches), self._rate, len(self._changes)]
         self._read_s, self._batches, self._rate = 0.0, (), math.nan
         if self._fabric.cluster in self._fabric.reading:  # else it is still being sent weights
-            self._sealed = seal([*self._weights().values()])
+            self._sealed = seal([*self._shards.weight_tensors().values()])
         seen = torch.zeros(self._fabric.local_ranks, len(own), dtype=torch.float64)
         seen[self._fabric.local_rank] = torch.tensor(own, dtype=torch.float64)
         return seen
@@ -155,14 +158,8 @@ class Witness:
             "bits": 8 * min(parameter.element_size() for parameter in self._parameters.values()),
         }
 
-    def _weights(self) -> dict[str, torch.Tensor]:
-        """The optimizer's copies first: where the model's are the same memory, they are the ones that last."""
-        masters = {f"master weights {flat}": master for flat, master in enumerate(self._shards.masters())}
-        # Under ZeRO-3 a rank has its part of a parameter beside it.
-        return masters | {name: getattr(each, "ds_tensor", each) for name, each in self._parameters.items()}
-
     def _before_update(self) -> None:
-        self._rate = float(self._shards.zero.optimizer.param_groups[0]["lr"])
+        self._rate = self._shards.learning_rate
         self._look()
 
     def _unseal(self) -> None:
@@ -172,7 +169,7 @@ class Witness:
         sealed, self._sealed = self._sealed, None
         if sealed is None:
             return
-        weights = self._weights()
+        weights = self._shards.weight_tensors()
         for (name, tensor), before, after in zip(
             weights.items(), sealed, seal([*weights.values()]), strict=True
         ):

@@ -83,7 +83,7 @@ Fault = Callable[[Any, FaultTarget], AbstractContextManager[Any]]
 @contextlib.contextmanager
 def flip_a_bit(run: Any, target: FaultTarget) -> Iterator[None]:
     """Flip a random bit in a random master or model weight."""
-    rng, stepper = random.Random(target.seed), run.trained.stepper
+    rng, stepper = random.Random(target.seed), run.fleet._loop.executor
     weights = rng.choice([stepper.shards.masters(), [*stepper.engine.module.parameters()]])
     flat = rng.choice(weights).data.view(-1)
     flat.view(torch.uint8)[rng.randrange(flat.numel() * flat.element_size())] ^= 1 << rng.randrange(8)
@@ -98,7 +98,7 @@ def miscompute(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
         signs[target.seed % 8 :: 8] = -1
         return output * signs
 
-    return run.trained.stepper.engine.module.lm_head.register_forward_hook(corrupt)
+    return run.fleet.backend.module.lm_head.register_forward_hook(corrupt)
 
 
 def poison(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
@@ -115,7 +115,7 @@ def poison(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
 
 
 def scale_the_rate(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
-    shards, times = run.trained.stepper.shards, (10.0, 3.0, 0.1)[target.seed % 3]
+    shards, times = run.fleet._loop.executor.shards, (10.0, 3.0, 0.1)[target.seed % 3]
     given = shards.set_learning_rate
     return mock.patch.object(shards, "set_learning_rate", lambda rate: given(rate * times))
 
@@ -125,13 +125,13 @@ def starve(run: Any, target: FaultTarget) -> Iterator[None]:
     """Give one expert a selection bias so low that it is never selected."""
     from moe_fragment.models.router import routers
 
-    routers(run.trained.stepper.engine.module)[0].e_score_correction_bias[target.seed % 6] = -10.0
+    routers(run.fleet.backend.module)[0].e_score_correction_bias[target.seed % 6] = -10.0
     yield
 
 
 def delay_push(run: Any, _target: FaultTarget) -> AbstractContextManager[Any]:
     """Delay one asynchronous update for the duration of the fault, while its cluster keeps training."""
-    sync, free = run.trained.stepper.sync.asynchronous, threading.Event()
+    sync, free = run.fleet._loop.executor.sync.asynchronous, threading.Event()
     submit = sync._submit
 
     def late(*arguments: Any) -> Future[Any]:
@@ -163,7 +163,7 @@ def slow_the_disk(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
 
 
 def slow_the_host(run: Any, _target: FaultTarget) -> AbstractContextManager[Any]:
-    return run.trained.stepper.engine.module.lm_head.register_forward_hook(lambda *_: time.sleep(0.3))
+    return run.fleet.backend.module.lm_head.register_forward_hook(lambda *_: time.sleep(0.3))
 
 
 class _ThrottledSocket:
@@ -184,9 +184,9 @@ class _ThrottledSocket:
 @contextlib.contextmanager
 def throttle(run: Any, target: FaultTarget) -> Iterator[None]:
     """Throttle one direction of one link."""
-    rail = run._fabric._rail
+    rail = run.fleet.fabric._rail
     with contextlib.ExitStack() as stack:
-        for way in rail.links[target.other(run._fabric.clusters)]._ways if rail is not None else ():
+        for way in rail.links[target.other(run.fleet.fabric.clusters)]._ways if rail is not None else ():
             stack.enter_context(mock.patch.object(way, "connection", _ThrottledSocket(way.connection)))
         yield
 
@@ -308,13 +308,13 @@ def train_with(
     place = rank.place
     with run_on(rank, recipe) as run, contextlib.ExitStack() as all_faults:
         step, active = (
-            run.step,
+            run.fleet._loop.attempts,
             {cause: all_faults.enter_context(contextlib.ExitStack()) for cause, _ in faults},
         )
 
-        def step_with_faults() -> float:
+        def step_with_faults() -> Iterator[Any]:
             for cause, target in faults:
-                scenario, since = SCENARIOS[cause], run.position.step + 1 - target.step
+                scenario, since = SCENARIOS[cause], run.fleet.progress.step + 1 - target.step
                 hit = scenario.hits == "fleet" or place.cluster == target.cluster
                 if (
                     scenario.fault
@@ -325,10 +325,9 @@ def train_with(
                     active[cause].enter_context(scenario.fault(run, target))
                 if since == scenario.steps:
                     active[cause].close()
-            took_s: float = step()
-            return took_s
+            yield from step()
 
-        run.step = step_with_faults
+        run.fleet._loop.attempts = step_with_faults
         if until is None:
             try:
                 run.train()
@@ -336,9 +335,9 @@ def train_with(
                 if not faults or "train.max_skipped_steps" not in str(error):
                     raise
             return
-        while run.position.step < until:
+        while run.fleet.progress.step < until:
             run.step()
-        run.save()
+        run.fleet._loop.save()
 
 
 def sizes_of(seed: int) -> tuple[int, ...]:

@@ -13,13 +13,18 @@ import numpy as np
 
 from moe_fragment.planning import Plan, plan, predict
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.dispatch_traffic import in_bytes
+from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.method_comparison import METHODS, needed, settle, utilisation_at
+from moe_fragment.planning.method_comparison import (
+    METHODS,
+    choose_layouts,
+    required_bandwidth,
+    utilisation_at,
+)
 from moe_fragment.planning.planner import PlanObjective
-from moe_fragment.planning.search.result import Planned, planned
-from moe_fragment.planning.search.search import railed
+from moe_fragment.planning.search.result import PlanRow, make_row
+from moe_fragment.planning.search.search import with_stage_rails
 from moe_fragment.planning.simulator.spans import Span, spans
 from moe_fragment.planning.sites import fleet_of
 from moe_fragment.topology import Topology
@@ -75,7 +80,7 @@ class UtilisationCurve:
 class Methods:
     """Predictions for each sync method that fits the job at one sync interval, keyed by method name."""
 
-    rows: dict[str, Planned]
+    rows: dict[str, PlanRow]
     curves: dict[str, UtilisationCurve]
     spans: dict[str, tuple[Span, ...]]
     seconds: float
@@ -89,7 +94,8 @@ class Methods:
     def needed(self) -> Floats:
         """[methods, targets] bytes per second needed to reach each utilisation in `TARGETS`; inf if unreachable."""
         result = [
-            [needed(curve.rates, curve.used, target) for target in TARGETS] for curve in self.curves.values()
+            [required_bandwidth(curve.rates, curve.used, target) for target in TARGETS]
+            for curve in self.curves.values()
         ]
         return np.array(result).reshape(len(self.curves), len(TARGETS))
 
@@ -108,11 +114,11 @@ class Comparison:
         """
         if len(self._cache) > _CACHE_SIZE:
             self._cache.clear()
-        settled = self._cached(("settled", job, fleet.sites), lambda: settle(job, fleet))
+        settled = self._cached(("settled", job, fleet.sites), lambda: choose_layouts(job, fleet))
         result = {}
         for name, start in settled.items():
             candidate = METHODS[name].at(every, start, job.model.num_layers)
-            if row := self._row(job, railed(fleet, candidate), candidate, check):
+            if row := self._row(job, with_stage_rails(fleet, candidate), candidate, check):
                 result[name] = row
         computes_s = [row.prediction.step_s * row.prediction.compute_utilisation for row in result.values()]
         seconds = TIMELINE_STEPS * max(computes_s, default=0.0)
@@ -127,13 +133,13 @@ class Comparison:
 
     def _row(
         self, job: Job, fleet: Fleet, candidate: Candidate, check: Callable[[], None] | None
-    ) -> Planned | None:
+    ) -> PlanRow | None:
         key = "row", job, _key(fleet), candidate
         if check is None and _is_expensive(candidate) and key not in self._cache:
             return None
-        return self._cached(key, lambda: planned(job, fleet, candidate, predict(job, fleet, candidate)))
+        return self._cached(key, lambda: make_row(job, fleet, candidate, predict(job, fleet, candidate)))
 
-    def _curve(self, row: Planned, check: Callable[[], None] | None) -> UtilisationCurve:
+    def _curve(self, row: PlanRow, check: Callable[[], None] | None) -> UtilisationCurve:
         """Return the utilisation curve of a plan, cached independently of the fleet's current bandwidth."""
         rates = RATES[::_COARSE_STRIDE] if _is_expensive(row.candidate) else RATES
 
@@ -147,11 +153,11 @@ class Comparison:
 
         return self._cached(("curve", row.job, _key(row.fleet.at(1.0)), row.candidate), curve)
 
-    def _spans(self, row: Planned, seconds: float) -> tuple[Span, ...]:
+    def _spans(self, row: PlanRow, seconds: float) -> tuple[Span, ...]:
         return self._cached(
             ("spans", row.job, _key(row.fleet), row.candidate, seconds),
             lambda: spans(
-                in_bytes(row.job, row.fleet, row.prediction.step_s),
+                with_byte_budget(row.job, row.fleet, row.prediction.step_s),
                 row.fleet,
                 row.candidate,
                 before=STEPS_BEFORE_SYNC,
@@ -180,9 +186,9 @@ def _key(fleet: Fleet) -> object:
     return fleet.sites, fleet.rails, tuple(paths)
 
 
-def ranked(result: Plan | None, extra: Sequence[Planned], objective: PlanObjective) -> tuple[Planned, ...]:
+def ranked(result: Plan | None, extra: Sequence[PlanRow], objective: PlanObjective) -> tuple[PlanRow, ...]:
     """Rank the search's best plan of each kind together with the `extra` plans that it does not already cover."""
-    kinds: dict[object, Planned] = {}
+    kinds: dict[object, PlanRow] = {}
     for row in () if result is None else result.rows:
         kinds.setdefault(_kind(row), row)
     covered = {(kind, row.candidate.every) for kind, row in kinds.items()}
@@ -191,6 +197,6 @@ def ranked(result: Plan | None, extra: Sequence[Planned], objective: PlanObjecti
     return tuple(sorted(rows, key=lambda row: row.better(objective)))
 
 
-def _kind(row: Planned) -> object:
+def _kind(row: PlanRow) -> object:
     candidate = row.candidate
     return row.method, candidate.exchange, candidate.exchange_every, any(candidate.pinned)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from moe_fragment.planning.method_comparison import METHODS, utilisation
-from moe_fragment.planning.search.result import MODES, Planned
+from moe_fragment.planning.search.result import MODES, PlanRow
 from moe_fragment.units import format_duration, format_rate, format_size
 from moe_fragment.viz.charts import Axis, Bars, Heatmap, Interval, Line, Lines, Mark, TableChart, Timeline
 from moe_fragment.viz.data.planning import RATES, TARGETS, Methods
@@ -26,7 +26,7 @@ ACTIVITIES = {
 NO_PLAN = "no plan fits; see the message above"
 
 
-def kind(row: Planned) -> str:
+def kind(row: PlanRow) -> str:
     """Return a short label for how a plan distributes the model over clusters."""
     if len(row.clusters) == 1:
         return "one cluster"
@@ -35,7 +35,7 @@ def kind(row: Planned) -> str:
     return MODES[row.candidate.exchange] if any(row.candidate.pinned) else "all replicated"
 
 
-def ranked_plans(rows: Sequence[Planned], title_suffix: str) -> Bars:
+def ranked_plans(rows: Sequence[PlanRow], title_suffix: str) -> Bars:
     """Plot the useful tokens per second of each plan, best first, coloured by how it distributes the model."""
     throughputs = np.array([row.useful_tokens_per_s / 1e3 for row in rows])
     kinds = list(dict.fromkeys(map(kind, rows)))
@@ -56,7 +56,7 @@ def ranked_plans(rows: Sequence[Planned], title_suffix: str) -> Bars:
     )
 
 
-def plan_table(rows: Sequence[Planned], chosen: int | None, title_suffix: str) -> TableChart:
+def plan_table(rows: Sequence[PlanRow], chosen: int | None, title_suffix: str) -> TableChart:
     """Tabulate the ranked plans, highlighting the row at index `chosen`."""
     return TableChart(
         title=f"Plan details{title_suffix}; USD per 10^9 tokens",
@@ -68,7 +68,7 @@ def plan_table(rows: Sequence[Planned], chosen: int | None, title_suffix: str) -
     )
 
 
-def _cells(rank: int, row: Planned) -> tuple[str, ...]:
+def _cells(rank: int, row: PlanRow) -> tuple[str, ...]:
     prediction, price = row.prediction, row.usd_per_billion_tokens
     used, site = max(
         zip(prediction.memory, row.fleet.sites, strict=True),

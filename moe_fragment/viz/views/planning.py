@@ -16,9 +16,9 @@ from moe_fragment.planning import Plan
 from moe_fragment.planning.catalogue import accelerators, find_accelerator, models
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.planner import PlanObjective, check
-from moe_fragment.planning.search.advice import why
+from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.recipe_writer import write_recipe
-from moe_fragment.planning.search.result import Planned
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.topology import Topology
 from moe_fragment.units import exact_duration, exact_rate, parse_duration, parse_rate
@@ -84,10 +84,10 @@ class PlanView(View):
             self._comparison = Comparison()
             self._answer: tuple[SearchRequest | None, Plan | str] = None, ""
             self._missing = False
-            self._listed: tuple[Planned, ...] = ()
-            self._selected: Planned | None = None
+            self._listed: tuple[PlanRow, ...] = ()
+            self._selected: PlanRow | None = None
             self._selected_index = 0
-            self.rows: tuple[Planned, ...] = ()
+            self.rows: tuple[PlanRow, ...] = ()
             """The ranked plans, best first."""
             self.advice: tuple[str, ...] = ()
             """The explanation of the selected plan, followed by the planner's advice."""
@@ -148,7 +148,7 @@ class PlanView(View):
         return result
 
     @property
-    def chosen(self) -> Planned:
+    def chosen(self) -> PlanRow:
         """The plan selected in the `plan` control. Raises ViewError if no plan fits."""
         if not self.rows:
             raise ViewError(str(self._answer[1]) or "there is no plan")
@@ -220,7 +220,7 @@ class PlanView(View):
         lines = []
         if self.rows:
             row = self.chosen
-            lines.append(f"{row.name}, {row.placement}, on {', '.join(row.clusters)}: {why(row)}")
+            lines.append(f"{row.name}, {row.placement}, on {', '.join(row.clusters)}: {summarize(row)}")
         self.advice = (*lines, *(() if plan is None else (*plan.advice, *plan.unlaunched)))
         self._advice_html.value = "".join(
             f'<div style="line-height: 1.5">{html.escape(text)}.</div>' for text in self.advice
@@ -304,7 +304,7 @@ class PlanView(View):
         return _slider("round trip", _RTTS, given, key=parse_duration)
 
 
-def _find_plan(selected: Planned | None, rows: Sequence[Planned]) -> int:
+def _find_plan(selected: PlanRow | None, rows: Sequence[PlanRow]) -> int:
     """Return the index of `selected` in a new ranking, falling back to the same method and then to the best plan."""
     if selected is not None:
         for index, row in enumerate(rows):
