@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Generic, TypeVar
 
-_Request = TypeVar("_Asked")
-_Result = TypeVar("_Answer")
+_Request = TypeVar("_Request")
+_Result = TypeVar("_Result")
 
 SETTLE_S = 0.15
 """Debounce delay in seconds before work starts, because dragging a slider submits many requests."""
