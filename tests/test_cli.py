@@ -113,7 +113,7 @@ def test_report_writes_a_page(
     assert (code, out, err) == (
         2,
         "",
-        "moe-fragment: moe_fragment.viz needs jinja2: pip install 'moe_fragment[notebooks]'\n",
+        "moe-fragment: moe_fragment.viz needs jinja2: pip install jinja2\n",
     )
     assert not page.exists()
 

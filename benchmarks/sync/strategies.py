@@ -33,7 +33,7 @@ from benchmarks import fleet
 from benchmarks.fleet import say
 from moe_fragment.observe import RunLog
 from moe_fragment.sweep import Sweep, SweepError, build_table, run_sweep
-from moe_fragment.sweep.table import plain_bytes_per_step, reached
+from moe_fragment.sweep.table import cost_to_target, plain_bytes_per_step
 
 PARAMETERS = 12e9
 STEP_TOKENS = 2**20
@@ -209,7 +209,7 @@ def measure(
         if row["status"] != "complete":
             say(f"strategies: {label} failed and is left out")
             continue
-        to_target = reached(curve, target)
+        to_target = cost_to_target(curve, target)
         waited_s = row["wan_wait_s"] / row["steps"]
         rows.append(
             {

@@ -31,8 +31,8 @@ class RunView:
 
     def refresh(self, launchers: Sequence[Launcher]) -> None:
         """Show what is new; none of the launchers are known to whoever has not started them."""
-        now = self._follower.now(lost=self._lost(launchers))
-        for line in self._follower.news():
+        now = self._follower.latest_status(lost=self._lost(launchers))
+        for line in self._follower.new_messages():
             self._progress.note(line)
         if now is None or now.time < self._begun:
             slowest = min((launcher.phase for launcher in launchers), default=-1)

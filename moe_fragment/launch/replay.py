@@ -16,11 +16,11 @@ from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.recipe import Recipe
 
 if TYPE_CHECKING:
-    from moe_fragment.diagnosis.replay_comparison import How
+    from moe_fragment.diagnosis.replay_comparison import ReplayMode
     from moe_fragment.observe import RunLog
 
 
-def replay(log: RunLog, step: int, how: How, *, quiet: bool = False) -> Path:
+def replay(log: RunLog, step: int, how: ReplayMode, *, quiet: bool = False) -> Path:
     """Take a step of a run again, from the last checkpoint before it; returns the directory of the replay.
 
     Raises:
@@ -37,7 +37,7 @@ def replay(log: RunLog, step: int, how: How, *, quiet: bool = False) -> Path:
     return directory
 
 
-def replay_launches(log: RunLog, step: int, how: How) -> tuple[Path, Path, list[list[str]]]:
+def replay_launches(log: RunLog, step: int, how: ReplayMode) -> tuple[Path, Path, list[list[str]]]:
     """The run's recipe, the directory of a replay, and the overrides of each launch that it takes; see `replay`."""
     path, run = log.directories[0] / "recipe.yaml", log.directories[0].resolve().parent
     recipe = Recipe.load(path)
@@ -70,9 +70,11 @@ def _uncompressed(recipe: Recipe) -> list[str]:
     return overrides
 
 
-def _check(recipe: Recipe, log: RunLog, step: int, how: How) -> None:
+def _check(recipe: Recipe, log: RunLog, step: int, how: ReplayMode) -> None:
     if step not in log.step_numbers:
-        raise ConfigError(f"--replay: expected a step of run {log.name}, up to {log.whole}, got {step}")
+        raise ConfigError(
+            f"--replay: expected a step of run {log.name}, up to {log.last_complete_step}, got {step}"
+        )
     if recipe.sync.is_asynchronous:
         raise ConfigError(
             f"--replay: under sync.strategy {recipe.sync.strategy} what is merged depends on who comes when, so that "

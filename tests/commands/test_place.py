@@ -69,13 +69,13 @@ def test_what_cannot_be_placed_gets_a_sentence(
         return err
 
     assert f"{tmp_path / 'none'}: no such run directory" in refused(tmp_path / "none")
-    assert "the log of bob is not there" in refused(run / "ada")
+    assert "the log of bob is missing" in refused(run / "ada")
     assert "exists already" in refused(run, "--write", run / "ada" / "placement.json")
     assert "expected" in refused(run, "--copies", "much")
     (run / "ada" / "recipe.yaml").write_text("experts: {exchange: local}\n")
-    assert "tokens stay in their clusters" in refused(run)
+    assert "dispatches no tokens between clusters" in refused(run)
     (run / "ada" / "recipe.yaml").write_text("chain: {}\n")
-    assert "in a chain all experts of a layer are where the layer is" in refused(run, "--copies", "1GB")
+    assert "experts cannot move in a cross-cluster pipeline" in refused(run, "--copies", "1GB")
     damaged = tmp_path / "damaged.json"
     damaged.write_text('{"version": 1}')
     with pytest.raises(ValueError, match=f"{damaged}: clusters: required, but not given"):

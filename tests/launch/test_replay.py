@@ -11,14 +11,14 @@ from moe_fragment.launch.replay import replay_launches
 from moe_fragment.observe import RunLog
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from tests.diagnosis.written import written
+from tests.diagnosis.synthetic_logs import write_log
 
 APART = ("experts.exchange=local", "sync.strategy=diloco")
 
 
 def run_of(home: Path, *overrides: str) -> RunLog:
     """A log of ten steps, with the demo's recipe."""
-    run = written(home / "moved", steps=10, names=("alpha", "beta"))
+    run = write_log(home / "moved", steps=10, names=("alpha", "beta"))
     (run / "alpha" / "recipe.yaml").write_text(Recipe.load("demo", overrides).dump())
     return RunLog(run)
 

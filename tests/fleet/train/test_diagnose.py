@@ -17,7 +17,15 @@ from moe_fragment.diagnosis import Finding, diagnose
 from moe_fragment.diagnosis.evidence import Evidence
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import saved_steps
-from tests.diagnosis.planted import PLANTS, WAYS, Blow, is_named, recipe_of, run_planted, train_with
+from tests.diagnosis.fault_injection import (
+    SCENARIOS,
+    TRAINING_MODES,
+    FaultTarget,
+    is_correct,
+    recipe_of,
+    run_with_fault,
+    train_with,
+)
 from tests.fleet.commands import Command, nobody_outlives
 from tests.fleet.harness import Fleets, Rank
 from tests.text import write_fixed_domains
@@ -46,23 +54,23 @@ def of_numbers(run: Path) -> list[Finding]:
     return [each for each in diagnose(run).findings if {one.kind for one in each.anomalies} != {"slow"}]
 
 
-@pytest.mark.parametrize("cause", [name for name, plant in PLANTS.items() if not plant.timed])
+@pytest.mark.parametrize("cause", [name for name, plant in SCENARIOS.items() if not plant.timed])
 def test_a_planted_cause_is_named_first(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any], cause: str
 ) -> None:
     found = of_numbers(
-        run_planted(fleets, tmp_path, cause, SEED, text, {} if cause == "starved_expert" else SHORT)
+        run_with_fault(fleets, tmp_path, cause, SEED, text, {} if cause == "starved_expert" else SHORT)
     )
     assert found
-    assert is_named(found[0], cause, SEED), found
+    assert is_correct(found[0], cause, SEED), found
 
 
 def test_shuffled_text_is_named_although_a_young_model_hardly_minds(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any]
 ) -> None:
-    (found,) = of_numbers(run_planted(fleets, tmp_path, "bad_data", 12, text, SHORT))
-    assert is_named(found, "bad_data", 12), found
-    assert "in no order" in found.evidence[0]
+    (found,) = of_numbers(run_with_fault(fleets, tmp_path, "bad_data", 12, text, SHORT))
+    assert is_correct(found, "bad_data", 12), found
+    assert "look shuffled" in found.evidence[0]
 
 
 def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
@@ -82,7 +90,7 @@ def test_a_healthy_run_is_silent_and_evidence_changes_no_loss(
 ) -> None:
     changes = {"train": {"steps": 24, "eval_every": 8}, "model": {"config": {"attention_dropout": 0.1}}}
     watched, alone = (
-        recipe_of(tmp_path, name, (2, 1), SEED, WAYS["local SGD"], text, changes) for name in "ab"
+        recipe_of(tmp_path, name, (2, 1), SEED, TRAINING_MODES["local SGD"], text, changes) for name in "ab"
     )
     fleets(2, 1).run(train_with, watched)
     fleets(2, 1).run(unwitnessed, alone)
@@ -93,7 +101,7 @@ def test_a_healthy_run_is_silent_and_evidence_changes_no_loss(
 
 def test_delays_leave_their_evidence(fleets: Fleets, tmp_path: Path) -> None:
     """At least as many seconds as were planted; a busy machine only adds to them."""
-    blows = (("slow_disk", Blow(1, 0, 3, 0)), ("slow_link", Blow(1, 0, 2, 0)))
+    blows = (("slow_disk", FaultTarget(1, 0, 3, 0)), ("slow_link", FaultTarget(1, 0, 2, 0)))
     fleets(2, 1).run(train_with, recipe_of(tmp_path, "late", (2, 1), SEED, {"train": {"steps": 3}}), blows)
     evidence = Evidence(RunLog(tmp_path / "late"))
     assert evidence.table("read_s").loc[3, "bob"] >= 0.3
@@ -104,7 +112,7 @@ def test_delays_leave_their_evidence(fleets: Fleets, tmp_path: Path) -> None:
 
 def test_a_push_says_how_many_merges_it_missed(fleets: Fleets, tmp_path: Path) -> None:
     """Each merge that a cluster does not hear of has a push of the other in it."""
-    recipe = recipe_of(tmp_path, "apart", (2, 1), SEED, WAYS["decoupled"], {"train": {"steps": 16}})
+    recipe = recipe_of(tmp_path, "apart", (2, 1), SEED, TRAINING_MODES["decoupled"], {"train": {"steps": 16}})
     fleets(2, 1).run(train_with, recipe)
     behind = Evidence(RunLog(tmp_path / "apart")).table("trunk_behind")
     assert behind.count().sum() > 0
@@ -127,14 +135,14 @@ def test_a_step_is_taken_again(fleets: Fleets, home: Path) -> None:
     """Bob computes wrongly from step 8 on, which no replay does."""
     changes = {"train": {"steps": 9, "checkpoint_every": 3, "keep_checkpoints": 3}, "sync": {"codec": "int4"}}
     recipe = recipe_of(home, "run", (1, 1), SEED, changes)
-    fleets(1, 1).run(train_with, recipe, (("wrong_arithmetic", Blow(1, 0, 8, 0)),))
+    fleets(1, 1).run(train_with, recipe, (("wrong_arithmetic", FaultTarget(1, 0, 8, 0)),))
     before = {path: path.read_bytes() for path in (home / "run").rglob("*") if path.is_file()}
 
     elsewhere = replayed(home, 8, "--how", "elsewhere")
     assert (elsewhere["from_step"], elsewhere["parted_at"]) == (6, None)
     assert [each["computed_by"] for each in elsewhere["numbers"][:2]] == ["bob", "ada"]
     assert {(8, "loss", "ada"), (8, "loss", "bob")} & differing(elsewhere) == {(8, "loss", "bob")}
-    assert "those of bob on ada" in elsewhere["verdict"]
+    assert "batches of bob on ada" in elsewhere["verdict"]
 
     plain = replayed(home, 5, "--how", "uncompressed")
     assert (plain["from_step"], plain["parted_at"]) == (3, None)

@@ -41,13 +41,13 @@ def test_groups_spare_the_trips_that_a_router_does(groups: tuple[int, int]) -> N
 def test_bytes_and_loss_of_the_recorded_runs() -> None:
     recipes: dict[str, Any] = {job.name: job.recipe for job in Sweep.load("travel").jobs}
     for run in savings(travel.LOSSES).runs:
-        if run.means == "home bias":  # what it saves depends on the router's scores
+        if run.means == "locality bias":  # what it saves depends on the router's scores
             continue
         job = job_of(recipes[run.name])
         candidate = candidate_of(recipes[run.name], job)
         predicted = 2 * travel.link_bytes(job, candidate) / (candidate.exchange_every * job.tokens_per_step)
         assert predicted == pytest.approx(run.bytes_per_token, rel=0.05), run.name
-        if run.means in ("budget", "fewer bits"):
+        if run.means in ("budget", "quantization"):
             assert 100 * penalty(job, candidate).relative == pytest.approx(run.loss.mean, abs=0.3), run.name
 
 
