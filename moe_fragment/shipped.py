@@ -1,7 +1,6 @@
-"""What comes with the package and is found by name: recipes, topologies, sweeps and DeepSpeed configurations.
+"""Find the recipes, topologies, sweeps and DeepSpeed configurations that ship with the package.
 
-In a checkout they are the folders `recipes` and `ds_configs` at its top; a wheel has them in `moe_fragment/shipped`,
-where `setup.py` puts them. A file of the user's own always comes first.
+A checkout has them in `recipes` and `ds_configs`; `setup.py` copies them to `moe_fragment/shipped` in a wheel.
 """
 
 from __future__ import annotations
@@ -19,35 +18,29 @@ _FOLDERS: dict[Kind, tuple[str, str]] = {
     "DeepSpeed configuration": ("ds_configs", ".json"),
 }
 OWN_RECIPE = "recipe.yaml"
-"""What a directory that `moe-fragment init` made has in it; naming the directory is enough."""
+"""File name of the recipe that `moe-fragment init` writes. Commands also accept the directory that contains it."""
 
 
 def home() -> Path:
-    """The folder in which `recipes` and `ds_configs` are."""
+    """Return the directory that contains the shipped `recipes` and `ds_configs`."""
     installed = Path(__file__).with_name("shipped")
     return installed if installed.is_dir() else Path(__file__).parents[1]
 
 
 def shipped(kind: Kind) -> dict[str, Path]:
-    """Name to file, in alphabetical order."""
+    """Return the shipped files of one kind by name, in alphabetical order."""
     folder, suffix = _FOLDERS[kind]
     return {path.stem: path for path in sorted((home() / folder).glob(f"*{suffix}"))}
 
 
 def find(named: str | Path, kind: Kind, beside: Path | None = None) -> Path:
-    """The file that a person means by a path, or by the name of a shipped one.
+    """Resolve a path or the name of a shipped file. The returned path may not exist.
 
-    Args:
-        named: a path. Where there is no such file, `demo` is the shipped recipe, and so is its path in a checkout,
-            `recipes/demo.yaml`.
-        kind: what is looked for.
-        beside: folder that relative paths start from; default the current one.
-
-    Returns:
-        the file, which may be missing if it was named by a path.
+    Relative paths start at `beside` (default: the working directory). A user's file takes precedence; if there is none,
+    both `demo` and `recipes/demo.yaml` select the shipped recipe.
 
     Raises:
-        ConfigError: a bare name that nothing has; the message lists those that are shipped.
+        ConfigError: a bare name matches nothing. The message lists the shipped names.
     """
     named = Path(os.path.expanduser(named))
     path = named if beside is None else beside / named
@@ -60,9 +53,7 @@ def find(named: str | Path, kind: Kind, beside: Path | None = None) -> Path:
         if named.name.lower() in known:
             return known[named.name.lower()]
         if not path.exists():
-            from moe_fragment.schema import (
-                ConfigError,
-            )  # pydantic, which the help of commands need not wait for
+            from moe_fragment.schema import ConfigError  # Lazy, so that --help does not import pydantic.
 
             raise ConfigError(f"{named}: no such file, and no shipped {kind}: {', '.join(known)}")
     folder = Path(_FOLDERS[kind][0])

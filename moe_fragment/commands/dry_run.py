@@ -1,4 +1,4 @@
-"""What `moe-fragment launch --dry-run` shows."""
+"""Print the report of `moe-fragment launch --dry-run`."""
 
 from __future__ import annotations
 
@@ -14,54 +14,54 @@ from moe_fragment.data.preview import print_preview
 from moe_fragment.units import format_duration, format_size
 
 
-def print_rehearsal(found: Mapping[str, Any]) -> None:
-    """As tables, and sentences on what nobody knows."""
-    print_preview(found["data"])
+def print_rehearsal(report: Mapping[str, Any]) -> None:
+    """Print a dry-run report: the data preview, cluster and traffic tables, and notes."""
+    print_preview(report["data"])
     console = Console(emoji=False)
-    trainable, total = found["parameters"]["trainable"], found["parameters"]["total"]
+    trainable, total = report["parameters"]["trainable"], report["parameters"]["total"]
     console.print(f"Trainable parameters: {trainable:,} of {total:,} ({100 * trainable / total:.3g}%).")
     table = Table(title="Clusters", box=box.SIMPLE_HEAD)
-    for heading in ("cluster", "on", "ranks", "sequences a step", "experts a layer", "memory of a rank"):
-        table.add_column(heading, justify="left" if heading in ("cluster", "on") else "right")
-    for each in found["clusters"]:
-        where = f"{each['scheduler']} on {each['host']}" if each["scheduler"] else each["host"]
-        devices = f" {each['accelerator']}" if each["accelerator"] != "cpu" else ""
-        if each["devices"]:
-            devices += f" (GPU {', '.join(map(str, each['devices']))})"
-        memory = "not known" if each["memory_bytes"] is None else format_size(each["memory_bytes"])
-        if each["has_bytes"]:
-            memory += f" of {format_size(each['has_bytes'])}"
-        if each["host_memory_bytes"]:
-            memory += f" + {format_size(each['host_memory_bytes'])} of the host"
+    for heading in ("cluster", "host", "ranks", "sequences/step", "experts/layer", "memory/rank"):
+        table.add_column(heading, justify="left" if heading in ("cluster", "host") else "right")
+    for cluster in report["clusters"]:
+        where = f"{cluster['scheduler']} on {cluster['host']}" if cluster["scheduler"] else cluster["host"]
+        devices = f" {cluster['accelerator']}" if cluster["accelerator"] != "cpu" else ""
+        if cluster["devices"]:
+            devices += f" (GPU {', '.join(map(str, cluster['devices']))})"
+        memory = "unknown" if cluster["memory_bytes"] is None else format_size(cluster["memory_bytes"])
+        if cluster["has_bytes"]:
+            memory += f" of {format_size(cluster['has_bytes'])}"
+        if cluster["host_memory_bytes"]:
+            memory += f" + {format_size(cluster['host_memory_bytes'])} host memory"
         table.add_row(
-            escape(each["name"]),
+            escape(cluster["name"]),
             escape(where),
-            f"{each['ranks']}{escape(devices)}",
-            str(each["sequences"]),
-            str(each["experts"]),
+            f"{cluster['ranks']}{escape(devices)}",
+            str(cluster["sequences"]),
+            str(cluster["experts"]),
             memory,
         )
     console.print(table)
-    if found["links"]:
+    if report["links"]:
         table = Table(title="Traffic between clusters, on average", box=box.SIMPLE_HEAD)
         table.add_column("from")
         table.add_column("to")
-        table.add_column("bytes a step", justify="right")
-        for link in found["links"]:
+        table.add_column("bytes/step", justify="right")
+        for link in report["links"]:
             table.add_row(escape(link["from"]), escape(link["to"]), format_size(link["bytes_per_step"]))
         console.print(table)
-    where = found["coordinator"] or "a free port of this machine"
+    where = report["coordinator"] or "a free port of this machine"
     console.print(
         escape(
-            f"Ports: the coordinator on {where}, and one on each of the {found['rails']} gateways of every cluster, "
-            f"which the system picks."
+            f"Ports: the coordinator on {where}, and an ephemeral port on each of the {report['rails']} gateways "
+            "of every cluster."
         )
     )
-    if found["step_s"] is not None and found["steps"]:
-        whole = format_duration(found["step_s"] * found["steps"])
+    if report["step_s"] is not None and report["steps"]:
+        duration = format_duration(report["step_s"] * report["steps"])
         console.print(
-            f"A step takes about {format_duration(found['step_s'])}, all {found['steps']:,} of them {whole}."
+            f"A step takes about {format_duration(report['step_s'])}; {report['steps']:,} steps take {duration}."
         )
-    for note in found["notes"]:
+    for note in report["notes"]:
         console.print(escape(f"{note[0].upper()}{note[1:]}."))
-    console.print(escape(f"Results go to {found['run_dir']}. Nothing was started."), soft_wrap=True)
+    console.print(escape(f"Results go to {report['run_dir']}. Nothing was started."), soft_wrap=True)

@@ -49,7 +49,7 @@ def init(
     """Write a commented recipe to start from.
 
     With --model or --data, the recipe fine-tunes a pretrained MoE with LoRA. Without them, it trains a small model from
-    scratch and explains every field. topology.yaml and deepspeed.json are written next to it. No file is overwritten.
+    scratch. topology.yaml and deepspeed.json are written next to it. No file is overwritten.
 
     \b
       moe-fragment init my-run --model Qwen/Qwen3-30B-A3B --data chats.jsonl
@@ -88,10 +88,7 @@ def write_starter(directory: Path) -> list[Path]:
 def write_finetune(directory: Path, model: str | None, data: str | None) -> list[Path]:
     """Write a LoRA recipe with absolute paths, which launches from any directory. Returns the files, the recipe first.
 
-    Args:
-        directory: where to write; it also names the run.
-        model: a hub name or directory, of which only `config.json` is read. None selects `DEFAULT_MODEL`.
-        data: a file, directory or glob. None writes sample conversations.
+    Only the model's `config.json` is read. `model` defaults to `DEFAULT_MODEL`, and `data` to sample conversations.
 
     Raises:
         ConfigError: the data is missing, the model is not an MoE, or one of the files exists. Nothing is written.

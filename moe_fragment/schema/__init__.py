@@ -1,4 +1,4 @@
-"""What all configuration files share: strict readers, size limits, typed sections and error messages."""
+"""Shared tools for configuration files: strict readers, size limits, typed sections and error messages."""
 
 from moe_fragment.schema.errors import (
     NAME,

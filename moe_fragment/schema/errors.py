@@ -11,16 +11,16 @@ from typing import Any
 from pydantic import ValidationError
 
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"
-"""Names of runs and clusters, which become those of directories."""
+"""Pattern for run and cluster names, which are also used as directory names."""
 NAME_RULE = "letters, digits, '_', '.' and '-', a letter or digit first"
 
 
 class ConfigError(ValueError):
-    """A file or section that cannot be used; the message is one sentence for the person who wrote it."""
+    """An invalid configuration. The message is a single line that can be shown to the user as is."""
 
 
 class FieldError(ValueError):
-    """Raised in a validator of a whole section to lay the blame on one field of it, such as ``rails``."""
+    """A validation error that a check of several fields attributes to one of them."""
 
     def __init__(self, field: str, message: str) -> None:
         super().__init__(f"{field}: {message}")
@@ -29,18 +29,15 @@ class FieldError(ValueError):
 
 
 def explain(error: ValidationError, where: str, within: str = "") -> str:
-    """One sentence for the first thing wrong: ``topology.yaml: links[0].bandwidth: expected ..., got 5``.
+    """Format the first validation problem, as in ``topology.yaml: links[0].bandwidth: expected ..., got 5``.
 
-    Args:
-        error: what pydantic raised.
-        where: the file, or another name for the source.
-        within: dotted path of the section inside the file, if ``error`` is about a part of it.
+    ``where`` names the file. ``within`` is the dotted path of the validated section in that file.
     """
     return ": ".join(part for part in (where, *locate(error, within)) if part)
 
 
 def locate(error: ValidationError, within: str = "") -> tuple[str, str]:
-    """The path of the first thing wrong, inside ``within``, and what was expected there."""
+    """Return the dotted path, prefixed with ``within``, and the message of the first validation problem."""
     problems = error.errors(include_url=False)
     # A list with a bad entry is also reported as too short, because the bad one does not count.
     bad = {problem["loc"][:length] for problem in problems for length in range(len(problem["loc"]))}
@@ -63,7 +60,7 @@ def _path(loc: tuple[int | str, ...], within: str) -> str:
     for part in loc:
         if isinstance(part, int):
             path += f"[{part}]"
-        elif not re.search(r"[\[(]", part):  # a validator it passed through, such as "function-before[..]"
+        elif not re.search(r"[\[(]", part):  # Skip validator labels such as "function-before[..]"
             path += f".{part}" if path else part
     return path
 

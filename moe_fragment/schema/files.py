@@ -24,7 +24,7 @@ from moe_fragment.schema.limits import (
 
 
 def read_text(path: Path) -> str:
-    """The text of a file that a person wrote with whatever editor: UTF-8, or UTF-16 where its first bytes say so.
+    """Read a text file as UTF-8, or as UTF-16 if it starts with that byte order mark.
 
     Raises:
         ConfigError: the file is missing, unreadable, too large, or in another encoding.
@@ -45,17 +45,13 @@ def read_text(path: Path) -> str:
         raise ConfigError(
             f"{path}: expected UTF-8 text, but byte {error.start} is not; save the file as UTF-8"
         ) from None
-    if "\0" in text:  # as between the letters of UTF-16 that does not say so
+    if "\0" in text:  # Typical of UTF-16 without a byte order mark.
         raise ConfigError(f"{path}: expected UTF-8 text, but there are NUL bytes; save the file as UTF-8")
     return text.replace("\r\n", "\n")
 
 
 def load_yaml(path: str | Path) -> dict[str, Any]:
-    """The mapping in the YAML file at ``path``; see ``parse_yaml``.
-
-    Raises:
-        ConfigError: missing, unreadable or empty file, bad syntax, anything but a mapping at the top.
-    """
+    """Read a YAML file with ``parse_yaml``; raise ``ConfigError`` unless it contains a valid mapping."""
     path = Path(path)
     text = read_text(path)
     try:
@@ -70,10 +66,10 @@ def load_yaml(path: str | Path) -> dict[str, Any]:
 
 
 def parse_yaml(text: str) -> Any:
-    """What ``text`` says in YAML: a file, a value on the command line, or what ``dump_yaml`` returned.
+    """Parse a YAML document or command-line value.
 
     Stricter than PyYAML, and YAML 1.2 where the two differ: a key given twice is refused, only ``true`` and
-    ``false`` are truth values (``no`` is a word), ``1e-3`` is a number, ``12:30`` and dates are text.
+    ``false`` are booleans (``no`` is a string), ``1e-3`` is a number, ``12:30`` and dates are text.
 
     Raises:
         ConfigError: the syntax is invalid or a limit is exceeded; the message names the line.
@@ -90,15 +86,15 @@ def parse_yaml(text: str) -> Any:
             raise ConfigError(f"{place}{error.problem}") from None
         lines = text.splitlines()[: mark.line + 1] if mark else []
         lines = [line for line in lines if line.strip() and not line.lstrip().startswith("#")][-2:]
-        raise ConfigError(f"{place}not valid YAML: {error.problem}{_unseen(lines)}") from None
-    except (yaml.YAMLError, RecursionError, ValueError) as error:  # the last of a date or number that is none
+        raise ConfigError(f"{place}not valid YAML: {error.problem}{_yaml_hint(lines)}") from None
+    except (yaml.YAMLError, RecursionError, ValueError) as error:  # ValueError: a malformed date or number
         raise ConfigError(f"not valid YAML: {' '.join(str(error).split())}") from None
     except (LookupError, AttributeError, TypeError):  # PyYAML does not validate explicitly tagged values
         raise ConfigError("not valid YAML: a value does not match its !! tag; remove the tag") from None
 
 
-def _unseen(lines: list[str]) -> str:
-    """What is wrong with lines although they look right."""
+def _yaml_hint(lines: list[str]) -> str:
+    """Return a hint about easily overlooked causes of a syntax error, such as tabs or no-break spaces."""
     if any(line.startswith("```") for line in lines):
         return "; remove the Markdown code fence"
     if any("\t" in line[: len(line) - len(line.lstrip())] for line in lines):
@@ -107,12 +103,9 @@ def _unseen(lines: list[str]) -> str:
 
 
 def dump_yaml(value: Any, *, one_line: bool = False, unicode: bool = False) -> str:
-    """``value`` in YAML, such that ``parse_yaml`` gives it back.
+    """Serialize ``value`` so that ``parse_yaml`` restores it.
 
-    Args:
-        value: numbers, text, truth values and None, in lists and mappings.
-        one_line: as an override takes it, without a line end, mappings sorted by key; otherwise their order stays.
-        unicode: leave letters such as é as they are; otherwise they are escaped.
+    ``one_line`` selects flow style with sorted keys, for overrides. ``unicode`` leaves non-ASCII characters unescaped.
     """
     style = {"default_flow_style": True, "width": 10**9} if one_line else {"sort_keys": False}
     text: str = yaml.dump(value, Dumper=_StrictDumper, allow_unicode=unicode, **style)
@@ -120,23 +113,15 @@ def dump_yaml(value: Any, *, one_line: bool = False, unicode: bool = False) -> s
 
 
 def load_json(path: Path, *, parse_float: Callable[[str], Any] | None = None) -> Any:
-    """What the JSON file at ``path`` says; a key given twice is refused.
-
-    Args:
-        path: of the file.
-        parse_float: makes a number of one with a fraction or an exponent; None for a float.
-
-    Raises:
-        ConfigError: missing or unreadable file, or bad syntax.
-    """
+    """Read a JSON file; raise ``ConfigError`` if it is unreadable, malformed or has duplicate keys."""
 
     def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        mapping: dict[str, Any] = {}
         for key, value in pairs:
-            if key in found:
+            if key in mapping:
                 raise ConfigError(f"'{key}' is given twice in one mapping")
-            found[key] = value
-        return found
+            mapping[key] = value
+        return mapping
 
     text = read_text(path)
     try:
@@ -175,11 +160,7 @@ def _json_hint(error: json.JSONDecodeError) -> str:
 
 
 def override_field(data: dict[str, Any], override: str) -> None:
-    """Set a field by `section.field=value`, the value in YAML.
-
-    Raises:
-        ConfigError: it is no such thing.
-    """
+    """Apply `section.field=value`, with the value in YAML, to `data`; raise `ConfigError` if it is malformed."""
     dotted, separator, text = override.partition("=")
     if not separator or not dotted:
         raise ConfigError(f"override {override!r}: expected section.field=value")

@@ -12,9 +12,9 @@ from moe_fragment.schema.errors import ConfigError
 
 MAX_BYTES = 4 * 2**20
 MAX_DEPTH = 32
-"""Levels of nested lists and mappings."""
+"""Maximum nesting depth of lists and mappings."""
 MAX_VALUES = 250_000
-"""Keys, values, lists and mappings. A placement that lists 1,024 experts in each of 128 layers takes about half."""
+"""Maximum number of keys, values and containers. A placement of 1,024 experts in 128 layers needs about half."""
 
 TOO_LARGE = f"larger than {MAX_BYTES // 2**20} MiB, the limit for a configuration file"
 TOO_DEEP = f"nested too deeply, the limit is {MAX_DEPTH} levels"
@@ -95,11 +95,7 @@ def _error(event: Any, problem: str) -> LimitError:
 
 
 def check_json_limits(document: Any) -> None:
-    """Check a parsed JSON document.
-
-    Raises:
-        LimitError: a limit is exceeded.
-    """
+    """Raise `LimitError` if a parsed JSON document has too many values or is nested too deeply."""
     pending, values = [(document, 1)], 1
     while pending:
         node, depth = pending.pop()

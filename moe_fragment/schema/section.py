@@ -13,27 +13,27 @@ from moe_fragment.schema.errors import FieldError, match_case, suggestion
 from moe_fragment.units import parse_duration, parse_rate, parse_size
 
 Rate = Annotated[float, BeforeValidator(parse_rate)]
-"""Bytes per second, one direction, written ``5 Gbit/s``."""
+"""A one-directional rate in bytes per second, parsed from text such as ``5 Gbit/s``."""
 Duration = Annotated[float, BeforeValidator(parse_duration)]
-"""Seconds, written ``30 ms``."""
+"""A duration in seconds, parsed from text such as ``30 ms``."""
 Size = Annotated[int, BeforeValidator(parse_size)]
-"""Bytes, written ``512 MiB``."""
+"""A size in bytes, parsed from text such as ``512 MiB``."""
 Count = Annotated[int, Strict(), Field(ge=1)]
-"""A whole number of at least one; ``2.0``, ``"2"`` and ``true`` are not."""
+"""A whole number of at least one; ``2.0``, ``"2"`` and ``true`` are rejected."""
 
 
 Positive = Annotated[float, Strict(), Field(gt=0, allow_inf_nan=False)]
-"""A finite number above zero; text and truth values are not."""
+"""A finite number above zero; strings and booleans are rejected."""
 NonNegative = Annotated[float, Strict(), Field(ge=0, allow_inf_nan=False)]
-"""A finite number of zero or more; text and truth values are not."""
+"""A finite number of zero or more; strings and booleans are rejected."""
 Share = Annotated[float, Strict(), Field(gt=0, le=1)]
-"""A number above zero, at most one; text and truth values are not."""
+"""A number above zero, at most one; strings and booleans are rejected."""
 Whole = Annotated[int, Strict(), Field(ge=0)]
-"""A whole number of zero or more; text and truth values are not."""
+"""A whole number of zero or more; strings and booleans are rejected."""
 
 
 class Section(BaseModel):
-    """A frozen, keyword-only part of a file in which an unknown field is an error."""
+    """An immutable, keyword-only configuration section that rejects unknown fields."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 

@@ -1,1 +1,1 @@
-"""What people write: recipes and their sections. Importable without torch."""
+"""Recipes, fleet configurations and their sections. Importable without torch."""

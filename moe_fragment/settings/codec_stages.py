@@ -1,8 +1,4 @@
-"""The one table of codec stages: their options, what these allow, and what a vector takes on the wire.
-
-Nothing here touches a tensor. `moe_fragment/codecs/stages/` has the code that encodes and decodes: each class there
-inherits the options of its stage from here.
-"""
+"""The options and encoded sizes of all codec stages. The encoders in `codecs.stages` inherit from these classes."""
 
 from __future__ import annotations
 
@@ -16,225 +12,223 @@ from pydantic import Field, model_validator
 from moe_fragment.schema import Count, FieldError, Section
 
 SCALE_BYTES = 4
-"""Bytes of a scale, which travels as fp32."""
+"""Size of one quantization scale, which is sent as fp32."""
 
 
 def packed_bytes(size: int, bits: int) -> int:
-    """Bytes of `size` integers of `bits` bits, back to back."""
+    """Return the bytes needed to pack `size` integers of `bits` bits each."""
     return (size * bits + 7) // 8
 
 
 def block_count(size: int, block: int | None) -> int:
-    """Blocks of a vector of `size` elements; `None` is one block for the vector."""
+    """Return the number of blocks in a vector of `size` elements. `block=None` makes the whole vector one block."""
     return min(size, 1) if block is None else -(-size // block)
 
 
 class ValueFormatOptions(Section):
-    """How the values look: the only stage of a dense codec, the last of a sparse one."""
+    """Options of the stage that encodes values: the only stage of a dense codec, or the last of a sparse one."""
 
     lossless: ClassVar[bool] = False
-    """Whether decoding gives back every bit."""
+    """Whether decoding restores the input exactly."""
     weighs: ClassVar[bool] = False
-    """Whether it does better if it is told the gradient of the weights that it encodes a change of."""
+    """Whether the encoder can use the parameters' gradient to decide where precision matters most."""
 
     @property
     @abstractmethod
     def value_bits(self) -> int:
-        """Bits of one code."""
+        """Bits per quantized value, excluding scales."""
 
     @property
     def bits(self) -> float:
-        """Bits per value with its share of the scales, for a large vector."""
+        """Average bits per value of a large vector, including scales."""
         return float(self.value_bits)
 
     @abstractmethod
     def payload_bytes(self, size: int) -> int:
-        """Bytes of `size` values on the wire."""
+        """Return the encoded size of `size` values, in bytes."""
 
 
 class FloatOptions(ValueFormatOptions):
-    """Floating-point values as they are."""
+    """A plain floating-point format of `width` bits, without scales."""
 
     width: ClassVar[int]
-    """Bits of a value."""
 
     @property
     def value_bits(self) -> int:
-        """Bits of the format."""
+        """Bits per floating-point value."""
         return self.width
 
     def payload_bytes(self, size: int) -> int:
-        """Bytes of the values; nothing travels beside them."""
+        """Return the size of `size` floating-point values, in bytes."""
         return size * self.width // 8
 
 
 class Fp32Options(FloatOptions):
-    """Four bytes a value, lossless."""
+    """Lossless float32."""
 
     width: ClassVar[int] = 32
     lossless: ClassVar[bool] = True
 
 
 class Bf16Options(FloatOptions):
-    """Two bytes a value, 8 significant bits over the range of fp32."""
+    """Cast to bfloat16: 8 significant bits over the range of fp32."""
 
     width: ClassVar[int] = 16
 
 
 class Fp16Options(FloatOptions):
-    """Two bytes a value, 11 significant bits between 6e-5 and 65504; smaller values lose precision, larger saturate."""
+    """Cast to float16: 11 significant bits from 6e-5 to 65504; smaller values lose precision, larger ones saturate."""
 
     width: ClassVar[int] = 16
 
 
 class BlockScaledOptions(ValueFormatOptions):
-    """A format of `width` bits a value, with an fp32 scale for every `block` values before the codes."""
+    """Blockwise quantization to `width` bits per value, with one fp32 scale per block."""
 
     width: ClassVar[int]
-    """Bits of a code."""
     block: Count | None = 128
-    """Values that share a scale; null: the whole vector."""
+    """Number of values that share one scale; null uses one scale for the whole vector."""
 
     @property
     def value_bits(self) -> int:
-        """Bits of a code."""
+        """Bits per quantized value, excluding scales."""
         return self.width
 
     @property
     def bits(self) -> float:
-        """Bits per value of a large vector: a code, and its part of the block's scale."""
+        """Average bits per value of a large vector, including scales."""
         return self.width + (8 * SCALE_BYTES / self.block if self.block else 0)
 
     def payload_bytes(self, size: int) -> int:
-        """Bytes of the scales, which come first, and of the codes."""
+        """Return the bytes of the scales plus the packed values."""
         return block_count(size, self.block) * SCALE_BYTES + packed_bytes(size, self.width)
 
 
 class Fp8Options(BlockScaledOptions):
-    """4 significant bits over 18 binary orders: relative error .026 on a Gaussian, whatever the block."""
+    """8-bit floats with 4 significant bits and a range of 2^18; relative error 0.026 on Gaussian data."""
 
     width: ClassVar[int] = 8
 
 
 class Fp4Options(BlockScaledOptions):
-    """Half a byte a value: relative error .195 on a Gaussian, whatever the block, over 7 binary orders."""
+    """4-bit floats with a range of 2^7; relative error 0.195 on Gaussian data at any block size."""
 
     width: ClassVar[int] = 4
     block: Count | None = None
-    """Values that share a scale; null: the whole vector."""
+    """Number of values that share one scale; null uses one scale for the whole vector."""
 
 
 class IntegerOptions(BlockScaledOptions):
-    """A symmetric grid over each block."""
+    """Symmetric blockwise integer quantization."""
 
     rounding: Literal["nearest", "stochastic"] = "nearest"
-    """Stochastic is unbiased, at twice the squared error."""
+    """Rounding mode. Stochastic rounding is unbiased but doubles the squared error."""
 
     @property
     def levels(self) -> int:
-        """Levels on each side of zero."""
+        """Number of quantization levels on each side of zero."""
         return 2 ** (self.width - 1) - 1
 
 
 class Int8Options(IntegerOptions):
-    """127 levels on each side: relative error .0065 on a Gaussian."""
+    """Quantization to integers from -127 to 127; relative error 0.0065 on Gaussian data."""
 
     width: ClassVar[int] = 8
 
 
 class Int4Options(IntegerOptions):
-    """7 levels on each side: relative error .118 on a Gaussian."""
+    """Quantization to integers from -7 to 7; relative error 0.118 on Gaussian data."""
 
     width: ClassVar[int] = 4
 
 
 class Int2Options(IntegerOptions):
-    """Only -1, 0 and 1: relative error .77 on a Gaussian, ruinous without error feedback."""
+    """Ternary quantization to -1, 0 and 1; relative error 0.77 on Gaussian data, so it needs error feedback."""
 
     width: ClassVar[int] = 2
 
 
 class SignOptions(BlockScaledOptions):
-    """One bit a value."""
+    """One-bit sign quantization with one scale per block."""
 
     width: ClassVar[int] = 1
     block: Count | None = 4096
-    """Values that share a scale; null: the whole vector."""
+    """Number of values that share one scale; null uses one scale for the whole vector."""
 
 
 class SigmaOptions(ValueFormatOptions):
-    """SparseLoCo's bins around the mean of a block, each standing for the mean of its members."""
+    """SparseLoCo's quantizer: bins around each block's mean, each decoded as the mean of its values."""
 
     width: int = Field(default=2, alias="bits", strict=True, ge=1, le=8)
-    """Bits of a code, 1 to 8."""
+    """Bits per quantized value, from 1 to 8."""
     span: float = Field(default=6.0, alias="range", gt=0, allow_inf_nan=False)
-    """Standard deviations that the bins cover."""
+    """Total width of the bins, in standard deviations."""
     block: Count | None = 4096
-    """Values that share a codebook, after the sparsifier; null: the whole vector."""
+    """Number of values, after sparsification, that share one codebook; null uses one for the whole vector."""
 
     @property
     def value_bits(self) -> int:
-        """Bits of a code: the option `bits`."""
+        """Bits per quantized value, excluding codebooks."""
         return self.width
 
     @property
     def bins(self) -> int:
-        """Bins of a codebook."""
+        """Number of entries in each codebook."""
         return 1 << self.width
 
     @property
     def bits(self) -> float:
-        """Bits per value of a large vector: a code, and its part of the block's codebook."""
+        """Average bits per value of a large vector, including codebooks."""
         return self.width + (8 * SCALE_BYTES * self.bins / self.block if self.block else 0)
 
     def codebook_bytes(self, size: int) -> int:
-        """Bytes of the codebooks of all blocks of a vector."""
+        """Return the bytes of all codebooks for a vector of `size` values."""
         return block_count(size, self.block) * self.bins * SCALE_BYTES
 
     def payload_bytes(self, size: int) -> int:
-        """Bytes of the codebooks, which come first, and of the codes."""
+        """Return the bytes of the codebooks plus the packed values."""
         return self.codebook_bytes(size) + packed_bytes(size, self.width)
 
 
 class PursuitOptions(ValueFormatOptions):
-    """Strokes of a few signs each, for the blocks where they lower the loss most."""
+    """Matching pursuit with sparse sign vectors (atoms), spent on the blocks where they reduce the loss most."""
 
     weighs: ClassVar[bool] = True
     level_bits: ClassVar[int] = 4
-    """Bits of a stroke's magnitude."""
+    """Bits that encode the magnitude of one matching-pursuit atom."""
     rate: float = Field(default=0.5, alias="bits", ge=0.05, le=2)
-    """Bits per value, everything included: .05 to 2."""
+    """Total bit budget per value, from 0.05 to 2."""
     block: Literal[32, 64, 128, 256, 512, 1024] = 64
-    """Values that a stroke is about: a power of two from 32 to 1,024."""
+    """Number of values that one matching-pursuit atom spans."""
     group: Literal[4, 8, 16, 32] = 8
-    """Values of which a stroke names the largest: 4, 8, 16 or 32."""
+    """An atom stores the position and sign of the largest value in each group of this many values."""
 
     @property
     def value_bits(self) -> int:
-        """A sign."""
+        """Bits per transmitted value: always 1, its sign."""
         return 1
 
     @property
     def bits(self) -> float:
-        """Bits per value of a large vector: the option `bits`."""
+        """Average bits per value of a large vector, which is the configured budget."""
         return self.rate
 
     @property
     def _per_block(self) -> float:
-        each = 1 + self.level_bits + self.block // self.group * self.group.bit_length()
-        return (self.rate * self.block - 1) / each
+        atom_bits = 1 + self.level_bits + self.block // self.group * self.group.bit_length()
+        return (self.rate * self.block - 1) / atom_bits
 
     @property
     def depth(self) -> int:
-        """Strokes that a block has at most."""
+        """Maximum number of matching-pursuit atoms per block."""
         return math.ceil(self._per_block) + 5
 
     def strokes(self, size: int) -> int:
-        """Of a vector."""
+        """Return the number of matching-pursuit atoms that encode a vector of `size` values."""
         return math.ceil(block_count(size, self.block) * self._per_block)
 
     def sections(self, size: int) -> list[tuple[int, int]]:
-        """Codes and their bits, after a payload's scale: whose the strokes are, their magnitudes, places with signs."""
+        """Return (count, bits) of each packed array: atoms per block, their magnitudes, and signed positions."""
         strokes = self.strokes(size)
         return [
             (block_count(size, self.block) + strokes, 1),
@@ -243,42 +237,42 @@ class PursuitOptions(ValueFormatOptions):
         ]
 
     def payload_bytes(self, size: int) -> int:
-        """Bytes of one scale, and of the `sections`."""
+        """Return the bytes of one scale plus the packed arrays that `sections` describes."""
         return min(size, 1) * SCALE_BYTES + sum(packed_bytes(*section) for section in self.sections(size))
 
 
 class SparsifierOptions(Section):
-    """Which values travel, and how a receiver learns where they belong."""
+    """Options of the stage that selects which values are sent and encodes their indices."""
 
     @property
     @abstractmethod
     def density(self) -> float:
-        """Fraction of a large vector that travels."""
+        """Fraction of a large vector's values that is sent."""
 
     @property
     @abstractmethod
     def index_bits(self) -> float:
-        """Bits per element of a large vector that place those that travel."""
+        """Index overhead in bits per element of a large dense vector."""
 
     @abstractmethod
     def kept(self, size: int) -> int | None:
-        """How many of `size` values travel; None where the data decide."""
+        """Return how many of `size` values are sent, or None if that depends on the data."""
 
     @abstractmethod
     def index_bytes(self, size: int) -> int | None:
-        """Bytes that say where these values belong; None where the data decide."""
+        """Return the bytes of the indices for a vector of `size` values, or None if they depend on the data."""
 
 
 class TopKOptions(SparsifierOptions):
-    """k of `block`; a short last block of n values keeps ceil(k n / block), the same density.
+    """Blockwise top-k sparsification by magnitude.
 
-    An index inside its block takes ceil(log2(block)) bits; those of a block ascend.
+    A shorter last block keeps the same density, rounded up. Indices are relative to their block, in ascending order.
     """
 
     k: Count = 64
-    """Values kept of a block."""
+    """Number of values kept per block."""
     block: int = Field(default=4096, strict=True, ge=2, le=65536)
-    """Values of a block."""
+    """Number of values per block."""
 
     @model_validator(mode="after")
     def _k_in_block(self) -> TopKOptions:
@@ -288,41 +282,41 @@ class TopKOptions(SparsifierOptions):
 
     @property
     def density(self) -> float:
-        """Fraction of a large vector that travels: k / block."""
+        """Fraction of a large vector's values that is sent: k / block."""
         return self.k / self.block
 
     @property
     def index_width(self) -> int:
-        """Bits of an index."""
+        """Bits per index within a block: ceil(log2(block))."""
         return (self.block - 1).bit_length()
 
     @property
     def index_bits(self) -> float:
-        """Bits of the indices per element of a large vector: ceil(log2(block)) for each value kept."""
+        """Index overhead in bits per element of a large dense vector."""
         return self.density * self.index_width
 
     def kept_of(self, width: int) -> int:
-        """Values kept of a block of `width` values."""
+        """Return the number of values kept from a possibly partial block of `width` values."""
         return -(-self.k * width // self.block)
 
     def kept(self, size: int) -> int:
-        """Values that travel: k of each whole block, as many in proportion of a short last one."""
+        """Return the number of values kept from a vector of `size` values."""
         return size // self.block * self.k + self.kept_of(size % self.block)
 
     def index_bytes(self, size: int) -> int:
-        """One index for each value kept."""
+        """Return the bytes of the packed indices, one per kept value."""
         return packed_bytes(self.kept(size), self.index_width)
 
 
 class ThresholdOptions(SparsifierOptions):
-    """Keeps |x| >= `rms` times the root mean square of its block, or |x| >= `absolute`: exactly one of the two."""
+    """Sparsification that keeps values whose magnitude reaches a threshold; set either `rms` or `absolute`."""
 
     rms: float | None = Field(default=None, gt=0, allow_inf_nan=False)
-    """Bound in units of the block's root mean square; of a Gaussian, 2.4 keeps one value in 61."""
+    """Threshold in multiples of the block's root mean square. On Gaussian data, 2.4 keeps one value in 61."""
     absolute: float | None = Field(default=None, gt=0, allow_inf_nan=False)
-    """Bound as a number; nothing may travel at all."""
+    """Fixed magnitude threshold. If no value reaches it, none is sent."""
     block: int = Field(default=4096, strict=True, ge=2, le=32768)
-    """Values of a block."""
+    """Number of values per block."""
 
     @model_validator(mode="after")
     def _one_bound(self) -> ThresholdOptions:
@@ -334,29 +328,29 @@ class ThresholdOptions(SparsifierOptions):
 
     @property
     def density(self) -> float:
-        """Fraction of a Gaussian vector that travels; for `absolute`, everything."""
+        """Expected fraction of values sent for Gaussian data; 1 as an upper bound with `absolute`."""
         return 1.0 if self.rms is None else math.erfc(self.rms / math.sqrt(2))
 
     @property
     def index_width(self) -> int:
-        """Bits of an index."""
+        """Bits per index within a block: ceil(log2(block))."""
         return (self.block - 1).bit_length()
 
     @property
     def count_width(self) -> int:
-        """Bits of the number of values that a block keeps."""
+        """Bits that encode how many values a block keeps."""
         return self.block.bit_length()
 
     @property
     def index_bits(self) -> float:
-        """Bits per element of a large vector: ceil(log2(block)) for each value kept, and one count per block."""
+        """Overhead of indices and per-block counts, in bits per element of a large dense vector."""
         return self.density * self.index_width + self.count_width / self.block
 
     def kept(self, size: int) -> None:
-        """The data decide."""
+        """Return None, because the number of kept values depends on the data."""
 
     def index_bytes(self, size: int) -> None:
-        """The data decide."""
+        """Return None, because the number of indices depends on the data."""
 
 
 STAGES: Mapping[str, type[ValueFormatOptions | SparsifierOptions]] = {
@@ -374,4 +368,4 @@ STAGES: Mapping[str, type[ValueFormatOptions | SparsifierOptions]] = {
     "topk": TopKOptions,
     "threshold": ThresholdOptions,
 }
-"""Stages by the name that recipes use."""
+"""The options class of each codec stage, by its name in `sync.codec`."""

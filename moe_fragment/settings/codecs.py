@@ -1,7 +1,7 @@
-"""Codecs as recipes write them: `int8`, `{int8: {block: 256}}`, `[{topk: {k: 64}}, sigma]`, or `none`.
+"""Parse codec specifications such as `int8`, `{int8: {block: 256}}`, `[{topk: {k: 64}}, sigma]` or `none`.
 
-A codec is a value format, with at most one sparsifier before it. What it keeps and costs is known from its options;
-`moe_fragment.codecs` builds the one that encodes.
+A codec is an optional sparsifier followed by a value format. This module computes sizes without torch;
+`moe_fragment.codecs` builds the encoders.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from moe_fragment.schema import FieldError, Section, explain, match_case
 from moe_fragment.settings.codec_stages import STAGES, SparsifierOptions, ValueFormatOptions
 
 LOSSLESS = "fp32"
-"""What values look like without a codec."""
+"""The value format that is used when no codec is configured."""
 _ALIASES = {"none": LOSSLESS}
 
 
 class CodecConfig:
-    """What the stages of a codec mean together."""
+    """A parsed codec: its value format, its optional sparsifier and the resulting payload size."""
 
     def __init__(self, values: ValueFormatOptions, sparsifier: SparsifierOptions | None = None) -> None:
         self.values = values
@@ -29,28 +29,28 @@ class CodecConfig:
 
     @property
     def sparse(self) -> bool:
-        """Whether a payload leaves coordinates out."""
+        """Whether the codec sends only a subset of the values."""
         return self.sparsifier is not None
 
     @property
     def lossless(self) -> bool:
-        """Whether decoding gives back every bit of an fp32 vector."""
+        """Whether decoding restores an fp32 vector exactly."""
         return self.values.lossless and not self.sparse
 
     @property
     def value_bits(self) -> int:
-        """Bits of a value that travels, without scales and indices; two or less want error feedback."""
+        """Bits per transmitted value, excluding scales and indices. Two or fewer require error feedback."""
         return self.values.value_bits
 
     @property
     def bits(self) -> float:
-        """Bits per element of a large vector: values, scales and indices. For `threshold`, what it expects."""
+        """Average bits per element of a large vector, including scales and indices; an estimate for `threshold`."""
         if self.sparsifier is None:
             return self.values.bits
         return self.sparsifier.density * self.values.bits + self.sparsifier.index_bits
 
     def payload_bytes(self, size: int) -> int | None:
-        """Bytes of an encoded vector of `size` elements; None where they depend on the data."""
+        """Return the encoded size of a vector of `size` elements, or None if it depends on the data."""
         if self.sparsifier is None:
             return self.values.payload_bytes(size)
         kept, index_bytes = self.sparsifier.kept(size), self.sparsifier.index_bytes(size)
@@ -58,46 +58,37 @@ class CodecConfig:
 
 
 def read_codec(spec: object) -> CodecConfig:
-    """What a recipe asks for.
-
-    Args:
-        spec: a stage's name; a mapping of one name to its options; a list of those, a sparsifier before a value
-            format; None or `none` for plain fp32. A sparsifier alone sends fp32 values.
+    """Parse a stage name, a `{name: options}` mapping, or a list of them. Values are fp32 unless a format is given.
 
     Raises:
-        FieldError: one sentence that names the stage and what was expected.
-        ValueError: `spec` is none of the above.
+        ValueError: the specification is malformed. A `FieldError` names the invalid stage.
     """
     return CodecConfig(*read_stages(spec, STAGES))
 
 
 def read_stages(spec: object, known: Mapping[str, type[Any]]) -> tuple[Any, Any]:
-    """The value format and the sparsifier or None of `read_codec`, as the classes in `known` have them."""
+    """Parse a codec specification into (value format, sparsifier or None), using the stage classes in `known`."""
     entries = spec if isinstance(spec, (list, tuple)) else ["none" if spec is None else spec]
     if not entries:
         raise ValueError("expected at least one codec stage, got an empty list")
     values: Section | None = None
     sparsifier: Section | None = None
-    named = ""
+    previous = ""
     for name, stage in (_read_stage(entry, known) for entry in entries):
         if values is not None:
-            raise FieldError(name, f"nothing comes after a value format, and '{named}' is one")
+            raise FieldError(name, f"cannot follow the value format '{previous}', which must be last")
         if isinstance(stage, ValueFormatOptions):
             values = stage
         elif sparsifier is not None:
-            raise FieldError(name, f"expected one sparsifier at most, and '{named}' is one")
+            raise FieldError(name, f"is a second sparsifier after '{previous}'; remove one")
         else:
             sparsifier = stage
-        named = name
+        previous = name
     return values or known[LOSSLESS](), sparsifier
 
 
 def split_stage(entry: object) -> tuple[str, object]:
-    """Name and options of a stage as it is written.
-
-    Raises:
-        ValueError: it is neither a name nor a mapping of one to its options.
-    """
+    """Split a `name` or `{name: options}` entry into its name and options; raise `ValueError` for anything else."""
     name, options = entry, None
     if isinstance(entry, Mapping):
         if len(entry) != 1:

@@ -1,4 +1,4 @@
-"""The `chain` section of a recipe: a pipeline across clusters, each of which holds some of the layers and no other."""
+"""The `cross_cluster_pipeline` section of a recipe: pipeline parallelism with different layers on each cluster."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from moe_fragment.settings.spelling import RecipeSection
 
 
 class ChainConfig(RecipeSection):
-    """The `chain` section: layers are spread over the clusters, in the order of the topology."""
+    """The `cross_cluster_pipeline` section: layers are partitioned over the clusters in topology order."""
 
     prefix: ClassVar[str] = "chain."
     layers: dict[str, Count] | Literal["measured"] = "measured"
-    """Cluster to how many decoder layers it holds; the first has the embedding too, the last the head. `measured`: by
-    how fast each runs them and by its memory, when the run begins. Default measured."""
+    """Number of decoder layers per cluster; the first also holds the embedding and the last the LM head. `measured`
+    partitions by each cluster's speed and memory at startup."""
     rows: RowLevel = "exact"
-    """In how many bits hidden vectors and their gradients cross while training, as `experts.rows` has it for the way to
-    experts. Default exact."""
+    """Wire format of activations and their gradients during training. Takes the values of
+    `experts.dispatch_quantization`, and uses their dispatch format."""
     cover: int | None = Field(default=None, ge=0)
-    """Micro-batches that go forward early for each link, so that nobody waits for it; they take memory. Default: as
-    many as the link's rate and round trip need, and there is room for."""
+    """Extra warm-up micro-batches per link, which hide its latency at the cost of activation memory. Default: as many
+    as bandwidth and round-trip time require and memory allows."""

@@ -1,4 +1,4 @@
-"""The `data` section of a recipe: which text, in which mixture, cut how."""
+"""The `data` section of a recipe: datasets, their mixture per cluster, and tokenization."""
 
 from __future__ import annotations
 
@@ -31,22 +31,20 @@ class DomainConfig(Section):
     """One dataset and where it comes from."""
 
     source: Literal["builtin", "hub", "files"] = "builtin"
-    """`builtin`: the corpus every machine has (`prose` and `code`); `hub`: a data set with splits, from the hub
-    or a local folder; `files`: local files. Default builtin, which needs no network."""
+    """`builtin`: the offline corpus (`prose` and `code`). `hub`: a dataset with splits, from the Hugging Face Hub or a
+    local folder. `files`: local files."""
     weight: Weight = 1.0
-    """Share of this domain, relative to the others, in clusters without a mixture of their own. Default 1:
-    equal parts."""
+    """Relative sampling weight of this dataset in clusters that have no entry in `data.mixture`."""
     path: str | dict[str, str] | None = None
-    """Hub name of a `hub` dataset, or a local folder: of files, or as `save_to_disk` writes it; required
-    there. A mapping gives each cluster its own path."""
+    """Required with source `hub`: the dataset's name, or a local folder of data files or from `save_to_disk`. A mapping
+    gives each cluster its own path."""
     name: str | None = None
-    """Configuration of a `hub` dataset that has several. Default none."""
+    """Configuration name of a `hub` dataset that has several."""
     split: str = "train"
-    """Split of a `hub` dataset; slices such as `train[:1%]` too. Default train: most have it."""
+    """Split of a `hub` dataset. Slices such as `train[:1%]` are supported."""
     files: str | dict[str, str] | None = None
-    """A local file, a folder (everything below it) or a glob. JSON, CSV, TSV, Parquet and Arrow have a row a
-    document, any other text file is one; compressed ones too. A mapping gives the path of each cluster's copy.
-    Required with source `files`."""
+    """Required with source `files`: a file, folder or glob, or one per cluster as a mapping. Each JSON, CSV, TSV,
+    Parquet or Arrow row is a document; any other text file is one document. Files may be compressed."""
     eval_files: str | dict[str, str] | None = None
     """Held-out data, given like `files`. Default: `data.eval_fraction` of the domain is held out."""
     format: Literal["auto", "text", "messages", "sharegpt", "alpaca", "prompt_completion", "input_ids"] = (
@@ -54,18 +52,18 @@ class DomainConfig(Section):
     )
     """Row format. Default auto: text if the rows have the text column, otherwise detected from their columns."""
     text_column: str = "text"
-    """Column or key that holds the text, of `hub` datasets and tables. Default text, the usual."""
+    """Column or key that holds the text in `hub` datasets and tabular files."""
 
     @field_validator(*PATH_FIELDS, mode="before")
     @classmethod
-    def _is_a_path(cls, value: Any) -> Any:
+    def _check_path(cls, value: Any) -> Any:
         paths = value.values() if isinstance(value, dict) else [value]
         if value and not all(path and isinstance(path, str) for path in paths):
             raise ValueError(f"expected a path, a glob, or a mapping from cluster to path, got {value!r}")
         return value
 
     @model_validator(mode="after")
-    def _only_what_is_used(self) -> DomainConfig:
+    def _reject_unused_fields(self) -> DomainConfig:
         rows = {"text_column", "format", "eval_files"}
         used = {"hub": {"path", "name", "split", *rows}, "files": {"files", *rows}}
         allowed = {"source", "weight"} | used.get(self.source, set())
@@ -80,7 +78,7 @@ class DomainConfig(Section):
 
     @property
     def row_format(self) -> str:
-        """`format`, or `text` if a text column is named."""
+        """The effective row format: `text` if `text_column` is set, otherwise `format`."""
         return "text" if "text_column" in self.model_fields_set else self.format
 
 
@@ -92,10 +90,9 @@ class DataConfig(Section):
     domains: dict[str, DomainConfig] = Field(
         default_factory=lambda: {name: DomainConfig() for name in BUILTIN}, min_length=1
     )
-    """Name to source. Default: `prose` and `code` of the built-in corpus, so that a recipe runs anywhere."""
+    """The datasets (domains) by name. The default is the built-in corpus, which needs no download."""
     mixture: dict[str, dict[str, Weight]] = Field(default_factory=dict)
-    """Cluster to domain to weight, for clusters that differ from the domains' own weights; a domain left out
-    is not needed at that site. Default: none differs."""
+    """Per-cluster sampling weights, as `{cluster: {domain: weight}}`. A site needs only the domains that it lists."""
     tokenizer: str = BYTES
     """`bytes`, or a directory or hub name for `AutoTokenizer`. Default: `model.pretrained`, otherwise bytes."""
     chat_template: str | None = None
@@ -105,23 +102,21 @@ class DataConfig(Section):
     """Fill each sequence with several examples that do not attend to each other; in plain text, stop attention at
     document boundaries. Default off: one example per sequence."""
     sequence_length: Count = 256
-    """Tokens a sample predicts (one more is read); longer examples are truncated. Default 256."""
+    """Number of predicted tokens per sequence (one more is read). Longer examples are truncated."""
     eval_fraction: Annotated[float, Field(gt=0, lt=1)] = 0.05
-    """Part of each domain, from its end, that is never trained on, unless it has `eval_files`. Default 0.05."""
+    """Fraction at the end of each domain that is held out for evaluation, unless the domain has `eval_files`."""
     eval_sequences: Count = 64
-    """Sequences of each domain in an evaluation at most, spread evenly over what is held out. Default 64:
-    an evaluation stays cheap however large the corpus is."""
+    """Maximum number of evaluation sequences per domain, spaced evenly over the held-out data."""
     seed: int = 0
-    """Decides the order of the samples. Default 0."""
+    """Seed for shuffling the samples."""
     data_dir: str | None = None
     """Where relative paths of data and of the chat template are looked up after the current directory. Default: the
     recipe's directory."""
     cache_dir: str | None = None
-    """Where text that was read and its tokens are kept; may be deleted between runs. Default `moe_fragment` in
-    the user's cache directory."""
+    """Cache of text and tokens; safe to delete between runs. Default: `moe_fragment` in the user's cache directory."""
 
     @model_validator(mode="after")
-    def _domains_fit(self) -> DataConfig:
+    def _check_domains(self) -> DataConfig:
         for name, domain in self.domains.items():
             if domain.source == "builtin" and name not in BUILTIN:
                 known = " and ".join(f"'{known}'" for known in BUILTIN)
@@ -139,7 +134,7 @@ class DataConfig(Section):
         return self
 
     def mixtures(self, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
-        """The weight of every domain in every cluster, in the order of the configuration.
+        """Return the sampling weights as `{cluster: {domain: weight}}`, in configuration order.
 
         Raises:
             ConfigError: the mixture names an unknown cluster, a cluster is left with nothing to train on, or
@@ -180,7 +175,7 @@ class DataConfig(Section):
                 readers[name] = list(clusters)
             for field in PATH_FIELDS:
                 if isinstance(paths := getattr(domain, field), dict) and paths.keys() != set(readers[name]):
-                    rule = "all clusters of a chain" if everywhere else "see data.mixture"
+                    rule = "all clusters of a cross-cluster pipeline" if everywhere else "see data.mixture"
                     raise ConfigError(
                         f"data.domains.{name}.{field}: expected paths for {', '.join(readers[name])}, which read this "
                         f"domain ({rule}), got {', '.join(paths) or 'none'}"
@@ -188,7 +183,8 @@ class DataConfig(Section):
         return readers
 
     def paths(self, domain: str, cluster: str) -> dict[str, str]:
-        """Return a reader's resolved paths of a domain by field, the training data first."""
+        """Return the resolved paths from which `cluster` reads `domain`, by field name, with the training data
+        first."""
         given = {field: getattr(self.domains[domain], field) for field in PATH_FIELDS}
         return {
             field: self.resolve(path[cluster] if isinstance(path, dict) else path, is_name=field == "path")
@@ -197,7 +193,7 @@ class DataConfig(Section):
         }
 
     def resolve(self, path: str, *, is_name: bool = False) -> str:
-        """Return `path` below `data_dir` if it exists only there. What could be a hub name (`is_name`) is kept."""
+        """Return `path` below `data_dir` if it exists only there. With `is_name`, a possible hub name is unchanged."""
         if self.data_dir is None or (is_name and not path.startswith(".")) or path_exists(path):
             return path
         candidates = (str(Path(folder, path)) for folder in (self.data_dir, glob.escape(self.data_dir)))

@@ -24,27 +24,22 @@ from moe_fragment.settings.deepspeed_keys import (
 
 MEASURED = "measured"
 METHODS = ("parameters", "uniform", MEASURED)
-"""Ways to cut a model into stages, by name; the first is the default."""
+"""Named methods for partitioning a model into pipeline stages; the first is the default."""
 BY_TYPE = "type:"
-"""What the name of a method begins with that gives each stage as many layers whose class matches the rest, a regular
-expression."""
+"""Prefix of the partition method `type:REGEX`, which balances the layers whose class name matches."""
 
 
 class DeepSpeedConfig(Section):
-    """The `deepspeed` section: a DeepSpeed configuration (file or mapping), and other ones for single clusters."""
+    """The `deepspeed` section: the default DeepSpeed configuration and per-cluster replacements."""
 
     config: str | dict[str, Any]
-    """What every cluster uses that has none of its own. Required."""
+    """DeepSpeed configuration (a file or mapping) of all clusters that are not listed in `clusters`."""
     clusters: dict[str, str | dict[str, Any]] = Field(default_factory=dict)
-    """Cluster to a configuration of its own; all clusters compute in the same precision. Default none."""
+    """DeepSpeed configurations for individual clusters. All clusters must use the same precision."""
 
 
 def load_deepspeed_config(path: Path) -> dict[str, Any]:
-    """The JSON file at `path`.
-
-    Raises:
-        ConfigError: missing file or bad JSON.
-    """
+    """Read a DeepSpeed JSON file; raise `ConfigError` if it is missing or malformed."""
     config = load_json(path)
     if not isinstance(config, dict):
         raise ConfigError(f"{path}: expected a JSON object")
@@ -74,15 +69,9 @@ def normalize(written: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_deepspeed_config(config: Mapping[str, Any], where: str, *, on_cpu: bool = False) -> None:
-    """Refuse a configuration that the fleet cannot train with.
+    """Raise `ConfigError` if a user's DeepSpeed configuration cannot be used across clusters.
 
-    Args:
-        config: the configuration as the user wrote it.
-        where: the file or recipe section that errors name.
-        on_cpu: whether the cluster is known to train without accelerators.
-
-    Raises:
-        ConfigError: names the key and what to change.
+    `where` names the file or section in errors. `on_cpu` says that the cluster is known to have no accelerators.
     """
     try:
         config = normalize(config)
@@ -163,20 +152,17 @@ def offloads(config: Mapping[str, Any]) -> bool:
 
 
 def pipeline_stages(config: Mapping[str, Any]) -> int:
-    """How many stages a DeepSpeed configuration cuts the model into; 1 for no pipeline."""
+    """Return the number of pipeline stages in a DeepSpeed configuration; 1 means no pipeline."""
     stages = config.get("pipeline", {}).get("stages", 1)
     return 1 if stages == AUTO else int(stages)
 
 
 def partition_method(config: Mapping[str, Any]) -> str | list[int]:
-    """How the model is cut into stages: a name of `METHODS`, `type:REGEX`, or the number of layers of each stage.
-
-    DeepSpeed's own default, `best`, is the first of `METHODS`.
-    """
+    """Return the pipeline partition: a name in `METHODS` (`best` is the first), `type:REGEX`, or layers per stage."""
     method: str | list[int] = config.get("pipeline", {}).get("partition", METHODS[0])
     return METHODS[0] if method == "best" else method
 
 
 def is_bf16(config: Mapping[str, Any]) -> bool:
-    """Whether a DeepSpeed configuration computes in bf16; fp32 otherwise."""
+    """Return whether a DeepSpeed configuration trains in bf16 rather than fp32."""
     return bool(config.get("bf16", {}).get("enabled"))

@@ -19,7 +19,7 @@ _AUTO_SIZES: dict[str, Callable[[int], int]] = {
     "prefetch_bucket_size": lambda hidden_size: int(0.9 * hidden_size**2),
     "param_persistence_threshold": lambda hidden_size: 10 * hidden_size,
 }
-"""Sizes in elements, by the rules of the transformers Trainer."""
+"""ZeRO sizes in elements for the value `auto`, by the same rules as the transformers Trainer."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class ResolvedConfig:
 
     config: dict[str, Any]
     changes: tuple[str, ...]
-    """How it differs from the file."""
+    """Descriptions of how the resolved configuration differs from the user's file."""
 
     @property
     def notes(self) -> list[str]:
@@ -46,13 +46,9 @@ def written_config(section: DeepSpeedConfig, cluster: str) -> dict[str, Any]:
 def resolve_config(
     section: DeepSpeedConfig, cluster: str, fleet: Callable[[], Topology], hidden_size: int | None = None
 ) -> ResolvedConfig:
-    """Resolve the configuration of one cluster.
+    """Resolve the `auto` values in one cluster's validated DeepSpeed configuration.
 
-    Args:
-        section: the recipe's `deepspeed` section, already validated.
-        cluster: the cluster's name.
-        fleet: returns the topology; called only if the precision is `auto`.
-        hidden_size: the model's hidden size. If None, sizes that are `auto` are omitted.
+    `fleet` is called only if the precision is `auto`. Without the model's `hidden_size`, `auto` sizes are omitted.
     """
     config = normalize(written_config(section, cluster))
     changes = []

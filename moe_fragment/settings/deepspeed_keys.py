@@ -26,7 +26,7 @@ class Unsupported:
     off: tuple[Any, ...] = (False,)
     """Values that turn the feature off."""
     switch: str = "enabled"
-    """The key that holds such a value, if the feature is a section."""
+    """The key that turns the feature on or off, if the feature is a section."""
 
 
 @dataclass(frozen=True)
@@ -43,10 +43,10 @@ def _keys(kind: Any, names: str) -> dict[str, Any]:
 RECIPE_KEYS = {
     "optimizer": "train.optimizer, train.learning_rate, train.weight_decay and train.betas",
     "scheduler": "train.schedule",
-    "gradient_clipping": "train.clip_norm",
-    "train_batch_size": "train.batch",
-    "train_micro_batch_size_per_gpu": "train.batch and train.accumulation",
-    "gradient_accumulation_steps": "train.accumulation",
+    "gradient_clipping": "train.max_grad_norm",
+    "train_batch_size": "train.global_batch_size",
+    "train_micro_batch_size_per_gpu": "train.global_batch_size and train.gradient_accumulation_steps",
+    "gradient_accumulation_steps": "train.gradient_accumulation_steps",
 }
 """Keys that apply to the whole fleet, and the recipe fields that set them."""
 
@@ -161,10 +161,10 @@ KEYS: dict[str, Any] = {
     },
     "timers": {"throughput": _keys(bool, "enabled synchronized")},
     "tensor_parallel": Unsupported(
-        "remove it, and shard the model with ZeRO stage 3 or experts.local_parallel", (0, 1), "autotp_size"
+        "remove it, and shard the model with ZeRO stage 3 or experts.expert_parallel", (0, 1), "autotp_size"
     ),
     "sequence_parallel_size": Unsupported(off=(1,)),
-    "expert_parallel": Unsupported("set experts.local_parallel in the recipe"),
+    "expert_parallel": Unsupported("set experts.expert_parallel in the recipe"),
     "compile": Unsupported("remove it, the model runs without torch.compile", switch="deepcompile"),
     "gradient_allreduce_op": Unsupported(off=("mean",)),
     "managed_gradient_accumulation": Unsupported(off=(True,)),

@@ -1,10 +1,8 @@
-"""How rows of tokens look on their way between clusters: the levels that recipes know, and the bytes of a row.
+"""The wire formats of dispatch quantization and their sizes. `codecs.dispatch_quantization` does the encoding.
 
-Nothing here touches a tensor; `moe_fragment/codecs/dispatch_quantization.py` encodes and decodes.
-
-A row goes four ways, of two kinds. Two copy what one rank has: the token's hidden vector to its experts, and the
-gradient of what they answered. Two carry a sum over the experts of a cluster: that answer, and the gradient of the
-hidden vector. Errors of the latter go into the residual stream as they are, so that they get the finer format.
+A token's vector (a row) crosses a link four times per layer. Dispatch forward and combine backward send copies of one
+rank's vector. Combine forward and dispatch backward send sums over a cluster's experts. Errors in the sums enter the
+residual stream directly, so sums get the more precise format.
 """
 
 from __future__ import annotations
@@ -20,17 +18,17 @@ RowLevel = Literal["exact", "safe", "half", "deep"]
 
 @dataclass(frozen=True, kw_only=True)
 class RowFormat:
-    """How the vector of one row looks on the wire: as many bytes whatever is in it."""
+    """The fixed-size wire format of one token's hidden vector."""
 
     bits: int | None = None
-    """Of a channel; None for as many as it has."""
+    """Bits per channel; None keeps the tensor's dtype."""
     block: int | None = None
-    """Channels that share a scale and are integers; None for floating-point numbers, which need none."""
+    """Number of channels that share one integer quantization scale; None for floating-point formats."""
     rotated: bool = False
-    """Whether an outlier is spread over its neighbours first, so that it does not cost them their precision."""
+    """Whether a Hadamard rotation spreads outliers over neighboring channels before quantization."""
 
     def row_bytes(self, width: int, item_bytes: float) -> float:
-        """Bytes of a vector of `width` channels that has `item_bytes` for each: scales, of a byte each, and codes."""
+        """Return the encoded size, including scales, of a vector with `width` channels of `item_bytes` each."""
         if self.bits is None:
             return width * item_bytes
         if self.block is None:
@@ -40,15 +38,15 @@ class RowFormat:
 
 @dataclass(frozen=True, kw_only=True)
 class RowFormats:
-    """What `fragment` is told of rows that cross a boundary between clusters."""
+    """The wire formats of cross-cluster dispatch and combine, as passed to `fragment`."""
 
     copied: RowFormat = RowFormat()
-    """Of hidden vectors on their way out, and of the gradient of what comes back."""
+    """Format of dispatched hidden vectors, and of the gradients of the combined outputs."""
     summed: RowFormat = RowFormat()
-    """Of the sums over a cluster's experts, and of the gradient of hidden vectors."""
+    """Format of the summed expert outputs, and of the gradients of the dispatched hidden vectors."""
 
     def row_bytes(self, width: int, item_bytes: float) -> tuple[float, float]:
-        """Of a vector that is copied, and of one that is a sum; see `RowFormat.row_bytes`."""
+        """Return the encoded size of one vector in the `copied` format and in the `summed` format."""
         return self.copied.row_bytes(width, item_bytes), self.summed.row_bytes(width, item_bytes)
 
 
@@ -61,4 +59,4 @@ ROW_LEVELS: Mapping[RowLevel, RowFormats] = {
     "half": RowFormats(copied=_INT8, summed=_ROTATED_INT8),
     "deep": RowFormats(copied=RowFormat(bits=4, block=32, rotated=True), summed=_ROTATED_INT8),
 }
-"""By the name that recipes use, `experts.rows`."""
+"""The formats for each value of `experts.dispatch_quantization`, keyed by its internal spelling."""

@@ -22,14 +22,14 @@ _RECORD = "data.json"
 
 
 class DomainRecord(BaseModel):
-    """What other clusters learn about a domain."""
+    """The fingerprint and sequence count of a dataset, which clusters share with each other."""
 
     fingerprint: str
     sequences: int
 
 
 class DataRecord(BaseModel):
-    """The data of the whole fleet at the latest start."""
+    """The contents of `data.json`: the fleet's datasets and the derived step count at the latest start."""
 
     domains: dict[str, DomainRecord] = {}
     steps: int = 0
@@ -93,9 +93,7 @@ def files_changed(recipe: Recipe, cluster: str) -> bool:
 def total_steps(recipe: Recipe, cluster: str | None = None) -> int:
     """Return the steps of the whole run, or 0 if the ranks have not yet derived them from `train.epochs`.
 
-    Args:
-        recipe: the run.
-        cluster: whose record to read. Default: the newest, because that of an absent cluster may be stale.
+    Without `cluster`, read the newest record of any cluster, because that of an absent cluster may be stale.
     """
     if recipe.train.steps:
         return recipe.train.steps
@@ -132,10 +130,7 @@ def steps_for_epochs(recipe: Recipe, sequences: Mapping[str, int]) -> int:
 def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
     """Check that the steps derived from `train.epochs` are valid for a run that resumes. Writes nothing.
 
-    Args:
-        recipe: the run, with its derived steps.
-        directory: a cluster's run directory, which still has the recipe of the previous start.
-        step: the step of the checkpoint.
+    `directory` is a cluster's run directory, which still has the previous recipe. `step` is the checkpoint's step.
 
     Raises:
         ConfigError: the earlier steps sampled a domain at another rate, or the run is already past its last step.
@@ -150,7 +145,7 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
     )
     if previous.train.batch != recipe.train.batch:
         raise ConfigError(
-            f"train.batch: changed from {previous.train.batch} to {recipe.train.batch}, {advice}"
+            f"train.global_batch_size: changed from {previous.train.batch} to {recipe.train.batch}, {advice}"
         )
     previous_rates = _fleet_rates(previous)
     for name, rate in _fleet_rates(recipe).items():

@@ -13,8 +13,8 @@ from moe_fragment.settings.spelling import RecipeSection
 
 ExchangeMode = Literal["tokens", "weights", "local"]
 NO_OUTPUTS = (
-    "outputs is not offered: it sends as many bytes as tokens do, and every cluster computes the trunk for the whole "
-    "batch, so that no fleet was faster with it; take tokens or weights"
+    "outputs is not offered: it sends as many bytes as tokens but makes every cluster compute the trunk for the whole "
+    "batch, so it was never the fastest mode; use tokens or weights"
 )
 
 
@@ -23,106 +23,76 @@ class PlacementConfig(RecipeSection):
 
     prefix: ClassVar[str] = "placement."
     policy: PolicyName = "even"
-    """`even`, `capacity` (by ranks, or by `capacities`), `replicated` (all experts on every cluster) or `manual` (by
-    `table`). Default even."""
+    """How experts are assigned to clusters: `even`, `capacity` (in proportion to `capacities`), `replicated` (all
+    experts on every cluster) or `manual` (from `table`)."""
     capacities: dict[str, float] | None = None
-    """Cluster to weight, for `capacity`. Default: ranks."""
+    """Relative number of experts per cluster, for policy `capacity`. Default: each cluster's rank count."""
     table: dict[Any, Any] | None = None
-    """Cluster to expert ids, or layer to such a mapping, for `manual`."""
+    """Expert ids by cluster, or one such mapping per layer, for policy `manual`."""
     adopted: list[str] = Field(default_factory=list)
-    """Clusters whose own experts the others hold too, because these clusters are gone for long. Default none."""
+    """Clusters that are down for a long time. The remaining clusters also hold their experts."""
 
 
 class ExpertsConfig(RecipeSection):
-    """The `experts` section: how tokens and experts of different clusters meet."""
+    """The `experts` section: how tokens reach experts on other clusters."""
 
     prefix: ClassVar[str] = "experts."
     exchange: ExchangeMode = "tokens"
-    """`tokens`: they travel to the experts. `weights`: experts travel to them. `local`: nothing travels, and routing is
-    restricted to the experts of a token's cluster. In an evaluation tokens travel. Default tokens."""
+    """`tokens` dispatches tokens to remote experts. `weights` gathers the remote experts' weights instead. `local`
+    restricts routing to the experts of the token's own cluster. Evaluation always dispatches tokens."""
     exchange_every: Count = 1
-    """Steps from one in which tokens travel to the next; those between are as under `local`. Default 1."""
+    """Use remote experts only in every n-th step, and route locally in the steps between."""
     link_bytes: Size | None = Field(default=None, ge=1)
-    """What tokens may take of each link in a step, each way, while training, such as 500 MB. Trips that add least to a
-    token are left out. Default: all that they ask for."""
+    """Maximum token traffic per training step, link and direction, such as 500 MB. The remote dispatches that
+    contribute least to a token are dropped. Default: no limit."""
     link_share: Share | None = None
-    """The same as a share of what the link carries in the time of a step. Default: all."""
+    """Maximum token traffic as a fraction of what a link can carry during one step. Default: no limit."""
     home_bias: float = Field(default=0.0, ge=0, le=10, allow_inf_nan=False)
-    """Added to the router's logits of the experts in a token's own cluster, while training and for the choice alone, so
-    that fewer tokens travel; of FragmentMoe only. Default 0."""
+    """Bias added to the router logits of local experts to reduce token traffic. It affects only the top-k selection
+    during training, and requires the FragmentMoe architecture."""
     rows: RowLevel = "exact"
-    """In how many bits the vectors of tokens travel while training: `exact` as the model computes them; `safe`, `half`
-    and `deep` rounded, in 3/4, 1/2 and 2/5 of the bytes that bf16 takes. Default exact."""
+    """Wire formats of dispatch and combine during training. `int8_bf16`, `int8` (for both) and `int4_int8` send 3/4,
+    1/2 and 2/5 of the bytes of bf16; `none` keeps the model's precision."""
     interleave: Count = 1
-    """Parts of each micro-batch that take turns: while the tokens of one are on their way, another computes. More parts
-    fill longer waits; each computes less at once. Default 1."""
+    """Number of parts into which each micro-batch is split, so that one computes while another waits for its
+    all-to-all. More parts hide longer waits but make the matmuls smaller."""
     ahead: bool = False
-    """Whether the next micro-batch goes forward while the gradients of this one are on their way.
-    Under ZeRO 1 and 2, without a pipeline. Default off."""
+    """Run the next micro-batch's forward pass while the current backward pass waits for communication. Requires ZeRO 1
+    or 2 without a pipeline."""
     defer: int = Field(default=0, ge=0, strict=True)
-    """Of how many layers of a micro-batch experts may put off the gradients of their weights, to compute them where a
-    rank would wait for tokens or for the trunk's sum. Under ZeRO 1 and 2, without a pipeline. Default 0."""
+    """Maximum number of layers whose expert weight gradients are postponed until the rank would wait for an all-to-all
+    or the trunk all-reduce. Requires ZeRO 1 or 2 without a pipeline."""
     local_parallel: bool | dict[str, list[Annotated[float, Field(gt=0, allow_inf_nan=False)]]] = False
-    """Whether a cluster's experts are spread over its ranks, each on one, and tokens travel inside the cluster too;
-    otherwise every rank has all of them. Or: cluster to its ranks' shares of the experts, relative to each other. In a
-    pipeline it is the ranks of a stage that share its experts. One rank has nobody to share with. Default false."""
+    """Shard a cluster's experts over its ranks (in a pipeline, over the ranks of a stage) instead of keeping all of
+    them on every rank. A mapping lists each rank's relative share, by cluster. Has no effect on a single rank."""
 
     @field_validator("exchange", mode="before")
     @classmethod
-    def _is_offered(cls, value: Any) -> Any:
+    def _reject_outputs(cls, value: Any) -> Any:
         if value == "outputs":
             raise ValueError(NO_OUTPUTS)
         return value
 
     @model_validator(mode="after")
-    def _has_exchanges(self) -> ExpertsConfig:
+    def _check_dispatch_options(self) -> ExpertsConfig:
+        unused = f"has no effect with exchange: {self.exchange}, which dispatches no tokens; remove it"
         if self.exchange == "local" and self.exchange_every > 1:
-            raise FieldError(
-                "exchange_every", "has no effect with exchange: local, where tokens travel in no step"
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _waits(self) -> ExpertsConfig:
-        for field, is_on in (
-            ("interleave", self.interleave > 1),
-            ("ahead", self.ahead),
-            ("defer", self.defer),
-        ):
-            if is_on and self.exchange != "tokens":
-                raise FieldError(
-                    field, f"has no effect with exchange: {self.exchange}, where no token is waited for"
-                )
-        return self
-
-    @model_validator(mode="after")
-    def _rows_travel(self) -> ExpertsConfig:
-        if self.rows != "exact" and self.exchange != "tokens":
-            raise FieldError(
-                "rows",
-                f"expected exact with exchange: {self.exchange}, where no token travels, got {self.rows}",
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _one_limit(self) -> ExpertsConfig:
-        for name in ("link_bytes", "link_share", "home_bias"):
-            if getattr(self, name) and self.exchange != "tokens":
-                raise FieldError(
-                    name, f"has no effect with exchange: {self.exchange}, where tokens take nothing"
-                )
+            raise FieldError("exchange_every", unused)
+        for name in ("interleave", "ahead", "defer", "rows", "link_bytes", "link_share", "home_bias"):
+            if self.exchange != "tokens" and getattr(self, name) != ExpertsConfig.model_fields[name].default:
+                raise FieldError(self.documented_name(name), unused)
         if self.link_bytes is not None and self.link_share is not None:
-            raise FieldError("link_share", "expected only one of link_bytes and link_share")
+            raise FieldError("traffic_budget_fraction", "cannot be combined with traffic_budget; remove one")
         return self
 
     @property
     def is_limited(self) -> bool:
-        """Whether tokens may not take all that they ask for of the links."""
+        """Whether a traffic budget is set."""
         return self.link_bytes is not None or self.link_share is not None
 
     @property
     def staying(self) -> str | None:
-        """The setting by which there are steps in which tokens stay in their cluster; None if they never do."""
+        """The setting that makes some or all steps route locally, as text for messages; None if no step does."""
         if self.exchange_every > 1:
             return f"experts.exchange_every: {self.exchange_every}"
         return "experts.exchange: local" if self.exchange == "local" else None

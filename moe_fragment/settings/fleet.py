@@ -32,6 +32,7 @@ from moe_fragment.settings.spelling import (
     RecipeSection,
     path_as_written,
     standard_path,
+    to_internal,
     to_standard,
 )
 from moe_fragment.settings.sync import SyncConfig
@@ -110,7 +111,8 @@ class FleetConfig(RecipeSection):
         """Validate a raw configuration whose referenced files are already inlined. Errors start with `where`."""
         try:
             config = cls(**data)
-            config._written = cls.normalize(data)
+            normalized = cls.normalize(data)
+            config._written = normalized if to_internal(data) == data else to_standard(normalized)
             return config._finalize(Topology.from_dict(config.topology, where=where, within="topology"))
         except ValidationError as error:
             path, message = locate(error)
@@ -328,7 +330,10 @@ class FleetConfig(RecipeSection):
         return facts
 
     def dump(self) -> str:
-        """Return the given fields as YAML in the standard spelling, with files and overrides inlined."""
+        """Return the given fields as YAML, with files and overrides inlined.
+
+        The output uses the standard spelling, unless the configuration was written entirely in the old one.
+        """
         return dump_yaml(self._written)
 
     def is_in(self, path: Path) -> bool:

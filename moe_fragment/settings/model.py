@@ -13,11 +13,11 @@ class LoraConfig(Section):
     """The `model.lora` section: low-rank adapters, with the field names of `peft.LoraConfig`."""
 
     r: Count = 16
-    """Rank of each adapter. Default 16."""
+    """Rank of each adapter."""
     lora_alpha: Positive = 32.0
-    """Adapter outputs are scaled by `lora_alpha / r`. Default 32."""
+    """Adapter outputs are scaled by `lora_alpha / r`."""
     lora_dropout: float = Field(default=0.0, ge=0, lt=1)
-    """Dropout on adapter inputs; peft supports it only without `target_parameters`. Default 0."""
+    """Dropout on adapter inputs; peft supports it only without `target_parameters`."""
     target_modules: list[str] | None = None
     """Name suffixes of the linear layers to adapt, such as `q_proj`. Default: all linear layers of attention, dense
     MLPs and shared experts."""
@@ -39,32 +39,29 @@ class LoraConfig(Section):
 
 
 class ModelConfig(Section):
-    """The `model` section: what is trained."""
+    """The `model` section: the architecture, its initial weights and its trainable parameters."""
 
     architecture: Annotated[str, StringConstraints(to_lower=True)] = "moe_fragment"
-    """A transformers model type: `moe_fragment`, or one of the MoE families that docs/models.md lists. Default: the
-    package's own model."""
+    """A transformers MoE model type such as `qwen3_moe` or `mixtral`, or `moe_fragment` for the built-in model."""
     config: dict[str, Any] = Field(default_factory=dict)
-    """Fields of that model type's configuration; vocabulary and special tokens come from the tokenizer. With
+    """Fields of the transformers configuration; vocabulary and special tokens come from the tokenizer. With
     `pretrained`: overrides that keep all tensor shapes, such as `router_aux_loss_coef`."""
     pretrained: str | None = None
-    """Directory or hub name of weights to start from; it also defines the architecture. Default: none,
-    weights are drawn from `seed`."""
+    """Directory or hub name of the initial weights; it also sets the architecture. Default: random initialization."""
     seed: int = Field(default=0, ge=0, lt=2**31)
-    """Seed of the initial weights, the same on every cluster. Default 0."""
+    """Seed of the initial weights, the same on every cluster."""
     activation_checkpointing: bool = False
-    """Recompute layers in backward; tokens of other clusters are kept in host memory for it. Default off."""
+    """Recompute activations in the backward pass. Tokens received from other clusters are kept in host memory."""
     attention: Literal["sdpa", "eager", "flash_attention_2"] = "sdpa"
-    """Attention implementation of transformers. Default sdpa, which every device has."""
+    """The transformers attention implementation. `sdpa` works on every device."""
     router_bias_update_rate: float | None = Field(default=None, ge=0, allow_inf_nan=False)
-    """What the selection biases of a stock family that balances by them (DeepSeek-V3 and later) move by in a step,
-    towards the fleet's balance; 0 leaves them as they are. Default 0.001, or 0 with frozen routers.
-    FragmentMoe has it in `config`."""
+    """Step size of the router biases in auxiliary-loss-free load balancing (DeepSeek-V3 and later); 0 freezes them.
+    Default: 0.001, or 0 with frozen routers. For FragmentMoe, set it in `config`."""
     lora: LoraConfig | None = None
     """Train LoRA adapters and freeze the pretrained weights; `{}` selects the defaults. Default: full fine-tuning."""
     freeze: list[str] = Field(default_factory=list)
     """Name patterns of pretrained parameters that are not trained, such as `embed_tokens` or `layers.[0-3].*`. A
-    pattern matches whole components of the dotted name. Default none."""
+    pattern matches whole components of the dotted name."""
 
     @model_validator(mode="after")
     def _check_frozen(self) -> ModelConfig:

@@ -25,6 +25,7 @@ from moe_fragment.settings.files import read_recipe
 from moe_fragment.settings.fleet import FleetConfig, check_cluster_names
 from moe_fragment.settings.fleet import split_batch as split_batch
 from moe_fragment.settings.model import ModelConfig
+from moe_fragment.settings.overlap import resolve_overlap
 from moe_fragment.settings.train import TrainConfig
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
@@ -94,7 +95,7 @@ class Recipe(FleetConfig):
             raise FieldError(*str(error).split(": ", 1)) from None
         engines = {name: self.deepspeed_config(name) for name in topology.names}
         check_engines(self, engines, topology)
-        return super()._finalize(topology)
+        return resolve_overlap(super()._finalize(topology), engines, topology)
 
     def _check_data(self, topology: Topology) -> None:
         readers, shares, replay = self.data_readers(), self.train.shares, self.train.replay

@@ -1,6 +1,6 @@
 """The table of recipe fields and values that have two spellings.
 
-Documentation, messages and written recipes use the standard spelling. Pydantic fields, logs and checkpoints use the
+Documentation, messages and shipped recipes use the standard spelling. Pydantic fields, logs and checkpoints use the
 internal spelling, under which the fields were first released. Files, overrides and constructors accept both.
 """
 

@@ -1,6 +1,6 @@
-"""The one table of ways to keep the trunk's copies together. Everybody who asks something of a strategy reads it here.
+"""The table of trunk sync strategies, shared by the trainer, the planner and the views.
 
-Published figures about strategies, and what a search tries of them, belong to `moe_fragment.planning`.
+Published results and the planner's search space are in `moe_fragment.planning`.
 """
 
 from __future__ import annotations
@@ -19,37 +19,36 @@ StrategyName = Literal[
     "decoupled",
     "parameter_server",
 ]
-"""What recipes write; every name has its row in `STRATEGIES`."""
+"""The values of `sync.strategy` in the internal spelling; each is a key of `STRATEGIES`."""
 ALL_REDUCE: Final = "allreduce"
-"""The strategy of a recipe that names none: the gradient is summed over all clusters in every step."""
+"""The default strategy: all-reduce the gradients over all clusters in every step."""
 
-_ENCODED = {"codec", "error_feedback", "divide_by"}
-_ROUND = {"every", "weights", "check_every", "guard"}
-_PUSHED = {"every", "outer", "codec", "error_feedback"}
+_CODEC_FIELDS = {"codec", "error_feedback", "divide_by"}
+_OUTER_STEP_FIELDS = {"every", "weights", "check_every", "guard"}
+_ASYNC_FIELDS = {"every", "outer", "codec", "error_feedback"}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Strategy:
-    """A way to keep the copies of the trunk together that clusters train."""
+    """The properties and defaults of one trunk sync strategy."""
 
     label: str
-    """Its name in tables and legends."""
+    """Display name for tables and legends."""
     description: str
-    """What it does, in half a sentence."""
+    """Short summary for the recipe reference."""
     acts: Literal["gradients", "rounds", "pushes"]
-    """`gradients`: sums them in every step, so that copies never differ. `rounds`: clusters train apart and merge
-    their weights every H steps, all at once. `pushes`: each sends its change to a syncer every H steps and waits for
-    no other cluster."""
+    """`gradients`: all-reduce in every step. `rounds`: take H local steps, then a synchronous outer step. `pushes`:
+    send an update to a server every H steps, without waiting for other clusters."""
     options: set[str]
-    """Other fields of the `sync` section that have an effect."""
+    """The fields of the `sync` section that this strategy uses."""
     defaults: Mapping[str, Any] = field(default_factory=dict)
-    """Defaults of these fields, where they differ from the section's own."""
+    """Strategy-specific defaults that replace those of `SyncConfig`."""
     pairwise: bool = False
-    """Clusters meet in pairs, not all at once."""
+    """Whether clusters communicate in pairs instead of in one collective."""
 
     @property
     def apart(self) -> bool:
-        """Whether clusters take steps of their own."""
+        """Whether clusters take local steps between syncs."""
         return self.acts != "gradients"
 
     @property
@@ -69,22 +68,22 @@ class Strategy:
 
     @property
     def momentum(self) -> bool:
-        """Whether it has an outer optimizer with momentum, unless a recipe says otherwise."""
+        """Whether the strategy uses outer momentum by default."""
         return "outer" in self.options and self.defaults["outer"].get("momentum") != 0
 
 
 STRATEGIES: Mapping[StrategyName, Strategy] = {
     ALL_REDUCE: Strategy(
         label="all-reduce",
-        description="exact, or encoded, in every step",
+        description="sum the gradients in every step, optionally compressed",
         acts="gradients",
-        options={*_ENCODED, "early"},
+        options={*_CODEC_FIELDS, "early"},
     ),
     "butterfly": Strategy(
         label="butterfly",
-        description="in pairs of clusters",
+        description="reduce in rounds of pairwise exchanges",
         acts="gradients",
-        options={*_ROUND, "rounds", "early"},
+        options={*_OUTER_STEP_FIELDS, "rounds", "early"},
         defaults={"every": 1},
         pairwise=True,
     ),
@@ -92,42 +91,42 @@ STRATEGIES: Mapping[StrategyName, Strategy] = {
         label="local SGD",
         description="average the parameters every H steps",
         acts="rounds",
-        options=_ENCODED | _ROUND,
+        options=_CODEC_FIELDS | _OUTER_STEP_FIELDS,
         defaults={"every": 32},
     ),
     "teleport": Strategy(
-        label="teleport",
-        description="average the parameters rarely, with a guard",
+        label="guarded local SGD",
+        description="average the parameters rarely, with a divergence guard",
         acts="rounds",
-        options=_ROUND,
+        options=_OUTER_STEP_FIELDS,
         defaults={"every": 512, "guard": {}},
     ),
     "diloco": Strategy(
         label="DiLoCo",
-        description="an outer optimizer on what every H steps changed",
+        description="apply an outer optimizer to the pseudo-gradient of H local steps",
         acts="rounds",
-        options={*_ENCODED, *_ROUND, "outer"},
+        options={*_CODEC_FIELDS, *_OUTER_STEP_FIELDS, "outer"},
         defaults={"every": 100, "outer": {"learning_rate": 0.7}},
     ),
     "streaming_diloco": Strategy(
         label="streaming DiLoCo",
-        description="DiLoCo for a fragment at a time, hidden behind training",
+        description="DiLoCo on one fragment at a time, overlapped with training",
         acts="rounds",
-        options={*_ENCODED, *_ROUND, "outer", "fragments", "overlap", "mix"},
+        options={*_CODEC_FIELDS, *_OUTER_STEP_FIELDS, "outer", "fragments", "overlap", "mix"},
         defaults={"every": 100, "overlap": 1, "mix": 0.5, "outer": {"learning_rate": 0.4}},
     ),
     "decoupled": Strategy(
         label="decoupled DiLoCo",
-        description="without waiting for anybody, by quorum and grace",
+        description="asynchronous outer steps after a quorum and a grace period",
         acts="pushes",
-        options={*_PUSHED, "by_pace", "fragments", "overlap", "quorum", "grace", "merge"},
+        options={*_ASYNC_FIELDS, "by_pace", "fragments", "overlap", "quorum", "grace", "merge"},
         defaults={"every": 24, "overlap": 2, "outer": {"learning_rate": 0.7}},
     ),
     "parameter_server": Strategy(
         label="parameter server",
-        description="without waiting for anybody, with bounded staleness",
+        description="asynchronous updates with bounded staleness",
         acts="pushes",
-        options={*_PUSHED, "staleness"},
+        options={*_ASYNC_FIELDS, "staleness"},
         defaults={"every": 16, "outer": {"learning_rate": 1.0, "momentum": 0.0}},
     ),
 }

@@ -1,7 +1,6 @@
-"""The `sync` section of a recipe: how the trunk's copies stay together.
+"""The `sync` section of a recipe: how the trunk replicas of the clusters are synchronized.
 
-Every strategy has defaults of its own; a field that has no effect with the chosen strategy is refused, so that nobody
-tunes what is not used.
+Each strategy has its own defaults. A field that the chosen strategy would ignore is an error.
 """
 
 from __future__ import annotations
@@ -13,103 +12,100 @@ from pydantic import Field, field_validator, model_validator
 
 from moe_fragment.schema import Count, FieldError, Section, match_case
 from moe_fragment.settings.codecs import normalize_codec_case, read_codec
-from moe_fragment.settings.spelling import RecipeSection
+from moe_fragment.settings.spelling import RecipeSection, standard_value
 from moe_fragment.settings.strategies import ALL_REDUCE, PRESETS, STRATEGIES, Strategy, StrategyName
 
 if TYPE_CHECKING:
     from moe_fragment.codecs import Codec
 
 EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS = 2**24, 8
-"""Of the parts in which gradients leave `early`: each takes a round trip of its own, and a wait for the accelerator."""
+"""Minimum size and maximum count of `overlap_grad_reduce` buckets; each costs a round trip and a device sync."""
 _COMMON = {"strategy", "preset"}
-_MEMORIES = 10
-"""How many times as long as its outer momentum remembers a run is, at least, where that is fitted."""
+_MOMENTUM_WINDOWS = 10
+"""`outer.auto_scale` lowers the outer momentum until the run spans this many of its averaging windows."""
 
 
 class OuterConfig(RecipeSection):
-    """The outer optimizer of the DiLoCos and of asynchronous strategies: SGD on pseudo-gradients."""
+    """The outer optimizer of DiLoCo and the asynchronous strategies: SGD on pseudo-gradients."""
 
     prefix: ClassVar[str] = "sync.outer."
     learning_rate: float = Field(default=0.7, gt=0, allow_inf_nan=False)
-    """Default by strategy."""
+    """Outer learning rate. The default depends on the strategy."""
     momentum: float = Field(default=0.9, ge=0, lt=1)
-    """Default .9, or by strategy."""
+    """Outer momentum. The default depends on the strategy."""
     nesterov: bool = True
-    """Default on."""
+    """Use Nesterov momentum in the outer step."""
     fit: bool = False
-    """Take the two numbers for those of a long run, and go from them towards plain averaging where merges are few or
-    close together. Default off."""
+    """Move the outer learning rate and momentum towards plain averaging if outer steps are few or frequent."""
 
 
 class GuardConfig(Section):
-    """Bounds on the distance between trunk copies before a merge, relative to the trunk's norm."""
+    """Limits on the distance between trunk replicas before an outer step, relative to the trunk's norm."""
 
     warn: float = Field(default=0.1, gt=0, allow_inf_nan=False)
-    """Distance above which it says so and halves the round. Default .1."""
+    """Relative distance above which the run logs a warning and halves the sync interval."""
     refuse: float = Field(default=0.45, gt=0, allow_inf_nan=False)
-    """Distance above which nobody merges: every cluster keeps its own trunk and trains on. Default .45."""
+    """Relative distance above which the outer step is skipped and each cluster continues with its own replica."""
     experts: float = Field(default=4.0, gt=0, allow_inf_nan=False)
-    """How many times as far apart copies of experts may be, which train on other tokens each. Default 4."""
+    """Factor on both limits for expert replicas, which diverge faster because they train on different tokens."""
 
     @model_validator(mode="after")
-    def _order(self) -> GuardConfig:
+    def _check_order(self) -> GuardConfig:
         if self.warn > self.refuse:
             raise FieldError("warn", f"expected at most refuse = {self.refuse:g}, got {self.warn:g}")
         return self
 
 
 class SyncConfig(RecipeSection):
-    """The `sync` section: how the trunk's copies stay together."""
+    """The `sync` section: how the trunk replicas of the clusters are synchronized."""
 
     prefix: ClassVar[str] = "sync."
     strategy: StrategyName = ALL_REDUCE
-    """How: a name of the table of strategies, each of which has defaults of its own. Default allreduce."""
+    """Synchronization algorithm, such as `allreduce` or `diloco`. It sets the defaults of the other fields."""
     preset: str | None = None
-    """Published settings under a name, `sparseloco` or `streaming_fp4`; other fields given here override them."""
+    """Named settings from a paper: `sparseloco` or `streaming_fp4`. Explicit fields override them."""
     every: Count = 1
-    """H: steps between two syncs of the same parameter. Default by strategy."""
+    """Sync interval H: steps between two syncs of the same parameter. The default depends on the strategy."""
     fragments: Count | None = None
-    """Parts of the trunk that are synced one after another. Default: one per layer, 8 at most."""
+    """Number of trunk fragments that are synchronized in turn. Default: one per layer, at most 8."""
     overlap: int = Field(default=0, ge=0)
-    """Steps (tau) that a fragment's transfer may take, hidden behind training; below every / fragments. Default by
-    strategy."""
+    """Training steps (tau) that overlap a fragment's transfer; less than `every` / `fragments`. The default depends on
+    the strategy."""
     mix: float = Field(default=0.0, ge=0, le=1)
-    """Weight (alpha) of a cluster's own weights in a merge. Default by strategy."""
+    """Weight (alpha) of the local parameters when an outer step is applied. The default depends on the strategy."""
     outer: OuterConfig = OuterConfig(learning_rate=1.0, momentum=0.0)
-    """The outer optimizer of the DiLoCos and of asynchronous strategies."""
+    """Outer optimizer of DiLoCo and the asynchronous strategies."""
     rounds: Literal["all", "one"] = "all"
-    """For butterfly: all log2 C rounds in one sync (exact), or one round per sync (mixing). Default all."""
+    """For butterfly: run `all` log2(clusters) pairwise rounds per sync (exact), or only `one` (gossip averaging)."""
     early: bool = False
-    """Where gradients are summed: those of the upper layers leave while the last backward goes on. Takes every rank 4
-    bytes for each parameter of the trunk; ZeRO 1 or 2, no pipeline. Default off."""
+    """Overlap the cross-cluster gradient all-reduce with the last backward pass. Costs each rank 4 bytes per trunk
+    parameter, and requires ZeRO 1 or 2 without a pipeline."""
     weights: Literal["tokens", "equal"] = "tokens"
-    """What a merge weighs clusters by: the tokens each trained on since the last one, or equally. Default tokens."""
+    """Weight clusters in an outer step by the `tokens` they trained on since the previous one, or as `equal`."""
     codec: Any = None
-    """How contributions look on the wire, a stage or a list of them (`int8`, `[{topk: {k: 64}}, sigma]`). Default none:
-    fp32."""
+    """Compression of gradients or pseudo-gradients, such as `int8` or `[{topk: {k: 64}}, sigma]`. Default: fp32."""
     error_feedback: float | None = Field(default=None, ge=0, le=1)
-    """Decay of what a codec lost, added to the next contribution. Required with two bits or less. Default none."""
+    """Decay of the compression residual that is added to the next update. Required for codecs of 2 bits or less."""
     quorum: Count = 1
-    """For decoupled: how many clusters must have pushed a fragment before it is merged. Default 1."""
+    """For decoupled: number of clusters that must push a fragment before its outer step."""
     grace: float = Field(default=0.5, ge=0, le=1)
-    """For decoupled: part of what is left of `overlap` steps that others get on top of the quorum. Default .5."""
+    """For decoupled: fraction of the remaining `overlap` window to wait for stragglers after reaching the quorum."""
     by_pace: bool = False
-    """For decoupled: `every` is the fastest cluster's; slower ones push after fewer steps, so that all push equally
-    often. Default off."""
+    """For decoupled: apply `every` to the fastest cluster and shorten it for slower ones, so all push as often."""
     merge: Literal["rda", "average"] = "rda"
-    """For decoupled: `rda` keeps the length of contributions that point apart, `average` does not. Default rda."""
+    """For decoupled: `rda` (radial-directional averaging) keeps the norm of diverging updates; `average` does not."""
     staleness: Count = 4
-    """For parameter_server: how many pushes a cluster may be ahead of the slowest before it has to wait. Default 4."""
+    """For parameter_server: number of pushes by which a cluster may lead the slowest one before it waits."""
     divide_by: Literal["clusters", "contributors"] = "clusters"
-    """What the mean of sparse contributions is over, element by element. Default clusters."""
+    """Average each element of sparse updates over all `clusters`, or over the `contributors` that sent it."""
     guard: GuardConfig | None = None
-    """Watch over the distance between trunk copies. Default by strategy, mostly off."""
+    """Divergence guard on the distance between trunk replicas. On by default only for guarded_local_sgd."""
     check_every: int = Field(default=10, ge=0)
-    """Compare a checksum of the global copies at every n-th merge; 0 never. Default 10."""
+    """Compare checksums of the global parameters across clusters at every n-th outer step; 0 disables the check."""
 
     @classmethod
     def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
-        """Also normalize the names of the preset and of the codec's stages."""
+        """Normalize the spelling and letter case of all fields, including preset and codec stage names."""
         normalized = super().normalize(data)
         if "preset" in data:
             normalized["preset"] = match_case(data["preset"], PRESETS)
@@ -119,7 +115,7 @@ class SyncConfig(RecipeSection):
 
     @model_validator(mode="before")
     @classmethod
-    def _fill(cls, data: Any) -> Any:
+    def _apply_defaults(cls, data: Any) -> Any:
         if not isinstance(data, Mapping):
             return data
         given = cls.normalize(data)
@@ -127,107 +123,114 @@ class SyncConfig(RecipeSection):
         if name is not None:
             if not isinstance(name, str) or name not in PRESETS:
                 raise FieldError("preset", f"expected one of {', '.join(PRESETS)}, got {name!r}")
-            given = _over(PRESETS[name], given)
+            given = _merge_defaults(PRESETS[name], given)
             if given["strategy"] != PRESETS[name]["strategy"]:
-                raise FieldError("strategy", f"preset {name} is one of {PRESETS[name]['strategy']}")
+                raise FieldError(
+                    "strategy", f"preset {name} requires {PRESETS[name]['strategy']}; remove one"
+                )
         strategy = given.get("strategy", ALL_REDUCE)
         if not isinstance(strategy, str) or strategy not in STRATEGIES:
             return given
-        known = STRATEGIES[strategy]  # type: ignore[index]
+        traits = STRATEGIES[strategy]  # type: ignore[index]
         for field in given:
-            if field in cls.model_fields and field not in known.options | _COMMON:
-                raise FieldError(field, f"has no effect with strategy {strategy}")
-        return _over(known.defaults, given)
+            if field in cls.model_fields and field not in traits.options | _COMMON:
+                raise FieldError(
+                    cls.documented_name(field),
+                    f"has no effect with strategy {standard_value('sync.strategy', strategy)}",
+                )
+        return _merge_defaults(traits.defaults, given)
 
     @field_validator("codec")
     @classmethod
-    def _is_a_codec(cls, spec: Any) -> Any:
+    def _check_codec(cls, spec: Any) -> Any:
         read_codec(spec)
         return spec
 
     @model_validator(mode="after")
-    def _composes(self) -> SyncConfig:
+    def _check_combinations(self) -> SyncConfig:
         codec = read_codec(self.codec)
         if codec.value_bits <= 2 and self.error_feedback is None:
             raise FieldError(
                 "error_feedback",
-                "required with two bits or less, which ruin training without it; 0.95 is usual",
+                "required with two bits or less per value, or training degrades badly; 0.95 is a common choice",
             )
         if codec.lossless and self.error_feedback is not None:
-            raise FieldError("error_feedback", "has no effect without a codec that loses something")
+            raise FieldError("error_feedback", "has no effect without a lossy codec; remove it")
         if self.outer.fit and not self.outer.momentum:
-            raise FieldError("outer.fit", "has no effect without outer momentum")
+            raise FieldError("outer.auto_scale", "has no effect without outer momentum")
         if self.guard is not None and codec.sparse:
-            raise FieldError("guard", "cannot tell how far copies are apart from sparse contributions")
+            raise FieldError("guard", "cannot measure replica divergence with a sparse codec; remove one")
         if "divide_by" in self.model_fields_set and not codec.sparse:
             raise FieldError("divide_by", "has no effect without a sparsifier in the codec")
         for mode, why in (
             (self.is_gradient, "every: 1, which sums gradients"),
-            (self.only_mixes, "rounds: one, which has no global copy"),
+            (self.only_mixes, "rounds: one, which keeps no global parameters"),
         ):
             for field in ("weights", "guard", "check_every"):
                 if mode and field in self.model_fields_set:
-                    raise FieldError(field, f"has no effect with {why}")
+                    raise FieldError(self.documented_name(field), f"has no effect with {why}")
         if self.early and not self.is_gradient:
-            raise FieldError("early", "has no effect unless gradients are summed: every: 1, rounds: all")
-        hidden = self.overlap * (self.fragments or 1)
-        if self.overlap and not self.is_asynchronous and hidden >= self.every:
+            raise FieldError(
+                "overlap_grad_reduce", "has no effect without a gradient all-reduce (every: 1, rounds: all)"
+            )
+        overlap_steps = self.overlap * (self.fragments or 1)
+        if self.overlap and not self.is_asynchronous and overlap_steps >= self.every:
             raise FieldError(
                 "overlap",
                 f"expected less than every / fragments = {self.every / (self.fragments or 1):g} steps, got "
-                f"{self.overlap}: one fragment is under way at a time",
+                f"{self.overlap}: only one fragment can be in flight at a time",
             )
         return self
 
     def fitted(self, steps: int, inner_momentum: float) -> SyncConfig:
-        """The same with the outer optimizer that `outer.fit` comes to in a run of so many steps.
+        """Return a copy with `outer.auto_scale` applied for a run of `steps` steps.
 
-        Momentum m remembers 1 / (1 - m) merges. Of few it would carry the first, large changes on to the end; and what
-        the inner optimizer still remembers of the last round must not be carried on twice.
+        Momentum m averages over 1 / (1 - m) outer steps, so a short run would carry its first, large updates to the
+        end. With a short sync interval, it would also repeat what the inner momentum still carries over.
         """
         given = self.outer
         if not given.fit:
             return self
-        momentum = min(given.momentum, max(0.0, 1 - _MEMORIES * self.every / steps))
+        momentum = min(given.momentum, max(0.0, 1 - _MOMENTUM_WINDOWS * self.every / steps))
         momentum *= 1 - inner_momentum**self.every
         rate = 1 + (given.learning_rate - 1) * momentum / given.momentum
-        found = {"learning_rate": round(rate, 3), "momentum": round(momentum, 3), "fit": False}
-        return self.model_copy(update={"outer": given.model_copy(update=found)})
+        update = {"learning_rate": round(rate, 3), "momentum": round(momentum, 3), "fit": False}
+        return self.model_copy(update={"outer": given.model_copy(update=update)})
 
     def build_codec(self) -> Codec:
-        """The codec, which encodes; it needs torch."""
+        """Build the configured codec. This imports torch."""
         from moe_fragment.codecs import parse_codec
 
         return parse_codec(self.codec)
 
     @property
     def traits(self) -> Strategy:
-        """The strategy's row in the table of strategies."""
+        """The properties of the selected strategy, from `STRATEGIES`."""
         return STRATEGIES[self.strategy]
 
     @property
     def is_gradient(self) -> bool:
-        """Whether the trunk's gradient is summed in every step, so that copies never differ."""
+        """Whether trunk gradients are all-reduced in every step, so that replicas never differ."""
         return not self.traits.apart and self.rounds == "all" and self.every == 1
 
     @property
     def is_asynchronous(self) -> bool:
-        """Whether clusters wait for nobody, and push and pull in their own time."""
+        """Whether clusters push and pull updates independently, without waiting for each other."""
         return self.traits.asynchronous
 
     @property
     def only_mixes(self) -> bool:
-        """Whether clusters mix their copies in pairs, one round in each sync, so that there is no global copy."""
+        """Whether clusters only average in pairs (`rounds: one`), so that no global parameters exist."""
         return self.rounds == "one"
 
     @property
     def needs_side_rail(self) -> bool:
-        """Whether transfers outlast steps or go beside them, which takes rails of their own."""
+        """Whether sync transfers run concurrently with training and therefore need separate connections."""
         return self.is_asynchronous or self.overlap > 0 or self.early
 
 
-def _over(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Defaults with what is given on top; sections field by field."""
+def _merge_defaults(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge `given` over `defaults`, combining nested sections field by field."""
     merged = dict(defaults)
     for field, value in given.items():
         if isinstance(merged.get(field), dict) and isinstance(value, Mapping) and field != "codec":

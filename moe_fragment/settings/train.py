@@ -16,16 +16,16 @@ MUON_MOMENTUM = 0.95
 
 
 class TrackersConfig(Section):
-    """Who is told each cluster's scalars besides its log."""
+    """The `train.trackers` section: external services that receive each cluster's metrics."""
 
     wandb: str | None = Field(default=None, min_length=1)
-    """Project of Weights & Biases, with a run for each cluster. Default none."""
+    """Weights & Biases project to log to, with one run per cluster."""
     prometheus: str | int | None = None
-    """Port, or `HOST:PORT`, of a page that Prometheus reads; the next clusters take the next ports. Default none."""
+    """Port or `HOST:PORT` of the first cluster's Prometheus endpoint; further clusters use the following ports."""
 
     @field_validator("prometheus")
     @classmethod
-    def _is_a_port(cls, value: str | int | None) -> str | int | None:
+    def _check_port(cls, value: str | int | None) -> str | int | None:
         port = str(value).rpartition(":")[2]
         if value is not None and not (port.isdecimal() and 0 < int(port) < 65536):
             raise ValueError(f"expected a port such as 9464, or 'host:port', got {value!r}")
@@ -33,29 +33,29 @@ class TrackersConfig(Section):
 
     @field_validator("wandb", "prometheus")
     @classmethod
-    def _is_here(cls, value: Any, info: ValidationInfo) -> Any:
+    def _check_installed(cls, value: Any, info: ValidationInfo) -> Any:
         package = {"prometheus": "prometheus_client"}.get(str(info.field_name), str(info.field_name))
         if value is not None and find_spec(package) is None:
-            raise ValueError(f"needs the {package} package: pip install 'moe_fragment[{info.field_name}]'")
+            raise ValueError(f"needs the {package} package: pip install {package}")
         return value
 
 
 class ReplayConfig(RecipeSection):
-    """A step of another run that this one takes again."""
+    """The `train.replay` section: repeat one step of another run to diagnose it."""
 
     prefix: ClassVar[str] = "train.replay."
     of: str = Field(pattern=NAME)
-    """Name of that run, whose directory is in the same `out`. Required."""
+    """Name of the run to replay. Its directory must be in the same `out`."""
     step: Count
-    """Which step, counted from 1. Required."""
+    """Step to replay, counted from 1."""
     elsewhere: bool = False
-    """Have each cluster compute the next one's micro-batches in it. Default off."""
+    """Let each cluster compute the next cluster's micro-batches in the replayed step, to expose faulty hardware."""
     stop_before: bool = False
-    """Save and end just before it, to go on with another recipe. Default off."""
+    """Save a checkpoint and stop just before the step, so that another recipe can resume from there."""
 
 
 class TrainConfig(RecipeSection):
-    """The `train` section."""
+    """The `train` section: run length, batch size, optimizer, checkpoints and trackers."""
 
     prefix: ClassVar[str] = "train."
     requires_length: ClassVar[bool] = True
@@ -65,58 +65,62 @@ class TrainConfig(RecipeSection):
     epochs: float | None = Field(default=None, gt=0, allow_inf_nan=False)
     """Train until every domain has been read this many times; fractions are allowed. Default: `steps` decides."""
     batch: Count
-    """Sequences per step over the whole fleet."""
+    """Global batch size: sequences per optimizer step, summed over all clusters."""
     shares: dict[str, Weight] | Literal["auto"] | None = None
-    """Cluster to its part of the batch, relative to the others; 0 is allowed. `auto`: by how fast each computes, as is
-    measured all the time, so that unequal clusters finish their steps together. Default: by ranks."""
+    """Relative share of the global batch per cluster; 0 is allowed. `auto` keeps rebalancing by measured speed, so that
+    heterogeneous clusters finish a step together. Default: in proportion to rank counts."""
     keep_batch: bool = False
-    """Where a cluster is missing, have the others read its share too, so that steps keep their size. They take longer,
-    and need memory for larger micro-batches. Default: steps are smaller meanwhile."""
+    """Redistribute a lost cluster's share instead of shrinking the global batch. Steps then take longer and need memory
+    for larger micro-batches."""
     accumulation: Count = 1
-    """Micro-batches per step, the same on every rank. Default 1."""
+    """Micro-batches per optimizer step, the same on every rank."""
+    overlap: Literal["manual", "auto"] = "manual"
+    """`auto` turns on `experts.interleave`, `experts.overlap_forward_backward`, `experts.delay_wgrad` and
+    `sync.overlap_grad_reduce` where the configuration allows them; explicit values win. This hides slow links, but
+    needs more memory and can cost time on fast links."""
     optimizer: OptimizerName = "adamw"
-    """`adamw`, or `muon` for the matrices inside the layers, experts included, AdamW for the rest; the learning rate
-    and weight decay of one suit the other. Default adamw."""
+    """`adamw`, or `muon` for the weight matrices of layers and experts with AdamW for all other parameters. The same
+    learning rate and weight decay suit both."""
     learning_rate: float = Field(default=3e-4, gt=0, allow_inf_nan=False)
-    """Peak learning rate. Default 3e-4."""
+    """Peak learning rate."""
     min_learning_rate: float = Field(default=0.0, ge=0, allow_inf_nan=False)
-    """Where the schedule ends. Default 0."""
+    """Learning rate at the end of the schedule."""
     warmup_steps: int = Field(default=0, ge=0)
-    """Steps of linear warm-up. Default 0."""
+    """Steps of linear warm-up."""
     schedule: Literal["cosine", "linear", "constant"] = "cosine"
-    """How the learning rate goes from the peak to the end, over `steps`. Default cosine."""
+    """Shape of the decay from `learning_rate` to `min_learning_rate` over the run."""
     betas: tuple[float, float] = (0.9, 0.95)
-    """The two betas of AdamW. Default (.9, .95), usual for language models."""
+    """AdamW's beta1 and beta2."""
     muon_momentum: float = Field(default=MUON_MOMENTUM, ge=0, lt=1)
-    """Of the matrices that Muon moves. Default .95."""
+    """Momentum of the Muon optimizer."""
     eps: float = Field(default=1e-8, gt=0, allow_inf_nan=False)
-    """Epsilon of AdamW. Default 1e-8."""
+    """Epsilon of AdamW."""
     weight_decay: float = Field(default=0.1, ge=0, allow_inf_nan=False)
-    """Weight decay of matrices, not of norms and biases. Default .1."""
+    """Weight decay of matrices, not of norms and biases."""
     clip_norm: float = Field(default=1.0, ge=0, allow_inf_nan=False)
-    """Largest gradient norm of the whole model (trunk once, each expert once); 0 for none. Default 1."""
+    """Clip the global gradient norm to this value, counting the trunk and each expert once; 0 disables clipping."""
     eval_every: int = Field(default=0, ge=0)
-    """Evaluate each that many steps, and at the end; 0 for the end only. Default 0."""
+    """Steps between evaluations; 0 evaluates only at the end, which every run does."""
     checkpoint_every: int | None = Field(default=None, ge=0)
     """Steps between checkpoints; 0 saves at the end only. Default: by elapsed time, see `checkpoint_interval`."""
     checkpoint_interval_s: Duration | None = Field(default=None, alias="checkpoint_interval")
     """Training time between checkpoints. Without this and `checkpoint_every`, the interval grows from 15 s to 10 min,
     and is stretched so that saving takes at most 5 % of the time."""
     keep_checkpoints: Count = 2
-    """How many to keep; the newest that all clusters are known to have stays in any case. Default 2: one may be damaged
-    by whatever ended the run."""
+    """Number of checkpoints to retain. The latest one common to all clusters is always kept. The default leaves a
+    spare, because a crash can damage the newest."""
     max_skipped_steps: Count = 10
-    """How many steps in a row may be given up for non-finite numbers before the run stops. Default 10."""
+    """Number of consecutive steps that may be skipped for NaN or infinite values before the run stops."""
     seed: int = Field(default=0, ge=0, lt=2**31)
-    """Seed of dropout and everything else that draws random numbers while training. Default 0."""
+    """Seed for dropout and other randomness during training."""
     only_measure: bool = False
-    """Measure clusters and links instead of training, as `moe-fragment profile` does. Default off."""
+    """Profile clusters and links instead of training. `moe-fragment profile` sets this."""
     replay: ReplayConfig | None = None
-    """Take a step of another run again and end, as `moe-fragment diagnose --replay` does. Default none."""
+    """Replay one step of another run and stop. `moe-fragment diagnose --replay` sets this."""
     trackers: TrackersConfig = TrackersConfig()
-    """Who is told each cluster's scalars besides its log."""
+    """External services that receive each cluster's metrics."""
     tensorboard: bool = False
-    """Write the scalars of each cluster's log as TensorBoard events too, beside it. Default off."""
+    """Also write each cluster's metrics as TensorBoard events, next to its run log."""
 
     @property
     def checkpoints_by_time(self) -> bool:
@@ -125,46 +129,38 @@ class TrainConfig(RecipeSection):
 
     @property
     def is_trial(self) -> bool:
-        """Whether the run is through without its last step and checkpoint: it measures, or replays."""
+        """Whether the run only profiles or replays, and therefore finishes without a final step and checkpoint."""
         return self.only_measure or self.replay is not None
 
     @field_validator("betas")
     @classmethod
-    def _betas(cls, value: tuple[float, float]) -> tuple[float, float]:
+    def _check_betas(cls, value: tuple[float, float]) -> tuple[float, float]:
         if not all(0 <= beta < 1 for beta in value):
             raise ValueError(f"expected two numbers from 0 up to, not including, 1, got {list(value)}")
         return value
 
     @field_validator("tensorboard")
     @classmethod
-    def _tensorboard_is_here(cls, value: bool) -> bool:
+    def _check_tensorboard(cls, value: bool) -> bool:
         if value and find_spec("tensorboard") is None:
-            raise ValueError("needs the tensorboard package: pip install 'moe_fragment[tensorboard]'")
+            raise ValueError("needs the tensorboard package: pip install tensorboard")
         return value
 
     @model_validator(mode="after")
-    def _has_one_length(self) -> TrainConfig:
+    def _check_combinations(self) -> TrainConfig:
         if self.steps and self.epochs:
             raise FieldError("epochs", "expected only one of steps and epochs")
         if self.requires_length and not self.steps and not self.epochs:
             raise FieldError("steps", "required, but not given; set it or train.epochs")
-        return self
-
-    @model_validator(mode="after")
-    def _schedule_fits(self) -> TrainConfig:
         if self.min_learning_rate > self.learning_rate:
             raise FieldError("min_learning_rate", f"expected at most learning_rate = {self.learning_rate}")
-        return self
-
-    @model_validator(mode="after")
-    def _has_muon(self) -> TrainConfig:
         if self.muon_momentum != MUON_MOMENTUM and self.optimizer != "muon":
             raise FieldError("muon_momentum", f"has no effect with optimizer: {self.optimizer}")
         return self
 
     @property
     def momentum(self) -> float:
-        """Of most parameters, whichever optimizer moves them."""
+        """The momentum that applies to most parameters: Muon's momentum, or AdamW's beta1."""
         return self.muon_momentum if self.optimizer == "muon" else self.betas[0]
 
 

@@ -1,4 +1,4 @@
-"""What a launch would do, without doing it: where ranks run, what they hold, and what crosses between clusters."""
+"""Dry run of a recipe: rank placement, memory and cross-cluster traffic, estimated without starting any rank."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from moe_fragment.planning.search.pipelines import Cuts
 from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.deepspeed import offloads
+from moe_fragment.settings.overlap import describe_overlap
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 from moe_fragment.topology.measurements import MeasuredCompute
@@ -31,19 +32,13 @@ from moe_fragment.train.preflight.validate import accept
 
 
 def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
-    """Check a recipe as a launch would, and say what that would do.
+    """Validate a recipe as `launch` would, and return the JSON-serializable report of `launch --dry-run`.
 
-    Args:
-        path: of the recipe.
-        overrides: changes to it.
-
-    Returns:
-        `run_dir`, `coordinator`, `clusters` (name, host, ranks, devices, sequences, layers, experts, memory_bytes
-        of the fullest rank and what it has), `links` (from, to, bytes_per_step), `step_s` or None where nobody
-        knows how fast clusters compute, `parameters` (trainable, total), and `notes`.
+    `memory_bytes` is the peak of a cluster's fullest rank, and `has_bytes` its capacity. `step_s` is None if the
+    compute speed of any cluster is unknown.
 
     Raises:
-        ConfigError: it cannot be launched.
+        ConfigError: the recipe cannot be launched.
     """
     recipe = Recipe.load(path, overrides)
     topology = recipe.fleet()
@@ -51,25 +46,26 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     data = preview(recipe)
     job = job_of(recipe)
     notes = recipe.deepspeed_notes(topology.names, job.model.hidden_size)
+    if recipe.train.overlap == "auto":
+        notes.append(f"with train.overlap: auto, the run uses {describe_overlap(recipe)}")
     measured, guessed = _with_speeds(topology)
     fleet, _ = fleet_of(
         measured, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate
     )
     candidate = candidate_of(recipe, job)
-    found = None
+    prediction = None
     try:
         if len(topology.names) > 1:
-            found = predict(job, fleet, candidate)
+            prediction = predict(job, fleet, candidate)
     except FieldError as error:
         notes.append(f"traffic and memory are not predicted: {error}")
-    if found is not None and (full := found.fits(fleet)):
+    if prediction is not None and (full := prediction.fits(fleet)):
         notes.append(
-            f"it does not fit the memory of {' and '.join(full)}; `moe-fragment plan` looks for what does"
+            f"the run does not fit the memory of {' and '.join(full)}; use `moe-fragment plan` to find one that does"
         )
     if guessed:
         notes.append(
-            f"no time is predicted, as nobody has measured the speed of {' and '.join(guessed)} (`measured` in the "
-            f"topology)"
+            f"no time is predicted: the speed of {' and '.join(guessed)} is unknown; run `moe-fragment profile`"
         )
     if not recipe.data.packing and any("example" in domain for domain in data["domains"]):
         notes.append(
@@ -79,8 +75,8 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         held = ", ".join(
             f"{name} {count}" for name, count in zip(topology.names, candidate.layers, strict=True)
         )
-        how = "" if recipe.given_layers else ", as estimated; the run measures its clusters"
-        notes.append(f"layers of the chain: {held}{how}")
+        how = "" if recipe.given_layers else " (estimated; the run partitions by measured speed)"
+        notes.append(f"layers per cluster: {held}{how}")
     clusters = [
         {
             "name": cluster.name,
@@ -89,16 +85,16 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             "ranks": cluster.size,
             "devices": devices.get(cluster.name) if cluster.accelerator != "cpu" else None,
             "accelerator": cluster.accelerator,
-            "sequences": candidate.sequences if candidate.layers else candidate.batches[at],
-            "layers": candidate.layers[at] if candidate.layers else job.model.num_layers,
-            "experts": candidate.pinned[at] + candidate.replicated,
-            "memory_bytes": None if found is None else found.memory[at].total,
+            "sequences": candidate.sequences if candidate.layers else candidate.batches[index],
+            "layers": candidate.layers[index] if candidate.layers else job.model.num_layers,
+            "experts": candidate.pinned[index] + candidate.replicated,
+            "memory_bytes": None if prediction is None else prediction.memory[index].total,
             "has_bytes": site.memory_bytes if math.isfinite(site.memory_bytes) else None,
-            "host_memory_bytes": None if found is None else found.memory[at].host,
+            "host_memory_bytes": None if prediction is None else prediction.memory[index].host,
         }
-        for at, (cluster, site) in enumerate(zip(topology.clusters, fleet.sites, strict=True))
+        for index, (cluster, site) in enumerate(zip(topology.clusters, fleet.sites, strict=True))
     ]
-    links = [] if found is None else found.wan_bytes.items()
+    links = [] if prediction is None else prediction.wan_bytes.items()
     return {
         "run_dir": str(recipe.run_directory),
         "steps": data["steps"],
@@ -111,26 +107,26 @@ def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             {"from": topology.names[source], "to": topology.names[target], "bytes_per_step": size}
             for (source, target), size in links
         ],
-        "step_s": None if found is None or guessed else found.step_s,
+        "step_s": None if prediction is None or guessed else prediction.step_s,
         "notes": notes,
     }
 
 
 def candidate_of(recipe: Recipe, job: Job) -> Candidate:
-    """What a recipe chooses, for the planner."""
+    """Convert a recipe's placement, sync and parallelism settings to a planner candidate."""
     if recipe.chain is not None:
-        return _chain_of(recipe, job, recipe.chain.cover)
+        return _pipeline_candidate(recipe, job, recipe.chain.cover)
     topology, model, sync = recipe.fleet(), job.model, recipe.sync
     layers = range(model.dense_layers, model.num_layers)
     placement = recipe.place(topology, num_experts=model.num_experts, layers=layers, top_k=None)
-    # Tables may differ by layer; the planner knows one kind.
+    # Tables may differ by layer; the planner uses the first MoE layer for all.
     held = [{*placement.experts_of(layers[0], cluster)} for cluster in range(len(topology.names))]
     everywhere = set.intersection(*held)
     engines = _engines(recipe)
     return Candidate(
         strategy=sync.strategy,
         batches=recipe.batches(topology),
-        pinned=tuple(len(own - everywhere) for own in held),
+        pinned=tuple(len(experts - everywhere) for experts in held),
         replicated=len(everywhere),
         every=sync.every,
         fragments=sync.fragments or min(8, model.num_layers),
@@ -158,8 +154,8 @@ def _engines(recipe: Recipe) -> tuple[Engine, ...]:
     )
 
 
-def _chain_of(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
-    """What a run would measure, layers and cover, is as the planner would choose it."""
+def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
+    """Build a cross-cluster pipeline candidate. The planner chooses any partition and warm-up that are not set."""
     topology, given = recipe.fleet(), recipe.given_layers
     layout = Candidate(
         strategy="pipeline",
@@ -172,28 +168,32 @@ def _chain_of(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
         layers=tuple(given[name] for name in topology.names) if given else (),
         engines=_engines(recipe),
     )
-    cuts = Cuts(job, _comparable(recipe, job), layout, Layouts(job))
+    cuts = Cuts(job, _planner_fleet(recipe, job), layout, Layouts(job))
     if cover is None:
         return next(cuts.fitting(), replace(cuts.fastest, cover=0))
     return cuts.with_cover(cover) or replace(cuts.fastest, cover=cover)
 
 
-def _comparable(recipe: Recipe, job: Job) -> Fleet:
-    """A recipe's fleet; unless the speed of every cluster is known, all ranks count alike."""
+def _planner_fleet(recipe: Recipe, job: Job) -> Fleet:
+    """Return the planner's fleet for a recipe, assuming equally fast ranks if any cluster's speed is unknown."""
     topology = recipe.fleet()
     fleet = partial(fleet_of, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate)
     with contextlib.suppress(ConfigError, FieldError):
         return fleet(topology)[0]
-    alike = [each.model_copy(update={"accelerator": "cpu", "measured": None}) for each in topology.clusters]
-    return fleet(_with_speeds(topology.model_copy(update={"clusters": tuple(alike)}))[0])[0]
+    uniform = [
+        cluster.model_copy(update={"accelerator": "cpu", "measured": None}) for cluster in topology.clusters
+    ]
+    return fleet(_with_speeds(topology.model_copy(update={"clusters": tuple(uniform)}))[0])[0]
 
 
 def _with_speeds(topology: Topology) -> tuple[Topology, list[str]]:
-    """The same fleet, in which every cluster has a speed; and for which of them it is made up."""
-    guessed = [each.name for each in topology.clusters if each.accelerator == "cpu" and not each.measured]
-    some = MeasuredCompute(as_of="1970-01-01", step_s_per_token=1e-3)
+    """Give unmeasured CPU clusters a placeholder speed. Return the new topology and those clusters' names."""
+    guessed = [
+        cluster.name for cluster in topology.clusters if cluster.accelerator == "cpu" and not cluster.measured
+    ]
+    placeholder = MeasuredCompute(as_of="1970-01-01", step_s_per_token=1e-3)
     clusters = tuple(
-        each.model_copy(update={"measured": some}) if each.name in guessed else each
-        for each in topology.clusters
+        cluster.model_copy(update={"measured": placeholder}) if cluster.name in guessed else cluster
+        for cluster in topology.clusters
     )
     return topology.model_copy(update={"clusters": clusters}), guessed

@@ -1,4 +1,4 @@
-"""What a recipe asks of the planner."""
+"""Convert a recipe to the planner's description of a training job."""
 
 from __future__ import annotations
 
@@ -26,14 +26,10 @@ def with_pretrained(recipe: Recipe, pretrained: str) -> Recipe:
 
 
 def job_of(recipe: Recipe, topology: Topology | None = None) -> Job:
-    """What a recipe trains, for the planner.
-
-    Args:
-        recipe: the run.
-        topology: the fleet that decides `bf16.enabled: auto`. Default: the recipe's.
+    """Build the planner's job for a recipe. `topology` replaces the recipe's when resolving `bf16.enabled: auto`.
 
     Raises:
-        ConfigError: a model that cannot be, or whose layers the planner cannot describe.
+        ConfigError: the model configuration is invalid, or the planner cannot describe its layers.
     """
     from moe_fragment.data.preview import preview
     from moe_fragment.models.shape import shape_of

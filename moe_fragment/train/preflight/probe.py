@@ -1,7 +1,7 @@
-"""What torch, transformers and DeepSpeed say about this host and a recipe, for `moe-fragment doctor`.
+"""Probe torch, transformers and DeepSpeed in a subprocess, so that `moe-fragment doctor` need not import them.
 
-`python -m moe_fragment.train.preflight.probe [CLUSTER,CLUSTER RECIPE [FIELD=VALUE ...]]` prints a JSON object a line, each
-with its `topic`, as soon as it is known. It is a program for those that may not import torch.
+`python -m moe_fragment.train.preflight.probe [CLUSTER,CLUSTER RECIPE [FIELD=VALUE ...]]` prints each result as soon as
+it is known, as one line of JSON with a `topic`.
 """
 
 from __future__ import annotations
@@ -18,38 +18,41 @@ from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_ma
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 
-_MADE_OF = ("moe_fragment.train.main", "moe_fragment.train.trainer")
-"""What a rank imports until it trains."""
+_TRAINER_MODULES = ("moe_fragment.train.main", "moe_fragment.train.trainer")
+"""The modules that a rank imports before it starts training."""
 
 
-def main(words: Sequence[str]) -> None:
-    """Say everything there is to say."""
-    _say("torch", **_torch())
-    if words:
-        clusters, path, *overrides = words
-        _say("model", **_model(Recipe.load(Path(path), overrides), clusters.split(",") if clusters else []))
-    _say("trainer", refused=_trainer())
+def main(argv: Sequence[str]) -> None:
+    """Run all probes and print their results as JSON lines."""
+    _report("torch", **_probe_torch())
+    if argv:
+        clusters, path, *overrides = argv
+        _report(
+            "model",
+            **_probe_model(Recipe.load(Path(path), overrides), clusters.split(",") if clusters else []),
+        )
+    _report("trainer", refused=_probe_trainer())
 
 
-def _say(topic: str, **facts: Any) -> None:
+def _report(topic: str, **facts: Any) -> None:
     sys.stdout.write(f"{json.dumps({'topic': topic, **facts})}\n")
     sys.stdout.flush()
 
 
-def _torch() -> dict[str, Any]:
-    """How many GPUs it can use, and why none."""
+def _probe_torch() -> dict[str, Any]:
+    """Return the number of usable GPUs and their bf16 support, or the reason why CUDA is unavailable."""
     try:
         with heavy_imports():
             import torch
         gpus = torch.cuda.device_count()
-        torch.cuda.init()  # which says what is wrong
+        torch.cuda.init()  # Raises with the reason if CUDA is unusable.
         return {"gpus": gpus, "bf16": torch.cuda.is_bf16_supported(including_emulation=False), "why": ""}
-    except Exception as error:  # of its own kind for each reason
+    except Exception as error:  # The exception type depends on the cause.
         return {"gpus": 0, "bf16": False, "why": _first_line(error)}
 
 
-def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
-    """What a rank would refuse, what it would need, and whose checkpoints it would find."""
+def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
+    """Return the recipe's validation errors, its memory and disk needs, and any mismatched checkpoints."""
     refused: list[str] = []
     try:
         with heavy_imports():
@@ -66,28 +69,32 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
         refused.append(str(error))
     try:
         check_model(recipe, recipe.fleet())
-    except Exception as error:  # a rank would end of it too
+    except Exception as error:  # A rank would fail with the same error.
         return {"refused": [*refused, _first_line(error)], "needs": {}, "others": []}
     refused = refused or data_errors(recipe, clusters)
-    others = []
+    mismatches = []
     for run, manifest in _manifests(recipe, clusters):
         differs = other_model(manifest["model"], configuration_of(recipe).to_dict())
         if manifest["cluster"] != run.name:
-            others.append(
+            mismatches.append(
                 f"{run}: its checkpoints were written by cluster {manifest['cluster']}, not {run.name}"
             )
         elif differs:
-            others.append(f"{run}: its newest checkpoint {differs}")
+            mismatches.append(f"{run}: its newest checkpoint {differs}")
     hidden_size = configuration_of(recipe).get_text_config(decoder=True).hidden_size
-    found = {"refused": refused, "others": others, "notes": recipe.deepspeed_notes(clusters, hidden_size)}
+    result = {
+        "refused": refused,
+        "others": mismatches,
+        "notes": recipe.deepspeed_notes(clusters, hidden_size),
+    }
     try:
-        return {**found, "needs": needs(recipe, clusters)}
-    except Exception as error:  # a model that the planner cannot describe trains all the same
-        return {**found, "needs": {}, "why": _first_line(error)}
+        return {**result, "needs": needs(recipe, clusters)}
+    except Exception as error:  # a model that the planner cannot describe can still be trained
+        return {**result, "needs": {}, "why": _first_line(error)}
 
 
 def _manifests(recipe: Recipe, clusters: Sequence[str]) -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Of the newest checkpoint of each cluster that has any; a damaged one is passed over, as the run does it."""
+    """Yield each cluster's directory and latest checkpoint manifest, skipping damaged ones as resume does."""
     for name in clusters:
         run = recipe.run_directory / name
         for step in reversed(saved_steps(run)):
@@ -100,13 +107,13 @@ def _manifests(recipe: Recipe, clusters: Sequence[str]) -> Iterator[tuple[Path, 
                 break
 
 
-def _trainer() -> str:
-    """Why a rank could not be imported; empty if it can."""
+def _probe_trainer() -> str:
+    """Import the trainer, and return the error message, or an empty string on success."""
     try:
         with heavy_imports():
-            for name in _MADE_OF:
+            for name in _TRAINER_MODULES:
                 importlib.import_module(name)
-    except Exception as error:  # whatever a package's own code raises
+    except Exception as error:  # Third-party imports can raise anything.
         return f"{type(error).__name__}: {_first_line(error)}"
     return ""
 

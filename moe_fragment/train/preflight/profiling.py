@@ -1,8 +1,7 @@
-"""Measures what plans need to know of a fleet: how fast its ranks compute, alone and in steps of a recipe's model, and
-what its networks carry, inside clusters and between them.
+"""Measure the planner's inputs: matmul throughput, step time, and bandwidth within and between clusters.
 
-The fleet is started as for training, and says it in `profile.json` of each run directory; see `moe-fragment profile`.
-Links are measured one way at a time, over all rails at once, while nothing else uses them.
+`moe-fragment profile` starts the fleet as for training, and each cluster writes its results to `profile.json`. Links
+are measured while otherwise idle, one direction at a time and over all rails at once.
 """
 
 from __future__ import annotations
@@ -24,32 +23,24 @@ from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
 
 WARM, STEPS = 2, 5
-"""Steps that are taken first, and that are measured."""
+"""Numbers of warm-up steps and of measured steps."""
 _SIZES = (1 << 20, 1 << 24)
-"""Bytes of messages between clusters."""
+"""Message sizes, in bytes, at which cross-cluster bandwidth is measured."""
 _PINGS = 7
 _MATRIX = {"cpu": 1024}
 _LARGE_MATRIX = 8192
-"""Side of a matrix that keeps an accelerator busy."""
+"""Side length of a square matrix that saturates an accelerator."""
 _REDUCED = 1 << 24
-"""Elements of a vector that is summed inside a cluster."""
-_TIMES = 3
+"""Number of elements in the all-reduce that measures bandwidth inside a cluster."""
+_REPEATS = 3
 
 
 def profile(
     recipe: Recipe, place: Place, fabric: Fabric, device: torch.device, step: Callable[[], float]
 ) -> dict[str, Any]:
-    """Measure; collective over the fleet.
+    """Profile the fleet and return this cluster's results. All ranks of all clusters must call this.
 
-    Args:
-        recipe: whose model and batch are measured.
-        place: of this rank.
-        fabric: to the other clusters.
-        device: that this rank computes on.
-        step: takes a step, and returns for how many seconds it was computed.
-
-    Returns:
-        what this cluster has found.
+    `step` runs one training step and returns its compute time in seconds.
     """
     computed_s = [step() for _ in range(WARM + STEPS)][WARM:]
     share = recipe.batches(recipe.fleet())[place.index]
@@ -70,72 +61,70 @@ def profile(
 
 
 def _matmul(device: torch.device, dtype: torch.dtype) -> float:
-    """FLOP/s of one rank in large matrix products, while all others of its cluster compute too."""
+    """Measure this rank's matmul FLOP/s while the other ranks of its cluster do the same."""
     side = _MATRIX.get(device.type, _LARGE_MATRIX)
     matrix = torch.randn(side, side, device=device, dtype=dtype)
-    best_s = min(_timed(lambda: matrix @ matrix, device) for _ in range(_TIMES + 1))
+    best_s = min(_timed(lambda: matrix @ matrix, device) for _ in range(_REPEATS + 1))
     return 2 * side**3 / best_s
 
 
 def _reduce(fabric: Fabric, device: torch.device) -> float:
-    """What each rank sends to the others of its cluster while a vector is summed, bytes per second."""
+    """Measure the all-reduce bus bandwidth inside the cluster, in bytes per second and rank."""
     vector, ranks = torch.ones(_REDUCED, device=device), fabric.local_ranks
-    best_s = min(_timed(lambda: dist.all_reduce(vector.zero_()), device) for _ in range(_TIMES))
+    best_s = min(_timed(lambda: dist.all_reduce(vector.zero_()), device) for _ in range(_REPEATS))
     return 2 * (ranks - 1) / ranks * vector.numel() * vector.element_size() / best_s
 
 
-def _timed(act: Any, device: torch.device) -> float:
+def _timed(operation: Any, device: torch.device) -> float:
     started = time.monotonic()
-    act()
+    operation()
     if device.type != "cpu":
         torch.accelerator.synchronize(device)
     return time.monotonic() - started
 
 
 def _links(fabric: Fabric) -> dict[str, dict[str, Any]]:
-    """What leaves this cluster, by the name of the other."""
-    found: dict[str, dict[str, Any]] = {}
+    """Measure the round-trip time and bandwidth of this cluster's outgoing links, keyed by destination."""
+    links: dict[str, dict[str, Any]] = {}
     with fabric.meeting(0) as meeting:
         for source, target in itertools.permutations(meeting.present, 2):
-            own: list[float] = []
+            timings: list[float] = []
             if fabric.is_gateway:
-                done, seconds = fabric.collective(_cross, source, target).wait()
-                own = seconds if done and seconds else []
+                done, seconds = fabric.collective(_measure_link, source, target).wait()
+                timings = seconds if done and seconds else []
             if source != fabric.cluster:
                 fabric.cluster_gather(None)
                 continue
-            rails = [times for times in fabric.cluster_gather(own) if times]
-            found[fabric.names[target]] = {
+            rails = [times for times in fabric.cluster_gather(timings) if times]
+            links[fabric.names[target]] = {
                 "rtt_s": min(rtt_s for rtt_s, *_ in rails),
                 "rates": [
                     {
                         "bytes": size,
-                        "streams": sum(int(times[1 + len(_SIZES) + at]) for times in rails),
-                        "bytes_per_s": sum(size / times[1 + at] for times in rails),
+                        "streams": sum(int(times[1 + len(_SIZES) + index]) for times in rails),
+                        "bytes_per_s": sum(size / times[1 + index] for times in rails),
                     }
-                    for at, size in enumerate(_SIZES)
+                    for index, size in enumerate(_SIZES)
                 ],
             }
         meeting.decide()
-    return found
+    return links
 
 
-def _cross(rail: Rail, cluster: int, clusters: int, source: int, target: int) -> list[float]:
-    """Round trip from one cluster to another, then the seconds of each size one way, and over how many connections it
-    went; as the source knows them.
-    """
+def _measure_link(rail: Rail, cluster: int, clusters: int, source: int, target: int) -> list[float]:
+    """Measure one link. Return `[round-trip time, *seconds per size, *connections per size]` on the source, else []."""
     empty = torch.empty(0, dtype=torch.uint8)
     times = []
     for size in (*[0] * _PINGS, *_SIZES):
         body = torch.zeros(size, dtype=torch.uint8)
         started = time.monotonic()
-        for sends, takes, what in ((source, target, body), (target, source, empty)):
+        for sender, receiver, payload in ((source, target, body), (target, source, empty)):
             rail.exchange(
                 "trunk",
-                [what if peer == takes and cluster == sends else empty for peer in range(clusters)],
+                [payload if peer == receiver and cluster == sender else empty for peer in range(clusters)],
                 "control",
-                to=[takes] if cluster == sends else [],
-                source=[sends] if cluster == takes else [],
+                to=[receiver] if cluster == sender else [],
+                source=[sender] if cluster == receiver else [],
             )
         times.append(time.monotonic() - started)
     rtt_s = min(times[:_PINGS])

@@ -1,4 +1,4 @@
-"""What one more copy of an expert takes in a run, as the planner predicts it."""
+"""Estimate the cost of replicating an expert, using the planner's cost model."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from moe_fragment.train.preflight.planner_inputs import job_of
 
 
 def copy_cost(recipe: Recipe) -> CopyCost:
-    """Memory and traffic of copies.
+    """Estimate the memory and sync traffic of each additional expert replica.
 
     Raises:
-        ConfigError: the planner cannot describe the model, or the run cannot keep copies equal.
+        ConfigError: the planner cannot describe the model, or the sync strategy cannot keep replicas equal.
     """
     if recipe.sync.only_mixes:
         raise ConfigError(
-            f"{recipe.name}: sync.rounds: one round per sync does not work with copies of experts; leave out --copies"
+            f"{recipe.name}: sync.rounds: one round per sync does not work with expert replicas; leave out --copies"
         )
     job, topology = job_of(recipe), recipe.fleet()
     candidate, parameters = candidate_of(recipe, job), count(job.model).one_expert

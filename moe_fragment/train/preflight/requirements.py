@@ -1,4 +1,4 @@
-"""What a recipe takes on its hosts, as the planner predicts it: memory of a rank, and room for a checkpoint."""
+"""Estimate a recipe's memory per rank and its checkpoint size, using the planner's cost model."""
 
 from __future__ import annotations
 
@@ -15,50 +15,50 @@ from moe_fragment.train.preflight.dry_run import candidate_of
 from moe_fragment.train.preflight.planner_inputs import job_of
 
 
-def _saved(parameters: float, *, turned: float = 0.0) -> float:
-    """Bytes in a checkpoint: master weights and moments, fp32."""
+def _checkpoint_bytes(parameters: float, *, turned: float = 0.0) -> float:
+    """Return the checkpoint bytes of the fp32 master weights and optimizer moments of this many parameters."""
     return (MASTER_BYTES + moments_bytes(turned)) * parameters
 
 
 def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
-    """Bytes by cluster.
+    """Estimate the memory and disk bytes that a validated recipe needs on each of the named clusters.
 
-    `states` (weights, gradients and optimizer) and `accelerator` (all) are those of a rank's accelerator at its peak,
-    `host` what it takes of the host's memory, `least` the part of that which no micro-batch makes smaller, `checkpoint`
-    what a checkpoint of the cluster takes on disk; it holds no frozen weights.
-
-    Args:
-        recipe: whose model has been checked.
-        clusters: names.
+    Per rank, `states` covers weights, gradients and optimizer state, `accelerator` is the peak device memory, `host`
+    the host memory, and `least` the host memory that smaller micro-batches cannot reduce. `checkpoint` is the size of
+    the cluster's checkpoint, which excludes frozen weights.
 
     Raises:
-        ValueError: the planner cannot describe it.
+        ValueError: the planner cannot describe the model.
     """
     job, topology = job_of(recipe), recipe.fleet()
     candidate, tied = candidate_of(recipe, job), not count(job.model).head
     synced = count_synced(job.model, candidate.replicated)
-    found = {}
+    estimates = {}
     for name in clusters:
-        at = topology.index(name)
-        cluster, held = topology.clusters[at], candidate.pinned[at] + candidate.replicated
+        index = topology.index(name)
+        cluster, held = topology.clusters[index], candidate.pinned[index] + candidate.replicated
         site = Site(
             name=name, ranks=cluster.size, accelerator=cluster.accelerator, flops=1.0, flops_source=""
         )
-        parts = stages(job.model, candidate.of(at), at)
-        used = memory(job, site, candidate.of(at), experts_held=held, cluster=at, rails=topology.num_rails)
-        outer = outer_state(candidate, synced, cluster=at, rails=1)
-        first, layers, _ = part_of(job.model, candidate.of(at), at)
+        parts = stages(job.model, candidate.of(index), index)
+        used = memory(
+            job, site, candidate.of(index), experts_held=held, cluster=index, rails=topology.num_rails
+        )
+        outer = outer_state(candidate, synced, cluster=index, rails=1)
+        first, layers, _ = part_of(job.model, candidate.of(index), index)
         trained = count_trainable(job.model, range(first, first + layers))
-        inside = sum(
+        in_layers = sum(
             part.layer_parameters(trained, held) + part.is_last * trained.last_norm for part in parts
         )
         is_first, is_last = parts[0].is_first, parts[-1].is_last
         ends = (is_first or (is_last and tied)) * trained.embedding + is_last * trained.head
-        found[name] = {
+        estimates[name] = {
             "states": used.states,
             "accelerator": used.total,
             "host": used.total if used.unified else used.host,
             "least": max(used.start, used.states if used.unified else 0.0),
-            "checkpoint": _saved(inside, turned=float(job.optimizer == "muon")) + _saved(ends) + outer.copies,
+            "checkpoint": _checkpoint_bytes(in_layers, turned=float(job.optimizer == "muon"))
+            + _checkpoint_bytes(ends)
+            + outer.copies,
         }
-    return found
+    return estimates

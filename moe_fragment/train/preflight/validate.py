@@ -1,7 +1,7 @@
-"""Whether `launch` takes a recipe, without starting it: `python -m moe_fragment.train.preflight.validate RECIPE`.
+"""Validate a recipe's model in a subprocess, for callers such as the launcher that must not import torch.
 
-It ends with 0 and says how many GPUs this machine has, or with 2 and one sentence on standard error. It is a program
-for those that may not import torch: a launch, and whoever writes recipes.
+`python -m moe_fragment.train.preflight.validate RECIPE` prints this machine's GPU count as JSON, or writes an error to
+stderr and exits with status 2.
 """
 
 from __future__ import annotations
@@ -17,11 +17,7 @@ from moe_fragment.settings.recipe import Recipe
 
 
 def accept(path: Path, overrides: Sequence[str] = ()) -> int:
-    """Check the model and its placement; how many GPUs there are.
-
-    Raises:
-        ConfigError: one sentence that names the file, the field and what was expected.
-    """
+    """Validate a recipe's model and placement, and return this machine's GPU count. Raises `ConfigError`."""
     recipe = Recipe.load(path, overrides)
     with heavy_imports():
         import torch
