@@ -1,17 +1,16 @@
-"""Writes docs/recipe-fields.md, the list of all fields of a recipe, from the classes that read them.
+"""Generate the recipe reference from the settings classes.
 
-python docs/fields.py
+`page()` returns Markdown; `python docs/fields.py` writes it to docs/recipe-fields.md.
 """
 
 from __future__ import annotations
 
 import ast
 import inspect
-import re
 import sys
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, get_args, get_origin
 
 import yaml
 from pydantic import BaseModel
@@ -19,86 +18,84 @@ from pydantic_core import PydanticUndefined
 
 from moe_fragment.settings.codec_stages import STAGES
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.spelling import FIELDS, VALUES, standard_path, standard_value
 from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.units import exact_duration
 
 PAGE = Path(__file__).with_name("recipe-fields.md")
-HEAD = """# Fields of a recipe
+HEAD = """# Recipe reference
 
-Every field with its default. Values carry units where a quantity needs one (`60 s`, `16 MiB`); what is not required may
-be left out. [Recipes](recipes.md) says how the sections work together. Written by `python docs/fields.py`.
+Every field with its default. Durations and sizes need a unit (`60 s`, `16 MiB`). Old names remain valid as aliases, but
+a file cannot give one field under both names. This page is generated from the settings classes.
 """
-ELSEWHERE = {"topology": "Clusters and links, or the file that has them: [Topologies](topologies.md)."}
-"""Sections with a page of their own."""
+_SECTION_ORDER = ("model", "data", "train", "deepspeed")
 
 
 def page() -> str:
-    """The whole page."""
-    rows, parts = [], []
-    for name, field in Recipe.model_fields.items():
-        section = _section(field.annotation)
-        if section is None or name in ELSEWHERE:
-            text = ELSEWHERE.get(name) or _docs(Recipe)[name]
-            rows.append((name, field, text))
-        else:
-            parts.append(_part(name, section))
-        if name == "sync":
-            parts += [_strategies(), _stages()]
-    return "\n".join([HEAD, _table(rows), *parts])
+    """Return the recipe reference as Markdown."""
+    return "\n".join([HEAD, *_tables(Recipe, ""), _strategies(), _stages()])
 
 
-def _part(name: str, section: type[BaseModel]) -> str:
-    """A heading and a table, followed by those of the sections inside."""
+def _tables(section: type[BaseModel], prefix: str) -> list[str]:
+    """Return the table of a section's fields, followed by the headings and tables of its subsections."""
     docs = _docs(section)
-    rows = [(field.alias or key, field, docs[key]) for key, field in section.model_fields.items()]
-    inner = [
-        _part(f"{name}.{field.alias or key}" + (".NAME" if "dict" in str(field.annotation) else ""), found)
-        for key, field in section.model_fields.items()
-        if (found := _section(field.annotation)) is not None
-    ]
-    return "\n".join([f"## `{name}`\n", _table(rows), *inner])
+    rows, subsections = ["| Field | Default | Description |", "|---|---|---|"], {}
+    for name, field in section.model_fields.items():
+        path = prefix + (field.alias or name)
+        inner = _section(field.annotation)
+        if inner is None or prefix:
+            text = " ".join(f"{docs[name]} {_aliases(path)}".split()).replace("|", "\\|")
+            rows.append(f"| `{FIELDS.get(path, field.alias or name)}` | {_default(path, field)} | {text} |")
+        if inner is not None:
+            path += ".NAME" if get_origin(field.annotation) is dict else ""
+            heading = f"{'###' if prefix else '##'} `{standard_path(path)}`\n\n{_aliases(path)}".rstrip()
+            subsections[path] = "\n".join([f"{heading}\n", *_tables(inner, f"{path}.")])
+    first = [subsections.pop(name) for name in _SECTION_ORDER if name in subsections]
+    return ["\n".join(rows) + "\n", *first, *subsections.values()]
+
+
+def _aliases(path: str) -> str:
+    name = f"Old name: `{path.rpartition('.')[2]}`." if path in FIELDS else ""
+    values = ", ".join(f"`{old}` for `{new}`" for old, new in VALUES.get(path, {}).items())
+    return f"{name} Old values: {values}." if values else name
 
 
 def _strategies() -> str:
-    """A row for each way to keep the trunk's copies together."""
+    """Return the table of trunk sync strategies."""
     lines = [
-        "### Strategies\n",
-        "| `strategy` | what | fields with an effect, and defaults of its own |",
+        "## Sync strategies\n",
+        "| `strategy` | Description | Fields and strategy-specific defaults |",
         "|---|---|---|",
     ]
     for name, known in STRATEGIES.items():
         fields = [
-            f"`{field}: {_yaml(known.defaults[field])}`" if field in known.defaults else f"`{field}`"
+            f"`{field}: {_yaml(known.defaults[field])}`"
+            if field in known.defaults
+            else f"`{SyncConfig.documented_name(field)}`"
             for field in SyncConfig.model_fields
             if field in known.options
         ]
-        lines.append(f"| `{name}` | {known.label}: {known.description} | {', '.join(fields)} |")
+        value = standard_value("sync.strategy", name)
+        lines.append(f"| `{value}` | {known.label}: {known.description} | {', '.join(fields)} |")
     return "\n".join(lines) + "\n"
 
 
 def _stages() -> str:
-    """A row for each stage of a codec."""
-    lines = ["### Stages of a codec\n", "| stage | what | options |", "|---|---|---|"]
+    """Return the table of codec stages and their options."""
+    lines = ["## Codec stages\n", "| Stage | Description | Options |", "|---|---|---|"]
     for name, stage in STAGES.items():
         options = [
-            f"`{field.alias or key}: {_yaml(field.default)}`" for key, field in stage.model_fields.items()
+            f"`{field.alias or key}: {_yaml(field.default)}` {_docs(stage)[key]}"
+            for key, field in stage.model_fields.items()
         ]
         what = (inspect.getdoc(stage) or "").partition("\n")[0]
-        lines.append(f"| `{name}` | {what} | {', '.join(options)} |".replace("|x|", "\\|x\\|"))
+        lines.append(f"| `{name}` | {what} | {'<br>'.join(options)} |")
     return "\n".join(lines) + "\n"
 
 
 def _yaml(value: object) -> str:
     return yaml.safe_dump(value, default_flow_style=True).removesuffix("...\n").strip()
-
-
-def _table(rows: list[tuple[str, Any, str]]) -> str:
-    lines = ["| field | default | what |", "|---|---|---|"]
-    for name, field, text in rows:
-        told = re.sub(r" Default (\S+|none|off|on)\.$", "", " ".join(text.split())).replace("|", "\\|")
-        lines.append(f"| `{name}` | {_default(name, field)} | {told} |")
-    return "\n".join(lines) + "\n"
 
 
 def _default(name: str, field: Any) -> str:
@@ -107,7 +104,7 @@ def _default(name: str, field: Any) -> str:
     value = field.get_default(call_default_factory=True)
     if value is None or value is PydanticUndefined or isinstance(value, BaseModel) or value == {}:
         return ""
-    if name == "steps":  # 0 stands for "derived from epochs"
+    if name == "train.steps":  # 0 stands for "derived from epochs"
         return ""
     if name.endswith("timeout"):
         return f"`{exact_duration(value)}`"
@@ -115,7 +112,7 @@ def _default(name: str, field: Any) -> str:
         return f"`{value / 2**20:g} MiB`"
     if isinstance(value, dict):
         return ", ".join(f"`{key}`" for key in value)
-    return f"`{_yaml(value)}`"
+    return f"`{_yaml(standard_value(name, value))}`"
 
 
 def _section(annotation: Any) -> type[BaseModel] | None:
@@ -125,8 +122,11 @@ def _section(annotation: Any) -> type[BaseModel] | None:
 
 
 def _docs(section: type[BaseModel]) -> dict[str, str]:
-    """What stands below each field."""
-    body = ast.parse(inspect.getsource(section)).body[0].body  # type: ignore[attr-defined]
+    """Return the attribute docstrings of a section and its base classes, by field name."""
+    classes = [base for base in reversed(section.__mro__) if base.__module__.startswith("moe_fragment")]
+    body = [
+        node for base in classes for node in ast.iter_child_nodes(ast.parse(inspect.getsource(base)).body[0])
+    ]
     return {
         field.target.id: text.value.value
         for field, text in pairwise(body)

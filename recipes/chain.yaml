@@ -1,5 +1,5 @@
-# A pipeline across three clusters: each holds some of the layers with all their experts, as many as its speed and memory
-# allow. Nothing crosses but hidden vectors and their gradients, between neighbours in the order of the topology.
+# Pipeline parallelism across three clusters. Layers, with all their experts, are partitioned by speed and memory. Only
+# activations and their gradients cross the links, between neighbors in topology order.
 #
 #   moe-fragment launch recipes/chain.yaml
 name: chain
@@ -24,21 +24,21 @@ data:
 
 topology: topologies/three-local.yaml
 
-chain:
+cross_cluster_pipeline:
   layers: measured # or {campus: 3, metro: 2, spot: 1}
-  rows: half # 8 bits a channel
+  activation_quantization: int8
 
 fabric:
   emulate: true
 
 train:
   steps: 100
-  batch: 16
-  accumulation: 8 # micro-batches: the more there are, the less of a step the chain takes to fill and to drain
+  global_batch_size: 16
+  gradient_accumulation_steps: 8 # more micro-batches shrink the pipeline bubble
   learning_rate: 6e-3
   min_learning_rate: 3e-4
   warmup_steps: 20
   eval_every: 50
-  checkpoint_every: 25 # when a cluster is lost, all go back to the last one
+  checkpoint_every: 25 # when a cluster is lost, all roll back to the last checkpoint
 
 deepspeed: ../ds_configs/zero1-fp32.json

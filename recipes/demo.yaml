@@ -1,5 +1,5 @@
 # Two clusters of one process each on this machine, joined by an emulated 500 Mbit/s, 20 ms link, train a small
-# mixture-of-experts model on text every machine has. Cluster alpha reads mostly prose, beta mostly code; each holds
+# mixture-of-experts model on the built-in corpus. Cluster alpha reads mostly prose, beta mostly code; each holds
 # half of the experts.
 name: demo
 
@@ -34,7 +34,7 @@ fabric:
 
 train:
   steps: 300
-  batch: 16
+  global_batch_size: 16
   learning_rate: 1e-2
   min_learning_rate: 3e-4
   warmup_steps: 10

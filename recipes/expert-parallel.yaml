@@ -1,5 +1,5 @@
-# Two clusters of two processes each; a cluster holds half of the experts, and each of its ranks half of those, so that a
-# token travels twice at most: to the cluster of its expert, and to the rank there. ZeRO-3 partitions everything else.
+# Expert parallelism inside two clusters of two ranks each: every rank holds a quarter of the experts. A token is sent
+# to its expert's cluster and then to the owning rank. ZeRO-3 shards all other parameters.
 #
 #   moe-fragment launch recipes/expert-parallel.yaml
 name: expert-parallel
@@ -25,14 +25,14 @@ data:
 topology: topologies/two-by-two.yaml
 
 experts:
-  local_parallel: true # or each rank's share, such as {alpha: [2, 1]}
+  expert_parallel: true # or each rank's share, such as {alpha: [2, 1]}
 
 fabric:
   emulate: true
 
 train:
   steps: 100
-  batch: 16
+  global_batch_size: 16
   learning_rate: 6e-3
   min_learning_rate: 3e-4
   warmup_steps: 20

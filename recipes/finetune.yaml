@@ -20,7 +20,7 @@ fabric:
 
 train:
   epochs: 3
-  batch: 6
+  global_batch_size: 6
   learning_rate: 1e-3
   min_learning_rate: 1e-4
   warmup_steps: 2

@@ -1,6 +1,6 @@
-# A model that routes as large ones do, eight of 64 experts for each token, and trains in half a minute on two cores.
-# Two clusters hold half of the experts each, and read different text. The sweeps on slow links start from it; its own
-# links are as fast as the machine, since loss does not depend on them.
+# A model with fine-grained routing (top-8 of 64 experts) that trains in half a minute on two cores. Two clusters hold
+# half of the experts each and read different data. Several sweeps use it. Links are not emulated, because their speed
+# does not affect the loss.
 name: many-experts
 
 model:
@@ -29,9 +29,9 @@ topology: topologies/two-local.yaml
 
 train:
   steps: 300
-  batch: 16
+  global_batch_size: 16
   optimizer: muon
-  learning_rate: 1e-2 # twice as much ends no lower, half of it 6 % higher
+  learning_rate: 1e-2 # doubling it does not lower the final loss; halving it raises the loss by 6 %
   warmup_steps: 20
   eval_every: 100
 

@@ -1,5 +1,5 @@
-# Two clusters, each a pipeline of two stages: a rank has the embedding and the first layers, the other the rest and the
-# head. A stage exchanges tokens with the same stage of the other cluster, micro-batch by micro-batch.
+# Two clusters that each run a two-stage pipeline. For every micro-batch, a stage exchanges tokens with the same stage
+# of the other cluster.
 #
 #   moe-fragment launch recipes/pipeline.yaml
 name: pipeline
@@ -31,8 +31,8 @@ fabric:
 
 train:
   steps: 100
-  batch: 16
-  accumulation: 8 # micro-batches: of m, a pipeline of 2 stages wastes 1 / (m + 1) of its time
+  global_batch_size: 16
+  gradient_accumulation_steps: 8 # with m micro-batches and 2 stages, the pipeline bubble is 1 / (m + 1)
   learning_rate: 6e-3
   min_learning_rate: 3e-4
   warmup_steps: 20

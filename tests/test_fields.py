@@ -1,4 +1,4 @@
-"""The page of a recipe's fields is that of the classes which read them."""
+"""The committed recipe reference matches the settings classes."""
 
 from __future__ import annotations
 

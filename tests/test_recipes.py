@@ -1,4 +1,4 @@
-"""What a recipe may say: what cannot work is refused before a process starts."""
+"""Invalid recipes are rejected with a one-line error before any process starts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.train.runs import ROOT, recipe_for
 
 @pytest.fixture
 def refuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
-    """`refuse(changes, *overrides)`: what `moe-fragment launch` says, after code 2 and without starting anything."""
+    """Return a function that launches a changed recipe, expects exit code 2, and returns the error message."""
 
     def refuse(changes: dict[str, Any], *overrides: str) -> str:
         recipe = recipe_for(tmp_path, sizes=(2, 1))
@@ -37,7 +37,7 @@ def refuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
         path.write_text(yaml.safe_dump({key: value for key, value in recipe.items() if value is not None}))
         for start in ("Launcher", "coordinator_for"):
             monkeypatch.setattr(fleet, start, None)
-        # What another process says of a recipe, without waiting for it to import torch every time.
+        # Validate in this process, to avoid importing torch for every case.
         monkeypatch.setattr(fleet, "accept", lambda path, overrides, _meanwhile: accept(path, overrides))
         monkeypatch.setattr(sys, "argv", ["moe-fragment", "launch", str(path), *overrides])
         with pytest.raises(SystemExit) as ended:
@@ -64,7 +64,7 @@ def topology(**changes: Any) -> dict[str, Any]:
 LINK = {"between": ["ada", "bob"], "bandwidth": "1 Gbit/s", "rtt": "20 ms"}
 
 
-THROUGH = {
+OBJECT_STORE = {
     "fabric": {"through": "s3://bucket/x"},
     "sync": {"strategy": "diloco"},
     "experts": {"exchange": "local"},
@@ -73,14 +73,14 @@ ZERO1 = {"zero_optimization": {"stage": 1}}
 
 
 def zero(**fields: Any) -> dict[str, Any]:
-    """A `deepspeed` section with these fields of DeepSpeed's."""
+    """Build a ZeRO-1 `deepspeed` section with additional keys."""
     return {"deepspeed": {"config": {"zero_optimization": {"stage": 1}, **fields}}}
 
 
 def piped(
     bob: dict[str, Any] | None = None, processes: int = 2, rails: int | None = None, **fields: Any
 ) -> Any:
-    """Clusters ada (2 ranks) and bob, a pipeline each with these fields; bob's may have its own."""
+    """Build two clusters with two-stage pipelines; `bob` overrides the second cluster's DeepSpeed keys."""
     config = {**ZERO1, "pipeline": {"stages": 2, **fields}}
     clusters = [{"name": "ada", "processes": 2}, {"name": "bob", "processes": processes}]
     fleet = topology(clusters=clusters, **({"rails": rails} if rails else {}))
@@ -118,7 +118,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         "train.shares.cyd: unknown cluster, expected one of ada, bob",
     ),
     "share missing": ({"train": {"shares": {"ada": 1}}}, "train.shares.bob: required, but not given"),
-    "no shares": ({"train": {"shares": {"ada": 0, "bob": 0}}}, "train.shares: expected one of them above 0"),
+    "no shares": ({"train": {"shares": {"ada": 0, "bob": 0}}}, "train.shares: expected at least one share above 0"),
     "mixture of nobody": (
         {"data": {"mixture": {"cyd": {"text": 1}}}},
         "data.mixture.cyd: unknown cluster, expected one of ada, bob",
@@ -139,7 +139,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "time-outs out of order": (
         {"fabric": {"exchange_timeout": "3 s"}},
-        "fabric.heartbeat_timeout: expected time-outs that grow along heartbeat < exchange < quorum < join, got "
+        "fabric.heartbeat_timeout: expected timeouts in the order heartbeat < exchange < quorum < join, got "
         "heartbeat_timeout 5 s and exchange_timeout 3 s",
     ),
     "unknown exchange": (
@@ -148,16 +148,16 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "unknown rows": (
         {"experts": {"rows": "tiny"}},
-        "experts.rows: expected 'exact', 'safe', 'half' or 'deep', got 'tiny'",
+        "experts.dispatch_quantization: expected 'none', 'int8_bf16', 'int8' or 'int4_int8', got 'tiny'",
     ),
     "rows that stay": (
         {"experts": {"rows": "half", "exchange": "local"}},
-        "experts.rows: expected exact with exchange: local, where no token travels, got half",
+        "experts.dispatch_quantization: has no effect with exchange: local, which dispatches no tokens",
     ),
     "unknown sync": ({"sync": {"strategy": "hope"}}, "sync.strategy: expected 'allreduce', "),
     "clipping in DeepSpeed": (
         zero(gradient_clipping=1.0),
-        "deepspeed: gradient_clipping: is decided fleet-wide; set train.clip_norm in the recipe",
+        "deepspeed: gradient_clipping: is decided fleet-wide; set train.max_grad_norm in the recipe",
     ),
     "optimizer in DeepSpeed": (zero(optimizer={"type": "Adam"}), "deepspeed: optimizer: is decided fleet-wide"),
     "batch in DeepSpeed": (zero(train_batch_size=8), "deepspeed: train_batch_size: is decided fleet-wide"),
@@ -225,15 +225,15 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "tokens between steps": (
         {"sync": {"strategy": "decoupled"}},
-        "sync.strategy: decoupled lets clusters be at different steps",
+        "experts.exchange: needs all clusters at the same step, but sync.strategy: decoupled is asynchronous",
     ),
     "a batch for clusters at different steps": (
         {"sync": {"strategy": "decoupled"}, "experts": {"exchange": "local"}, "train": {"keep_batch": True}},
-        "train.keep_batch: under decoupled clusters are at different steps",
+        "train.keep_global_batch_size: needs all clusters at the same step",
     ),
     "nothing to do apart": (
         {"sync": {"strategy": "diloco"}, "experts": {"exchange": "local"}, "train": {"shares": {"ada": 1, "bob": 0}}},
-        "train.shares: cluster bob has no sequence of a batch",
+        "train.shares: cluster bob gets 0 sequences per step",
     ),
     "too few experts at home": (
         {
@@ -253,11 +253,11 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "exchanges of tokens that stay": (
         {"experts": {"exchange": "local", "exchange_every": 4}},
-        "experts.exchange_every: has no effect with exchange: local, where tokens travel in no step",
+        "experts.exchange_every: has no effect with exchange: local, which dispatches no tokens",
     ),
     "preferred experts of tokens that stay": (
         {"experts": {"exchange": "local", "home_bias": 1}},
-        "experts.home_bias: has no effect with exchange: local, where tokens take nothing",
+        "experts.locality_bias: has no effect with exchange: local, which dispatches no tokens",
     ),
     "preferred experts of a stock model": (
         {"experts": {"home_bias": 1}, "model": {"architecture": "qwen3_moe", "config": {"num_experts": 6}}},
@@ -269,7 +269,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "exchanges of clusters at different steps": (
         {"sync": {"strategy": "decoupled"}, "experts": {"exchange_every": 4}},
-        "sync.strategy: decoupled lets clusters be at different steps, between which no token can travel",
+        "experts.exchange: needs all clusters at the same step, but sync.strategy: decoupled is asynchronous",
     ),
     "other stages": (
         piped({"pipeline": {"stages": 1}}),
@@ -281,11 +281,11 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "ranks that stages cannot share": (
         piped(processes=3),
-        "deepspeed: pipeline.stages: 2 stages cannot be of equal width on cluster bob, which has 3 ranks",
+        "deepspeed: pipeline.stages: expected a divisor of the 3 ranks of cluster bob, got 2",
     ),
     "rails that stages cannot share": (
         piped(rails=1),
-        "topology.rails: expected a multiple of the 2 stages (pipeline.stages), so that each stage has as many, got 1",
+        "topology.rails: expected a multiple of the 2 stages (pipeline.stages), got 1",
     ),
     "pipeline and ZeRO-3": (
         piped({"zero_optimization": {"stage": 3}}),
@@ -319,25 +319,25 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "shares of a stage": (
         {**piped(), "experts": {"local_parallel": {"ada": [1, 1]}}},
-        "experts.local_parallel.ada: expected a share for each of the stage's 1 ranks, got 2",
+        "experts.expert_parallel.ada: expected a share for each of the stage's 1 ranks, got 2",
     ),
     "gradients through a store": (
         {"fabric": {"through": "s3://bucket/x"}, "experts": {"exchange": "local"}},
-        "fabric.through: a store is too slow for gradients in every step (sync.strategy: allreduce); choose one whose",
+        "fabric.object_store: too slow to reduce gradients in every step (sync.strategy: allreduce); choose a",
     ),
     "tokens through a store": (
         {"fabric": {"through": "s3://bucket/x"}, "sync": {"strategy": "diloco"}},
-        "fabric.through: a store is too slow for tokens that travel; set experts.exchange: local",
+        "fabric.object_store: too slow for token dispatch; set experts.exchange: local",
     ),
     "a store with emulated links": (
-        {**THROUGH, "fabric": {"through": "s3://bucket/x", "emulate": True}},
-        "fabric.emulate: with fabric.through there are no links between clusters to emulate",
+        {**OBJECT_STORE, "fabric": {"through": "s3://bucket/x", "emulate": True}},
+        "fabric.emulate: has no effect with fabric.object_store, where clusters do not connect",
     ),
     "a store and a coordinator": (
-        {**THROUGH, "topology": topology(coordinator="here:1")},
-        "topology.coordinator: with fabric.through no cluster connects to one; leave it out",
+        {**OBJECT_STORE, "topology": topology(coordinator="here:1")},
+        "topology.coordinator: has no effect with fabric.object_store, where clusters do not connect",
     ),
-    "a store nowhere": ({"fabric": {"through": ""}}, "fabric.through: "),
+    "a store nowhere": ({"fabric": {"through": ""}}, "fabric.object_store: "),
     "expert nowhere": (
         {"placement": {"policy": "manual", "table": {"ada": "0-3", "bob": [5]}}},
         "placement.table",
@@ -348,14 +348,14 @@ WHOLE = {"topology", "placement", "deepspeed", "model"}
 
 
 @pytest.mark.parametrize("what", BAD)
-def test_bad_recipe_gets_one_sentence(refuse: Any, what: str) -> None:
+def test_bad_recipe_gives_one_line_error(refuse: Any, what: str) -> None:
     """Exit code 2, the file, the field and what was expected; before any process starts."""
-    changes, sentence = BAD[what]
-    assert refuse(changes).startswith(f"moe-fragment: HERE/recipe.yaml: {sentence}")
+    changes, message = BAD[what]
+    assert refuse(changes).startswith(f"moe-fragment: HERE/recipe.yaml: {message}")
 
 
 @pytest.mark.parametrize(
-    ("override", "sentence"),
+    ("override", "message"),
     [
         ("train.steps", "override 'train.steps': expected section.field=value"),
         ("=5", "override '=5': expected section.field=value"),
@@ -367,8 +367,8 @@ def test_bad_recipe_gets_one_sentence(refuse: Any, what: str) -> None:
         ("deepspeed=nowhere.json", "nowhere.json: no such file"),
     ],
 )
-def test_bad_override_gets_one_sentence(refuse: Any, override: str, sentence: str) -> None:
-    assert refuse({}, override) == f"moe-fragment: {sentence}"
+def test_bad_override_gives_one_line_error(refuse: Any, override: str, message: str) -> None:
+    assert refuse({}, override) == f"moe-fragment: {message}"
 
 
 def test_links_to_other_machines_are_not_emulated(refuse: Any) -> None:
@@ -379,10 +379,7 @@ def test_links_to_other_machines_are_not_emulated(refuse: Any) -> None:
 
 @pytest.mark.timeout(120)
 def test_bad_recipe_is_refused_within_seconds(tmp_path: Path) -> None:
-    """As a person types it, on the command line and under the deepspeed launcher's environment.
-
-    Nothing but the sentence, although DeepSpeed is asked how it would cut the model, and has things to say.
-    """
+    """The CLI and the DeepSpeed entry point print only the error, without DeepSpeed's own log output."""
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe_for(tmp_path)))
     cut = tmp_path / "cut.yaml"
@@ -406,17 +403,17 @@ def test_bad_recipe_is_refused_within_seconds(tmp_path: Path) -> None:
     environment = {**os.environ, **launcher, "PATH": beside}
     environment.pop("DS_ACCELERATOR", None)
     running = {
-        sentence: subprocess.Popen(
+        message: subprocess.Popen(
             words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment
         )
-        for sentence, words in cases.items()
+        for message, words in cases.items()
     }
-    for sentence, process in running.items():
+    for message, process in running.items():
         out, err = process.communicate(timeout=patient(100))
-        assert (process.returncode, out, err) == (2, "", f"moe-fragment: {sentence}\n")
+        assert (process.returncode, out, err) == (2, "", f"moe-fragment: {message}\n")
 
 
-def test_a_run_knows_its_recipe_in_other_words(tmp_path: Path) -> None:
+def test_stored_recipe_comparison_ignores_formatting(tmp_path: Path) -> None:
     """Earlier versions kept `1e-2` of a command line as it was typed."""
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe_for(tmp_path, name="1e3")))
@@ -435,15 +432,15 @@ def test_a_run_knows_its_recipe_in_other_words(tmp_path: Path) -> None:
     assert not recipe.is_in(tmp_path / "nowhere.yaml")
 
 
-def test_a_store_is_waited_for_longer(tmp_path: Path) -> None:
-    """Unless the recipe says otherwise. Clusters may reach a directory by different paths, and keep no copies."""
+def test_object_store_has_longer_default_timeouts(tmp_path: Path) -> None:
+    """An object store also disables expert backups by default, and its path may differ between sites."""
     fabric = {"through": "/mnt/x/", "quorum_timeout": "1 h"}
-    recipe = recipe_for(tmp_path, model="qwen3", sections={**THROUGH, "fabric": fabric})
+    recipe = recipe_for(tmp_path, model="qwen3", sections={**OBJECT_STORE, "fabric": fabric})
     recipe["deepspeed"]["config"] = json.loads(Path(recipe["deepspeed"]["config"]).read_text())
     recipe["topology"]["clusters"] = [
         {"name": name, "hosts": [{"host": name, "slots": size}]} for name, size in (("ada", 2), ("bob", 1))
     ]
-    with pytest.raises(ConfigError, match="expected time-outs that grow"):
+    with pytest.raises(ConfigError, match="expected timeouts in the order"):
         Recipe.from_dict(recipe)
     recipe["fabric"]["join_timeout"] = "2 h"
     found = Recipe.from_dict(recipe)
@@ -455,8 +452,8 @@ def test_a_store_is_waited_for_longer(tmp_path: Path) -> None:
     assert Recipe.from_dict(recipe).facts() == found.facts()
 
 
-def test_facts_leave_out_what_may_differ(tmp_path: Path) -> None:
-    """Clusters have file systems of their own: paths are nobody else's business."""
+def test_facts_omit_site_specific_settings(tmp_path: Path) -> None:
+    """Paths are not compared, because each cluster has its own file system."""
     facts = {}
     for home in ("one", "other"):
         recipe = recipe_for(tmp_path / home)

@@ -46,7 +46,7 @@ class Outer(Section):
         return self
 
 
-def _sentence(data: object, within: str = "") -> str:
+def _error_message(data: object, within: str = "") -> str:
     with pytest.raises(ValidationError) as caught:
         Outer.model_validate(data)
     return explain(caught.value, "recipe.yaml", within)
@@ -88,12 +88,13 @@ def _sentence(data: object, within: str = "") -> str:
         ({"name": 1, "inner": {"steps": 0}}, "name: expected text, got 1 (and 1 more)"),
     ],
 )
-def test_one_sentence_names_file_and_field(data: object, sentence: str) -> None:
-    assert _sentence(data) == f"recipe.yaml: {sentence}"
+@pytest.mark.slow
+def test_error_names_file_and_field(data: object, sentence: str) -> None:
+    assert _error_message(data) == f"recipe.yaml: {sentence}"
 
 
-def test_the_sentence_for_a_part_of_a_file_has_the_whole_path() -> None:
-    assert _sentence({"name": "x", "inner": {"steps": 0}}, "train").startswith(
+def test_section_error_has_the_full_path() -> None:
+    assert _error_message({"name": "x", "inner": {"steps": 0}}, "train").startswith(
         "recipe.yaml: train.inner.steps: "
     )
 
@@ -148,15 +149,15 @@ def test_plain_words_read_as_in_yaml_1_2(tmp_path: Path, text: str, value: objec
     "value",
     ["1e3", "-.5", "0o17", "no", "True", "null", "", "12:30", 1e-5, 1e3, 17, True, None, ["a", {"b": "5"}]],
 )
-def test_what_is_written_is_read_back(value: object) -> None:
+def test_yaml_round_trip(value: object) -> None:
     for one_line in (False, True):
         read = parse_yaml(dump_yaml({"field": value, "1e3": 1}, one_line=one_line))
         assert read == {"field": value, "1e3": 1}
         assert type(read["field"]) is type(value)
 
 
-def test_the_text_of_recipes_stays_as_it_was() -> None:
-    """Run directories are full of it: PyYAML's own, but for text that would be read as something else."""
+def test_dump_format_is_stable() -> None:
+    """Existing run directories use PyYAML's format, with ambiguous strings quoted."""
     recipe = {
         "name": "é-1",
         "train": {"learning_rate": 1e-5, "betas": (0.9, 0.95), "tensorboard": False, "shares": None},
@@ -197,7 +198,7 @@ def test_anchors_and_merges_work(tmp_path: Path) -> None:
         ("a: \x00\n", "expected UTF-8 text, but there are NUL bytes"),
     ],
 )
-def test_a_bad_file_is_one_sentence(tmp_path: Path, text: str, reason: str) -> None:
+def test_invalid_file_gives_one_line_error(tmp_path: Path, text: str, reason: str) -> None:
     path = _write(tmp_path, text)
     with pytest.raises(ConfigError) as caught:
         load_yaml(path)

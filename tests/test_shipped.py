@@ -1,4 +1,4 @@
-"""What is shipped is found by name; a file of the user's own comes first."""
+"""Shipped files are found by name, and a user's files take precedence."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from moe_fragment.topology import Topology, TopologyError
 
 
 @pytest.fixture(autouse=True)
-def _elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _empty_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
@@ -29,7 +29,7 @@ def test_shipped_files_have_names() -> None:
     assert recipe.deepspeed_config("alpha")["zero_optimization"]["stage"] == 3
 
 
-def test_own_files_come_first(tmp_path: Path) -> None:
+def test_user_files_take_precedence(tmp_path: Path) -> None:
     Path("demo").mkdir()  # runs and exports may be called like that
     assert find("demo", "recipe") == home() / "recipes" / "demo.yaml"
     Path("demo/recipe.yaml").touch()
@@ -42,7 +42,7 @@ def test_own_files_come_first(tmp_path: Path) -> None:
     assert find("two-local", "topology", tmp_path / "other") == home() / "recipes/topologies/two-local.yaml"
 
 
-def test_unknown_names_are_told_the_known_ones() -> None:
+def test_unknown_name_lists_shipped_names() -> None:
     known = r"chain, demo, expert-parallel, finetune, many-experts, pipeline"
     with pytest.raises(ConfigError, match=rf"^dmo: no such file, and no shipped recipe: {known}$"):
         Recipe.load("dmo")

@@ -1,4 +1,4 @@
-"""Every recipe, topology and DeepSpeed configuration that is shipped loads, and goes with the others."""
+"""All shipped recipes, topologies and DeepSpeed configurations load and can be combined."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def test_shipped_parts_fit_together(path: Path, config: Path, topology: Path) ->
     overrides = [f"topology={topology}", f"deepspeed={config}", mixture, "fabric.emulate=false"]
     if any(size % stages for size in Topology.load(topology).sizes):
         with pytest.raises(
-            ConfigError, match=r"pipeline\.stages: 2 stages cannot be of equal width on cluster"
+            ConfigError, match=r"pipeline\.stages: expected a divisor of the \d+ ranks of cluster"
         ):
             Recipe.load(path, overrides)
         return
-    spreads = Recipe.load(path).experts.local_parallel and max(Topology.load(topology).sizes) > 1
-    if spreads and offloads(load_deepspeed_config(config)):
-        with pytest.raises(ConfigError, match=r"local_parallel: expected false with .*offload_optimizer"):
+    expert_parallel = Recipe.load(path).experts.local_parallel and max(Topology.load(topology).sizes) > 1
+    if expert_parallel and offloads(load_deepspeed_config(config)):
+        with pytest.raises(ConfigError, match=r"expert_parallel: expected false with .*offload_optimizer"):
             Recipe.load(path, overrides)
         return
     recipe = Recipe.load(path, overrides)
@@ -59,8 +59,8 @@ def test_deepspeed_files(tmp_path: Path) -> None:
     for path in DEEPSPEED:
         check_deepspeed_config(load_deepspeed_config(path), path.name)
     bad = tmp_path / "bad.json"
-    for text, sentence in (("{", "line 1, column 2: not valid JSON"), ("[]", "expected a JSON object")):
+    for text, message in (("{", "line 1, column 2: not valid JSON"), ("[]", "expected a JSON object")):
         bad.write_text(text)
-        with pytest.raises(ValueError, match=f"^{bad}: {sentence}"):
+        with pytest.raises(ValueError, match=f"^{bad}: {message}"):
             load_deepspeed_config(bad)
     check_deepspeed_config({"zero_optimization": {"stage": 1, "offload_optimizer": None}, "fp16": None}, "x")

@@ -1,10 +1,10 @@
-# The fleet: two clusters of one process each on this machine. docs/topologies.md has the whole form. A recipe may also name
-# a shipped one: `topology: two-by-two`; three-regions is an example of GPU clusters on other machines.
+# Two clusters of one process each on this machine. A recipe can also name a shipped topology, such as two-by-two, or
+# three-regions for an example with remote GPU clusters.
 clusters:
   - name: alpha
-    processes: 1 # on this machine; a cluster elsewhere has hosts: [{host: alpha-1, slots: 8}], and is started there
+    processes: 1 # on this machine; for a remote cluster, use hosts: [{host: alpha-1, slots: 8}] instead
     accelerator: cpu # the default, also on machines with GPUs; or h100, a100, ...: then every process needs a GPU
-    # For plans only, and a guess: replace it by the speed of a large matrix product here. Of GPUs a catalogue knows it.
+    # A guess that only the planner uses; `moe-fragment profile` measures it. Known GPU types do not need it.
     measured: {as_of: 2026-12-21, matmul_tflops: 0.05}
   - name: beta
     processes: 1

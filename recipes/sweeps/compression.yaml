@@ -1,7 +1,7 @@
-# What trunk strategies and codecs cost in loss, and what they save in bytes: docs/experiments/compression.md.
+# Loss and traffic of the trunk sync strategies and codecs.
 #
 # Two emulated clusters of one process each; a model of 2 layers and 8 experts, small enough for a run to take about half
-# a minute on two cores. Unless a run says otherwise every cluster holds all experts and tokens stay at home, so that a
+# a minute on two cores. Unless a run says otherwise every cluster holds all experts and routes locally, so that a
 # step sends nothing but what the strategy sends.
 name: compression
 recipe: ../demo.yaml
@@ -14,7 +14,7 @@ set:
   placement.policy: replicated
   experts.exchange: local
   train.steps: 300
-  train.batch: 16
+  train.global_batch_size: 16
   train.learning_rate: 6.0e-3
   train.warmup_steps: 20
   train.eval_every: 30
@@ -56,7 +56,7 @@ runs:
   - name: lr0.02-local-int4
     set: {train.learning_rate: 2.0e-2, sync: {strategy: local_sgd, every: 16, codec: int4}}
 
-  # Codecs on what 16 steps changed. -ef has error feedback; -ef0 is as without, which is refused at two bits or less.
+  # Codecs on the update of 16 local steps. -ef has error feedback; -ef0 sets its decay to 0, which disables it.
   - {name: local-int8, set: {sync: {strategy: local_sgd, every: 16, codec: int8}}}
   - {name: local-int4, seeds: [0, 1, 2], set: {sync: {strategy: local_sgd, every: 16, codec: int4}}}
   - {name: local-fp4, set: {sync: {strategy: local_sgd, every: 16, codec: fp4}}}
@@ -94,24 +94,24 @@ runs:
   - {name: streaming_fp4, set: {sync: {preset: streaming_fp4}}}
   - {name: streaming_fp4-16, set: {sync: {preset: streaming_fp4, every: 16}}}
 
-  # Teleportation, which merges rarely and watches how far the copies are apart (by default it warns and halves the round
-  # above 0.1 and refuses above 0.45, of experts four times that). local_sgd is the same without the guard.
-  - {name: teleport-16, set: {sync: {strategy: teleport, every: 16}}}
-  - {name: teleport-64, set: {sync: {strategy: teleport, every: 64}}}
-  - {name: teleport-150, set: {sync: {strategy: teleport, every: 150}}}
-  - {name: teleport-300, set: {sync: {strategy: teleport, every: 300}}}
+  # Local SGD with a divergence guard (by default it halves the sync interval above a distance of 0.1 and skips the
+  # outer step above 0.45; experts may diverge four times as far). local_sgd is the same without the guard.
+  - {name: teleport-16, set: {sync: {strategy: guarded_local_sgd, every: 16}}}
+  - {name: teleport-64, set: {sync: {strategy: guarded_local_sgd, every: 64}}}
+  - {name: teleport-150, set: {sync: {strategy: guarded_local_sgd, every: 150}}}
+  - {name: teleport-300, set: {sync: {strategy: guarded_local_sgd, every: 300}}}
 
   # The same with each expert on one cluster, so that the trunk alone is merged.
   - {name: pinned-local_sgd-16, set: {placement.policy: even, sync: {strategy: local_sgd, every: 16}}}
   - {name: pinned-local_sgd-64, set: {placement.policy: even, sync: {strategy: local_sgd, every: 64}}}
   - {name: pinned-local_sgd-150, set: {placement.policy: even, sync: {strategy: local_sgd, every: 150}}}
   - {name: pinned-local_sgd-300, set: {placement.policy: even, sync: {strategy: local_sgd, every: 300}}}
-  - {name: pinned-teleport-16, set: {placement.policy: even, sync: {strategy: teleport, every: 16}}}
-  - {name: pinned-teleport-64, set: {placement.policy: even, sync: {strategy: teleport, every: 64}}}
-  - {name: pinned-teleport-150, set: {placement.policy: even, sync: {strategy: teleport, every: 150}}}
-  - {name: pinned-teleport-300, set: {placement.policy: even, sync: {strategy: teleport, every: 300}}}
+  - {name: pinned-teleport-16, set: {placement.policy: even, sync: {strategy: guarded_local_sgd, every: 16}}}
+  - {name: pinned-teleport-64, set: {placement.policy: even, sync: {strategy: guarded_local_sgd, every: 64}}}
+  - {name: pinned-teleport-150, set: {placement.policy: even, sync: {strategy: guarded_local_sgd, every: 150}}}
+  - {name: pinned-teleport-300, set: {placement.policy: even, sync: {strategy: guarded_local_sgd, every: 300}}}
 
-  # Where experts live, and whether tokens travel to them (pinned-local_sgd-16 above: they do not).
+  # Pinned experts with and without token dispatch (pinned-local_sgd-16 above routes locally).
   - {name: pinned-allreduce, set: {placement.policy: even}}
   - {name: tokens-allreduce, set: {placement.policy: even, experts.exchange: tokens}}
   - name: tokens-local_sgd-16

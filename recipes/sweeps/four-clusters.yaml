@@ -22,5 +22,5 @@ runs:
         codec: [{topk: {k: 1, block: 16}}, {sign: {block: 512}}]
         error_feedback: 0.75
         outer: {learning_rate: 1.7, momentum: 0}
-  - {name: deep, set: {experts.rows: deep}}
-  - {name: deep-budget-85, set: {experts.rows: deep, experts.link_bytes: 112 kB}}
+  - {name: deep, set: {experts.dispatch_quantization: int4_int8}}
+  - {name: deep-budget-85, set: {experts.dispatch_quantization: int4_int8, experts.traffic_budget: 112 kB}}

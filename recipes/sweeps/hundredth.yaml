@@ -1,4 +1,4 @@
-# A trunk in a hundredth of the bytes of an exact sum, on two clusters: docs/experiments/compression.md.
+# Trunk sync with 1 % of the traffic of all-reduce, on two clusters.
 name: hundredth
 recipe: ../many-experts.yaml
 
@@ -23,4 +23,4 @@ runs:
         codec: {pursuit: {bits: 0.63}}
         error_feedback: 0.9
         outer: {learning_rate: 1.0, momentum: 0}
-  - {name: exact-half-rate, seeds: [1, 2], set: {train.learning_rate: 5.0e-3}} # is the exact sum given its best?
+  - {name: exact-half-rate, seeds: [1, 2], set: {train.learning_rate: 5.0e-3}} # checks the baseline's tuning

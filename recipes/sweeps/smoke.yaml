@@ -9,7 +9,7 @@ set:
   data.eval_sequences: 8
   train.steps: 6
   train.warmup_steps: 0
-  train.batch: 4
+  train.global_batch_size: 4
   train.eval_every: 2
   train.checkpoint_every: 3
 

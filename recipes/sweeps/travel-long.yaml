@@ -1,4 +1,4 @@
-# The two best of the sweep `travel` again, over ten times as many steps: docs/experiments/travel.md.
+# The two best of the sweep `travel` again, over ten times as many steps.
 name: travel-long
 recipe: ../many-experts.yaml
 
@@ -8,5 +8,5 @@ seeds: [0, 1, 2]
 
 runs:
   - {name: free}
-  - {name: deep, set: {experts.rows: deep}}
-  - {name: deep-budget-85, set: {experts.rows: deep, experts.link_bytes: 245 kB}}
+  - {name: deep, set: {experts.dispatch_quantization: int4_int8}}
+  - {name: deep-budget-85, set: {experts.dispatch_quantization: int4_int8, experts.traffic_budget: 245 kB}}

@@ -1,6 +1,6 @@
-# A trunk in a hundredth of the bytes of an exact sum, on two clusters: docs/experiments/compression.md.
+# Trunk sync with 1 % of the traffic of all-reduce, on two clusters.
 #
-# The settings were chosen on seed 0, which is left out for that. Less inner momentum is better for the exact sum too.
+# The settings were chosen on seed 0, which is therefore excluded. Lower inner momentum also helps all-reduce.
 name: trunk
 recipe: ../many-experts.yaml
 
@@ -19,4 +19,4 @@ runs:
         error_feedback: 0.7
         outer: {learning_rate: 1.7, momentum: 0}
   - {name: rare, seeds: [1, 2, 3], set: {sync: {strategy: diloco, every: 15, codec: int4}}}
-  - {name: rare-fitted, seeds: [1, 2, 3], set: {sync: {strategy: diloco, every: 15, codec: int4, outer: {fit: true}}}}
+  - {name: rare-fitted, seeds: [1, 2, 3], set: {sync: {strategy: diloco, every: 15, codec: int4, outer: {auto_scale: true}}}}

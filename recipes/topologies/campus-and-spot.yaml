@@ -1,4 +1,4 @@
-# A university's own machines, and whatever a cloud on another continent rents out by the spot. For plans:
+# A university's own machines, and spot instances on another continent. Try:
 #   moe-fragment plan --model DeepSeek-V2-Lite --topology recipes/topologies/campus-and-spot.yaml --sequence-length 4096 --batch 512
 clusters:
   - name: campus

@@ -1,4 +1,4 @@
-# Two halls of one metropolitan area, 40 km of dark fibre between them, bought in different years. For plans:
+# Two data centers with different GPU generations, connected by 40 km of dark fiber. Try:
 #   moe-fragment plan --model DeepSeek-V3 --topology recipes/topologies/metro.yaml --sequence-length 4096 --batch 2048
 clusters:
   - name: north

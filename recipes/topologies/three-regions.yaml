@@ -1,6 +1,5 @@
-# Three GPU clusters in three regions. `moe-fragment launch` starts nothing on other machines: each cluster is started
-# there, as docs/running.md shows under "Across machines". The addresses are those of the VPN that joins them: nothing on
-# these links is encrypted by moe_fragment itself. Clusters of unequal size are ordinary.
+# Three GPU clusters of different sizes in three regions. Start each at its own site with `moe-fragment join`. The
+# addresses belong to a VPN, because moe_fragment does not encrypt its traffic.
 clusters:
   - name: oregon
     hosts:

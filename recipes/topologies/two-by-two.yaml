@@ -1,5 +1,4 @@
-# Two clusters of two processes each, on this machine: DeepSpeed has something to do inside each, and there are
-# two rails between them.
+# Two clusters of two processes each, on this machine, connected by two rails.
 clusters:
   - {name: alpha, processes: 2}
   - {name: beta, processes: 2}

@@ -1,4 +1,4 @@
-"""The tables of strategies and codec stages are whole, and whoever keeps facts by their names has all of them."""
+"""The strategy and codec tables are complete and agree with the planner and the encoders."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_plans_know_every_strategy() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name, tried in TRIED.items() if tried])
-def test_what_is_planned_is_what_recipes_can_say(name: StrategyName) -> None:
+def test_planner_uses_only_supported_fields(name: StrategyName) -> None:
     tried = TRIED[name]
     assert tried is not None
     known = STRATEGIES[name].options
@@ -62,7 +62,7 @@ def test_what_is_planned_is_what_recipes_can_say(name: StrategyName) -> None:
 def test_every_stage_can_encode() -> None:
     page = TRUNK_SYNC.read_text(encoding="utf-8")
     assert [name for name in STAGES if f"`{name}`" not in page] == []
-    parse_codec(None)  # finds them
+    parse_codec(None)  # Registers the encoders.
     assert ENCODERS.keys() == STAGES.keys()
     assert all(issubclass(ENCODERS[name], STAGES[name]) for name in STAGES)
 
@@ -70,7 +70,7 @@ def test_every_stage_can_encode() -> None:
 @pytest.mark.parametrize(
     "spec", [None, "bf16", "int4", "sigma", ["topk", "int8"], [{"threshold": {"rms": 2}}, "sign"]], ids=str
 )
-def test_options_say_what_the_codec_does(spec: Any) -> None:
+def test_options_agree_with_the_encoder(spec: Any) -> None:
     read, built = read_codec(spec), parse_codec(spec)
     for fact in ("value_bits", "bits", "lossless", "sparse"):
         assert getattr(read, fact) == getattr(built, fact)

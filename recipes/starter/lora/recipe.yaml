@@ -1,4 +1,4 @@
-# LoRA fine-tuning across the clusters of topology.yaml. docs/recipe-fields.md lists all fields.
+# LoRA fine-tuning across the clusters of topology.yaml.
 #
 #   moe-fragment launch recipe.yaml --dry-run   # check the data, the loss mask and the memory
 #   moe-fragment launch recipe.yaml             # train; the same command resumes after an interruption
@@ -28,7 +28,7 @@ data:
 placement:
   policy: even # each expert is on one cluster; replicated needs more memory but sends no tokens
 
-# experts: {rows: half} # int8 token dispatch; `deep` and traffic budgets harm a pretrained model
+# experts: {dispatch_quantization: int8} # less traffic; int4_int8 and traffic budgets harm a pretrained model
 
 fabric:
   min_clusters: 2 # keep equal to the number of clusters, so that the run saves and stops if experts are lost
@@ -38,8 +38,8 @@ sync:
 
 train:
   epochs: 3 # or steps
-  batch: 8 # sequences per step over all clusters; use at least one per rank and micro-batch
-  accumulation: 2 # micro-batches per step; more of them need less memory
+  global_batch_size: 8 # sequences per step over all clusters; use at least one per rank and micro-batch
+  gradient_accumulation_steps: 2 # micro-batches per step; more of them need less memory
   learning_rate: 2e-4
   min_learning_rate: 2e-5 # at the end of the cosine schedule
   warmup_steps: 5

@@ -1,4 +1,4 @@
-"""What a dry run says of a recipe is what a run of it does."""
+"""The estimates and notes of `launch --dry-run`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from moe_fragment.train.preflight.requirements import needs
 from tests.train.runs import recipe_for
 
 
-def written(home: Path, accelerator: str = "cpu") -> Path:
+def write_recipe(home: Path, accelerator: str = "cpu") -> Path:
     recipe = {**recipe_for(home, name="dry", sizes=(2, 1), steps=3), "placement": {"policy": "even"}}
     recipe["model"]["config"]["router_bias"] = False
     recipe["topology"]["clusters"][0]["accelerator"] = accelerator
@@ -26,32 +26,32 @@ def written(home: Path, accelerator: str = "cpu") -> Path:
 
 
 def test_ranks_experts_and_traffic(tmp_path: Path) -> None:
-    found = rehearse(written(tmp_path), ["train.batch=6", "train.shares={ada: 1, bob: 2}"])
-    ada, bob = found["clusters"]
+    report = rehearse(write_recipe(tmp_path), ["train.batch=6", "train.shares={ada: 1, bob: 2}"])
+    ada, bob = report["clusters"]
     assert (ada["ranks"], ada["sequences"], bob["ranks"], bob["sequences"]) == (2, 2, 1, 4)
     experts = ada["experts"] + bob["experts"]
     assert ada["memory_bytes"] > 0
-    there, back = found["links"]
+    there, back = report["links"]
     assert (there["from"], there["to"]) == ("ada", "bob")
     assert there["bytes_per_step"] > 0 < back["bytes_per_step"]
-    assert found["step_s"] is None
-    assert found["notes"] == [
-        "no time is predicted, as nobody has measured the speed of ada and bob (`measured` in the topology)"
+    assert report["step_s"] is None
+    assert report["notes"] == [
+        "no time is predicted: the speed of ada and bob is unknown; run `moe-fragment profile`"
     ]
     assert not (tmp_path / "dry").exists()
 
     rounded = rehearse(
-        written(tmp_path), ["train.batch=6", "train.shares={ada: 1, bob: 2}", "experts.rows=half"]
+        write_recipe(tmp_path), ["train.batch=6", "train.shares={ada: 1, bob: 2}", "experts.rows=half"]
     )
     assert rounded["links"][0]["bytes_per_step"] < there["bytes_per_step"]
 
     apart = ["experts.exchange=local", "placement.policy=replicated", "sync.strategy=diloco", "sync.every=50"]
-    rare = rehearse(written(tmp_path), [*apart, "sync.codec=int8"])
+    rare = rehearse(write_recipe(tmp_path), [*apart, "sync.codec=int8"])
     assert [cluster["experts"] for cluster in rare["clusters"]] == [experts] * 2
     assert rare["links"][0]["bytes_per_step"] < there["bytes_per_step"] / 50
 
 
-def chained(home: Path) -> Path:
+def write_pipeline_recipe(home: Path) -> Path:
     """A pipeline of two stages, and one rank under ZeRO-3."""
     inside = {"ada": "pipeline2-zero1-fp32", "bob": "zero3-fp32"}
     recipe = recipe_for(home, config={"num_hidden_layers": 6}, sections={"deepspeed": {"clusters": inside}})
@@ -61,25 +61,30 @@ def chained(home: Path) -> Path:
     return path
 
 
-def test_a_chain_of_clusters_that_differ(tmp_path: Path) -> None:
-    found = rehearse(chained(tmp_path), ["train.accumulation=5"])
-    assert [(each["layers"], each["sequences"]) for each in found["clusters"]] == [(4, 5), (2, 5)]
-    assert "layers of the chain: ada 4, bob 2, as estimated; the run measures its clusters" in found["notes"]
-    given = rehearse(chained(tmp_path), ["train.accumulation=5", "chain.layers={ada: 2, bob: 4}"])
-    assert "layers of the chain: ada 2, bob 4" in given["notes"]
-    assert given["clusters"][0]["memory_bytes"] < found["clusters"][0]["memory_bytes"]
-    assert given["clusters"][1]["memory_bytes"] > found["clusters"][1]["memory_bytes"]
+def test_heterogeneous_cross_cluster_pipeline(tmp_path: Path) -> None:
+    report = rehearse(write_pipeline_recipe(tmp_path), ["train.accumulation=5"])
+    assert [(each["layers"], each["sequences"]) for each in report["clusters"]] == [(4, 5), (2, 5)]
+    assert (
+        "layers per cluster: ada 4, bob 2 (estimated; the run partitions by measured speed)"
+        in report["notes"]
+    )
+    given = rehearse(
+        write_pipeline_recipe(tmp_path), ["train.accumulation=5", "chain.layers={ada: 2, bob: 4}"]
+    )
+    assert "layers per cluster: ada 2, bob 4" in given["notes"]
+    assert given["clusters"][0]["memory_bytes"] < report["clusters"][0]["memory_bytes"]
+    assert given["clusters"][1]["memory_bytes"] > report["clusters"][1]["memory_bytes"]
 
 
-def test_the_checkpoints_of_a_chain_hold_the_model_once(tmp_path: Path) -> None:
-    recipe = Recipe.load(chained(tmp_path), ["chain.layers={ada: 2, bob: 4}"])
+def test_pipeline_checkpoints_hold_the_model_once(tmp_path: Path) -> None:
+    recipe = Recipe.load(write_pipeline_recipe(tmp_path), ["chain.layers={ada: 2, bob: 4}"])
     ada, bob = needs(recipe, ["ada", "bob"]).values()
     assert ada["checkpoint"] + bob["checkpoint"] == 12 * count(job_of(recipe).model).total
     assert ada["checkpoint"] < bob["checkpoint"]
 
 
-def test_each_cluster_needs_what_its_own_engine_does(tmp_path: Path) -> None:
-    path = written(tmp_path, "h100")
+def test_memory_follows_each_clusters_engine(tmp_path: Path) -> None:
+    path = write_recipe(tmp_path, "h100")
     offloading = "{zero_optimization: {stage: 3, offload_optimizer: {device: cpu}}}"
 
     def needed(*changes: str) -> dict[str, dict[str, float]]:
@@ -92,12 +97,12 @@ def test_each_cluster_needs_what_its_own_engine_does(tmp_path: Path) -> None:
     assert needed(f"deepspeed.clusters.ada={offloading}") == {"ada": both["ada"], "bob": plain["bob"]}
     second = [f"deepspeed.clusters.bob={offloading}"]
     assert needed(*second) == {"ada": plain["ada"], "bob": both["bob"]}
-    found = rehearse(written(tmp_path), ["experts.local_parallel=false", *second])
-    assert found["clusters"][1]["memory_bytes"] == both["bob"]["accelerator"]
+    report = rehearse(write_recipe(tmp_path), ["experts.local_parallel=false", *second])
+    assert report["clusters"][1]["memory_bytes"] == both["bob"]["accelerator"]
 
 
 @pytest.mark.parametrize("tied", [False, True])
-def test_an_early_sum_needs_room_for_the_parts_that_leave(tied: bool) -> None:
+def test_overlapped_reduce_needs_bucket_memory(tied: bool) -> None:
     def recipe(early: bool) -> Recipe:
         return Recipe.load(
             "many-experts", [f"sync.early={early}", f"model.config.tie_word_embeddings={tied}"]
@@ -111,6 +116,11 @@ def test_an_early_sum_needs_room_for_the_parts_that_leave(tied: bool) -> None:
     assert more == 4 * (attention + router + norms + (not tied) * model.vocab_size * 64)
 
 
-def test_what_cannot_be_is_refused(tmp_path: Path) -> None:
+def test_automatic_overlap_is_reported(tmp_path: Path) -> None:
+    report = rehearse(write_recipe(tmp_path), ["train.overlap=auto", "experts.delay_wgrad=1"])
+    assert any("experts.delay_wgrad=1, sync.overlap_grad_reduce=true" in note for note in report["notes"])
+
+
+def test_missing_gpus_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="2 ranks need a GPU each, this machine has 0"):
-        rehearse(written(tmp_path, "h100"))
+        rehearse(write_recipe(tmp_path, "h100"))

@@ -1,4 +1,4 @@
-"""What a copy of an expert takes agrees with what whole runs take with and without one."""
+"""The cost of an expert replica equals the difference between runs with and without it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from moe_fragment.train.preflight.requirements import needs
 
 COPIED = "placement={policy: manual, table: {alpha: 0-3, beta: [0, 4-7]}}"
 EXPERT = 3 * 128 * 128
-"""Parameters of one of the demo's."""
+"""Parameter count of one expert in the demo recipe."""
 
 
 @pytest.mark.parametrize("deepspeed", ["zero1-fp32", "zero3-bf16"])
@@ -24,10 +24,12 @@ def test_memory_is_that_of_one_more_expert(deepspeed: str) -> None:
 
 
 def test_traffic_of_equal_copies() -> None:
-    """Each of two holders sends as much as the expert's fp32 gradient in a step; or in a round's last one."""
+    """Each of two replicas sends the size of the expert's fp32 gradient per sync."""
     assert [copy_cost(Recipe.load("demo")).sync_bytes(copies) for copies in (1, 2)] == [0, 2 * 4 * EXPERT]
     apart = Recipe.load("demo", ["sync={strategy: diloco, every: 10}"])
     assert copy_cost(apart).sync_bytes(2) == pytest.approx(2 * 4 * EXPERT / 10)
     mixes = Recipe.load("demo", ["sync={strategy: butterfly, every: 4, rounds: one}"])
-    with pytest.raises(ConfigError, match="sync.rounds: one round per sync does not work with copies"):
+    with pytest.raises(
+        ConfigError, match="sync.rounds: one round per sync does not work with expert replicas"
+    ):
         copy_cost(mixes)

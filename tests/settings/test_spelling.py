@@ -1,0 +1,98 @@
+"""The old and the standard spelling of a recipe field are interchangeable."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from moe_fragment.schema import ConfigError, dump_yaml, load_yaml, parse_yaml
+from moe_fragment.settings.epochs import step_settings
+from moe_fragment.settings.experts import ExpertsConfig
+from moe_fragment.settings.fabric import FabricConfig
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.spelling import FIELDS, internal_path, standard_path, to_internal, to_standard
+from moe_fragment.shipped import home
+
+CASES = [
+    "chain.rows=half chain.cover=2 placement.adopted=[beta] experts.local_parallel=true",
+    "experts.rows=deep experts.ahead=true experts.defer=2 experts.link_bytes=1MB sync.early=true",
+    "experts.rows=safe experts.link_share=0.5 experts.home_bias=1",
+    "sync.strategy=teleport sync.weights=equal sync.check_every=3",
+    "sync.strategy=decoupled sync.by_pace=true sync.outer.fit=true experts.exchange=local fabric.through=/mnt/x",
+    "fabric.adopt_after=1min fabric.copy_share=0.5 fabric.stale_experts=7",
+    "train.batch=6 train.accumulation=2 train.clip_norm=2 train.keep_batch=true train.only_measure=true",
+    "train.replay.of=x train.replay.step=1 train.replay.elsewhere=true",
+]
+
+
+def test_cases_cover_the_table() -> None:
+    for path in FIELDS:
+        assert path in " ".join(CASES)
+        assert internal_path(standard_path(path)) == path != standard_path(path)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_both_spellings_describe_the_same_run(tmp_path: Path, case: str) -> None:
+    data = parse_yaml(Recipe.load("many-experts", case.split()).dump())
+    old, new = Recipe.from_dict(to_internal(data)), Recipe.from_dict(to_standard(data))
+    assert old.model_dump() == new.model_dump()
+    assert step_settings(old) == step_settings(new)
+    assert parse_yaml(old.dump()) == to_internal(data) != parse_yaml(new.dump())
+    path = tmp_path / "recipe.yaml"
+    for stored, resumed in ((old, new), (new, old)):
+        path.write_text(stored.dump())
+        assert resumed.is_in(path)
+
+
+@pytest.mark.parametrize("section", ["chain", "cross_cluster_pipeline"])
+@pytest.mark.parametrize("field", ["rows", "activation_quantization"])
+def test_override_replaces_the_other_spelling(tmp_path: Path, section: str, field: str) -> None:
+    path = tmp_path / "recipe.yaml"
+    for convert in (to_internal, to_standard):
+        path.write_text(dump_yaml(convert(parse_yaml(Recipe.load("chain").dump()))))
+        pipeline = Recipe.load(path, [f"{section}.{field}=INT4_int8"]).chain
+        assert pipeline is not None
+        assert pipeline.rows == "deep"
+
+
+@pytest.mark.parametrize(
+    ("override", "message"),
+    [
+        (
+            "experts={defer: 1, delay_wgrad: 1}",
+            "experts.delay_wgrad: is also given under its old name, experts.defer",
+        ),
+        ("experts.delay_wgrad=-1", "experts.delay_wgrad: expected at least 0, got -1$"),
+        ("experts.defer=-1", r"experts.delay_wgrad: .* \(given as experts.defer\)$"),
+        ("experts.deferr=1", "did you mean 'delay_wgrad'"),
+        (
+            "experts.dispatch_quantization=[1]",
+            "expected 'none', 'int8_bf16', 'int8' or 'int4_int8', got a list",
+        ),
+        ("experts={1: 2}", "experts.1: unknown field"),
+    ],
+)
+def test_errors_use_standard_names(override: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        Recipe.load("demo", [override])
+
+
+def test_constructors_attributes_and_copies() -> None:
+    experts = ExpertsConfig(dispatch_quantization="int8")
+    assert experts == ExpertsConfig(rows="half")
+    assert (experts.rows, experts.dispatch_quantization) == ("half", "int8")
+    assert experts.model_copy(update={"dispatch_quantization": "none"}).rows == "exact"
+    assert FabricConfig(failover_after="1 min").failover_after_s == 60
+    assert Recipe.load("demo").cross_cluster_pipeline is None
+
+
+def test_user_chosen_names_are_not_converted() -> None:
+    data = {"train": {"shares": {"batch": 1}}, "data": {"domains": {"chain": {}}}, "name": "half"}
+    assert to_standard(data) == data
+
+
+def test_shipped_recipes_use_standard_names() -> None:
+    for path in (home() / "recipes").rglob("*.yaml"):
+        data = load_yaml(path)
+        assert to_standard(data) == data, path

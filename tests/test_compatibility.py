@@ -1,0 +1,16 @@
+"""The generated table of compatible options."""
+
+from __future__ import annotations
+
+import runpy
+from pathlib import Path
+
+
+def test_table_reports_conflicts_and_prerequisites() -> None:
+    module = runpy.run_path(str(Path(__file__).parents[1] / "docs" / "compatibility.py"))
+    conflicts = module["conflicts"]
+    assert conflicts("automatic overlap") == []
+    assert conflicts("expert parallelism") == ["optimizer offload"]
+    assert {"ZeRO-3", "local routing", "object store"} <= set(conflicts("interleaving"))
+    assert "DiLoCo" not in conflicts("object store")
+    assert "| `sync.strategy=decoupled` | `experts.exchange=local` |" in module["page"]()
