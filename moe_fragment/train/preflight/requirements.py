@@ -9,7 +9,7 @@ from moe_fragment.planning.cost_model.model_state import MASTER_BYTES, moments_b
 from moe_fragment.planning.cost_model.outer_state import outer_state
 from moe_fragment.planning.cost_model.parameters import count, count_synced, count_trainable
 from moe_fragment.planning.fleet import Site
-from moe_fragment.planning.layout import part_of, stages
+from moe_fragment.planning.layout import cluster_partition, stages
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.dry_run import candidate_of
 from moe_fragment.train.preflight.planner_inputs import job_of
@@ -45,7 +45,7 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
             job, site, candidate.of(index), experts_held=held, cluster=index, rails=topology.num_rails
         )
         outer = outer_state(candidate, synced, cluster=index, rails=1)
-        first, layers, _ = part_of(job.model, candidate.of(index), index)
+        first, layers, _ = cluster_partition(job.model, candidate.of(index), index)
         trained = count_trainable(job.model, range(first, first + layers))
         in_layers = sum(
             part.layer_parameters(trained, held) + part.is_last * trained.last_norm for part in parts
@@ -57,7 +57,7 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
             "accelerator": used.total,
             "host": used.total if used.unified else used.host,
             "least": max(used.start, used.states if used.unified else 0.0),
-            "checkpoint": _checkpoint_bytes(in_layers, turned=float(job.optimizer == "muon"))
+            "checkpoint": _checkpoint_bytes(in_layers, muon_share=float(job.optimizer == "muon"))
             + _checkpoint_bytes(ends)
             + outer.copies,
         }
