@@ -16,9 +16,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from moe_fragment import FleetManager
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.rails import Rail
-from moe_fragment.runtime.rank import Place
+from moe_fragment.run_directory import write_profile
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
 
@@ -35,18 +36,17 @@ _REDUCED = 1 << 24
 _REPEATS = 3
 
 
-def profile(
-    recipe: Recipe, place: Place, fabric: Fabric, device: torch.device, step: Callable[[], float]
-) -> dict[str, Any]:
-    """Profile the fleet and return this cluster's results. All ranks of all clusters must call this.
+def profile(recipe: Recipe, fleet: FleetManager, step: Callable[[], float]) -> None:
+    """Measure compute and links, and write the results to the cluster's directory. All ranks must call this.
 
     `step` runs one training step and returns its compute time in seconds.
     """
+    place, fabric, device = fleet.rank, fleet.fabric, fleet.backend.device
     computed_s = [step() for _ in range(WARM + STEPS)][WARM:]
     share = recipe.batches(recipe.fleet())[place.index]
     tokens = share * recipe.data.sequence_length / place.replicas[place.index]
     dtype = "bf16" if is_bf16(recipe.deepspeed_config(place.cluster)) else "fp32"
-    return {
+    results = {
         "as_of": datetime.date.today().isoformat(),
         "dtype": dtype,
         "matmul_flops": fabric.cluster_sum(
@@ -58,6 +58,8 @@ def profile(
         "local_bytes_per_s": _reduce(fabric, device) if fabric.local_ranks > 1 else None,
         "links": _links(fabric),
     }
+    if place.is_first:
+        write_profile(fleet.directory, results)
 
 
 def _matmul(device: torch.device, dtype: torch.dtype) -> float:
