@@ -23,7 +23,8 @@ HEAD = """# Which options combine
 
 This table comes from validating a recipe for every pair of options, on two clusters of two ranks each. Options that
 set the same field are alternatives, and are not listed as conflicts. Limits that depend on the model, the data or three
-options together are not covered; `moe-fragment launch --dry-run` checks a complete recipe.
+options together are not covered; `moe-fragment launch --dry-run` checks a complete recipe. A script sets up its own
+DeepSpeed engine, so its configuration has no `deepspeed` section.
 
 | Option | Example | Also needs, for example | Cannot be combined with | Allowed in a script's configuration |
 |---|---|---|---|---|

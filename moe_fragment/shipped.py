@@ -17,7 +17,7 @@ _FOLDERS: dict[Kind, tuple[str, str]] = {
     "sweep": ("recipes/sweeps", ".yaml"),
     "DeepSpeed configuration": ("ds_configs", ".json"),
 }
-OWN_RECIPE = "recipe.yaml"
+RECIPE_FILE = "recipe.yaml"
 """File name of the recipe that `moe-fragment init` writes. Commands also accept the directory that contains it."""
 
 
@@ -44,8 +44,8 @@ def find(named: str | Path, kind: Kind, beside: Path | None = None) -> Path:
     """
     named = Path(os.path.expanduser(named))
     path = named if beside is None else beside / named
-    if kind == "recipe" and (path / OWN_RECIPE).is_file():
-        return path / OWN_RECIPE
+    if kind == "recipe" and (path / RECIPE_FILE).is_file():
+        return path / RECIPE_FILE
     if path.is_file():
         return path
     known = shipped(kind)

@@ -14,7 +14,7 @@ from moe_fragment.data.preview import print_preview
 from moe_fragment.units import format_duration, format_size
 
 
-def print_rehearsal(report: Mapping[str, Any]) -> None:
+def print_dry_run(report: Mapping[str, Any]) -> None:
     """Print a dry-run report: the data preview, cluster and traffic tables, and notes."""
     print_preview(report["data"])
     console = Console(emoji=False)

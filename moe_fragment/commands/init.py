@@ -15,7 +15,7 @@ from typing import Annotated
 import typer
 
 from moe_fragment.commands import Json, print_json
-from moe_fragment.shipped import OWN_RECIPE, home
+from moe_fragment.shipped import RECIPE_FILE, home
 
 DEFAULT_MODEL = "ibm-granite/granite-3.1-1b-a400m-instruct"
 _DEFAULT_NAME = "first"
@@ -81,7 +81,7 @@ def write_starter(directory: Path) -> list[Path]:
     """
     files = _read_templates("starter")
     name = _yaml_string(_run_name(directory))
-    files[OWN_RECIPE] = files[OWN_RECIPE].replace(f"\nname: {_DEFAULT_NAME} ", f"\nname: {name} ")
+    files[RECIPE_FILE] = files[RECIPE_FILE].replace(f"\nname: {_DEFAULT_NAME} ", f"\nname: {name} ")
     return _write_files(directory, files)
 
 
@@ -96,7 +96,7 @@ def write_finetune(directory: Path, model: str | None, data: str | None) -> list
     files = _read_templates("starter/lora")
     if data is None:
         files[_SAMPLE] = (home() / "recipes" / "data" / "helpdesk.jsonl").read_text(encoding="utf-8")
-    files[OWN_RECIPE] = Template(files[OWN_RECIPE]).substitute(
+    files[RECIPE_FILE] = Template(files[RECIPE_FILE]).substitute(
         name=_yaml_string(_run_name(directory)),
         data=_yaml_string(str((directory / _SAMPLE).resolve()) if data is None else _resolve_data(data)),
         model=_yaml_string(DEFAULT_MODEL if model is None else _resolve_model(model)),
@@ -132,7 +132,7 @@ def _resolve_model(model: str) -> str:
 def _read_templates(folder: str) -> dict[str, str]:
     recipes = home() / "recipes"
     paths = (
-        recipes / folder / OWN_RECIPE,
+        recipes / folder / RECIPE_FILE,
         recipes / folder / "deepspeed.json",
         recipes / "starter" / "topology.yaml",
     )

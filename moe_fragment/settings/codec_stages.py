@@ -30,7 +30,7 @@ class ValueFormatOptions(Section):
 
     lossless: ClassVar[bool] = False
     """Whether decoding restores the input exactly."""
-    weighs: ClassVar[bool] = False
+    uses_gradient: ClassVar[bool] = False
     """Whether the encoder can use the parameters' gradient to decide where precision matters most."""
 
     @property
@@ -193,7 +193,7 @@ class SigmaOptions(ValueFormatOptions):
 class PursuitOptions(ValueFormatOptions):
     """Matching pursuit with sparse sign vectors (atoms), spent on the blocks where they reduce the loss most."""
 
-    weighs: ClassVar[bool] = True
+    uses_gradient: ClassVar[bool] = True
     level_bits: ClassVar[int] = 4
     """Bits that encode the magnitude of one matching-pursuit atom."""
     rate: float = Field(default=0.5, alias="bits", ge=0.05, le=2)
@@ -223,17 +223,17 @@ class PursuitOptions(ValueFormatOptions):
         """Maximum number of matching-pursuit atoms per block."""
         return math.ceil(self._per_block) + 5
 
-    def strokes(self, size: int) -> int:
+    def atom_count(self, size: int) -> int:
         """Return the number of matching-pursuit atoms that encode a vector of `size` values."""
         return math.ceil(block_count(size, self.block) * self._per_block)
 
     def sections(self, size: int) -> list[tuple[int, int]]:
         """Return (count, bits) of each packed array: atoms per block, their magnitudes, and signed positions."""
-        strokes = self.strokes(size)
+        atoms = self.atom_count(size)
         return [
-            (block_count(size, self.block) + strokes, 1),
-            (strokes, self.level_bits),
-            (strokes * self.block // self.group, self.group.bit_length()),
+            (block_count(size, self.block) + atoms, 1),
+            (atoms, self.level_bits),
+            (atoms * self.block // self.group, self.group.bit_length()),
         ]
 
     def payload_bytes(self, size: int) -> int:

@@ -11,7 +11,7 @@ from moe_fragment.settings.dispatch_quantization import RowLevel
 from moe_fragment.settings.spelling import RecipeSection
 
 
-class ChainConfig(RecipeSection):
+class CrossClusterPipelineConfig(RecipeSection):
     """The `cross_cluster_pipeline` section: layers are partitioned over the clusters in topology order."""
 
     prefix: ClassVar[str] = "chain."

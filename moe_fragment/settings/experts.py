@@ -91,7 +91,7 @@ class ExpertsConfig(RecipeSection):
         return self.link_bytes is not None or self.link_share is not None
 
     @property
-    def staying(self) -> str | None:
+    def local_routing_setting(self) -> str | None:
         """The setting that makes some or all steps route locally, as text for messages; None if no step does."""
         if self.exchange_every > 1:
             return f"experts.exchange_every: {self.exchange_every}"

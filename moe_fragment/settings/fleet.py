@@ -22,7 +22,7 @@ from moe_fragment.schema import (
     locate,
     parse_yaml,
 )
-from moe_fragment.settings.cross_cluster_pipeline import ChainConfig
+from moe_fragment.settings.cross_cluster_pipeline import CrossClusterPipelineConfig
 from moe_fragment.settings.experts import ExpertsConfig, PlacementConfig
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.settings.files import read_recipe
@@ -59,7 +59,7 @@ class FleetConfig(RecipeSection):
     placement: PlacementConfig = PlacementConfig()
     experts: ExpertsConfig = ExpertsConfig()
     sync: SyncConfig = SyncConfig()
-    chain: ChainConfig | None = None
+    chain: CrossClusterPipelineConfig | None = None
     fabric: FabricConfig = FabricConfig()
     train: TrainConfig = ScriptTrainConfig()
 
@@ -308,9 +308,9 @@ class FleetConfig(RecipeSection):
                 placement = adopt(placement, self.placement.adopted)
         except PlacementError as error:
             raise ConfigError(f"placement.{error}") from None
-        staying = self.experts.staying
-        if top_k is not None and staying is not None and (few := placement.too_few(top_k)):
-            raise ConfigError(f"placement: {few} of its own cluster's ({staying})")
+        setting = self.experts.local_routing_setting
+        if top_k is not None and setting is not None and (few := placement.too_few(top_k)):
+            raise ConfigError(f"placement: {few} of its own cluster's ({setting})")
         return placement
 
     def facts(self) -> dict[str, Any]:

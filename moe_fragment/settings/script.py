@@ -15,7 +15,6 @@ _REASONS = {
         "train.optimizer train.learning_rate train.min_learning_rate train.warmup_steps train.schedule train.betas "
         "train.muon_momentum train.eps train.weight_decay train.clip_norm"
     ),
-    "the script runs its own evaluation": "train.eval_every",
 }
 _TRAINER_FEATURES = {
     "chain": None,

@@ -47,7 +47,7 @@ class Strategy:
     """Whether clusters communicate in pairs instead of in one collective."""
 
     @property
-    def apart(self) -> bool:
+    def has_local_steps(self) -> bool:
         """Whether clusters take local steps between syncs."""
         return self.acts != "gradients"
 
@@ -57,7 +57,7 @@ class Strategy:
         return self.acts == "pushes"
 
     @property
-    def in_parts(self) -> bool:
+    def uses_fragments(self) -> bool:
         """Whether fragments of the trunk are synced one after another."""
         return "fragments" in self.options
 

@@ -18,7 +18,7 @@ from moe_fragment.settings.strategies import ALL_REDUCE, PRESETS, STRATEGIES, St
 if TYPE_CHECKING:
     from moe_fragment.codecs import Codec
 
-EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS = 2**24, 8
+MIN_BUCKET_ELEMENTS, MAX_BUCKETS = 2**24, 8
 """Minimum size and maximum count of `overlap_grad_reduce` buckets; each costs a round trip and a device sync."""
 _COMMON = {"strategy", "preset"}
 _MOMENTUM_WINDOWS = 10
@@ -211,7 +211,7 @@ class SyncConfig(RecipeSection):
     @property
     def is_gradient(self) -> bool:
         """Whether trunk gradients are all-reduced in every step, so that replicas never differ."""
-        return not self.traits.apart and self.rounds == "all" and self.every == 1
+        return not self.traits.has_local_steps and self.rounds == "all" and self.every == 1
 
     @property
     def is_asynchronous(self) -> bool:

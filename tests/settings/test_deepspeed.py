@@ -168,7 +168,7 @@ def test_precision_must_be_a_boolean(section: str, value: Any) -> None:
         ({"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size: 2 is not supported"),
         ({"compile": {"backend": "eager"}}, "compile: this section is not supported"),
         ({"gradient_allreduce_op": "sum"}, "gradient_allreduce_op: 'sum' is not supported"),
-        ({"gradient_clipping": 1.0}, "gradient_clipping: is decided fleet-wide; set train.clip_norm"),
+        ({"gradient_clipping": 1.0}, "gradient_clipping: is decided fleet-wide; set train.max_grad_norm"),
         ({"optimizer": {"type": "AdamW", "params": {"lr": 1e-4, "betas": "auto"}}}, "optimizer: is decided"),
         ({"optimizer": {"type": "Lamb", "params": {"lr": "auto"}}}, "optimizer: is decided fleet-wide"),
         ({"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 9}}}, "scheduler: is decided"),

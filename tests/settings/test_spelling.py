@@ -96,3 +96,16 @@ def test_shipped_recipes_use_standard_names() -> None:
     for path in (home() / "recipes").rglob("*.yaml"):
         data = load_yaml(path)
         assert to_standard(data) == data, path
+
+
+def test_sweep_columns_use_one_spelling(tmp_path: Path) -> None:
+    from moe_fragment.sweep.config import Sweep
+
+    old, new = {"experts.rows": "half"}, {"experts.dispatch_quantization": "int8"}
+    runs = [{"name": "old", "set": old}, {"name": "new", "set": new}]
+    path = tmp_path / "sweep.yaml"
+    path.write_text(dump_yaml({"name": "sweep", "recipe": "demo", "runs": runs}))
+    assert Sweep.load(path).varied == ("experts.rows",)
+    path.write_text(dump_yaml({"name": "sweep", "recipe": "demo", "runs": runs, "set": old | new}))
+    with pytest.raises(ConfigError, match="also given under its old name"):
+        Sweep.load(path)

@@ -42,7 +42,9 @@ def test_a_strategy_has_its_defaults(name: StrategyName) -> None:
 
 def test_plans_know_every_strategy() -> None:
     assert SEARCH_GRIDS.keys() == STRATEGIES.keys()
-    assert HAS_PUBLISHED_PENALTY.keys() == {name for name, known in STRATEGIES.items() if known.apart}
+    assert HAS_PUBLISHED_PENALTY.keys() == {
+        name for name, known in STRATEGIES.items() if known.has_local_steps
+    }
 
 
 @pytest.mark.parametrize("name", [name for name, tried in SEARCH_GRIDS.items() if tried])

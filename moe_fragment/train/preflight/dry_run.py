@@ -31,7 +31,7 @@ from moe_fragment.train.preflight.planner_inputs import job_of
 from moe_fragment.train.preflight.validate import accept
 
 
-def rehearse(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
+def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     """Validate a recipe as `launch` would, and return the JSON-serializable report of `launch --dry-run`.
 
     `memory_bytes` is the peak of a cluster's fullest rank, and `has_bytes` its capacity. `step_s` is None if the

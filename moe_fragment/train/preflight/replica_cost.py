@@ -26,13 +26,13 @@ def copy_cost(recipe: Recipe) -> CopyCost:
         )
     job, topology = job_of(recipe), recipe.fleet()
     candidate, parameters = candidate_of(recipe, job), count(job.model).one_expert
-    memory_bytes, turned = [], float(job.optimizer == "muon")
+    memory_bytes, muon_share = [], float(job.optimizer == "muon")
     for name, ranks in zip(topology.names, topology.sizes, strict=True):
         if recipe.local_shares(topology, name) is not None:
-            state = expert_parallel_state(parameters, job.dtype, muon_share=turned)
+            state = expert_parallel_state(parameters, job.dtype, muon_share=muon_share)
         else:
             state = zero_state(
-                parameters, job.dtype, candidate.zero, ranks // recipe.stages, muon_share=turned
+                parameters, job.dtype, candidate.zero, ranks // recipe.stages, muon_share=muon_share
             )
         memory_bytes.append(state.weights + state.gradients + state.masters + state.moments)
 

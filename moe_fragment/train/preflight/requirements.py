@@ -15,9 +15,9 @@ from moe_fragment.train.preflight.dry_run import candidate_of
 from moe_fragment.train.preflight.planner_inputs import job_of
 
 
-def _checkpoint_bytes(parameters: float, *, turned: float = 0.0) -> float:
+def _checkpoint_bytes(parameters: float, *, muon_share: float = 0.0) -> float:
     """Return the checkpoint bytes of the fp32 master weights and optimizer moments of this many parameters."""
-    return (MASTER_BYTES + moments_bytes(turned)) * parameters
+    return (MASTER_BYTES + moments_bytes(muon_share)) * parameters
 
 
 def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]]:

@@ -10,7 +10,7 @@ import yaml
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.preflight.dry_run import rehearse
+from moe_fragment.train.preflight.dry_run import dry_run_report
 from moe_fragment.train.preflight.planner_inputs import job_of
 from moe_fragment.train.preflight.requirements import needs
 from tests.train.runs import recipe_for
@@ -26,7 +26,7 @@ def write_recipe(home: Path, accelerator: str = "cpu") -> Path:
 
 
 def test_ranks_experts_and_traffic(tmp_path: Path) -> None:
-    report = rehearse(write_recipe(tmp_path), ["train.batch=6", "train.shares={ada: 1, bob: 2}"])
+    report = dry_run_report(write_recipe(tmp_path), ["train.batch=6", "train.shares={ada: 1, bob: 2}"])
     ada, bob = report["clusters"]
     assert (ada["ranks"], ada["sequences"], bob["ranks"], bob["sequences"]) == (2, 2, 1, 4)
     experts = ada["experts"] + bob["experts"]
@@ -40,13 +40,13 @@ def test_ranks_experts_and_traffic(tmp_path: Path) -> None:
     ]
     assert not (tmp_path / "dry").exists()
 
-    rounded = rehearse(
+    rounded = dry_run_report(
         write_recipe(tmp_path), ["train.batch=6", "train.shares={ada: 1, bob: 2}", "experts.rows=half"]
     )
     assert rounded["links"][0]["bytes_per_step"] < there["bytes_per_step"]
 
     apart = ["experts.exchange=local", "placement.policy=replicated", "sync.strategy=diloco", "sync.every=50"]
-    rare = rehearse(write_recipe(tmp_path), [*apart, "sync.codec=int8"])
+    rare = dry_run_report(write_recipe(tmp_path), [*apart, "sync.codec=int8"])
     assert [cluster["experts"] for cluster in rare["clusters"]] == [experts] * 2
     assert rare["links"][0]["bytes_per_step"] < there["bytes_per_step"] / 50
 
@@ -62,13 +62,13 @@ def write_pipeline_recipe(home: Path) -> Path:
 
 
 def test_heterogeneous_cross_cluster_pipeline(tmp_path: Path) -> None:
-    report = rehearse(write_pipeline_recipe(tmp_path), ["train.accumulation=5"])
+    report = dry_run_report(write_pipeline_recipe(tmp_path), ["train.accumulation=5"])
     assert [(each["layers"], each["sequences"]) for each in report["clusters"]] == [(4, 5), (2, 5)]
     assert (
         "layers per cluster: ada 4, bob 2 (estimated; the run partitions by measured speed)"
         in report["notes"]
     )
-    given = rehearse(
+    given = dry_run_report(
         write_pipeline_recipe(tmp_path), ["train.accumulation=5", "chain.layers={ada: 2, bob: 4}"]
     )
     assert "layers per cluster: ada 2, bob 4" in given["notes"]
@@ -97,7 +97,7 @@ def test_memory_follows_each_clusters_engine(tmp_path: Path) -> None:
     assert needed(f"deepspeed.clusters.ada={offloading}") == {"ada": both["ada"], "bob": plain["bob"]}
     second = [f"deepspeed.clusters.bob={offloading}"]
     assert needed(*second) == {"ada": plain["ada"], "bob": both["bob"]}
-    report = rehearse(write_recipe(tmp_path), ["experts.local_parallel=false", *second])
+    report = dry_run_report(write_recipe(tmp_path), ["experts.local_parallel=false", *second])
     assert report["clusters"][1]["memory_bytes"] == both["bob"]["accelerator"]
 
 
@@ -117,10 +117,10 @@ def test_overlapped_reduce_needs_bucket_memory(tied: bool) -> None:
 
 
 def test_automatic_overlap_is_reported(tmp_path: Path) -> None:
-    report = rehearse(write_recipe(tmp_path), ["train.overlap=auto", "experts.delay_wgrad=1"])
+    report = dry_run_report(write_recipe(tmp_path), ["train.overlap=auto", "experts.delay_wgrad=1"])
     assert any("experts.delay_wgrad=1, sync.overlap_grad_reduce=true" in note for note in report["notes"])
 
 
 def test_missing_gpus_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="2 ranks need a GPU each, this machine has 0"):
-        rehearse(write_recipe(tmp_path, "h100"))
+        dry_run_report(write_recipe(tmp_path, "h100"))
