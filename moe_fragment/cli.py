@@ -119,14 +119,14 @@ def launch(
     """
     if dry_run:
         with heavy_imports():
-            from moe_fragment.commands.dry_run import print_rehearsal
-            from moe_fragment.train.preflight.dry_run import rehearse
+            from moe_fragment.commands.dry_run import print_dry_run
+            from moe_fragment.train.preflight.dry_run import dry_run_report
 
-            found = rehearse(recipe, overrides or [])
+            found = dry_run_report(recipe, overrides or [])
         if as_json:
             print_json(found)
         else:
-            print_rehearsal(found)
+            print_dry_run(found)
         return
     if detach or stop:
         _launch_elsewhere(recipe, overrides or [], ends=stop, as_json=as_json, quiet=quiet)

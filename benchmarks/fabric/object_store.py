@@ -84,7 +84,12 @@ def trained(server: S3, home: Path, codec: str, rounds: int) -> tuple[Counter[st
         "fabric": {"through": f"s3://{BUCKET}"},
     }
     recipe["data"] = {"sequence_length": 64}
-    recipe["train"] |= {"steps": rounds * EVERY, "batch": 4, "eval_every": 0, "checkpoint_every": 0}
+    recipe["train"] |= {
+        "steps": rounds * EVERY,
+        "global_batch_size": 4,
+        "eval_every": 0,
+        "checkpoint_every": 0,
+    }
     path = home / f"{recipe['name']}.yaml"
     path.write_text(yaml.safe_dump(recipe))
     before = counted(server)

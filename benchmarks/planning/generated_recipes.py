@@ -41,6 +41,7 @@ from moe_fragment.planning.query import PlanQuery
 from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.schema import dump_yaml, load_yaml, parse_yaml
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.spelling import to_internal
 from moe_fragment.shipped import shipped
 from moe_fragment.topology import Topology
 from moe_fragment.train.preflight.planner_inputs import job_of
@@ -108,7 +109,7 @@ def asked(topology: str, model: str) -> Recipe:
         family, fields = to_transformers(models()[model].shape)
         data["model"] = {"architecture": family, "config": fields}
         data["data"]["sequence_length"] = 4096
-        data["train"] |= {"batch": LARGE[topology][1], "steps": 10_000}
+        data["train"] |= {"global_batch_size": LARGE[topology][1], "steps": 10_000}
     return Recipe.from_dict(data)
 
 
@@ -120,7 +121,9 @@ def rows_of(topology: str, model: str, *, as_written: bool = False) -> Iterator[
     launched = next(row for row in rows if len(row.clusters) > 1)
     for row in [launched] if as_written else rows:
         with tempfile.TemporaryDirectory(prefix="written-") as home:
-            written = load_yaml(write_recipe(row, recipe.fleet(), Path(home) / "recipe.yaml", recipe))
+            written = to_internal(
+                load_yaml(write_recipe(row, recipe.fleet(), Path(home) / "recipe.yaml", recipe))
+            )
         words = f"{row.name}, {row.placement}, on {', '.join(row.clusters)}; {row.inside}"
         fitted = moved_here(written) if as_written else shrunk(written)
         yield Row(topology, model, words, fitted, is_launched=row is launched)

@@ -16,11 +16,20 @@ from moe_fragment.checkpoint.format import Manifest
 from moe_fragment.export.files import BASE_CARD
 from moe_fragment.export.result import Exported
 from moe_fragment.models.pretrained.loading import Pretrained
-from moe_fragment.schema import ConfigError, load_yaml
+from moe_fragment.schema import ConfigError, FieldError, load_yaml
+from moe_fragment.settings.spelling import to_standard
 
 _INHERITED = ("license", "license_name", "license_link", "language", "pipeline_tag")
 _RECIPE_FIELDS = {
-    "train": ("batch", "epochs", "optimizer", "learning_rate", "schedule", "warmup_steps", "weight_decay"),
+    "train": (
+        "global_batch_size",
+        "epochs",
+        "optimizer",
+        "learning_rate",
+        "schedule",
+        "warmup_steps",
+        "weight_decay",
+    ),
     "data": ("sequence_length",),
     "sync": ("strategy",),
     "experts": ("exchange",),
@@ -100,8 +109,8 @@ def _training(manifest: Manifest, cluster_directory: Path) -> dict[str, Any]:
             "model.lora": record.lora,
             "model.freeze": record.freeze or None,
         }
-    with suppress(ConfigError):  # checkpoints can be exported without the recipe
-        recipe = load_yaml(cluster_directory / "recipe.yaml")
+    with suppress(ConfigError, FieldError):  # checkpoints can be exported without the recipe
+        recipe = to_standard(load_yaml(cluster_directory / "recipe.yaml"))
         for section, fields in _RECIPE_FIELDS.items():
             settings |= {f"{section}.{field}": (recipe.get(section) or {}).get(field) for field in fields}
     return {name: value for name, value in settings.items() if value is not None}

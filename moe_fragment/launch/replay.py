@@ -94,7 +94,7 @@ def _check(recipe: Recipe, log: RunLog, step: int, how: How) -> None:
         not recipe.sync.is_gradient
         or experts.is_limited
         or experts.home_bias
-        or (experts.staying and not everywhere)
+        or (experts.local_routing_setting and not everywhere)
     ):
         raise ConfigError(
             f"--how elsewhere: the clusters of run {log.name} do not compute the same model, as they train apart or "

@@ -39,10 +39,10 @@ class Method:
         """The method as a candidate with a sync each ``every`` steps, in as many fragments as the search's first that
         fit."""
         known = STRATEGIES[self.strategy]
-        if not known.apart:
+        if not known.has_local_steps:
             return replace(settled, codec=self.codec)
         found = replace(settled, strategy=self.strategy, every=every, codec=self.codec)
-        if known.in_parts:
+        if known.uses_fragments:
             fragments = max(1, min(FRAGMENTS[0], layers, every - 1))
             found = replace(found, fragments=fragments, overlap=int(every > 1))
         return found

@@ -19,6 +19,7 @@ from pydantic import BaseModel, Field, ValidationError, model_validator
 
 from moe_fragment.schema import NAME, ConfigError, FieldError, Section, dump_yaml, explain, load_yaml
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.spelling import internal_path
 from moe_fragment.shipped import find
 from moe_fragment.train.model_builder import check_model
 
@@ -85,6 +86,8 @@ class SweepConfig(Section):
         runs = ((f"runs.{run.name}.set", run.changes) for run in self.runs)
         for where, changes in (("set", self.changes), ("grid", self.grid), *runs):
             for dotted in changes:
+                if (alias := internal_path(dotted)) != dotted and alias in changes:
+                    raise FieldError(where, f"{dotted} is also given under its old name, {alias}; remove one")
                 if dotted in _SEEDED:
                     raise FieldError(where, f"{dotted} is set by `seeds`")
                 if dotted in _OWN:
@@ -229,7 +232,7 @@ def _varied(runs: Sequence[RunConfig], jobs: Sequence[SweepJob]) -> tuple[str, .
     for run in runs:
         for dotted, value in run.changes.items():
             fields |= dict.fromkeys(_leaves(recipes[run.name], dotted, value))
-    return tuple(fields)
+    return tuple(dict.fromkeys(map(internal_path, fields)))
 
 
 def _leaves(recipe: Recipe, dotted: str, value: Any) -> list[str]:
@@ -242,7 +245,7 @@ def _leaves(recipe: Recipe, dotted: str, value: Any) -> list[str]:
 def resolved(recipe: Recipe, dotted: str) -> Any:
     """The value of a recipe's field, defaults included; None where there is none."""
     node: Any = recipe
-    for part in dotted.split("."):
+    for part in internal_path(dotted).split("."):
         if isinstance(node, BaseModel):
             names = {info.alias or name: name for name, info in type(node).model_fields.items()}
             node = getattr(node, names.get(part, part), None)

@@ -76,7 +76,7 @@ class ParameterSync:
         self._masters = masters
         self._publish = publish
         self._codec = None if codec is None or codec.lossless else codec
-        self._gradients = gradients if codec is not None and codec.values.weighs else None
+        self._gradients = gradients if codec is not None and codec.values.uses_gradient else None
         self._guard = guard
         self.among = among if among is not None else self._fabric.everybody
         self.every = rounds.every

@@ -201,7 +201,7 @@ class FleetSync:
     def _split(self, domain: Domain, layers: int) -> list[dict[str, int]]:
         """Fragments; as many on clusters that hold nothing of it. Of experts in few layers, some are empty."""
         config = self.config
-        wanted = config.fragments or (min(layers, _MOST_FRAGMENTS) if config.traits.in_parts else 1)
+        wanted = config.fragments or (min(layers, _MOST_FRAGMENTS) if config.traits.uses_fragments else 1)
         filled = min(wanted, units(domain.sizes)) if domain.experts or not config.fragments else wanted
         parts = split(domain.sizes, filled) if filled else []
         return [*parts, *({} for _ in range(wanted - filled))]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 
-from moe_fragment.settings.sync import EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS
+from moe_fragment.settings.sync import MAX_BUCKETS, MIN_BUCKET_ELEMENTS
 
 if TYPE_CHECKING:
     from moe_fragment.models.fragment import Fragmented
@@ -178,7 +178,7 @@ def early_parts(engine: ModelHost, trunk: Mapping[str, int]) -> list[dict[str, i
     number = f".{first.index}."
     layer = first.name[: first.name.rindex(number)] + number
     buckets: list[dict[str, int]] = []
-    bucket_size = max(EARLY_LEAST_ELEMENTS, sum(trunk.values()) / EARLY_MOST_PARTS)
+    bucket_size = max(MIN_BUCKET_ELEMENTS, sum(trunk.values()) / MAX_BUCKETS)
     for name, _ in reversed([*engine.module.named_parameters()]):
         if name.startswith(layer):
             break

@@ -13,7 +13,8 @@ import numpy as np
 from moe_fragment.observe import RunLog, RunLogError
 from moe_fragment.observe.tables import links_made
 from moe_fragment.placement import Placement, PlacementError
-from moe_fragment.schema import ConfigError, load_yaml
+from moe_fragment.schema import ConfigError, FieldError, load_yaml
+from moe_fragment.settings.spelling import to_internal
 from moe_fragment.topology import Topology
 from moe_fragment.viz.charts import Floats
 
@@ -68,8 +69,8 @@ class Run:
         if path is None:
             return {}
         try:
-            return load_yaml(path)
-        except ConfigError as error:
+            return to_internal(load_yaml(path))
+        except (ConfigError, FieldError) as error:
             raise RunLogError(f"{error} (damaged or half-written)") from None
 
     @cached_property

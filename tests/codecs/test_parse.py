@@ -74,10 +74,10 @@ def test_specs(spec: Any, value_bits: int, sparse: bool, bits: float) -> None:
         ),
         (
             ["topk", {"threshold": {"rms": 2}}],
-            "threshold: expected one sparsifier at most, and 'topk' is one",
+            "threshold: is a second sparsifier after 'topk'; remove one",
         ),
-        (["int8", "topk"], "topk: nothing comes after a value format, and 'int8' is one"),
-        (["topk", "int8", "int4"], "int4: nothing comes after a value format, and 'int8' is one"),
+        (["int8", "topk"], "topk: cannot follow the value format 'int8', which must be last"),
+        (["topk", "int8", "int4"], "int4: cannot follow the value format 'int8', which must be last"),
     ],
     ids=str,
 )

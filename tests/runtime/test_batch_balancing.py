@@ -95,5 +95,5 @@ def test_noise_changes_nothing(tmp_path: Path) -> None:
 
 def test_refused_where_nobody_waits(tmp_path: Path) -> None:
     sections = {"sync": {"strategy": "decoupled"}, "experts": {"exchange": "local"}}
-    with pytest.raises(ConfigError, match="train.shares: under decoupled no cluster waits for another"):
+    with pytest.raises(ConfigError, match="train.shares: needs all clusters at the same step"):
         load(recipe_for(tmp_path, sections=sections, shares="auto"))

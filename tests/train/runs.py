@@ -13,6 +13,7 @@ from unittest import mock
 
 import torch
 
+from moe_fragment.settings.spelling import to_internal
 from tests.fleet.harness import NAMES, Rank, topology_of
 
 ROOT = Path(__file__).parents[2]
@@ -101,11 +102,11 @@ def recipe_for(
             "shares": {"ada": 3, "bob": 2},
             "learning_rate": 1e-2,
             "checkpoint_every": 0,
-            **train,
+            **to_internal(train, "train."),
         },
         "deepspeed": {"config": str(DEEPSPEED / f"{zero}.json")},
     }
-    for section, fields in (sections or {}).items():
+    for section, fields in to_internal(sections or {}).items():
         recipe[section] = {**recipe.get(section, {}), **fields}
     return recipe
 

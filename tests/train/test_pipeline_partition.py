@@ -59,7 +59,9 @@ def test_layers_stay_where_the_newest_checkpoint_has_them():
 
 def test_without_one_of_the_clusters_that_a_recipe_names_layers_follow_ranks():
     unmeasured = [Offer(cluster, [], None, None) for cluster in (0, 2)]
-    cut, _ = cut_of(unmeasured, "chain.layers={campus: 1, metro: 1, spot: 4}", "chain.cover=2")
+    cut, _ = cut_of(
+        unmeasured, "chain.layers={campus: 1, metro: 1, spot: 4}", "cross_cluster_pipeline.cover=2"
+    )
     assert (cut.layers, cut.behind) == ((3, 3), (3, 0))
 
 
@@ -97,26 +99,35 @@ def test_a_link_that_is_slower_than_the_stages_needs_no_more_cover_for_that():
 @pytest.mark.parametrize(
     ("override", "sentence"),
     [
-        ("experts.rows=half", "experts.rows: has no effect with a chain, .* chain.rows"),
-        ("experts.exchange=local", "experts.exchange: has no effect with a chain"),
-        ("sync.strategy=diloco", "sync.strategy: has no effect with a chain"),
-        ("placement.policy=replicated", "placement.policy: has no effect with a chain"),
-        ("train.shares=auto", "train.shares: has no effect with a chain"),
-        ("train.only_measure=true", "chain: clusters are measured with the whole model"),
-        ("chain.layers={campus: 3, metro: 3}", "chain.layers.spot: required"),
-        ("chain.layers={campus: 2, metro: 2, spot: 1, moon: 1}", "chain.layers.moon: unknown cluster"),
+        (
+            "experts.rows=half",
+            "experts.dispatch_quantization: has no effect .*pipeline.activation_quantization",
+        ),
+        ("experts.exchange=local", "experts.exchange: has no effect with cross_cluster_pipeline"),
+        ("sync.strategy=diloco", "sync.strategy: has no effect with cross_cluster_pipeline"),
+        ("placement.policy=replicated", "placement.policy: has no effect with cross_cluster_pipeline"),
+        ("train.shares=auto", "train.shares: has no effect with cross_cluster_pipeline"),
+        ("train.only_measure=true", "cross_cluster_pipeline: profiling needs the whole model"),
+        ("chain.layers={campus: 3, metro: 3}", "cross_cluster_pipeline.layers.spot: required"),
+        (
+            "chain.layers={campus: 2, metro: 2, spot: 1, moon: 1}",
+            "cross_cluster_pipeline.layers.moon: unknown cluster",
+        ),
         (
             "chain.layers={campus: 2, metro: 2, spot: 1}",
             "chain.layers: expected the model's 6 decoder layers in all",
         ),
-        ("chain.layers={campus: 0, metro: 3, spot: 3}", "chain.layers.campus: expected"),
-        ("chain.layers=even", "chain.layers: expected"),
-        ("chain.cover=-1", "chain.cover: expected"),
+        ("chain.layers={campus: 0, metro: 3, spot: 3}", "cross_cluster_pipeline.layers.campus: expected"),
+        ("chain.layers=even", "cross_cluster_pipeline.layers: expected"),
+        ("chain.cover=-1", "cross_cluster_pipeline.warmup_micro_batches: expected"),
         (
             "model.config.num_hidden_layers=2",
             "chain: expected a decoder layer for each of the clusters' 3 stages",
         ),
-        ("topology={clusters: [{name: only, processes: 1}]}", "chain: expected two clusters or more"),
+        (
+            "topology={clusters: [{name: only, processes: 1}]}",
+            "cross_cluster_pipeline: expected two clusters or more",
+        ),
     ],
 )
 def test_what_makes_no_sense_is_refused(override, sentence):

@@ -55,7 +55,7 @@ class Pursuit(ValueFormat, PursuitOptions):
         gain_DB, level_DB, code_DBG = (torch.stack(parts) for parts in zip(*strokes, strict=True))
         # A stroke is of no use without those before it.
         best_S = (
-            (gain_DB.cummin(0).values * weight_B).flatten().topk(self.strokes(size), sorted=False).indices
+            (gain_DB.cummin(0).values * weight_B).flatten().topk(self.atom_count(size), sorted=False).indices
         )
         count_B = torch.bincount(best_S % len(left_BGW), minlength=len(left_BGW))
         kept_DB = torch.arange(self.depth, device=values.device)[:, None] < count_B

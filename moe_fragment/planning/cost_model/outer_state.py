@@ -55,7 +55,7 @@ def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails:
     vector, fragment = FP32_BYTES * interval, FP32_BYTES * interval / candidate.fragments
     strategy = STRATEGIES[candidate.strategy]
     # The global copy, and where the gateway steps it itself, its velocity.
-    copies = 0 if not strategy.apart else 1 if strategy.asynchronous else 1 + strategy.momentum
+    copies = 0 if not strategy.has_local_steps else 1 if strategy.asynchronous else 1 + strategy.momentum
     # The contribution, and the encoded ones of all clusters (an exact sum is reduced in place, in pieces).
     payload = wire_bytes(interval / candidate.fragments, candidate.codec)
     buffers = fragment + (clusters * payload if bits < 32 else payload)

@@ -17,6 +17,7 @@ from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings.data import PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import is_bf16, offloads
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.spelling import to_internal, to_standard
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 from moe_fragment.topology import Topology
 
@@ -77,7 +78,7 @@ def write_recipe(
     _check_placement(written, row)
     try:
         with path.open("x", encoding="utf-8") as file:
-            file.write(_heading(row) + dump_yaml(data))
+            file.write(_heading(row) + dump_yaml(to_standard(data)))
     except OSError as error:
         raise ConfigError(f"{path}: cannot be written ({error.strerror})") from None
     return path
@@ -85,7 +86,8 @@ def write_recipe(
 
 def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[str, Any]:
     names = row.clusters
-    data: dict[str, Any] = parse_yaml(recipe.dump())
+    data: dict[str, Any] = to_internal(parse_yaml(recipe.dump()))
+    data["train"].pop("overlap", None)  # The plan sets the overlap options explicitly.
     data["name"] = f"{recipe.name}-planned"
     written_for = names[0] if names[0] in recipe.fleet().names else recipe.fleet().names[0]
     decided = _sections(row, topology, recipe.deepspeed_config(written_for, row.job.model.hidden_size))

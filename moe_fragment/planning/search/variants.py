@@ -59,7 +59,7 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
         for every, codec, parts, overlap in itertools.product(
             tried.every, tried.codecs, fragments, tried.overlaps
         ):
-            rare = known.apart and LEAST_ROUNDS * every > steps
+            rare = known.has_local_steps and LEAST_ROUNDS * every > steps
             late = overlap and not known.asynchronous and overlap * parts >= every
             if not rare and not late:
                 yield replace(

@@ -57,7 +57,7 @@ def check(job: Job, candidate: Candidate) -> None:
         raise FieldError("engines", f"expected {candidate.stages} stages on every cluster with {strategy}")
     if candidate.cover < 0:
         raise FieldError("cover", f"expected at least 0, got {candidate.cover}")
-    if strategy in ASYNCHRONOUS and not STRATEGIES[strategy].in_parts:
+    if strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments:
         for field, value, only in (
             ("fragments", candidate.fragments, 1),
             ("overlap", candidate.overlap, 0),

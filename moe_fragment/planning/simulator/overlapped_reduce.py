@@ -16,7 +16,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.passes import Pass
 from moe_fragment.planning.simulator.sync import payloads
-from moe_fragment.settings.sync import EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS
+from moe_fragment.settings.sync import MAX_BUCKETS, MIN_BUCKET_ELEMENTS
 
 
 def lead_s(job: Job, backward: Pass) -> np.ndarray:
@@ -26,7 +26,7 @@ def lead_s(job: Job, backward: Pass) -> np.ndarray:
         arrival_s = (last.messages.serial_s + last.messages.late_s).max(axis=0)
         return np.asarray(backward.end_s + np.maximum(last.beside.seconds, arrival_s))
     counts = count_trainable(job.model)
-    enough = max(EARLY_LEAST_ELEMENTS, counts.trunk / EARLY_MOST_PARTS)
+    enough = max(MIN_BUCKET_ELEMENTS, counts.trunk / MAX_BUCKETS)
     filling = math.ceil(max(0.0, enough - counts.head) / max(1, counts.one_sparse_layer))
     return np.asarray(max(1, backward.layers - filling) * backward.tail.seconds + backward.after.seconds)
 

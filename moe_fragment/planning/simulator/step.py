@@ -274,7 +274,7 @@ class Simulator:
         """Every cluster sends to the syncer on cluster 0, which answers at once, merged with nobody else or all."""
         self._take(done)
         strategy = self.candidate.strategy
-        whole = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].in_parts
+        whole = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments
         size = sum(self.traffic.domains) / self._fragments
         up, down = push_bytes(self.candidate, size, self.links.rails)
         others = len(self.now) - 1

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from moe_fragment.settings.spelling import to_standard
 from moe_fragment.units import format_duration, format_size
 from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, TableChart
 from moe_fragment.viz.data.comparison import Compared, differences
@@ -120,7 +121,7 @@ def totals(runs: Mapping[str, Compared]) -> TableChart:
 
 def recipes(runs: Mapping[str, Compared]) -> TableChart:
     """A row for each field in which recipes differ."""
-    found = differences([run.recipe for run in runs.values()])
+    found = differences([to_standard(run.recipe) for run in runs.values()])
     left = len(found) - _DIFFERENCES
     return TableChart(
         title="Where their recipes differ"

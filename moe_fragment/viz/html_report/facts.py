@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 
 from moe_fragment.observe.tables import TextTable
+from moe_fragment.settings.spelling import to_standard
 from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.units import format_duration, format_rate, format_size
 from moe_fragment.viz.data import traffic as frames
@@ -65,9 +66,14 @@ def setup(run: Run) -> TextTable:
 def _written(recipe: Mapping[str, Mapping[str, Any]], *sections: str) -> str:
     """Plain fields of sections in a recipe, such as `strategy DiLoCo, every 20`; the one that names a way first."""
     fields = [
-        (name, STRATEGIES[value].label if name == "strategy" and value in STRATEGIES else value)
+        (
+            name,
+            STRATEGIES[key].label
+            if name == "strategy" and (key := recipe[section][name]) in STRATEGIES
+            else value,
+        )
         for section in sections
-        for name, value in recipe.get(section, {}).items()
+        for name, value in to_standard(recipe).get(section, {}).items()
         if not isinstance(value, Mapping)
     ]
     fields.sort(key=lambda field: field[0] not in ("preset", "strategy", "policy"))

@@ -15,6 +15,7 @@ import jinja2
 
 from moe_fragment.observe import tables
 from moe_fragment.schema import dump_yaml
+from moe_fragment.settings.spelling import to_standard
 from moe_fragment.units import format_duration
 from moe_fragment.viz.errors import ViewError
 from moe_fragment.viz.html_report import facts as page_facts
@@ -76,7 +77,7 @@ def render(run: Run) -> str:
         tiles=page_facts.tiles(summary),
         setup=page_facts.setup(run),
         fleet=page_facts.fleet(run, summary),
-        recipe=dump_yaml(run.recipe, unicode=True) if run.recipe else "",
+        recipe=dump_yaml(to_standard(run.recipe), unicode=True) if run.recipe else "",
         overview=tables.overview(summary),
         absences=tables.absences(summary),
         seconds=tables.seconds(summary),

@@ -58,7 +58,7 @@ def test_recipe_says_what_the_plan_says(written: tuple[Path, dict[str, Any]]) ->
     assert [cluster["name"] for cluster in recipe["topology"]["clusters"]] == best["clusters"]
     assert "old" not in best["clusters"]
     assert recipe["train"]["shares"] == best["inside"]["batches"]
-    assert recipe["train"]["accumulation"] == best["inside"]["micro_batches"]
+    assert recipe["train"]["gradient_accumulation_steps"] == best["inside"]["micro_batches"]
     assert recipe["model"]["activation_checkpointing"] is False
     first = (home / "planned.yaml").read_text().splitlines()[0]
     assert best["name"] in first

@@ -12,7 +12,7 @@ from benchmarks.planning.generated_recipes import Row, rows_of, trained
 from moe_fragment.observe import RunLog
 from moe_fragment.planning.simulator.links import FRAME_BYTES
 from moe_fragment.planning.simulator.step import COMMIT_VOTE_BYTES
-from moe_fragment.train.preflight.dry_run import rehearse
+from moe_fragment.train.preflight.dry_run import dry_run_report
 from tests.fleet.harness import Fleets
 from tests.fleet.train.test_cross_cluster_pipeline import TIED, Case
 from tests.train.runs import train
@@ -45,7 +45,7 @@ def test_a_chain_sends_what_is_predicted(fleets: Fleets, tmp_path: Path, rows: s
     case = Case((1, 1, 1), (1, 2, 1), ("zero1", "zero3", "zero2"), rows=rows, config=TIED)
     recipe = case.recipe(tmp_path, dtype=dtype, steps=1)
     (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(recipe))
-    predicted = [link["bytes_per_step"] for link in rehearse(tmp_path / "recipe.yaml")["links"]]
+    predicted = [link["bytes_per_step"] for link in dry_run_report(tmp_path / "recipe.yaml")["links"]]
     fleets(1, 1, 1).run(train, recipe)
     sent_CC = RunLog(tmp_path / "run").wan_bytes()[0, ..., 0].sum(axis=-1)
     expected = [

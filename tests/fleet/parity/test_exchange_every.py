@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from moe_fragment.observe import RunLog
-from moe_fragment.train.preflight.dry_run import rehearse
+from moe_fragment.train.preflight.dry_run import dry_run_report
 from tests.fleet.harness import Fleets
 from tests.fleet.parity.test_parity import check_same_as_one_process
 from tests.fleet.recovery.test_resume import assert_same_bits, cut
@@ -62,7 +62,7 @@ def test_a_run_goes_on_and_sends_what_was_predicted(fleets: Fleets, tmp_path: Pa
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe))
     framing = log.steps.groupby("cluster", observed=True)["framing_bytes"].sum().to_numpy()
-    for cluster, link in enumerate(rehearse(path)["links"]):
+    for cluster, link in enumerate(dry_run_report(path)["links"]):
         crossed = sent[:, cluster].sum() + framing[cluster]
         assert link["bytes_per_step"] == pytest.approx(crossed / 6, rel=0.01)
     assert log.summary()["exchange_every"] == 3

@@ -137,14 +137,14 @@ def test_clusters_that_train_apart_keep_their_experts_together(
 REFUSALS: dict[str, tuple[Any, str]] = {
     "another cluster": (
         {"cyd": [1, 1]},
-        "experts.local_parallel.cyd: unknown cluster, expected one of ada, bob",
+        "experts.expert_parallel.cyd: unknown cluster, expected one of ada, bob",
     ),
     "too few shares": (
         {"ada": [1]},
-        "experts.local_parallel.ada: expected a share for each of the cluster's 2 ranks, got 1",
+        "experts.expert_parallel.ada: expected a share for each of the cluster's 2 ranks, got 1",
     ),
-    "no share": ({"ada": [1, 0]}, "experts.local_parallel"),
-    "not a share": ("all", "experts.local_parallel"),
+    "no share": ({"ada": [1, 0]}, "experts.expert_parallel"),
+    "not a share": ("all", "experts.expert_parallel"),
 }
 
 

@@ -105,7 +105,7 @@ def test_at_stage_0_too(fleets: Fleets, ahead: bool) -> None:
         ("zero1-fp32", "local", "has no effect"),
     ],
 )
-@pytest.mark.parametrize(("field", "value"), [("ahead", True), ("defer", 2)])
+@pytest.mark.parametrize(("field", "value"), [("overlap_forward_backward", True), ("delay_wgrad", 2)])
 def test_where_the_order_of_work_is_not_ours(
     tmp_path: Path, zero: str, exchange: str, said: str, field: str, value: int
 ) -> None:

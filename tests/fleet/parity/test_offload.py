@@ -121,5 +121,5 @@ def test_spread_experts_are_refused_beside_it(tmp_path: Path) -> None:
     recipe = recipe_for(
         tmp_path, sizes=(2, 2), zero="zero3-offload-fp32", sections={"experts": {"local_parallel": True}}
     )
-    with pytest.raises(ValueError, match=r"experts\.local_parallel: expected false with"):
+    with pytest.raises(ValueError, match=r"experts\.expert_parallel: expected false with"):
         load(recipe)

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from moe_fragment.observe import RunLog
-from moe_fragment.train.preflight.dry_run import rehearse
+from moe_fragment.train.preflight.dry_run import dry_run_report
 from tests.fleet.harness import Fleets
 from tests.fleet.parity.test_parity import check_same_as_one_process
 from tests.fleet.training import Scenario
@@ -52,7 +52,7 @@ def test_a_run_trains_as_with_tokens_and_sends_what_was_predicted(
     assert not log.steps["remote_rows"].any()
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe))
-    for cluster, link in enumerate(rehearse(path)["links"]):
+    for cluster, link in enumerate(dry_run_report(path)["links"]):
         assert link["bytes_per_step"] == pytest.approx(
             log.wan_bytes()[:, cluster, ..., 0].sum() / 4, rel=0.01
         )

@@ -55,7 +55,7 @@ def test_same_as_one_process(fleets: Fleets, name: str) -> None:
 
 def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]], Pieces]:
     """Case: what a step with small parts does in which order, the parameters of each part, and Adam's first moments."""
-    with mock.patch("moe_fragment.sync.sharded_state.EARLY_LEAST_ELEMENTS", 1):
+    with mock.patch("moe_fragment.sync.sharded_state.MIN_BUCKET_ELEMENTS", 1):
         stepper = start(rank, scenario)
     order: list[str] = []
 
@@ -137,11 +137,11 @@ def test_resumes_to_the_bit_with_what_a_codec_owes(fleets: Fleets, tmp_path: Pat
         ("zero3-fp32", {}, "ZeRO-3 or a pipeline"),
         ("pipeline2-zero1-fp32", {}, "ZeRO-3 or a pipeline"),
         ("zero1-fp32", {"strategy": "diloco"}, "no effect with strategy diloco"),
-        ("zero1-fp32", {"strategy": "butterfly", "every": 4}, "no effect unless gradients are summed"),
+        ("zero1-fp32", {"strategy": "butterfly", "every": 4}, "no effect without a gradient all-reduce"),
     ],
 )
 def test_refused(tmp_path: Path, zero: str, sync: dict, said: str) -> None:
     recipe = recipe_for(tmp_path, sizes=(2, 2), zero=zero, sections={"sync": EARLY | sync}, accumulation=2)
     (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
-    with pytest.raises(ConfigError, match=f"sync.early: .*{said}"):
+    with pytest.raises(ConfigError, match=f"sync.overlap_grad_reduce: .*{said}"):
         Recipe.load(tmp_path / "recipe.yaml")
