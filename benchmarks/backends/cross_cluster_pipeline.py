@@ -1,9 +1,9 @@
-"""A pipeline across clusters on really delayed links: its step, bubble and waits against the formula.
+"""Compare a cross-cluster pipeline's step time, bubble and waits on delayed links with the planner's formula.
 
-Clusters of one rank each are network namespaces, and every packet between them is delayed (needs root). Layers sleep
-until their time is up, forward and twice as long backward, so that three stages do not wait for two cores. The formula
-is `planning.chain.step_s`; it is told the links as they are set, and how long each cluster was busy, since
-embedding, head and engine take their time too. Figures are medians over steps; the first is dropped.
+Each cluster is one rank in a network namespace, and every packet between clusters is delayed (needs root). Layers sleep
+to a fixed duration, twice as long in backward, so that three stages do not compete for two cores. The formula in
+`planning.pipeline_partition` receives the configured links and each cluster's measured busy time, which includes the
+embedding, head and engine. Figures are medians over all steps but the first.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ HIDDEN, SEQUENCE = 64, 64
 
 @dataclass(frozen=True)
 class Setting:
-    """Layers of each cluster, micro-batches of one sequence, and the links."""
+    """One benchmark case: the layers per cluster, the number of one-sequence micro-batches, and the link speed."""
 
     layers: tuple[int, ...]
     micro_batches: int
@@ -46,11 +46,11 @@ class Setting:
 
     @property
     def transfer_s(self) -> float:
-        """Of a micro-batch's hidden vectors, in fp32."""
+        """Time to transfer one micro-batch's fp32 activations."""
         return 4 * HIDDEN * SEQUENCE / (self.mbit_per_s * 1e6 / 8)
 
     def behind(self, *, covered: bool) -> tuple[int, ...]:
-        """With the cover that a run chooses, or without any."""
+        """Return each cluster's warm-up micro-batches, with or without the extra ones that hide link delays."""
         period_s, each_s = 3 * FORWARD_S * max(self.layers), self.transfer_s
         cover = chain.link_warmup(period_s=period_s, there_s=each_s, back_s=each_s, rtt_s=self.rtt_ms / 1e3)
         return chain.warmup_counts([1] * len(self.layers), [cover * covered] * (len(self.layers) - 1))
@@ -67,8 +67,8 @@ SETTINGS = (
 )
 
 
-def take_their_time(model: Any) -> None:
-    """Have each decoder layer last `FORWARD_S`, and twice that in backward."""
+def pad_layer_times(model: Any) -> None:
+    """Pad each decoder layer's forward to `FORWARD_S`, and its backward to twice that."""
     began_s = 0.0
 
     def begin(*_: Any) -> None:
@@ -85,14 +85,14 @@ def take_their_time(model: Any) -> None:
 
 
 def run(rank: Rank, setting: Setting, behind: tuple[int, ...], first: int, steps: int) -> dict[str, float]:
-    """Seconds of a step, and of its waits for other clusters."""
+    """Return the median step time and cross-cluster wait time, in seconds."""
     from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
     from moe_fragment.fabric import OK
 
     cut = Cut(tuple(range(len(setting.layers))), setting.layers, behind)
     build_fragmented(rank, setting.case, micro_batches=setting.micro_batches, chain=cut)
     stepper = rank.keep["stepper"]
-    take_their_time(stepper.engine.module)
+    pad_layer_times(stepper.engine.module)
     reports = [
         stepper.step(
             step, batch_of(setting.case, step, 0).parts(setting.micro_batches), learning_rate=LEARNING_RATE
@@ -101,12 +101,13 @@ def run(rank: Rank, setting: Setting, behind: tuple[int, ...], first: int, steps
     ][1:]
     assert all(report.outcome == OK for report in reports), reports[-1].reason
     return {
-        name: statistics.median(getattr(each, name) for each in reports) for name in ("step_s", "wan_wait_s")
+        name: statistics.median(getattr(report, name) for report in reports)
+        for name in ("step_s", "wan_wait_s")
     }
 
 
 def measure(setting: Setting, steps: int) -> dict[str, Any]:
-    """A row of the table."""
+    """Measure one setting and return its table row."""
     clusters, rtt_s = len(setting.layers), setting.rtt_ms / 1e3
     hop = Hop(setting.mbit_per_s * 1e6 / 8, rtt_s / 2)
     with (
@@ -118,9 +119,9 @@ def measure(setting: Setting, steps: int) -> dict[str, Any]:
     busy_C = [(rank["step_s"] - rank["wan_wait_s"]) / setting.micro_batches for rank in ranks]
     passes_C = [(busy_s / 3, 2 * busy_s / 3) for busy_s in busy_C]
     away_s = [2 * setting.transfer_s + rtt_s] * (clusters - 1)
-    # The others hear the first cluster's verdict while its next forward is on its way to them.
+    # The first cluster's commit vote reaches the others while its next activations are in flight.
     expected_s = chain.step_s(passes_C, away_s, setting.behind(covered=True), setting.micro_batches)
-    waits_C = [expected_s - setting.micro_batches * sum(own) for own in passes_C]
+    waits_C = [expected_s - setting.micro_batches * sum(passes) for passes in passes_C]
     measured_s = statistics.mean(rank["step_s"] for rank in ranks)
     row = {
         "layers": " + ".join(map(str, setting.layers)),
@@ -148,20 +149,20 @@ COLUMNS = {
     "bubble": "{bubble:.3f}",
     "by the formula": "{expected_bubble:.3f}",
     "**waits over the formula**": "**{waits}**",
-    "without cover": "{bare:.2f}",
+    "plain 1F1B": "{bare:.2f}",
 }
 
 
 def main() -> None:
-    """Command line."""
+    """Run the benchmark from the command line."""
     parser = fleet.command_line(
         "chain",
         __doc__,
-        """  bubble          part of a step in which a cluster waits, on average
-  waits ...       of each cluster
-  without cover   how many times as long a step takes in plain 1F1B (`chain.cover: 0`)""",
+        """  bubble          fraction of a step in which a cluster waits, on average
+  waits ...       each cluster's measured wait time divided by the predicted one
+  plain 1F1B      relative step time with `cross_cluster_pipeline.warmup_micro_batches: 0`""",
     )
-    parser.add_argument("--steps", type=int, default=2, help="steps that count (2)")
+    parser.add_argument("--steps", type=int, default=2, help="number of timed steps (default: 2)")
     options = parser.parse_args()
     rows = [measure(setting, options.steps) for setting in SETTINGS]
     fleet.answer("chain", {"rows": rows}, fleet.table(COLUMNS, rows), as_json=options.json)

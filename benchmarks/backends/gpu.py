@@ -1,14 +1,13 @@
-"""Whether the GPU path is right, and what it costs: one command for one GPU, of a few minutes.
+"""Check the correctness and overhead of the GPU code path, in a few minutes on one GPU.
 
-* **Right**: two clusters of one rank each, which share the GPU, compute logits and gradients of a whole model. Both are
-  compared with the model in fp32, in which fragments may be off by rounding only. In bf16 the whole model is off too;
-  fragments may be 1.5 times as far. Then pytest runs what is marked `gpu`.
-* **The expert path**: a MoE layer forward and backward, over transformers' `grouped_mm` alone with all experts and the
-  same tokens. Two clusters share the GPU in both cases.
-* **A step**: one cluster against plain DeepSpeed, with the same model, ZeRO stage and micro-batches.
+* **Correctness**: two single-rank clusters share the GPU. Their logits and gradients must match the complete fp32 model
+up to rounding. In bf16, their error may be 1.5 times the complete bf16 model's. The tests marked `gpu` also run.
+* **MoE layer**: forward and backward time relative to transformers' `grouped_mm` with all experts and the same tokens.
+Two clusters share the GPU in both cases.
+* **Training step**: one cluster against plain DeepSpeed, with the same model, ZeRO stage and micro-batches.
 
-Sides take turns, of which the first does not count; figures are medians. The GPU is waited for around what is timed.
-With `--device cpu` everything runs on small sizes, which says that the program works and no more.
+The variants alternate, and figures are medians over all rounds but the first. The GPU is synchronized around each
+timing. `--device cpu` uses small sizes and shows only that the benchmark runs.
 """
 
 from __future__ import annotations
@@ -32,14 +31,14 @@ from benchmarks.train import throughput as training
 
 ROUNDING = 1e-5
 """Largest relative L2 distance from the fp32 model."""
-AS_FAR = 1.5
-"""How many times as far as the whole model in bf16 its fragments may be from it."""
-WAYS = ("cross_cluster", "local")
+MAX_ERROR_RATIO = 1.5
+"""Largest allowed ratio of the fragmented model's bf16 error to the complete model's bf16 error."""
+VARIANTS = ("cross_cluster", "local")
 
 
 @dataclass(frozen=True)
 class Sizes:
-    """What is run on a device."""
+    """The problem sizes and the number of timing rounds for one device type."""
 
     whole: training.Case
     layer: expert_path.Case
@@ -73,11 +72,8 @@ SIZES = {
 }
 
 
-# -- what runs on the ranks ------------------------------------------------------------------------------------------
-
-
-def whole_and_fragments(rank: Rank, case: training.Case, dtype: str) -> dict[str, tuple[float, float]]:
-    """How far logits and gradients are from the fp32 model's: those of its fragments, and of the whole, in `dtype`."""
+def measure_errors(rank: Rank, case: training.Case, dtype: str) -> dict[str, tuple[float, float]]:
+    """Return the fragmented and the complete model's relative errors against fp32, for logits and gradients."""
     from benchmarks.experts.families import run
     from moe_fragment.models.fragment import fragment
     from moe_fragment.placement import place_experts
@@ -112,27 +108,24 @@ def whole_and_fragments(rank: Rank, case: training.Case, dtype: str) -> dict[str
             compared["gradients"].append((rank.fabric.fleet_sum(own), *others))
         else:
             compared["gradients"].append((own, *(other[list(experts)] for other in others)))
-    found = {}
+    results = {}
     for what, triples in compared.items():
         squares = sum(
             torch.stack([x.double().square().sum() for x in (ours - right, theirs - right, right)]).cpu()
             for ours, theirs, right in triples
         )
         assert isinstance(squares, torch.Tensor)
-        apart, whole_apart, norm = rank.fabric.fleet_sum(squares).sqrt().tolist()
-        found[what] = apart / norm, whole_apart / norm
-    return found
-
-
-# -- driving and reporting -------------------------------------------------------------------------------------------
+        error, whole_error, norm = rank.fabric.fleet_sum(squares).sqrt().tolist()
+        results[what] = error / norm, whole_error / norm
+    return results
 
 
 def compare(group: fleet.Group, case: training.Case) -> list[dict[str, Any]]:
-    """A row for logits and gradients in each number format, over both clusters."""
+    """Return table rows with the errors of logits and gradients in fp32 and bf16."""
     rows = []
     for dtype in ("float32", "bfloat16"):
-        for what, (ours, theirs) in group.run(whole_and_fragments, case, dtype)[0].items():
-            allowed = max(ROUNDING, AS_FAR * theirs)
+        for what, (ours, theirs) in group.run(measure_errors, case, dtype)[0].items():
+            allowed = max(ROUNDING, MAX_ERROR_RATIO * theirs)
             rows.append(
                 {"what": f"{what}, {dtype}", "distance": ours, "allowed": allowed, "right": ours <= allowed}
             )
@@ -140,13 +133,15 @@ def compare(group: fleet.Group, case: training.Case) -> list[dict[str, Any]]:
 
 
 def over_grouped_mm(group: fleet.Group, case: expert_path.Case, turns: int) -> dict[str, Any]:
-    """The layer's row: milliseconds through the expert path, and of `grouped_mm` alone."""
+    """Return the table row that compares the MoE layer's time with plain `grouped_mm`, in milliseconds."""
     clusters = len(group.run(expert_path.build, case))
-    found: dict[str, list[float]] = {way: [] for way in WAYS}
+    results: dict[str, list[float]] = {variant: [] for variant in VARIANTS}
     for _ in range(turns + 1):
-        for way in WAYS:
-            found[way].append(max(answer["wall_s"] for answer in group.run(expert_path.time_once, way)))
-    ours, alone = (found[way][1:] for way in WAYS)
+        for variant in VARIANTS:
+            results[variant].append(
+                max(answer["wall_s"] for answer in group.run(expert_path.time_once, variant))
+            )
+    ours, alone = (results[variant][1:] for variant in VARIANTS)
     return {
         "what": f"MoE layer on {clusters} cluster(s), over grouped_mm alone, ms",
         "ours": 1e3 * statistics.median(ours),
@@ -156,19 +151,19 @@ def over_grouped_mm(group: fleet.Group, case: expert_path.Case, turns: int) -> d
 
 
 def over_deepspeed(case: training.Case, turns: int, device: str) -> list[dict[str, Any]]:
-    """The rows of a step: milliseconds, and peak memory in MB."""
-    found = training.measure(case, turns, steps=2, device=device)
+    """Return the table rows that compare step time (ms) and peak memory (MB) with plain DeepSpeed."""
+    results = training.measure(case, turns, steps=2, device=device)
     sides = {"ours": "fragmented", "theirs": "plain"}
     return [
-        {"what": "step of one cluster, over plain DeepSpeed, ms", "ratio": 1 / found["speed_ratio"]}
-        | {side: 1e3 * found[f"{name}_step_s"] for side, name in sides.items()},
-        {"what": "its peak memory, MB", "ratio": found["memory_ratio"]}
-        | {side: found[f"{name}_peak_bytes"] / 1e6 for side, name in sides.items()},
+        {"what": "step of one cluster, over plain DeepSpeed, ms", "ratio": 1 / results["speed_ratio"]}
+        | {side: 1e3 * results[f"{name}_step_s"] for side, name in sides.items()},
+        {"what": "its peak memory, MB", "ratio": results["memory_ratio"]}
+        | {side: results[f"{name}_peak_bytes"] / 1e6 for side, name in sides.items()},
     ]
 
 
-def marked_tests() -> tuple[bool, str]:
-    """Whether the tests that need a GPU pass, and what pytest says last."""
+def run_gpu_tests() -> tuple[bool, str]:
+    """Run the tests marked `gpu`, and return whether they passed and pytest's summary line."""
     command = [sys.executable, "-m", "pytest", "-q", "-m", "gpu", "-p", "no:cacheprovider", "tests"]
     ended = subprocess.run(command, cwd=fleet.ROOT, capture_output=True, text=True, check=False)
     if ended.returncode:
@@ -190,17 +185,17 @@ COST = {
 }
 
 
-def main(words: Sequence[str] | None = None) -> None:
-    """Command line."""
+def main(argv: Sequence[str] | None = None) -> None:
+    """Run the benchmark from the command line."""
     parser = fleet.command_line("gpu", __doc__)
-    parser.add_argument("--device", choices=SIZES, default="cuda", help="(cuda)")
-    parser.add_argument("--results", type=Path, help="a file for the same as JSON")
-    options = parser.parse_args(words)
+    parser.add_argument("--device", choices=SIZES, default="cuda", help="device type (default: cuda)")
+    parser.add_argument("--results", type=Path, help="also write the results to this JSON file")
+    options = parser.parse_args(argv)
     if options.device != "cpu" and not torch.cuda.is_available():
         parser.error("torch finds no GPU; --device cpu tries the program without one")
     sizes = SIZES[options.device]
     say("gpu: tests")
-    passed, summary = marked_tests()
+    passed, summary = run_gpu_tests()
     with fleet.start(Wiring(sizes=(1, 1), device=options.device)) as (two,):
         say("gpu: fragments of a model")
         right = compare(two, sizes.whole)
@@ -211,13 +206,13 @@ def main(words: Sequence[str] | None = None) -> None:
         cost.append(over_grouped_mm(one, sizes.layer, sizes.turns))
     say("gpu: steps")
     cost += over_deepspeed(sizes.step, sizes.turns, options.device)
-    found = {"device": options.device, "right": right, "tests": summary, "cost": cost}
+    results = {"device": options.device, "right": right, "tests": summary, "cost": cost}
     if options.results is not None:
-        options.results.write_text(json.dumps(found, indent=1))
+        options.results.write_text(json.dumps(results, indent=1))
     text = f"{fleet.table(RIGHT, right)}\n\npytest -m gpu: {summary}\n\n{fleet.table(COST, cost)}"
-    fleet.answer("gpu", found, text, as_json=options.json)
+    fleet.answer("gpu", results, text, as_json=options.json)
     if not passed or not all(row["right"] for row in right):
-        sys.exit("the GPU path is not right")
+        sys.exit("The GPU correctness checks failed; see the results above.")
 
 
 if __name__ == "__main__":

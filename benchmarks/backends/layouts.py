@@ -1,14 +1,13 @@
-"""Ways to lay a model out over a cluster's ranks, against ZeRO-3 on the same ranks: tokens per second and memory.
+"""Compare the throughput and memory of parallelism layouts inside a cluster with ZeRO-3.
 
-Two clusters of two ranks each, four layers, half of the experts on either. Under plain ZeRO-3 each rank of a cluster
-computes all of the cluster's experts, gathered when they are needed. Spread (`experts.local_parallel`), each rank holds
-and computes half of them, and tokens travel. In a pipeline of two stages a rank holds half of the layers, and runs the
-sequences of both ranks in micro-batches. The layouts are separate groups of processes that take turns of a few steps;
-figures are medians over turns, and the first turn is dropped. All see the same batches from the same weights, and the
-largest difference of their losses is printed.
+Two clusters of two ranks each hold half of a four-layer model's experts. Under ZeRO-3, every rank gathers and runs all
+of its cluster's experts. Under expert parallelism, each rank holds half of them and tokens are dispatched. In a
+two-stage pipeline, each rank holds half of the layers and runs both ranks' sequences as micro-batches. Each layout has
+its own processes, and the layouts alternate in rounds of a few steps. Figures are medians over all rounds but the
+first. All layouts use the same weights and batches, and the largest loss difference is printed.
 
-CPU only, and all ranks share this machine's cores: a ratio compares work per step, not what a cluster would do. Memory
-is what a rank has at its peak above what it had before the model was built.
+All ranks share this machine's CPU cores, so a ratio compares work per step, not the speed of a real cluster. Memory is
+a rank's peak minus its usage before the model was built.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ SIZES = (2, 2)
 
 @dataclass(frozen=True)
 class Layout:
-    """How a cluster's ranks hold the model."""
+    """The ZeRO stage, expert parallelism and pipeline settings of a cluster."""
 
     stage: int
     expert_parallel: bool = False
@@ -47,9 +46,9 @@ LAYOUTS = {
 
 
 def measure(case: Case, turns: int, steps: int) -> list[dict[str, Any]]:
-    """A row per layout."""
+    """Measure all layouts and return one table row for each."""
     cases = {name: replace(case, stage=layout.stage) for name, layout in LAYOUTS.items()}
-    found: dict[str, list[Any]] = {name: [] for name in LAYOUTS}
+    results: dict[str, list[Any]] = {name: [] for name in LAYOUTS}
     with fleet.start(*(Wiring(sizes=SIZES, stages=layout.stages) for layout in LAYOUTS.values())) as groups:
         for group, (name, layout) in zip(groups, LAYOUTS.items(), strict=True):
             parameters = group.run(
@@ -63,10 +62,14 @@ def measure(case: Case, turns: int, steps: int) -> list[dict[str, Any]]:
             )[0]
         for turn in range(turns + 1):
             for group, name in zip(groups, LAYOUTS, strict=True):
-                found[name].append(group.run(turn_fragmented, cases[name], turn * steps, steps))
-    seconds = {name: [max(r["wall_s"] for r in ranks) for ranks in got[1:]] for name, got in found.items()}
-    peaks = {name: max(answer["peak_bytes"] for answer in got[-1]) for name, got in found.items()}
-    losses = {name: [loss for ranks in got for loss in ranks[0]["losses"]] for name, got in found.items()}
+                results[name].append(group.run(turn_fragmented, cases[name], turn * steps, steps))
+    seconds = {
+        name: [max(r["wall_s"] for r in ranks) for ranks in rounds[1:]] for name, rounds in results.items()
+    }
+    peaks = {name: max(answer["peak_bytes"] for answer in rounds[-1]) for name, rounds in results.items()}
+    losses = {
+        name: [loss for ranks in rounds for loss in ranks[0]["losses"]] for name, rounds in results.items()
+    }
     return [
         asdict(case)
         | {
@@ -95,7 +98,7 @@ COLUMNS = {
 
 
 def main() -> None:
-    """Command line."""
+    """Run the benchmark from the command line."""
     parser = fleet.command_line("layouts", __doc__)
     parser.add_argument(
         "--models",
@@ -104,8 +107,8 @@ def main() -> None:
         default=["64/32", "256/8", "256/32"],
         help="hidden size / experts",
     )
-    parser.add_argument("--turns", type=int, default=6, help="turns per layout that count (6)")
-    parser.add_argument("--steps", type=int, default=2, help="steps per turn (2)")
+    parser.add_argument("--turns", type=int, default=6, help="timed rounds per layout (default: 6)")
+    parser.add_argument("--steps", type=int, default=2, help="steps per round (default: 2)")
     options = parser.parse_args()
     rows: list[dict[str, Any]] = []
     for hidden, experts, top_k in (MODELS[name] for name in options.models):

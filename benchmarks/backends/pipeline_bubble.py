@@ -1,8 +1,8 @@
-"""A pipeline's bubble as it is measured, against (p - 1) / (m + p - 1), on stages whose compute time is known.
+"""Compare the measured pipeline bubble with (p - 1) / (m + p - 1), for p stages and m micro-batches.
 
-One cluster of p ranks runs a small model in p stages. Each stage sleeps a fixed time in the forward of every
-micro-batch and twice that in its backward, so that all stages take the same time, however busy the machine is; what the
-model itself computes is a few per cent of it. Figures are medians over steps; the first is dropped.
+One cluster runs a small model with one rank per stage. Each stage sleeps for a fixed time in forward and twice as long
+in backward, so stages take equal time even on a busy machine; real compute adds a few percent. Figures are medians over
+all steps but the first.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ def slow_down(stage: Any, forward_s: float) -> None:
 
 
 def build(rank: Rank, case: Case, micro_batches: int) -> None:
-    """A pipeline over all ranks whose stages take their time."""
-    one_each = [2, *[1] * (case.ranks - 2), 3]  # of the decoder's layers
+    """Build a pipeline with one stage per rank and a fixed compute time per stage."""
+    one_each = [2, *[1] * (case.ranks - 2), 3]  # one decoder layer per stage
     build_fragmented(rank, case, stages=case.ranks, micro_batches=micro_batches, partition=one_each)
     slow_down(rank.keep["stepper"].engine.deepspeed.module, FORWARD_S)
 
 
 def bubbles(rank: Rank, case: Case, micro_batches: int, steps: int) -> list[float]:
-    """What the product measures, step by step."""
+    """Return the bubble fraction that the run's metrics report for each step but the first."""
     from moe_fragment.callbacks.metrics import measure
 
-    found = []
+    fractions = []
     for step in range(steps + 1):
         stepper = rank.keep["stepper"]
         report = stepper.step(step, batches_of(rank, case, step), learning_rate=1e-3)
@@ -62,8 +62,8 @@ def bubbles(rank: Rank, case: Case, micro_batches: int, steps: int) -> list[floa
             stages=case.ranks,
             micro_batches=micro_batches,
         )
-        found.append(measured.scalars["bubble"])
-    return found[1:]
+        fractions.append(measured.scalars["bubble"])
+    return fractions[1:]
 
 
 COLUMNS = {
@@ -76,11 +76,13 @@ COLUMNS = {
 
 
 def main() -> None:
-    """Command line."""
+    """Run the benchmark from the command line."""
     from moe_fragment.planning.cost_model.throughput import bubble_fraction
 
     parser = fleet.command_line("bubble", __doc__)
-    parser.add_argument("--stages", nargs="+", type=int, default=[2, 4], help="stages (2 4)")
+    parser.add_argument(
+        "--stages", nargs="+", type=int, default=[2, 4], help="pipeline depths (default: 2 4)"
+    )
     parser.add_argument(
         "--micro-batches",
         nargs="+",
@@ -88,7 +90,7 @@ def main() -> None:
         default=[1, 2, 4, 8, 16],
         help="micro-batches per step (1 2 4 8 16)",
     )
-    parser.add_argument("--steps", type=int, default=3, help="steps that count (3)")
+    parser.add_argument("--steps", type=int, default=3, help="number of timed steps (default: 3)")
     options = parser.parse_args()
     rows: list[dict[str, Any]] = []
     for stages in options.stages:
@@ -106,8 +108,8 @@ def main() -> None:
             say(f"bubble: {stages} stages, {micro_batches} micro-batches")
             with fleet.start(Wiring(sizes=(stages,), stages=stages)) as (group,):
                 group.run(functools.partial(build, micro_batches=micro_batches), case)
-                found = group.run(bubbles, case, micro_batches, options.steps)[0]
-            measured, expected = statistics.median(found), bubble_fraction(stages, micro_batches)
+                fractions = group.run(bubbles, case, micro_batches, options.steps)[0]
+            measured, expected = statistics.median(fractions), bubble_fraction(stages, micro_batches)
             row = {
                 "stages": stages,
                 "micro_batches": micro_batches,

@@ -1,7 +1,6 @@
-"""torch's AdamW, which on the host takes a flat buffer piece by piece.
+"""A bit-identical variant of torch's AdamW that processes CPU buffers in cache-sized chunks.
 
-Whole, it would go through memory seven times, and allocate two more buffers of that size. Links are idle while a rank
-steps. No bit differs: elements do not know of each other.
+An unchunked step passes over memory seven times and allocates two full-size temporaries, while the links sit idle.
 """
 
 from __future__ import annotations
@@ -12,33 +11,36 @@ from typing import Any
 import torch
 from torch.optim.adamw import adamw
 
-HOST_PIECE = 2**17
-"""Elements for each thread: with gradients, moments and what is between them, about what its cache holds."""
+CPU_CHUNK = 2**17
+"""Elements per chunk and thread, chosen so that weights, gradients, moments and temporaries fit in the CPU cache."""
 
 
 class AdamW(torch.optim.AdamW):
-    """For contiguous parameters, without `amsgrad` and `maximize`."""
+    """AdamW with a chunked CPU step. Requires contiguous parameters; `amsgrad` and `maximize` are not supported."""
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Move all parameters that have a gradient."""
-        moved = [
-            (group, each) for group in self.param_groups for each in group["params"] if each.grad is not None
+        """Update all parameters that have a gradient."""
+        updates = [
+            (group, weight)
+            for group in self.param_groups
+            for weight in group["params"]
+            if weight.grad is not None
         ]
-        if closure is not None or not all(parameter.is_cpu for _, parameter in moved):
+        if closure is not None or not all(parameter.is_cpu for _, parameter in updates):
             return super().step(closure)
-        for group, parameter in moved:
-            self._step_in_pieces(group, parameter)
+        for group, parameter in updates:
+            self._step_in_chunks(group, parameter)
         return None
 
-    def _step_in_pieces(self, group: dict[str, Any], parameter: Any) -> None:
+    def _step_in_chunks(self, group: dict[str, Any], parameter: Any) -> None:
         state = self.state[parameter]
         if not state:
             state["step"] = torch.tensor(0.0)
             state["exp_avg"], state["exp_avg_sq"] = torch.zeros_like(parameter), torch.zeros_like(parameter)
         weights, gradients, means, squares = (
-            [*whole.view(-1).split(HOST_PIECE * torch.get_num_threads())]
-            for whole in (parameter, parameter.grad, state["exp_avg"], state["exp_avg_sq"])
+            [*tensor.view(-1).split(CPU_CHUNK * torch.get_num_threads())]
+            for tensor in (parameter, parameter.grad, state["exp_avg"], state["exp_avg_sq"])
         )
         adamw(
             weights,

@@ -1,10 +1,9 @@
-"""Turns the gradients of matrices into Muon's directions, however a cluster's ranks hold them.
+"""Muon's orthogonalization for matrices that ZeRO has sharded over a cluster's ranks.
 
-ZeRO cuts matrices apart: ZeRO-1 and 2 at the borders of each rank's slice, ZeRO-3 all of them into as many pieces as
-there are ranks. Only a whole matrix can be orthogonalised. Each that is cut goes to one of its ranks, and its direction
-comes back, in rounds of bounded size: two all-to-alls, in which every rank of the group takes part with what it has.
-
-Which rank turns which matrix follows from the layout alone, so that all agree without asking.
+Only a complete matrix can be orthogonalized, but ZeRO-1 and ZeRO-2 split matrices at slice boundaries, and ZeRO-3
+splits all of them. Each sharded matrix is gathered on one rank and its update is scattered back. This happens in rounds
+of bounded size, each with two all-to-alls over the whole group. The assignment of matrices to ranks depends only on the
+layout, so all ranks agree on it without communication.
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ import torch
 import torch.distributed as dist
 
 from moe_fragment.optim.muon import directions
-from moe_fragment.optim.muon_parameters import Matrices
+from moe_fragment.optim.muon_parameters import MatrixLayout
 
 ROUND_ELEMENTS = 2**22
-"""Numbers that a rank turns in one go, or one matrix if that has more."""
+"""Number of elements that a rank orthogonalizes at once, unless a single matrix is larger."""
 
 
 class MatrixShard(NamedTuple):
@@ -35,131 +34,128 @@ class MatrixShard(NamedTuple):
 
 
 @dataclass(frozen=True)
-class _Piece:
-    """What a rank holds of a matrix."""
+class _RankRange:
+    """The range of a matrix that one rank holds. `rank` is relative to the process group."""
 
     rank: int
-    """In the group."""
     offset: int
     size: int
 
 
-class Turning:
-    """One rank's part in it.
+class DistributedMuon:
+    """Orthogonalizes the updates of matrices that are sharded over the ranks of `group`.
 
     Args:
-        shards: of this rank, of parameters that are matrices.
-        matrices: how their numbers lie, by canonical name.
-        group: of the ranks that share them.
-        gather: collects one object per rank of the cluster.
-        dtype: in which matrices are multiplied.
-        alike: names of those that other clusters have equal copies of; see `muon.orthogonal_alike`.
+        shards: the ranges of the matrices that this rank holds.
+        gather: all-gathers one object from each rank of the cluster.
+        dtype: the precision of the matrix multiplications.
+        reproducible: names of the matrices whose replicas on other clusters must stay bit-identical.
     """
 
     def __init__(
         self,
         shards: Sequence[MatrixShard],
-        matrices: Mapping[str, Matrices],
+        matrices: Mapping[str, MatrixLayout],
         group: dist.ProcessGroup,
         gather: Callable[[Any], list[Any]],
         dtype: torch.dtype,
-        alike: Collection[str] = (),
+        reproducible: Collection[str] = (),
     ) -> None:
-        self._matrices, self._group, self._dtype, self._alike = matrices, group, dtype, alike
+        self._matrices, self._group, self._dtype, self._reproducible = matrices, group, dtype, reproducible
         self._whole = [shard for shard in shards if shard.size == matrices[shard.name].numel]
-        cut = [shard for shard in shards if shard.size != matrices[shard.name].numel]
-        self._cut = {shard.name: shard for shard in cut}
-        assert len(self._cut) == len(cut), "a rank holds one range of a matrix"
+        sharded = [shard for shard in shards if shard.size != matrices[shard.name].numel]
+        self._sharded = {shard.name: shard for shard in sharded}
+        assert len(self._sharded) == len(sharded), "a rank holds one range of a matrix"
         members = dist.get_process_group_ranks(group)
         self._rank, self._ranks = members.index(dist.get_rank()), len(members)
-        self._pieces: dict[str, list[_Piece]] = defaultdict(list)
-        everywhere = gather([(shard.name, shard.offset, shard.size) for shard in cut])
+        self._pieces: dict[str, list[_RankRange]] = defaultdict(list)
+        gathered = gather([(shard.name, shard.offset, shard.size) for shard in sharded])
         for rank, member in enumerate(members):
-            for name, offset, size in everywhere[member]:
-                self._pieces[name].append(_Piece(rank, offset, size))
+            for name, offset, size in gathered[member]:
+                self._pieces[name].append(_RankRange(rank, offset, size))
         self._rounds = list(self._plan())
-        """Of each, who turns which matrices."""
+        """For each round, the rank that orthogonalizes each matrix, by matrix name."""
 
     def _plan(self) -> Iterator[dict[str, int]]:
-        together: list[str] = []
-        room = self._ranks * ROUND_ELEMENTS
+        batch: list[str] = []
+        capacity = self._ranks * ROUND_ELEMENTS
         for name in sorted(self._pieces):
-            if together and room < self._matrices[name].numel:
-                yield self._share_out(together)
-                together, room = [], self._ranks * ROUND_ELEMENTS
-            together.append(name)
-            room -= self._matrices[name].numel
-        if together:
-            yield self._share_out(together)
+            if batch and capacity < self._matrices[name].numel:
+                yield self._assign(batch)
+                batch, capacity = [], self._ranks * ROUND_ELEMENTS
+            batch.append(name)
+            capacity -= self._matrices[name].numel
+        if batch:
+            yield self._assign(batch)
 
-    def _share_out(self, names: Sequence[str]) -> dict[str, int]:
-        """The largest first, each to the rank that has least to do."""
+    def _assign(self, names: Sequence[str]) -> dict[str, int]:
+        """Assign the matrices to ranks, largest first, each to the least loaded rank."""
         loads = [0] * self._ranks
-        turners = {}
+        owners = {}
         for name in sorted(names, key=lambda name: (-self._matrices[name].numel, name)):
-            turners[name] = rank = loads.index(min(loads))
+            owners[name] = rank = loads.index(min(loads))
             loads[rank] += self._matrices[name].numel
-        return dict(sorted(turners.items()))
+        return dict(sorted(owners.items()))
 
     @torch.no_grad()
-    def turn(self, flats: Sequence[torch.Tensor]) -> None:
-        """Replace gradients with momentum by directions, in the flat buffers; collective over the group."""
-        for turners in self._rounds:
-            self._turn_cut(flats, turners)
-        self._turn_here(
+    def orthogonalize(self, flats: Sequence[torch.Tensor]) -> None:
+        """Replace the momentum in `flats` with Muon's orthogonalized updates. Collective over the group."""
+        for owners in self._rounds:
+            self._orthogonalize_sharded(flats, owners)
+        self._orthogonalize_local(
             {
                 shard.name: flats[shard.flat][shard.position : shard.position + shard.size]
                 for shard in self._whole
             }
         )
 
-    def _turn_cut(self, flats: Sequence[torch.Tensor], turners: Mapping[str, int]) -> None:
-        own = [
-            [self._cut[name] for name, turner in turners.items() if turner == rank and name in self._cut]
+    def _orthogonalize_sharded(self, flats: Sequence[torch.Tensor], owners: Mapping[str, int]) -> None:
+        outgoing = [
+            [self._sharded[name] for name, owner in owners.items() if owner == rank and name in self._sharded]
             for rank in range(self._ranks)
         ]
-        """Pieces of this rank, by who turns them."""
-        here = [name for name, turner in turners.items() if turner == self._rank]
-        coming = [
-            [(name, piece) for name in here for piece in self._pieces[name] if piece.rank == rank]
+        assigned = [name for name, owner in owners.items() if owner == self._rank]
+        incoming = [
+            [(name, piece) for name in assigned for piece in self._pieces[name] if piece.rank == rank]
             for rank in range(self._ranks)
         ]
-        """Pieces of what is turned here, by who has them."""
         views = [
             flats[shard.flat][shard.position : shard.position + shard.size]
-            for shards in own
+            for shards in outgoing
             for shard in shards
         ]
         sent = torch.cat(views) if views else flats[0].new_empty(0)
-        sent_sizes = [sum(shard.size for shard in shards) for shards in own]
-        come_sizes = [sum(piece.size for _, piece in pieces) for pieces in coming]
-        come = sent.new_empty(sum(come_sizes))
-        dist.all_to_all_single(come, sent, come_sizes, sent_sizes, group=self._group)
-        whole = {name: sent.new_empty(self._matrices[name].numel) for name in here}
+        sent_sizes = [sum(shard.size for shard in shards) for shards in outgoing]
+        received_sizes = [sum(piece.size for _, piece in pieces) for pieces in incoming]
+        received = sent.new_empty(sum(received_sizes))
+        dist.all_to_all_single(received, sent, received_sizes, sent_sizes, group=self._group)
+        whole = {name: sent.new_empty(self._matrices[name].numel) for name in assigned}
         targets = [
             whole[name][piece.offset : piece.offset + piece.size]
-            for pieces in coming
+            for pieces in incoming
             for name, piece in pieces
         ]
-        for target, part in zip(targets, come.split([len(target) for target in targets]), strict=True):
+        for target, part in zip(targets, received.split([len(target) for target in targets]), strict=True):
             target.copy_(part)
-        self._turn_here(whole)
+        self._orthogonalize_local(whole)
         if targets:
-            torch.cat(targets, out=come)
-        dist.all_to_all_single(sent, come, sent_sizes, come_sizes, group=self._group)
+            torch.cat(targets, out=received)
+        dist.all_to_all_single(sent, received, sent_sizes, received_sizes, group=self._group)
         for view, part in zip(views, sent.split([len(view) for view in views]), strict=True):
             view.copy_(part)
 
-    def _turn_here(self, whole: Mapping[str, torch.Tensor]) -> None:
-        """Turn matrices that are there in full, in place."""
-        kinds: dict[tuple[Matrices, bool], list[torch.Tensor]] = defaultdict(list)
-        for name, numbers in whole.items():
-            kinds[self._matrices[name], name in self._alike].append(self._matrices[name].view(numbers))
-        for (matrices, alike), views in kinds.items():
-            together = max(1, ROUND_ELEMENTS // matrices.numel)
-            for first in range(0, len(views), together):
-                some = views[first : first + together]
-                stack_NRC = torch.cat(some)
-                turned_NRC = directions(stack_NRC if alike else stack_NRC.to(self._dtype), alike=alike)
-                for view, turned in zip(some, turned_NRC.split(len(some[0])), strict=True):
-                    view.copy_(turned)
+    def _orthogonalize_local(self, whole: Mapping[str, torch.Tensor]) -> None:
+        """Orthogonalize complete matrices in place."""
+        kinds: dict[tuple[MatrixLayout, bool], list[torch.Tensor]] = defaultdict(list)
+        for name, values in whole.items():
+            kinds[self._matrices[name], name in self._reproducible].append(self._matrices[name].view(values))
+        for (matrices, reproducible), views in kinds.items():
+            batch = max(1, ROUND_ELEMENTS // matrices.numel)
+            for first in range(0, len(views), batch):
+                batch_views = views[first : first + batch]
+                stack_NRC = torch.cat(batch_views)
+                updates_NRC = directions(
+                    stack_NRC if reproducible else stack_NRC.to(self._dtype), reproducible=reproducible
+                )
+                for view, update in zip(batch_views, updates_NRC.split(len(batch_views[0])), strict=True):
+                    view.copy_(update)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 
-from moe_fragment.settings.recipe import TrainConfig
+from moe_fragment.settings.train import TrainConfig
 
 
 def learning_rate(config: TrainConfig, step: int) -> float:
-    """Rate of optimizer step `step`, counted from 0: linear warm-up, then the schedule down to the minimum."""
+    """Return the learning rate of the zero-based `step`: linear warm-up, then the configured decay to the minimum."""
     if step < config.warmup_steps:
         return config.learning_rate * (step + 1) / config.warmup_steps
     low, high = config.min_learning_rate, config.learning_rate

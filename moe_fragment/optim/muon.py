@@ -1,12 +1,12 @@
-"""Muon (momentum, orthogonalised): every matrix inside the layers moves by the same amount in all its directions.
+"""The Muon optimizer (orthogonalized momentum) for matrices, combined with AdamW for the other parameters.
 
-The rule is that of Moonshot's Moonlight (arXiv 2502.16982): Nesterov momentum; five Newton-Schulz steps, which
-bring all singular values near 1 (Keller Jordan, 2024); then a scale by which an element moves about as much as under
-AdamW, so that AdamW's learning rate and weight decay fit. Embeddings, head, norms, biases and routers are AdamW's.
+The rule follows Moonshot's Moonlight (arXiv 2502.16982): Nesterov momentum, five Newton-Schulz iterations that bring
+all singular values near 1 (Keller Jordan, 2024), and a scale that matches AdamW's update RMS, so that AdamW's learning
+rate and weight decay carry over. Embeddings, the head, norms, biases and routers use AdamW.
 
-torch.optim.Muon has the same rule for whole matrices of two dimensions, in bf16. DeepSpeed's turns each cluster's
-gradient while it reduces, before clusters have summed theirs. Here clusters sum and clip first, ranks then bring the
-matrices together that ZeRO has cut (`turning.py`), and `MuonAdamW` takes the step.
+`torch.optim.Muon` applies the same rule in bf16, but only to unsharded 2-D parameters. DeepSpeed's Muon orthogonalizes
+during its reduction, before gradients are summed across clusters. Here, clusters sum and clip first, then ranks
+orthogonalize the sharded matrices (`distributed_muon.py`), and `MuonAdamW` applies the result.
 """
 
 from __future__ import annotations
@@ -18,29 +18,27 @@ from typing import Any
 import torch
 
 from moe_fragment.optim.adamw import AdamW
-from moe_fragment.optim.muon_parameters import Matrices
+from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.settings.sections import MUON_MOMENTUM
 
 NEWTON_SCHULZ_STEPS = 5
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-"""Of x, x^3 and x^5: the steepest rise from 0 that leaves what is near 1 between .7 and 1.2."""
+"""Newton-Schulz coefficients of x, x^3 and x^5: the steepest slope at 0 that keeps values near 1 in [0.7, 1.2]."""
 SMALLEST_NORM = 1e-7
-"""A gradient of zeros stays one."""
+"""Lower bound on the norm that a matrix is divided by, so that a zero gradient stays zero."""
 ADAMW_RMS = 0.2
-"""Root mean square of what AdamW typically multiplies the learning rate by."""
-TURNED = "turned"
-"""Option of a parameter group whose gradients arrive as directions."""
+"""Typical root mean square of an AdamW update, before multiplication by the learning rate."""
+MUON_KEY = "turned"
+"""The parameter group key that selects Muon instead of AdamW."""
 
 
-def parameter_group(
-    parameters: Sequence[torch.Tensor], weight_decay: float, *, turned: bool
-) -> dict[str, Any]:
-    """For `AdamW` or, where any group is `turned`, for `MuonAdamW`."""
-    return {"params": parameters, "weight_decay": weight_decay, **({TURNED: True} if turned else {})}
+def parameter_group(parameters: Sequence[torch.Tensor], weight_decay: float, *, muon: bool) -> dict[str, Any]:
+    """Build an optimizer parameter group. A group with `muon=True` requires `MuonAdamW`."""
+    return {"params": parameters, "weight_decay": weight_decay, **({MUON_KEY: True} if muon else {})}
 
 
-def orthogonal(matrices_NRC: torch.Tensor) -> torch.Tensor:
-    """Matrices with the same singular vectors, and singular values near 1 (0 stays 0)."""
+def orthogonalize(matrices_NRC: torch.Tensor) -> torch.Tensor:
+    """Return matrices with the same singular vectors and with nonzero singular values near 1 (Newton-Schulz)."""
     a, b, c = COEFFICIENTS
     is_tall = matrices_NRC.shape[1] > matrices_NRC.shape[2]
     x = matrices_NRC.mT if is_tall else matrices_NRC
@@ -51,54 +49,54 @@ def orthogonal(matrices_NRC: torch.Tensor) -> torch.Tensor:
     return x.mT if is_tall else x
 
 
-def orthogonal_alike(matrices_NRC: torch.Tensor) -> torch.Tensor:
-    """`orthogonal` with the same bits on all hardware, for copies that each cluster updates by itself; fp64.
+def orthogonalize_reproducibly(matrices_NRC: torch.Tensor) -> torch.Tensor:
+    """Orthogonalize in fp64, bit-identically on all hardware, for replicas that clusters update separately.
 
-    Sums of products come out differently in another order, and every kind of processor has its own. Here no sum is
-    rounded, so that none has an order: factors are multiples of 2^-24, and rows of what is multiplied have norms below
-    4, which leaves the 53 bits of fp64 room for all of it. What is not a sum of products is rounded alike everywhere.
+    Rounding makes a dot product depend on the summation order, which differs between processors. Here no sum is
+    rounded: factors are multiples of 2^-24 and row norms are below 4, so every sum fits in fp64's 53 bits. Elementwise
+    operations round identically everywhere.
     """
     a, b, c = COEFFICIENTS
     is_tall = matrices_NRC.shape[1] > matrices_NRC.shape[2]
     x = (matrices_NRC.mT if is_tall else matrices_NRC).double()
     x = x / x.abs().amax((1, 2), keepdim=True).clamp(min=SMALLEST_NORM)
-    squares_NR = _on_grid(_on_grid(x.clone(), 18).square_().sum(2, keepdim=True), 20)
-    x = _on_grid(x / squares_NR.sum(1, keepdim=True).clamp(min=1.0).sqrt(), _GRID_BITS)
+    squares_NR = _round_to_grid(_round_to_grid(x.clone(), 18).square_().sum(2, keepdim=True), 20)
+    x = _round_to_grid(x / squares_NR.sum(1, keepdim=True).clamp(min=1.0).sqrt(), _GRID_BITS)
     for _ in range(NEWTON_SCHULZ_STEPS):
-        gram = _on_grid(x @ x.mT, _GRID_BITS)
-        factor = _on_grid((gram @ gram).mul_(c).add_(gram * b), _GRID_BITS)
-        x = _on_grid((factor @ x).add_(x.mul_(a)), _GRID_BITS)
+        gram = _round_to_grid(x @ x.mT, _GRID_BITS)
+        factor = _round_to_grid((gram @ gram).mul_(c).add_(gram * b), _GRID_BITS)
+        x = _round_to_grid((factor @ x).add_(x.mul_(a)), _GRID_BITS)
     return x.mT if is_tall else x
 
 
 _GRID_BITS = 24
 
 
-def _on_grid(x: torch.Tensor, bits: int) -> torch.Tensor:
-    """The nearest multiples of 2^-bits, in place."""
+def _round_to_grid(x: torch.Tensor, bits: int) -> torch.Tensor:
+    """Round to the nearest multiple of 2^-bits, in place."""
     return x.mul_(2.0**bits).round_().mul_(2.0**-bits)
 
 
-def directions(matrices_NRC: torch.Tensor, *, alike: bool = False) -> torch.Tensor:
-    """What the learning rate is multiplied by, from gradients with momentum; see `orthogonal_alike`."""
-    orthogonalise = orthogonal_alike if alike else orthogonal
-    return orthogonalise(matrices_NRC) * (ADAMW_RMS * math.sqrt(max(matrices_NRC.shape[1:])))
+def directions(matrices_NRC: torch.Tensor, *, reproducible: bool = False) -> torch.Tensor:
+    """Orthogonalize momentum matrices and scale them to AdamW's update RMS, bit-identically if `reproducible`."""
+    method = orthogonalize_reproducibly if reproducible else orthogonalize
+    return method(matrices_NRC) * (ADAMW_RMS * math.sqrt(max(matrices_NRC.shape[1:])))
 
 
 class MuonAdamW(AdamW):
-    """AdamW whose groups marked `TURNED` move by their gradients, which `add_momentum` and `directions` have made."""
+    """AdamW with extra Muon groups, whose gradients the caller prepares with `add_momentum` and `directions`."""
 
-    whole: Sequence[Matrices] = ()
-    """Where no ZeRO cuts them: how the numbers of each such parameter lie, in order. Steps then need no help."""
+    unsharded_layouts: Sequence[MatrixLayout] = ()
+    """Without ZeRO, the layout of each Muon parameter in order. If set, `step` prepares the gradients itself."""
 
-    def __init__(self, params: Any, *, momentum: float = MUON_MOMENTUM, **of_adamw: Any) -> None:
-        super().__init__(params, **of_adamw)
+    def __init__(self, params: Any, *, momentum: float = MUON_MOMENTUM, **adamw_options: Any) -> None:
+        super().__init__(params, **adamw_options)
         self._momentum = momentum
         self._prepared: set[int] = set()
 
     @torch.no_grad()
     def add_momentum(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
-        """Look ahead along the running mean of the gradients, in place; one element does not know of another."""
+        """Update the momentum buffer and replace `gradient` with its Nesterov look-ahead. Works on shards."""
         state = self.state[parameter]
         if not state:
             state["step"], state["exp_avg"] = torch.tensor(0.0), torch.zeros_like(gradient)
@@ -109,36 +107,36 @@ class MuonAdamW(AdamW):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Both rules.
+        """Update the Muon groups and the AdamW groups.
 
         Raises:
-            RuntimeError: a gradient is no direction yet; a step by it would be plain gradient descent.
+            RuntimeError: a Muon gradient has not been prepared, so the step would be plain gradient descent.
         """
         groups = self.param_groups
-        turned = [
-            (group, parameter) for group in groups if group.get(TURNED) for parameter in group["params"]
+        muon = [
+            (group, parameter) for group in groups if group.get(MUON_KEY) for parameter in group["params"]
         ]
-        for index, (group, parameter) in enumerate(turned):
+        for index, (group, parameter) in enumerate(muon):
             if parameter.grad is None:
                 continue
-            if self.whole:
-                self._turn_whole(parameter, self.whole[index])
+            if self.unsharded_layouts:
+                self._prepare_unsharded(parameter, self.unsharded_layouts[index])
             if id(parameter) not in self._prepared:
                 raise RuntimeError(
-                    "Muon needs whole matrices: where ranks hold parts, call ZeroShards.set_gradients before each step"
+                    "Muon needs whole matrices. Under ZeRO, call ShardedState.set_gradients before each step."
                 )
             self._prepared.remove(id(parameter))
             parameter.mul_(1 - group["lr"] * group["weight_decay"])
             parameter.add_(parameter.grad, alpha=-group["lr"])
-        self.param_groups = [group for group in groups if not group.get(TURNED)]
+        self.param_groups = [group for group in groups if not group.get(MUON_KEY)]
         try:
             return super().step(closure)
         finally:
             self.param_groups = groups
 
-    def _turn_whole(self, parameter: Any, matrices: Matrices) -> None:
-        """Every rank does it to its own copy, hence `alike`; a stack of experts one by one."""
+    def _prepare_unsharded(self, parameter: Any, matrices: MatrixLayout) -> None:
+        """Prepare an unsharded gradient, expert by expert. Every rank does so, hence the reproducible variant."""
         self.add_momentum(parameter, parameter.grad)
-        for numbers in parameter.grad.view(-1, matrices.numel):
-            view_NRC = matrices.view(numbers)
-            view_NRC.copy_(directions(view_NRC, alike=True))
+        for values in parameter.grad.view(-1, matrices.numel):
+            view_NRC = matrices.view(values)
+            view_NRC.copy_(directions(view_NRC, reproducible=True))

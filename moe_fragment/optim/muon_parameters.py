@@ -1,9 +1,8 @@
-"""Which parameters of a model are matrices that Muon moves as such, and how their numbers lie.
+"""Select the parameters that Muon updates, and describe how to view them as matrices.
 
-They are the weights of linear layers inside decoder layers, and of experts. Not among them: embeddings and the head,
-whose rows belong to tokens; routers, whose rows are experts that compete; what has only one row or column; kernels of
-convolutions. Gate and up projection, which many families store as one, are two matrices: they are one for speed only,
-and a family that stores them apart has to train the same.
+Muon updates the experts and the linear weights inside decoder layers. It skips embeddings and the head (whose rows are
+tokens), routers (whose rows are competing experts), weights with a single row or column, and convolutions. A fused gate
+and up projection counts as two matrices, so that fused and unfused models train identically.
 """
 
 from __future__ import annotations
@@ -18,49 +17,49 @@ from torch import nn
 from moe_fragment.models.fragment import Fragmented, is_router, layer_index
 
 _GATED = ("gate_up_proj", "input_linear")
-"""Names of projections that are two in one."""
+"""Names of the parameters and modules that fuse a gate and an up projection."""
 
 
 @dataclass(frozen=True)
-class Matrices:
-    """How the numbers of one canonical parameter are one or two matrices of the same shape."""
+class MatrixLayout:
+    """Describes how to view one flattened parameter as one or two matrices of equal shape."""
 
     shape: tuple[int, int, int]
-    """Of all numbers."""
+    """The 3-D shape in which the parameter's elements are stored."""
     count_dim: int
-    """Dimension that tells the matrices apart."""
+    """The dimension of `shape` that indexes the matrices."""
 
-    def view(self, numbers: torch.Tensor) -> torch.Tensor:
-        """The matrices [N, R, C] in flat numbers, which they share."""
-        return numbers.view(self.shape).movedim(self.count_dim, 0)
+    def view(self, values: torch.Tensor) -> torch.Tensor:
+        """Return a view of the flat tensor with shape [matrices, rows, columns]."""
+        return values.view(self.shape).movedim(self.count_dim, 0)
 
     @property
     def numel(self) -> int:
-        """Numbers in all."""
+        """The total number of elements in the matrices."""
         return self.shape[0] * self.shape[1] * self.shape[2]
 
 
-def matrices_of(model: nn.Module, fragmented: Fragmented) -> dict[str, Matrices]:
-    """By name of the parameter; of stacked experts, those of each expert."""
-    found = {}
-    for name, module, weight in _linear(model):
+def find_muon_matrices(model: nn.Module, fragmented: Fragmented) -> dict[str, MatrixLayout]:
+    """Return the layout of each Muon parameter by name (per expert for a stack). Call before ZeRO-3 partitions them."""
+    layouts = {}
+    for name, module, weight in _linear_weights(model):
         rows, columns = weight.shape
-        if _is_inside(name) and min(rows, columns) > 1 and not is_router(name, fragmented.layers):
-            found[name] = _split(rows, columns, gated=module.rpartition(".")[2] in _GATED)
+        if _is_in_decoder_layer(name) and min(rows, columns) > 1 and not is_router(name, fragmented.layers):
+            layouts[name] = _split(rows, columns, gated=module.rpartition(".")[2] in _GATED)
     for name, layer, stack in fragmented.stacked():
         _, *shape = stack.shape
         if len(shape) == 2 and min(shape) > 1:
-            found[name] = _split(*shape, gated=name.rpartition(".")[2] in _GATED, experts=layer.module)
-    return found
+            layouts[name] = _split(*shape, gated=name.rpartition(".")[2] in _GATED, experts=layer.module)
+    return layouts
 
 
-def _linear(model: nn.Module) -> Iterator[tuple[str, str, Any]]:
+def _linear_weights(model: nn.Module) -> Iterator[tuple[str, str, Any]]:
     for name, module in model.named_modules():
         if isinstance(module, nn.Linear):
             yield f"{name}.weight", name, module.weight
 
 
-def _is_inside(name: str) -> bool:
+def _is_in_decoder_layer(name: str) -> bool:
     try:
         layer_index(name)
     except ValueError:
@@ -68,11 +67,17 @@ def _is_inside(name: str) -> bool:
     return True
 
 
-def _split(rows: int, columns: int, *, gated: bool, experts: Any = None) -> Matrices:
-    """One matrix, or the two of a gated projection: halves of its outputs, or every other one of them."""
+def _split(rows: int, columns: int, *, gated: bool, experts: Any = None) -> MatrixLayout:
+    """Describe a weight as one matrix or, if `gated`, as two with concatenated or interleaved outputs."""
     if not gated:
-        return Matrices((1, rows, columns), 0)
-    apart = getattr(experts, "is_concatenated", True)
+        return MatrixLayout((1, rows, columns), 0)
+    concatenated = getattr(experts, "is_concatenated", True)
     if getattr(experts, "is_transposed", False):  # outputs are columns
-        return Matrices((rows, 2, columns // 2), 1) if apart else Matrices((rows, columns // 2, 2), 2)
-    return Matrices((2, rows // 2, columns), 0) if apart else Matrices((rows // 2, 2, columns), 1)
+        return (
+            MatrixLayout((rows, 2, columns // 2), 1)
+            if concatenated
+            else MatrixLayout((rows, columns // 2, 2), 2)
+        )
+    return (
+        MatrixLayout((2, rows // 2, columns), 0) if concatenated else MatrixLayout((rows // 2, 2, columns), 1)
+    )

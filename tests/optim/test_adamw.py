@@ -1,16 +1,16 @@
-"""AdamW piece by piece is torch's."""
+"""The chunked AdamW is bit-identical to torch's AdamW."""
 
 from __future__ import annotations
 
 import pytest
 import torch
 
-from moe_fragment.optim.adamw import HOST_PIECE, AdamW
+from moe_fragment.optim.adamw import CPU_CHUNK, AdamW
 
 
 @pytest.mark.parametrize("threads", [1, 3])
-def test_no_bit_differs_from_torchs(threads):
-    shapes = [(7 * HOST_PIECE + 5,), (3, 11), (0,), (4,)]
+def test_bit_identical_to_torch(threads):
+    shapes = [(7 * CPU_CHUNK + 5,), (3, 11), (0,), (4,)]
 
     def trained(kind):
         generator = torch.Generator().manual_seed(0)

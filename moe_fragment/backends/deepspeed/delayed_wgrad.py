@@ -1,8 +1,7 @@
-"""Where the gradients of experts' weights go that a backward has put off (`experts/delayed_wgrad.py`).
+"""Add the experts' delayed weight gradients (`experts/delayed_wgrad.py`) to ZeRO's gradient buffers.
 
-They are complete when DeepSpeed has reduced all others, so they are summed over the cluster here, and added to what
-ZeRO holds. Until then a rank has them whole, in fp32, under ZeRO-2 too. Experts that are spread over the ranks need
-neither the sum nor the room.
+These gradients finish after DeepSpeed has reduced all others, so this module sums them over the cluster itself. Until
+then each rank holds them unsharded in fp32, even under ZeRO-2. Expert parallelism needs neither the sum nor the memory.
 """
 
 from __future__ import annotations
@@ -21,27 +20,24 @@ from moe_fragment.sync.sharded_state import Shard, ShardedState
 
 
 class LateGradients:
-    """Has a rank's experts put off their weights' gradients from now on.
+    """Delays the experts' weight gradients by up to `layers` layers, to compute them during communication waits.
 
-    Args:
-        shards: of its engine, under ZeRO 1 or 2.
-        clock: whose waits they fill.
-        layers: of how many layers of a micro-batch they may wait.
+    Requires ZeRO stage 1 or 2.
     """
 
     def __init__(self, shards: ShardedState, clock: WaitClock, layers: int) -> None:
         assert isinstance(shards.engine, ClusterEngine)
         self._engine = engine = shards.engine
         self._clock = clock
-        self._deferred = Deferred(layers * engine.turns * PRODUCTS, self._total)
+        self._deferred = Deferred(layers * engine.turns * PRODUCTS, self._accumulator)
         self._stacks = {
-            name: (parameter, engine.fragmented.held(layer))
+            name: (parameter, engine.fragmented.experts(layer))
             for name, layer, parameter in engine.fragmented.stacked()
             if parameter.requires_grad and parameter.ndim == 3
         }
         self._names = {id(parameter): name for name, (parameter, _) in self._stacks.items()}
         self._shards: dict[str, list[tuple[int, Shard]]] = {name: [] for name in self._stacks}
-        """Of each stack, what this rank owns, and of which of its slots."""
+        """For each stacked expert parameter, this rank's shards and the index of each shard's expert in the stack."""
         for shard in shards.shards:
             name, _, expert = shard.name.partition("#")
             if name in self._stacks:
@@ -52,7 +48,7 @@ class LateGradients:
 
     @contextmanager
     def filling_waits(self) -> Iterator[None]:
-        """Around a step's micro-batches."""
+        """Compute delayed weight gradients during communication waits. Wrap a step's micro-batches in this context."""
         self._deferred.forget()
         self._sums.clear()
         self._clock.filler = self._deferred
@@ -61,7 +57,7 @@ class LateGradients:
         finally:
             self._clock.filler = None
 
-    def _total(self, parameter: torch.Tensor) -> torch.Tensor:
+    def _accumulator(self, parameter: torch.Tensor) -> torch.Tensor:
         name = self._names[id(parameter)]
         if self._engine.local_experts is not None:
             return self._engine.local_experts.gradient(name).view_as(parameter)
@@ -70,20 +66,20 @@ class LateGradients:
         return self._sums[name]
 
     def add_to(self, flats: Sequence[torch.Tensor]) -> None:
-        """Compute what is left, and complete gradients that are sums over the cluster; collective over it."""
+        """Finish the delayed gradients, sum them over the cluster and add them to `flats`. Collective."""
         self._deferred.do_all()
         if self._engine.local_experts is not None:
             return
-        for name, (parameter, held) in self._stacks.items():
-            if not held:
+        for name, (parameter, experts) in self._stacks.items():
+            if not experts:
                 continue
-            total = self._total(parameter)
+            total = self._accumulator(parameter)
             del self._sums[name]
             if self._engine.width > 1:
                 with self._clock.waiting(local=True):
                     dist.all_reduce(total, group=self._engine.deepspeed.data_parallel_group)
             for slot, shard in self._shards[name]:
-                own = total[slot].flatten()[shard.offset : shard.offset + shard.size]
+                owned = total[slot].flatten()[shard.offset : shard.offset + shard.size]
                 flats[shard.flat][shard.position : shard.position + shard.size].add_(
-                    own.to(flats[shard.flat].device)
+                    owned.to(flats[shard.flat].device)
                 )

@@ -15,7 +15,7 @@ from moe_fragment.backends.deepspeed.zero import ZeroShards, full_shape
 from moe_fragment.experts.forward_backward_overlap import Ahead
 from moe_fragment.experts.interface import ATTRIBUTE, PAUSES
 from moe_fragment.models.loss import Losses
-from moe_fragment.optim.muon_parameters import Matrices
+from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.optim.state_layout import StateLayout
 from moe_fragment.sync.sharded_state import Gather, ShardedState
 
@@ -40,7 +40,7 @@ class ClusterEngine(Backend):
         engine: Any,
         model: Any,
         local_experts: LocalExperts | None,
-        matrices: Mapping[str, Matrices] | None,
+        matrices: Mapping[str, MatrixLayout] | None,
         *,
         turns: int = 1,
         ahead: bool = False,

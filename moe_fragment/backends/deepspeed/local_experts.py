@@ -1,8 +1,7 @@
-"""Experts that one rank of a cluster holds alone: master weights, gradients and optimizer, out of DeepSpeed's sight.
+"""Master weights, gradients and optimizer for expert parallelism inside a cluster, managed outside DeepSpeed.
 
-Where a cluster's experts are spread over its ranks, each gets the gradient of every token where it lives, so there is
-nothing to reduce, and nobody else to partition its state with. DeepSpeed would do both, or refuse (its own MoE under
-ZeRO-3), and would broadcast the first rank's experts to all.
+Each expert lives on one rank and receives all its tokens there, so its gradient needs no reduction and its state no
+partitioning. DeepSpeed would do both and broadcast rank 0's experts to all ranks; its own MoE layers refuse ZeRO-3.
 """
 
 from __future__ import annotations
@@ -18,15 +17,9 @@ from moe_fragment.optim.muon import parameter_group
 
 
 class LocalExperts:
-    """Flat fp32 buffers for all that are trained, experts one after the other.
+    """Keeps this rank's trainable experts in flat fp32 buffers and updates them with a separate optimizer.
 
-    Args:
-        fragmented: a model whose experts are spread over the cluster's ranks.
-        device: where they are trained.
-        dtype: in which they compute.
-        optimize: makes an optimizer of parameter groups.
-        weight_decay: of all.
-        turned: names of stacks that `optimize` is to treat as matrices; they have a buffer of their own.
+    `dtype` is the compute precision. The stacked parameters in `muon_names` get their own buffer and parameter group.
     """
 
     def __init__(
@@ -35,9 +28,9 @@ class LocalExperts:
         device: torch.device,
         dtype: torch.dtype,
         *,
-        optimize: Callable[[list[dict[str, Any]]], torch.optim.Optimizer],
+        build_optimizer: Callable[[list[dict[str, Any]]], torch.optim.Optimizer],
         weight_decay: float,
-        turned: Collection[str] = (),
+        muon_names: Collection[str] = (),
     ) -> None:
         self.fragmented = fragmented
         self._parts: dict[str, tuple[int, slice]] = {}
@@ -45,20 +38,20 @@ class LocalExperts:
         for name, _, parameter in fragmented.stacked():
             if parameter.requires_grad:
                 parameter.data = parameter.data.to(device, dtype)
-                at = sizes.setdefault(name in turned, 0)
-                sizes[name in turned] = end = at + parameter.numel()
-                self._parts[name] = [*sizes].index(name in turned), slice(at, end)
+                start = sizes.setdefault(name in muon_names, 0)
+                sizes[name in muon_names] = end = start + parameter.numel()
+                self._parts[name] = [*sizes].index(name in muon_names), slice(start, end)
                 parameter.register_post_accumulate_grad_hook(self._collector(name))
         sizes = sizes or {False: 0}
         self.masters = [nn.Parameter(torch.empty(size, device=device)) for size in sizes.values()]
-        # From rounded weights, as DeepSpeed's, so that copies of an expert agree whoever trains them.
+        # Start from the rounded weights, as DeepSpeed does, so that replicas agree with clusters that use ZeRO.
         for name, _, parameter in self._trained():
             self._part(self.masters, name).copy_(parameter.detach().reshape(-1))
         self.gradients = [torch.zeros_like(master.detach()) for master in self.masters]
-        self.optimizer = optimize(
+        self.optimizer = build_optimizer(
             [
-                parameter_group([master], weight_decay, turned=is_turned)
-                for is_turned, master in zip(sizes, self.masters, strict=True)
+                parameter_group([master], weight_decay, muon=uses_muon)
+                for uses_muon, master in zip(sizes, self.masters, strict=True)
             ]
         )
 
@@ -67,7 +60,7 @@ class LocalExperts:
         return buffers[buffer].detach()[part]
 
     def gradient(self, name: str) -> torch.Tensor:
-        """What has been collected for a stack, flat."""
+        """Return the flat accumulated gradient of a stacked expert parameter."""
         return self._part(self.gradients, name)
 
     def _collector(self, name: str) -> object:
@@ -82,28 +75,28 @@ class LocalExperts:
         return (stack for stack in self.fragmented.stacked() if stack[0] in self._parts)
 
     def layout(self) -> Iterator[tuple[str, tuple[int, ...], int, int, int]]:
-        """Name of each stack, global ids of its experts, elements of one, their buffer, and where they begin in it."""
+        """Yield (name, global expert ids, elements per expert, buffer index, start) for each stacked parameter."""
         for name, layer, parameter in self._trained():
             buffer, part = self._parts[name]
             yield name, self.fragmented.held(layer), parameter.shape[1:].numel(), buffer, part.start
 
     def step(self) -> None:
-        """Update by the gradients there are; then the next step's are collected."""
+        """Run the optimizer, zero the gradients and update the model's experts."""
         for master, gradient in zip(self.masters, self.gradients, strict=True):
             master.grad = gradient
         self.optimizer.step()
         for master in self.masters:
             master.grad = None
-        self.forget()
+        self.zero_grad()
         self.publish()
 
-    def forget(self) -> None:
-        """Begin to collect gradients anew."""
+    def zero_grad(self) -> None:
+        """Zero the accumulated gradients."""
         for gradient in self.gradients:
             gradient.zero_()
 
     @torch.no_grad()
     def publish(self) -> None:
-        """Make the model's experts follow the master weights."""
+        """Copy the master weights into the model's expert parameters."""
         for name, _, parameter in self._trained():
             parameter.data.copy_(self._part(self.masters, name).view_as(parameter))

@@ -1,9 +1,9 @@
-"""The trunk's gradient leaves for the other clusters part by part, while the last backward goes on (`sync.early`).
+"""Overlap the trunk's cross-cluster gradient all-reduce with the last backward pass (`sync.overlap_grad_reduce`).
 
-ZeRO has gradients only when the backward is through. So every rank also adds up those of what lies above the first MoE
-layer itself, whole and in fp32. A part is summed over the cluster and sent when the last micro-batch has completed it;
-but not before the step's last rows have left, which the backward waits for. All ranks of a cluster run the same
-backward, and so come to each part at the same place. Its sum over the fleet replaces what ZeRO has.
+ZeRO exposes gradients only after the backward, so each rank also accumulates those of the layers after the first MoE
+layer itself, unsharded and in fp32. A completed bucket is summed over the cluster and sent, but only after the step's
+last token gradients have been sent, because the backward waits for those. All ranks of a cluster run the same backward
+and therefore reach each collective at the same point. The sum over the fleet replaces ZeRO's gradient.
 """
 
 from __future__ import annotations
@@ -23,12 +23,10 @@ from moe_fragment.sync import RailVector
 
 
 class EarlyGradients:
-    """Has a rank collect and send them from now on.
+    """Accumulates trunk gradients in buckets and sends each bucket as soon as it is complete.
 
-    Args:
-        engine: under ZeRO 1 or 2, without a pipeline.
-        parts: one for each of `early_parts`.
-        send: starts the sum over the fleet of a part, given its index, this gateway's interval and the step.
+    Requires ZeRO stage 1 or 2 and no pipeline. `parts` has one vector per bucket, and `send(bucket index, this
+    gateway's slice, step)` starts the all-reduce across clusters.
     """
 
     def __init__(
@@ -43,26 +41,26 @@ class EarlyGradients:
         ]
         self._step = 0
         self._unsent: deque[tuple[int, set[str]]] = deque()
-        """Parts, and of which parameters the last backward has still to bring the gradient."""
+        """The index of each unsent bucket, with the parameters whose final gradient is still missing."""
         self._exchanges = 0
-        """How many the first MoE layer has still to answer in the last backward."""
+        """Number of token exchanges that the first MoE layer has yet to finish sending in the last backward."""
         parameters = dict(engine.module.named_parameters())
         for part, total in zip(parts, self._sums, strict=True):
             for name, start in part.vector.starts.items():
-                own = total[start : start + part.vector.sizes[name]].view(parameters[name].shape)
-                parameters[name].register_hook(partial(self._add, name, own))
-        getattr(engine.fragmented.layers[0].module, ATTRIBUTE).after_last_rows = self._rows_have_left
+                view = total[start : start + part.vector.sizes[name]].view(parameters[name].shape)
+                parameters[name].register_hook(partial(self._add, name, view))
+        getattr(engine.fragmented.layers[0].module, ATTRIBUTE).after_last_rows = self._on_tokens_sent
 
     @contextmanager
     def sending(self, step: int) -> Iterator[None]:
-        """Around the micro-batches of fleet step `step`; all parts are on their way after it."""
+        """Send buckets while the micro-batches of `step` run in this context, and the remaining ones on exit."""
         for total in self._sums:
             total.zero_()
         self._step = step
         self._unsent = deque((index, {*part.vector.sizes}) for index, part in enumerate(self._parts))
         self._exchanges = 0 if self._engine.fragmented.stays else self._engine.turns
         yield
-        while self._unsent:  # a parameter has had no gradient
+        while self._unsent:  # a parameter received no gradient
             self._send_next()
 
     @torch.no_grad()
@@ -72,17 +70,17 @@ class EarlyGradients:
             missing = next((names for _, names in self._unsent if name in names), None)
             if missing is None:
                 raise RuntimeError(
-                    f"sync.early: {name} has had two gradients in one backward; train without it"
+                    f"{name} received two gradients in one backward pass. Disable sync.overlap_grad_reduce."
                 )
             missing.remove(name)
-            self._send_what_is_ready()
+            self._send_ready_buckets()
 
-    def _rows_have_left(self) -> None:
+    def _on_tokens_sent(self) -> None:
         if self._engine.is_in_last_backward:
             self._exchanges -= 1
-            self._send_what_is_ready()
+            self._send_ready_buckets()
 
-    def _send_what_is_ready(self) -> None:
+    def _send_ready_buckets(self) -> None:
         while self._exchanges <= 0 and self._unsent and not self._unsent[0][1]:
             self._send_next()
 

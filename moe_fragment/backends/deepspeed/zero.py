@@ -18,8 +18,8 @@ from typing import Any
 import torch
 
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
-from moe_fragment.optim.distributed_muon import MatrixShard, Turning
-from moe_fragment.optim.muon_parameters import Matrices
+from moe_fragment.optim.distributed_muon import DistributedMuon, MatrixShard
+from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.optim.state_layout import ADAM_LAYOUT, MUON_LAYOUT, StateLayout
 from moe_fragment.sync.sharded_state import Gather, Shard, ShardedState, expert_name
 
@@ -66,14 +66,16 @@ class ZeroShards(ShardedState):
             None if engine.matrices is None else self._build_muon(engine.matrices, gather, equal_copies)
         )
 
-    def _build_muon(self, matrices: Mapping[str, Matrices], gather: Gather, equal_copies: bool) -> Turning:
+    def _build_muon(
+        self, matrices: Mapping[str, MatrixLayout], gather: Gather, equal_copies: bool
+    ) -> DistributedMuon:
         self._muon_names |= {name for names in gather([*matrices]) for name in names}
         by_name = {
             name: matrices[parameter]
             for name in self.canonical_sizes
             if (parameter := name.partition("#")[0]) in matrices
         }
-        return Turning(
+        return DistributedMuon(
             [MatrixShard(**vars(shard)) for shard in self.shards if shard.name in by_name],
             by_name,
             self.zero.dp_process_group if self._kind == "zero3" else self.zero.real_dp_process_group[0],
@@ -88,7 +90,7 @@ class ZeroShards(ShardedState):
         clusters = self._fragmented.placement.clusters
         return len(self._fragmented.holders(parameter, int(expert)) if expert else clusters) > 1
 
-    def _orthogonalize(self, flats: list[torch.Tensor], muon: Turning) -> None:
+    def _orthogonalize(self, flats: list[torch.Tensor], muon: DistributedMuon) -> None:
         for flat in sorted(self._muon_flats):
             self._optimizer(flat).add_momentum(self.masters()[flat], flats[flat])
         # The all-to-all runs on the accelerator, even if the gradients are offloaded.
@@ -96,7 +98,7 @@ class ZeroShards(ShardedState):
             (flat if index in self._muon_flats else flat[:0]).to(self.engine.device)
             for index, flat in enumerate(flats)
         ]
-        muon.turn(on_device)
+        muon.orthogonalize(on_device)
         for index in self._muon_flats:
             if on_device[index] is not flats[index]:
                 flats[index].copy_(on_device[index])
@@ -194,7 +196,7 @@ class ZeroShards(ShardedState):
         engine = self.engine.deepspeed
         self.zero.zero_grad()
         if self._local is not None:
-            self._local.forget()
+            self._local.zero_grad()
         if self._kind == "bf16":
             self.zero.clear_hp_grads()
         else:

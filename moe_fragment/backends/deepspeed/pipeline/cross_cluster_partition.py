@@ -1,4 +1,4 @@
-"""Which cluster of a chain holds which layers."""
+"""The assignment of decoder layers to the clusters of a cross-cluster pipeline."""
 
 from __future__ import annotations
 
@@ -10,59 +10,59 @@ from moe_fragment.placement import Placement
 
 @dataclass(frozen=True)
 class Cut:
-    """The same on all ranks of the fleet; sequences are in the order of the chain."""
+    """The layer partition of a cross-cluster pipeline, identical on all ranks. Fields are in pipeline order."""
 
     members: tuple[int, ...]
     """Indices of the clusters that hold layers."""
     layers: tuple[int, ...]
-    """How many decoder layers each holds."""
+    """Number of decoder layers on each cluster."""
     behind: tuple[int, ...]
-    """See `planning.chain.behind`."""
+    """Number of warm-up micro-batches that each cluster's last stage runs to cover the later stages and links."""
 
     def held(self, cluster: int) -> range:
-        """Its decoder layers."""
-        at = self.members.index(cluster)
-        return range(sum(self.layers[:at]), sum(self.layers[: at + 1]))
+        """Return the indices of a cluster's decoder layers."""
+        index = self.members.index(cluster)
+        return range(sum(self.layers[:index]), sum(self.layers[: index + 1]))
 
     def pieces(self, cluster: int) -> range:
-        """Its part of `stages.pieces`."""
+        """Return the indices of a cluster's pipeline layers, counting the embedding, final norm and head."""
         return pieces_of(self.held(cluster), sum(self.layers))
 
     def neighbours(self, cluster: int) -> tuple[int | None, int | None]:
-        """The clusters before and after it; None at an end of the chain."""
-        row = [None, *self.members, None]
-        at = row.index(cluster)
-        return row[at - 1], row[at + 1]
+        """Return the previous and the next cluster in the pipeline, with None at either end."""
+        padded = [None, *self.members, None]
+        index = padded.index(cluster)
+        return padded[index - 1], padded[index + 1]
 
     def by_name(self, names: Sequence[str]) -> dict[str, int]:
-        """Decoder layers of each member, as recipes and manifests have it."""
+        """Return the number of decoder layers by cluster name, as recipes and checkpoint manifests store it."""
         return {names[cluster]: count for cluster, count in zip(self.members, self.layers, strict=True)}
 
     def placement(self, names: Sequence[str], num_experts: int, layers: Sequence[int]) -> Placement:
-        """All experts of each of these layers where the layer is."""
+        """Build the placement that puts all experts of each MoE layer on the cluster that holds the layer."""
         return Placement(
             clusters=tuple(names),
             num_experts=num_experts,
             layers={
                 layer: tuple(
-                    tuple(range(num_experts)) if at in self.members and layer in self.held(at) else ()
-                    for at in range(len(names))
+                    tuple(range(num_experts)) if index in self.members and layer in self.held(index) else ()
+                    for index in range(len(names))
                 )
                 for layer in layers
             },
         )
 
     def outline(self, names: Sequence[str]) -> str:
-        """Who holds what, for people."""
-        said = []
-        for cluster, more in zip(self.members, self.behind, strict=True):
+        """Describe each cluster's layers and warm-up micro-batches for the log."""
+        descriptions = []
+        for cluster, warmup in zip(self.members, self.behind, strict=True):
             held = self.held(cluster)
-            what = f"layers {held[0]} to {held[-1]}" if len(held) > 1 else f"layer {held[0]}"
-            early = f" and goes {more} micro-batch{'es' * (more > 1)} ahead" if more else ""
-            said.append(f"{names[cluster]} holds {what}{early}")
-        return f"a chain: {'; '.join(said)}"
+            span = f"layers {held[0]} to {held[-1]}" if len(held) > 1 else f"layer {held[0]}"
+            suffix = f" with {warmup} warm-up micro-batch{'es' * (warmup > 1)}" if warmup else ""
+            descriptions.append(f"{names[cluster]} holds {span}{suffix}")
+        return f"cross-cluster pipeline: {'; '.join(descriptions)}"
 
 
 def pieces_of(held: range, layers: int) -> range:
-    """Some of a model's layers as `stages.pieces`: the embedding goes with the first, norm and head with the last."""
+    """Convert decoder layer indices to pipeline layer indices, adding the embedding or norm and head at the ends."""
     return range(held.start + 1 if held.start else 0, held.stop + (1 if held.stop < layers else 3))

@@ -1,11 +1,10 @@
-"""The two ends of a cluster's part of a chain: hidden vectors come in at one and leave at the other, gradients go back.
+"""Transfer activations and their gradients between neighbouring clusters of a cross-cluster pipeline.
 
-Nothing is waited for where it leaves. What is to come is waited for where it is needed: hidden vectors before the first
-layer, their gradient at the beginning of a backward. Vectors cross as those of tokens on their way to experts do, in
-the row format for copies, gradients in that for sums. Padding does not cross: it depends on how a cluster divides a
-micro-batch among its ranks.
+Sends never block. Receives block where the data is needed: activations before the first layer, gradients at the start
+of a backward. Activations are quantized in the dispatch format and gradients in the combine format. Padding is not
+sent, because it depends on how a cluster divides a micro-batch among its ranks.
 
-Legend: B sequences, S tokens of each, D model width, N tokens without padding, M micro-batches, R local ranks.
+Legend: B sequences, S tokens per sequence, D model width, N tokens without padding, M micro-batches, R local ranks.
 """
 
 from __future__ import annotations
@@ -27,33 +26,30 @@ from moe_fragment.fabric.pipeline_transfer import Inflow, Outflow
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
 
-class _Answered(torch.autograd.Function):
-    """Stands for the loss where hidden vectors leave; their gradient is what the next cluster says."""
+class _RemoteLoss(torch.autograd.Function):
+    """A placeholder loss whose backward receives the activations' gradient from the next cluster."""
 
     @staticmethod
-    def forward(ctx: Any, hidden_BSD: torch.Tensor, answer: Callable[[], torch.Tensor]) -> torch.Tensor:
-        ctx.answer = answer
+    def forward(
+        ctx: Any, hidden_BSD: torch.Tensor, receive_gradient: Callable[[], torch.Tensor]
+    ) -> torch.Tensor:
+        ctx.receive_gradient = receive_gradient
         return hidden_BSD.new_zeros((), dtype=torch.float32)
 
     @staticmethod
     def backward(ctx: Any, _: torch.Tensor) -> Any:
-        return ctx.answer(), None
+        return ctx.receive_gradient(), None
 
 
-class Ends:
-    """One rank's part in them.
+class ClusterBoundary:
+    """One rank's transfers to and from the previous and the next cluster of a cross-cluster pipeline.
 
-    Args:
-        cut: of the chain.
-        fabric: of this rank.
-        stage: what this rank runs.
-        rows: how vectors and gradients cross in training.
-        width, dtype, device: of hidden vectors.
+    `rows` sets the quantization during training. `width`, `dtype` and `device` describe the hidden states.
     """
 
     def __init__(
         self,
-        cut: Cut,
+        partition: Cut,
         fabric: Fabric,
         stage: StageRange,
         *,
@@ -62,66 +58,70 @@ class Ends:
         dtype: torch.dtype,
         device: torch.device,
     ) -> None:
-        self._cut, self._fabric, self._rows = cut, fabric, rows
+        self._partition, self._fabric, self._rows = partition, fabric, rows
         self._width, self._dtype, self._device = width, dtype, device
-        self._before, self._after = cut.neighbours(fabric.cluster)
-        own = cut.pieces(fabric.cluster)
-        self.takes = self._before is not None and stage.low == own.start
-        """Whether this rank's hidden vectors come from another cluster."""
-        self.gives = self._after is not None and stage.high == own.stop
-        """Whether they go to one."""
-        self.behind = cut.behind[cut.members.index(fabric.cluster)]
-        """See `Cut.behind`."""
+        self._previous, self._next = partition.neighbours(fabric.cluster)
+        layers = partition.pieces(fabric.cluster)
+        self.receives = self._previous is not None and stage.low == layers.start
+        """Whether this rank receives its input activations from another cluster."""
+        self.sends = self._next is not None and stage.high == layers.stop
+        """Whether this rank sends its output activations to another cluster."""
+        self.behind = partition.behind[partition.members.index(fabric.cluster)]
+        """Number of warm-up micro-batches that cover the stages and links after this cluster."""
         self._batches: Sequence[Batch] = ()
         self._layouts: list[VectorLayout] = []
-        """Of vectors, and in training of gradients."""
+        """The wire layout of activations and, during training, of gradients."""
         self._inflows: dict[int | None, Inflow] = {}
         self._outflows: dict[int | None, Outflow] = {}
 
     @contextmanager
     def open(self, batches: Sequence[Batch], *, training: bool) -> Iterator[None]:
-        """While these micro-batches run; collective over the chain.
+        """Open the transfers for `batches` and finish them on exit. Collective over the pipeline's clusters.
 
         Raises:
-            BrokenChainError: see there.
+            BrokenChainError: a cluster of the pipeline is absent.
         """
         fabric = self._fabric
-        if lost := [fabric.names[cluster] for cluster in self._cut.members if cluster not in fabric.present]:
-            raise BrokenChainError(f"the chain lacks cluster {' and '.join(lost)}")
+        if lost := [
+            fabric.names[cluster] for cluster in self._partition.members if cluster not in fabric.present
+        ]:
+            raise BrokenChainError(f"the cross-cluster pipeline has lost cluster {' and '.join(lost)}")
         formats = (self._rows.copied, self._rows.summed) if training else (ROW_LEVELS["exact"].copied,)
         self._batches = batches
         self._layouts = [VectorLayout(form, self._width, self._dtype) for form in formats]
-        own_M = [0 if batch.filler else batch.input_tokens for batch in batches]
-        none_M = [0] * len(batches)
-        heard = fabric.cluster_gather([own_M if has else none_M for has in (self.takes, self.gives)])
-        taken_MR, given_MR = (list(zip(*rows_RM, strict=True)) for rows_RM in zip(*heard, strict=True))
-        ends = [(self._before, taken_MR), (self._after, given_MR)]
-        for layout, (source, come_MR), (target, leave_MR) in zip(
-            self._layouts, ends, ends[::-1], strict=False
+        tokens_M = [0 if batch.filler else batch.input_tokens for batch in batches]
+        zeros_M = [0] * len(batches)
+        gathered = fabric.cluster_gather(
+            [tokens_M if active else zeros_M for active in (self.receives, self.sends)]
+        )
+        inputs_MR, outputs_MR = (list(zip(*rows_RM, strict=True)) for rows_RM in zip(*gathered, strict=True))
+        neighbours = [(self._previous, inputs_MR), (self._next, outputs_MR)]
+        for layout, (source, incoming_MR), (target, outgoing_MR) in zip(
+            self._layouts, neighbours, neighbours[::-1], strict=False
         ):
             if source is not None:
-                self._inflows[source] = Inflow(fabric, source, come_MR, layout.row_bytes)
+                self._inflows[source] = Inflow(fabric, source, incoming_MR, layout.row_bytes)
             if target is not None:
-                self._outflows[target] = Outflow(fabric, target, leave_MR, layout.row_bytes)
+                self._outflows[target] = Outflow(fabric, target, outgoing_MR, layout.row_bytes)
         yield
         for flows in (self._inflows, self._outflows):
             while flows:
                 flows.popitem()[1].finish()
 
-    def take(self, index: int) -> torch.Tensor:
-        """Wait for the hidden vectors [B, S, D] of a micro-batch; in training their gradient goes back by itself."""
-        hidden_BSD = self._receive(self._before, self._layouts[0], index)
+    def receive_activations(self, index: int) -> torch.Tensor:
+        """Wait for a micro-batch's activations [B, S, D]. During training, a hook sends their gradient back."""
+        hidden_BSD = self._receive(self._previous, self._layouts[0], index)
         if len(self._layouts) > 1:
             hidden_BSD.requires_grad_().register_hook(
-                partial(self._send, self._before, self._layouts[1], index)
+                partial(self._send, self._previous, self._layouts[1], index)
             )
         return hidden_BSD
 
-    def give(self, index: int, hidden_BSD: torch.Tensor) -> torch.Tensor:
-        """Send a micro-batch on; returns what takes the place of its loss."""
-        self._send(self._after, self._layouts[0], index, hidden_BSD)
-        answer = partial(self._receive, self._after, self._layouts[-1], index)
-        loss: torch.Tensor = _Answered.apply(hidden_BSD, answer)
+    def send_activations(self, index: int, hidden_BSD: torch.Tensor) -> torch.Tensor:
+        """Send a micro-batch's activations to the next cluster, and return a placeholder loss to backpropagate."""
+        self._send(self._next, self._layouts[0], index, hidden_BSD)
+        receive_gradient = partial(self._receive, self._next, self._layouts[-1], index)
+        loss: torch.Tensor = _RemoteLoss.apply(hidden_BSD, receive_gradient)
         return loss
 
     def _send(self, peer: int | None, layout: VectorLayout, index: int, vectors_BSD: torch.Tensor) -> None:

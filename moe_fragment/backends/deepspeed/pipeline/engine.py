@@ -1,10 +1,10 @@
-"""A cluster's ranks as a pipeline: DeepSpeed's engine runs the stages, the fleet decides when they step.
+"""Pipeline parallelism inside a cluster, on DeepSpeed's pipeline engine.
 
-DeepSpeed's schedule (1F1B) does everything up to the reduced gradients; its optimizer step is taken out of it and left
-to whoever has the fleet's verdict.
+DeepSpeed's 1F1B schedule runs up to the reduced gradients. Its optimizer step is removed from the schedule and runs
+only after the commit vote.
 
-Where tokens travel, all clusters run the same stages and as many micro-batches, so that the same layers of all
-clusters exchange tokens in the same order; another order would be a deadlock (1F1B waits forward and backward).
+With cross-cluster dispatch, all clusters need the same stages and number of micro-batches, so that their layers
+exchange tokens in the same order. Any other order would deadlock, because 1F1B blocks in both directions.
 """
 
 from __future__ import annotations
@@ -25,15 +25,21 @@ from torch import nn
 from moe_fragment.backends.base import StageTimes
 from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
-from moe_fragment.backends.deepspeed.pipeline.stage_forward import MicroBatches, StagePass
-from moe_fragment.backends.deepspeed.pipeline.stages import EMBEDDING, StageRange, cut, is_tied, pieces
+from moe_fragment.backends.deepspeed.pipeline.stage_forward import MicroBatches, StageForward
+from moe_fragment.backends.deepspeed.pipeline.stages import (
+    EMBEDDING,
+    StageRange,
+    is_tied,
+    pieces,
+    prune_to_stage,
+)
 from moe_fragment.data.batch import Batch
 from moe_fragment.fabric.transfer import Moment
-from moe_fragment.optim.muon_parameters import Matrices
+from moe_fragment.optim.muon_parameters import MatrixLayout
 
 
-class _Tied(TiedLayerSpec):
-    """The embedding, which is there already."""
+class _TiedEmbeddingSpec(TiedLayerSpec):
+    """A tied layer specification that returns an existing embedding instead of building a new one."""
 
     def __init__(self, embedding: nn.Module) -> None:
         super().__init__(EMBEDDING, nn.Embedding)
@@ -44,75 +50,71 @@ class _Tied(TiedLayerSpec):
 
 
 class PipelinedModel(PipelineModule):
-    """A stage of a model, for DeepSpeed's pipeline engine.
-
-    Its layers are the pieces of the model, with placeholders for those of other stages; its forward is the stage's own.
+    """Presents one stage of a fragmented model as a `PipelineModule`, with placeholders for other stages' layers.
 
     Args:
-        model: of which `cut` has left the stage, fragmented.
-        own: modules of the stage's pieces.
-        stage_pass: its forward.
-        bounds: of all stages of this cluster.
-        tied: whether it has head and embedding, and these are one parameter.
+        modules: this stage's layers.
+        bounds: the layer boundaries of all stages in this cluster.
+        tied: whether this cluster holds both the embedding and the head, and they share their weight.
     """
 
     def __init__(
         self,
         model: Any,
-        own: Sequence[nn.Module],
-        stage_pass: StagePass,
+        modules: Sequence[nn.Module],
+        stage_forward: StageForward,
         bounds: Sequence[int],
         *,
         tied: bool,
     ) -> None:
-        self._bounds, stage = [bound - bounds[0] for bound in bounds], stage_pass.stage
+        self._bounds, stage = [bound - bounds[0] for bound in bounds], stage_forward.stage
         layers: list[Any] = [nn.Identity() for _ in range(self._bounds[-1])]
-        layers[stage.low - bounds[0] : stage.high - bounds[0]] = own
+        layers[stage.low - bounds[0] : stage.high - bounds[0]] = modules
         if tied:
-            layers[0] = layers[-1] = _Tied(model.base_model.embed_tokens)
-        with contextlib.redirect_stdout(io.StringIO()):  # it prints its layers
+            layers[0] = layers[-1] = _TiedEmbeddingSpec(model.base_model.embed_tokens)
+        with contextlib.redirect_stdout(io.StringIO()):  # PipelineModule prints its layers
             super().__init__(layers, num_stages=len(bounds) - 1, dynamic_shape=True)
-        self._layer_specs: list[Any] = []  # or they would keep what other stages have
-        # Not as a submodule, which would give every parameter a second name. It has buffers that no piece has.
+        self._layer_specs: list[Any] = []  # release the layers of other stages
+        # Move the buffers that belong to no layer. As a submodule, the model would give each parameter a second name.
         self.__dict__["transformer"] = model.to(get_accelerator().device_name(self.local_rank))
-        self.stage_pass = stage_pass
+        self.stage_forward = stage_forward
 
     def _partition_layers(self, method: str = "uniform") -> None:
         self.parts = self._bounds
         self._set_bounds(self._bounds[self.stage_id], self._bounds[self.stage_id + 1])
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """See `StagePass`."""
-        return self.stage_pass(inputs)
+        """Run this stage on the next micro-batch, and return its hidden states or, on the last stage, its loss."""
+        return self.stage_forward(inputs)
 
 
 class PipelineClusterEngine(ClusterEngine):
-    """The engine of a rank of a pipeline; see `ClusterEngine`."""
+    """The back end of a rank that runs one stage of a pipeline inside its cluster."""
 
     def __init__(
         self,
         engine: Any,
         model: Any,
         local_experts: LocalExperts | None,
-        matrices: Mapping[str, Matrices] | None,
+        matrices: Mapping[str, MatrixLayout] | None,
         outline: str,
     ) -> None:
         self.outline = outline
         super().__init__(engine, model, local_experts, matrices)
         pipelined: PipelinedModel = engine.module
-        self._stage_pass = pipelined.stage_pass
+        self._stage_forward = pipelined.stage_forward
         self._started = Moment()
         self._busy: list[tuple[Moment, Moment]] = []
-        """Beginning and end of each forward and backward of the step."""
-        if EMBEDDING in pipelined.tied_modules and not self._stage_pass.stage.is_first:
+        """Start and end time of each forward and backward pass in the current step."""
+        if EMBEDDING in pipelined.tied_modules and not self._stage_forward.stage.is_first:
             weight = model.get_input_embeddings().weight
-            self.mirrored = frozenset(name for name, held in model.named_parameters() if held is weight)
+            self.mirrored = frozenset(name for name, tensor in model.named_parameters() if tensor is weight)
         methods = engine._INSTRUCTION_MAP
         engine._INSTRUCTION_MAP = {
             **methods,
             ForwardPass: self._timed(methods[ForwardPass]),
             BackwardPass: self._timed(methods[BackwardPass]),
-            OptimizerStep: lambda _: None,  # it is `step` that takes it
+            OptimizerStep: lambda _: None,  # `step` runs it after the commit vote
         }
 
     def _timed(self, execute: Callable[..., None]) -> Callable[..., None]:
@@ -145,11 +147,11 @@ class PipelineClusterEngine(ClusterEngine):
         engine = self.deepspeed
         engine.module.train(self.module.training)
         batches = [batch.to(self.device) for batch in batches]
-        self._stage_pass.work = work = MicroBatches(batches, expected_tokens, self.accumulation)
+        self._stage_forward.work = work = MicroBatches(batches, expected_tokens, self.accumulation)
         engine.set_dataiterator(iter([(batch.input_ids, batch.labels) for batch in batches]))
         engine.total_loss, engine._compute_loss = None, True
         engine._exec_schedule(schedule)
-        self._stage_pass.work = None
+        self._stage_forward.work = None
         return work.tokens, float(work.cross_entropy)
 
     def step(self) -> None:
@@ -157,32 +159,29 @@ class PipelineClusterEngine(ClusterEngine):
 
     def destroy(self) -> None:
         super().destroy()
-        groups.mpu = None  # DeepSpeed would take the next engine of this process for a part of this pipeline
+        groups.mpu = (
+            None  # DeepSpeed would otherwise treat this process's next engine as part of this pipeline
+        )
 
 
-class StagePart:
-    """A model cut down to one stage, not wrapped yet.
-
-    Args:
-        model: whole; it is cut in place.
-        bounds: of all stages of this cluster; in a chain they are not all there are.
-        number: of the stage.
-    """
+class PrunedStage:
+    """Prunes a complete model in place to pipeline stage `number`, given the layer `bounds` of the cluster's stages."""
 
     def __init__(self, model: Any, bounds: Sequence[int], number: int) -> None:
         self._model = model
         self._bounds = bounds
-        row = pieces(model)
-        self.stage = StageRange(bounds[number], bounds[number + 1], len(row))
-        self._tied = is_tied(model) and bounds[-1] - bounds[0] == len(row)
-        self._own = [piece.module for piece in row[self.stage.low : self.stage.high]]
+        layers = pieces(model)
+        self.stage = StageRange(bounds[number], bounds[number + 1], len(layers))
+        self._tied = is_tied(model) and bounds[-1] - bounds[0] == len(layers)
+        self._modules = [piece.module for piece in layers[self.stage.low : self.stage.high]]
         self.outline = "; ".join(
-            f"stage {stage} runs {row[low].name}" + (f" to {row[high - 1].name}" if high > low + 1 else "")
+            f"stage {stage} runs {layers[low].name}"
+            + (f" to {layers[high - 1].name}" if high > low + 1 else "")
             for stage, (low, high) in enumerate(itertools.pairwise(bounds))
         )
-        """Who runs what, for people."""
-        cut(model, self.stage)
+        """Human-readable description of which stage runs which layers."""
+        prune_to_stage(model, self.stage)
 
-    def pipelined(self, stage_pass: StagePass) -> PipelinedModel:
-        """What `deepspeed.initialize` takes, after the model was fragmented; collective over the cluster."""
-        return PipelinedModel(self._model, self._own, stage_pass, self._bounds, tied=self._tied)
+    def pipelined(self, stage_forward: StageForward) -> PipelinedModel:
+        """Build the module for `deepspeed.initialize`, once the model is fragmented. Collective over the cluster."""
+        return PipelinedModel(self._model, self._modules, stage_forward, self._bounds, tied=self._tied)

@@ -1,4 +1,4 @@
-"""What each piece of a model costs on this cluster, measured, and the cut into stages that follows from it."""
+"""Measure the time and memory of each pipeline layer, and balance the stages accordingly."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from moe_fragment.settings.deepspeed import is_bf16
 
 _REPEATS = 3
 _SLACK = 0.03
-"""How much slower than the fastest cut one may be that needs less memory."""
+"""Fraction by which a partition may be slower than the fastest partition if it needs less memory."""
 
 
 @dataclass(frozen=True)
 class Cost:
-    """What one piece costs on one cluster."""
+    """The time and memory that one pipeline layer needs on one cluster."""
 
     seconds: float
-    """Forward and backward of a micro-batch."""
+    """Time for the forward and backward pass of one micro-batch."""
     state_bytes: float
-    """Weights, gradients, master weights and moments of a rank."""
+    """Memory per rank for weights, gradients, master weights and optimizer state."""
     activation_bytes: float
-    """What a micro-batch keeps from its forward for its backward."""
+    """Memory for the activations that one micro-batch saves for its backward pass."""
 
 
 def measure_costs(
@@ -48,36 +48,34 @@ def measure_costs(
     width: int,
     sample: tuple[int, int],
 ) -> list[Cost]:
-    """Run every piece of a model by itself, with all its experts: a token costs the same wherever its experts are.
+    """Profile a copy of each pipeline layer of a complete model.
+
+    A layer runs with all its experts, since a token costs the same anywhere. Memory counts only those of `cluster`.
 
     Args:
-        model: whole; it stays as it is.
-        config: DeepSpeed configuration.
-        placement: of the experts, of which the cluster keeps its own.
-        cluster: index of this one.
-        weights: where those are that the model has on the meta device; each piece gets its own while it runs.
-        width: ranks of a stage.
-        sample: sequences and tokens per sequence of a micro-batch.
+        weights: the source of values for parameters on the meta device, loaded one layer at a time.
+        width: number of ranks per stage.
+        sample: (sequences, tokens per sequence) of a micro-batch.
     """
     device = torch.device(get_accelerator().current_device_name())
     dtype = torch.bfloat16 if is_bf16(config) else torch.float32
     zero = config.get("zero_optimization", {}).get("stage", 1)
-    # Master weights and two moments, fp32 gradients, working weights: each ZeRO stage shares out one more.
+    # Master weights and two moments, fp32 gradients, working weights: each ZeRO stage shards one more.
     item_bytes = sum(size / width if at < zero else size for at, size in enumerate((12, 4, dtype.itemsize)))
     frozen_bytes = dtype.itemsize / (width if zero == 3 else 1)
-    frozen = _parameters(model, placement, cluster, trainable=False)
-    found = []
-    for index, parameters in enumerate(_parameters(model, placement, cluster, trainable=True)):
+    frozen = _count_parameters(model, placement, cluster, trainable=False)
+    costs = []
+    for index, parameters in enumerate(_count_parameters(model, placement, cluster, trainable=True)):
         piece, stage = alone(model, index)
         if weights is not None:
             materialize(piece, weights, device=device, dtype=dtype)
-        seconds, activation_bytes = _run(piece.to(device, dtype).train(), stage, sample)
-        found.append(Cost(seconds, parameters * item_bytes + frozen[index] * frozen_bytes, activation_bytes))
-    return found
+        seconds, activation_bytes = _profile(piece.to(device, dtype).train(), stage, sample)
+        costs.append(Cost(seconds, parameters * item_bytes + frozen[index] * frozen_bytes, activation_bytes))
+    return costs
 
 
-def _parameters(model: Any, placement: Placement, cluster: int, *, trainable: bool) -> list[float]:
-    """Count the trainable or the frozen parameters that this cluster holds of each piece."""
+def _count_parameters(model: Any, placement: Placement, cluster: int, *, trainable: bool) -> list[float]:
+    """Count the trainable or the frozen parameters that this cluster holds in each pipeline layer."""
     fractions = {
         id(stack): len(placement.experts_of(layer.index, cluster)) / placement.num_experts
         for layer in expert_layers(model)
@@ -93,13 +91,13 @@ def _parameters(model: Any, placement: Placement, cluster: int, *, trainable: bo
     ]
 
 
-def _run(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[float, float]:
-    """Median seconds of forward and backward, and bytes kept between them."""
+def _profile(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[float, float]:
+    """Return the median time of a forward and backward pass in seconds, and the saved activations in bytes."""
     device, vocabulary = next(model.base_model.buffers()).device, model.config.vocab_size
     dtype = next((p.dtype for p in model.parameters()), torch.float32)
     tokens = torch.randint(0, vocabulary, (sample[0], sample[1] + 1))
     batch = Batch.of(tokens, 0).to(device)
-    times, kept = [], 0.0
+    times, saved_bytes = [], 0.0
     for _ in range(_REPEATS + 1):
         inputs = batch.input_ids
         if not stage.is_first:
@@ -120,22 +118,16 @@ def _run(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[float,
         get_accelerator().synchronize()
         times.append(time.monotonic() - started)
         weights = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
-        kept = float(sum(size for at, size in storages.items() if at not in weights))
+        saved_bytes = float(sum(size for at, size in storages.items() if at not in weights))
         model.zero_grad()
-    return statistics.median(times[1:]), kept
+    return statistics.median(times[1:]), saved_bytes
 
 
 def balance(costs_CN: Sequence[Sequence[Cost]], stages: int, micro_batches: int) -> list[int]:
-    """Bounds of the stages such that the slowest one, on whatever cluster, is as fast as can be; and of the cuts that
-    are nearly as fast, the one whose fullest rank needs least.
+    """Choose the stage boundaries that minimize the slowest stage's time, breaking near ties by peak memory.
 
-    Stages of different clusters wait for each other in every layer, so one cut must suit all. A stage keeps the
-    activations of as many micro-batches as there are stages from it to the last (1F1B).
-
-    Args:
-        costs_CN: of each piece on each cluster.
-        stages: at most as many as there are pieces.
-        micro_batches: of a step.
+    `costs_CN` is indexed by cluster and layer. Clusters wait for each other in every layer, so one partition must suit
+    all. Under 1F1B, a stage keeps the activations of one micro-batch for itself and one for each later stage.
     """
     count = len(costs_CN[0])
 
@@ -143,9 +135,9 @@ def balance(costs_CN: Sequence[Sequence[Cost]], stages: int, micro_batches: int)
         return max(sum(cost.seconds for cost in costs_N[low:high]) for costs_N in costs_CN)
 
     def size(stage: int, low: int, high: int) -> float:
-        flying = min(stages - stage, micro_batches)
+        in_flight = min(stages - stage, micro_batches)
         return max(
-            sum(cost.state_bytes + flying * cost.activation_bytes for cost in costs_N[low:high])
+            sum(cost.state_bytes + in_flight * cost.activation_bytes for cost in costs_N[low:high])
             for costs_N in costs_CN
         )
 

@@ -1,4 +1,4 @@
-"""Which stage of a pipeline runs which pieces of a model: DeepSpeed's own methods, and by measurement."""
+"""Partition a model's layers into pipeline stages, with DeepSpeed's methods or by measurement."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     EMBEDDING,
     HEAD,
     NORM,
-    Piece,
+    PipelineLayer,
     parameters_of,
     pieces,
 )
@@ -25,35 +25,30 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.deepspeed import BY_TYPE, MEASURED, partition_method, pipeline_stages
 
 
-def partition(model: Any, config: Mapping[str, Any], own: range | None = None) -> list[int]:
-    """Bounds of the stages: stage s runs the pieces [bounds[s], bounds[s + 1]).
+def partition(model: Any, config: Mapping[str, Any], local_layers: range | None = None) -> list[int]:
+    """Return the stage boundaries for a complete model: stage s runs the layers [bounds[s], bounds[s + 1]).
 
-    DeepSpeed's methods weigh a whole model's pieces, all experts included, so that all clusters come to the same. For
-    `measured` see `partition_by_measurement`; here it is `uniform`.
-
-    Args:
-        model: whole, not fragmented.
-        config: DeepSpeed configuration.
-        own: the pieces that this cluster of a chain has; None for all.
+    All experts count towards a layer's size, so that every cluster gets the same result. The method `measured` acts
+    like `uniform` here. In a cross-cluster pipeline, `local_layers` selects this cluster's layers.
 
     Raises:
-        ConfigError: the model cannot be cut like that.
+        ConfigError: the model cannot be partitioned as configured.
     """
-    partition_balanced, partition_uniform = _deepspeeds()
-    row, stages, method = pieces(model), pipeline_stages(config), partition_method(config)
-    if own is not None:
-        row = row[own.start : own.stop]
+    partition_balanced, partition_uniform = _import_partitioners()
+    layers, stages, method = pieces(model), pipeline_stages(config), partition_method(config)
+    if local_layers is not None:
+        layers = layers[local_layers.start : local_layers.stop]
     if stages == 1:
-        bounds = [0, len(row)]
+        bounds = [0, len(layers)]
     elif isinstance(method, list):
         bounds = [sum(method[:stage]) for stage in range(stages + 1)]
     elif method in ("uniform", MEASURED):
-        bounds = partition_uniform(len(row), stages)
+        bounds = partition_uniform(len(layers), stages)
     elif method == "parameters":
-        bounds = partition_balanced(_sizes(row), stages)
+        bounds = partition_balanced(_sizes(layers), stages)
     else:
-        bounds = partition_balanced(_of_type(row, method.removeprefix(BY_TYPE)), stages)
-    return [bound + (own.start if own else 0) for bound in checked(bounds, row)]
+        bounds = partition_balanced(_match_type(layers, method.removeprefix(BY_TYPE)), stages)
+    return [bound + (local_layers.start if local_layers else 0) for bound in _check_bounds(bounds, layers)]
 
 
 def partition_by_measurement(
@@ -66,68 +61,55 @@ def partition_by_measurement(
     sample: tuple[int, int],
     micro_batches: int,
 ) -> list[int]:
-    """Bounds that suit what the pieces cost on all clusters; collective over the fleet.
+    """Return stage boundaries that balance the layer costs measured by rank 0 of every cluster.
 
-    The first rank of each cluster measures; see `layer_costs`.
-
-    Args:
-        model: whole, not fragmented.
-        config: DeepSpeed configuration.
-        placement: of the experts.
-        fabric: of this rank.
-        weights: where those are that the model has on the meta device.
-        sample: sequences and tokens per sequence of a micro-batch.
-        micro_batches: of a step.
+    Collective over the fleet. `model` is not fragmented yet; `sample` is a micro-batch's (sequences, length).
 
     Raises:
-        ConfigError: the model has fewer pieces than there are stages.
-        FleetError: a cluster did not say what it measured.
+        ConfigError: the model has fewer layers than there are stages.
+        FleetError: a cluster did not report its measurements.
     """
     from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost, balance, measure_costs
 
     stages = pipeline_stages(config)
-    partition(model, config)  # refuses a model that cannot be cut before anybody measures it
-    own: list[dict[str, float]] = []
+    partition(model, config)  # fail before measuring if the model cannot be partitioned
+    measured: list[dict[str, float]] = []
     if fabric.local_rank == 0:
         width = fabric.local_ranks // stages
         costs = measure_costs(
             model, config, placement, fabric.cluster, weights=weights, width=width, sample=sample
         )
-        own = [asdict(cost) for cost in costs]
-    heard = fabric.gather("layer costs", own, kept=True)
-    return balance([[Cost(**cost) for cost in costs] for costs in heard], stages, micro_batches)
+        measured = [asdict(cost) for cost in costs]
+    gathered = fabric.gather("layer costs", measured, kept=True)
+    return balance([[Cost(**cost) for cost in costs] for costs in gathered], stages, micro_batches)
 
 
-def checked(bounds: Sequence[int], row: Sequence[Piece]) -> list[int]:
-    """Bounds that give every stage something.
-
-    Raises:
-        ConfigError: they do not.
-    """
-    if bounds[-1] != len(row):
+def _check_bounds(bounds: Sequence[int], layers: Sequence[PipelineLayer]) -> list[int]:
+    """Return the stage boundaries, or raise ConfigError if they miss a layer or leave a stage empty."""
+    if bounds[-1] != len(layers):
         raise ConfigError(
-            f"deepspeed: pipeline.partition: expected {len(row)} layers in all ({_listed(row)}), got {bounds[-1]}"
+            f"deepspeed: pipeline.partition: expected {len(layers)} layers in all ({_describe_layers(layers)}), got {bounds[-1]}"
         )
     empty = [stage for stage in range(len(bounds) - 1) if bounds[stage] >= bounds[stage + 1]]
     if empty:
         raise ConfigError(
-            f"deepspeed: pipeline.stages: stage {empty[0]} would have none of the model's {len(row)} layers "
-            f"(embedding, decoder layers, norm, head)"
+            f"deepspeed: pipeline.stages: stage {empty[0]} would have none of the model's {len(layers)} layers "
+            f"(embedding, decoder layers, norm, head). Use fewer stages."
         )
     return [int(bound) for bound in bounds]
 
 
-def _listed(row: Sequence[Piece]) -> str:
-    layers = sum(piece.name not in (EMBEDDING, NORM, HEAD) for piece in row)
-    first, last = "embedding, " * (row[0].name == EMBEDDING), ", norm, head" * (row[-1].name == HEAD)
-    return f"{first}{layers} decoder layers{last}"
+def _describe_layers(layers: Sequence[PipelineLayer]) -> str:
+    count = sum(layer.name not in (EMBEDDING, NORM, HEAD) for layer in layers)
+    first, last = "embedding, " * (layers[0].name == EMBEDDING), ", norm, head" * (layers[-1].name == HEAD)
+    return f"{first}{count} decoder layers{last}"
 
 
-def _deepspeeds() -> tuple[Callable[[list[int], int], list[int]], Callable[[int, int], list[int]]]:
-    """Its ways to share out weights and numbers.
+def _import_partitioners() -> tuple[Callable[[list[int], int], list[int]], Callable[[int, int], list[int]]]:
+    """Import DeepSpeed's two partition functions without writing to standard output.
 
-    Whoever reads a recipe may be the first here to import DeepSpeed, which says what accelerator it finds and writes
-    its log to standard output from then on, where a command's answer belongs.
+    Validating a recipe may be the first import of DeepSpeed, which logs its accelerator and binds its logger to
+    standard output, where a command prints its result.
     """
     disabled = logging.root.manager.disable
     logging.disable(logging.WARNING)
@@ -139,13 +121,13 @@ def _deepspeeds() -> tuple[Callable[[list[int], int], list[int]], Callable[[int,
     return partition_balanced, partition_uniform
 
 
-def _sizes(row: Sequence[Piece]) -> list[int]:
-    return [sum(parameter.numel() for parameter in parameters_of(piece.module)) for piece in row]
+def _sizes(layers: Sequence[PipelineLayer]) -> list[int]:
+    return [sum(parameter.numel() for parameter in parameters_of(layer.module)) for layer in layers]
 
 
-def _of_type(row: Sequence[Piece], pattern: str) -> list[int]:
-    matches = [int(bool(re.search(pattern, type(piece.module).__name__, re.IGNORECASE))) for piece in row]
+def _match_type(layers: Sequence[PipelineLayer], pattern: str) -> list[int]:
+    matches = [int(bool(re.search(pattern, type(layer.module).__name__, re.IGNORECASE))) for layer in layers]
     if not any(matches):
-        names = ", ".join(dict.fromkeys(type(piece.module).__name__ for piece in row))
+        names = ", ".join(dict.fromkeys(type(layer.module).__name__ for layer in layers))
         raise ConfigError(f"deepspeed: pipeline.partition: {BY_TYPE}{pattern}: matches none of {names}")
     return matches

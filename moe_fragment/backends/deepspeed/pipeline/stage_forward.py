@@ -1,8 +1,7 @@
-"""A micro-batch's forward through one stage of a pipeline, be that inside a cluster or across several.
+"""The forward pass of one pipeline stage, inside a cluster or across clusters.
 
-Nothing but hidden vectors and their gradients passes between stages: every stage reads the micro-batch itself, and
-router losses are attached to the hidden vectors where they arise, as an identity whose backward gives them their
-gradient.
+Only hidden states and their gradients pass between stages. Every stage reads the micro-batch itself, and attaches its
+router losses to the hidden states through an identity function that backpropagates them.
 """
 
 from __future__ import annotations
@@ -14,15 +13,15 @@ from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import Ends
+from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import ClusterBoundary
 from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, run
 from moe_fragment.data.batch import Batch
 from moe_fragment.experts.interleave import in_turns
 from moe_fragment.models.loss import auxiliary_loss, batch_options, router_options, token_losses
 
 
-class _Attach(torch.autograd.Function):
-    """Hidden vectors as they are; in backward the loss attached to them has the gradient 1."""
+class _AttachLoss(torch.autograd.Function):
+    """Returns the hidden states unchanged, and gives the attached loss a gradient of 1 in backward."""
 
     @staticmethod
     def forward(ctx: Any, hidden_BSD: torch.Tensor, loss: torch.Tensor) -> torch.Tensor:
@@ -36,64 +35,70 @@ class _Attach(torch.autograd.Function):
 
 @dataclass
 class MicroBatches:
-    """Micro-batches to run, and what came of them."""
+    """The micro-batches of one step, with the number started so far and running totals of tokens and loss."""
 
     batches: Sequence[Batch]
     expected_tokens: float
     accumulation: int
-    begun: int = 0
+    num_started: int = 0
     tokens: int = 0
     cross_entropy: float | torch.Tensor = 0.0
 
 
-class StagePass:
-    """Called with what the stage before gave, or token ids, for each of `work` in order.
+class StageForward:
+    """The forward function of a pipeline stage. Each call processes the next micro-batch of `work`.
 
-    Args:
-        model: of which `cut` has left the stage, fragmented.
-        stage: which part of the model it is.
-        turns: parts in which micro-batches take turns (`experts.turns`).
-        ends: of the cluster, if it is part of a chain.
+    `turns` is the number of interleaved chunks per micro-batch. `boundary` is set in a cross-cluster pipeline.
     """
 
-    def __init__(self, model: Any, stage: StageRange, *, turns: int = 1, ends: Ends | None = None) -> None:
+    def __init__(
+        self, model: Any, stage: StageRange, *, turns: int = 1, boundary: ClusterBoundary | None = None
+    ) -> None:
         self._model, self._turns = model, turns
-        self.stage, self.ends = stage, ends
+        self.stage, self.boundary = stage, boundary
         self.work: MicroBatches | None = None
 
     def __call__(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Hidden vectors [B, S, D] for the cluster's next stage; without one the loss, or what stands for it."""
-        model, work, ends = self._model, self.work, self.ends
+        """Return hidden states [B, S, D] or, on the cluster's last stage, the loss to backpropagate."""
+        model, work, boundary = self._model, self.work, self.boundary
         assert work is not None, "no micro-batches to run"
-        index = work.begun
+        index = work.num_started
         batch = work.batches[index]
-        work.begun += 1
-        if ends is not None and ends.takes:
-            inputs = ends.take(index)
+        work.num_started += 1
+        if boundary is not None and boundary.receives:
+            inputs = boundary.receive_activations(index)
         count = self._turns if model.training else 1
-        parts, rows = batch.parts(count), batch.split(inputs, count)
+        parts, part_inputs = batch.parts(count), batch.split(inputs, count)
         with model.fragmented.micro_batch(index, counted=not batch.filler):
-            found = in_turns(
-                [partial(self._run, *each, inputs[:1, :1]) for each in zip(parts, rows, strict=True)],
+            results = in_turns(
+                [
+                    partial(self._run, *chunk, inputs[:1, :1])
+                    for chunk in zip(parts, part_inputs, strict=True)
+                ],
                 lambda at: model.fragmented.count(not parts[at].filler),
             )
-        losses = [loss for _, loss in found if loss is not None]
+        losses = [loss for _, loss in results if loss is not None]
         loss = reduce(torch.add, losses) if losses else None
         if self.stage.is_last:
             assert loss is not None
             work.tokens += batch.tokens
             return loss * (work.accumulation / work.expected_tokens)  # the engine divides by the accumulation
-        hidden = [own_BSD for own_BSD, _ in found if own_BSD is not None]
+        hidden = [chunk_BSD for chunk_BSD, _ in results if chunk_BSD is not None]
         hidden_BSD = batch.concatenate(hidden)
         if loss is not None:
-            hidden_BSD = _Attach.apply(hidden_BSD, loss / work.expected_tokens)
-        return ends.give(index, hidden_BSD) if ends is not None and ends.gives else hidden_BSD
+            hidden_BSD = _AttachLoss.apply(hidden_BSD, loss / work.expected_tokens)
+        return (
+            boundary.send_activations(index, hidden_BSD)
+            if boundary is not None and boundary.sends
+            else hidden_BSD
+        )
 
     def _run(
-        self, batch: Batch, inputs: torch.Tensor, stand_in: torch.Tensor
+        self, batch: Batch, inputs: torch.Tensor, placeholder: torch.Tensor
     ) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-        """Of a micro-batch, or a part of it: hidden vectors [B, S, D], if another stage is to have them, and what there
-        is of its loss. Where there are no `inputs`, it is run with a stand-in.
+        """Run one chunk of a micro-batch, and return its hidden states [B, S, D] and its loss; either may be None.
+
+        An empty chunk runs on `placeholder`, so that this rank still takes part in every token exchange.
         """
         model, work = self._model, self.work
         assert work is not None
@@ -101,7 +106,7 @@ class StagePass:
         outputs, decoder = run(
             model,
             self.stage,
-            inputs if inputs.numel() else stand_in,
+            inputs if inputs.numel() else placeholder,
             **batch_options(model, batch, head=self.stage.is_last),
             **options,
         )
@@ -112,5 +117,5 @@ class StagePass:
             return None, cross_entropy if loss is None else cross_entropy + loss.to(cross_entropy.dtype)
         if inputs.numel():
             return outputs, loss
-        nothing = 0.0 * outputs.sum()  # has its part in backward all the same
-        return None, nothing if loss is None else loss + nothing
+        zero = 0.0 * outputs.sum()  # keeps the empty chunk in the backward pass
+        return None, zero if loss is None else loss + zero

@@ -1,8 +1,8 @@
-"""Where a transformers model can be cut into the stages of a pipeline, and the cut itself.
+"""Split a transformers model into pipeline stages.
 
-A model is a row of pieces: the embedding, the decoder layers, the last norm, the head. A stage keeps a range of them
-and runs the family's own forward over what it kept, so there is no second implementation of anything: a stage that does
-not begin with the embedding is given the hidden vectors instead, one that does not end with the head returns them.
+The pipeline layers are the embedding, the decoder layers, the final norm and the head. A stage keeps a range of them
+and runs the model's own forward, so nothing is reimplemented: a stage without the embedding receives hidden states as
+`inputs_embeds`, and a stage without the head returns hidden states.
 """
 
 from __future__ import annotations
@@ -22,47 +22,54 @@ _WITHOUT_WEIGHTS = "rotary_emb"
 
 
 @dataclass(frozen=True)
-class Piece:
-    """A part of a model that one stage runs."""
+class PipelineLayer:
+    """The smallest unit of a pipeline partition: the embedding, one decoder layer, the final norm or the head."""
 
     name: str
     module: nn.Module
 
 
-def pieces(model: Any, asked_by: str = "deepspeed: pipeline.stages") -> list[Piece]:
-    """The pieces of a whole model, in the order in which they run.
+def pieces(model: Any, asked_by: str = "deepspeed: pipeline.stages") -> list[PipelineLayer]:
+    """Return the pipeline layers of a complete model in execution order.
 
     Raises:
-        ConfigError: the model is no such row; it names the field `asked_by`.
+        ConfigError: the model is not a plain sequence of layers. The message names the setting `asked_by`.
     """
     decoder, head = model.base_model, getattr(model, HEAD, None)
     children = dict(decoder.named_children())
     unknown = {*children, *decoder._parameters} - {EMBEDDING, "layers", NORM, _WITHOUT_WEIGHTS}
-    lacks = {EMBEDDING, "layers", NORM} - children.keys()
-    if decoder is model or not isinstance(head, nn.Module) or unknown or lacks:
-        what = f"has {min(unknown)}" if unknown else f"lacks {min(lacks)}" if lacks else "has another head"
+    missing = {EMBEDDING, "layers", NORM} - children.keys()
+    if decoder is model or not isinstance(head, nn.Module) or unknown or missing:
+        problem = (
+            f"has {min(unknown)}" if unknown else f"lacks {min(missing)}" if missing else "has another head"
+        )
         raise ConfigError(
-            f"{asked_by}: {type(model).__name__} cannot be cut into stages: it {what}; expected an "
-            f"embedding, layers, a norm and {HEAD}"
+            f"{asked_by}: {type(model).__name__} cannot be split into pipeline stages: it {problem}; expected an "
+            f"embedding, layers, a norm and {HEAD}. Train it without pipeline parallelism."
         )
     if model.config.model_type == "kolibri1_1" or "shared" in getattr(decoder.config, "indexer_types", ()):
         raise ConfigError(
-            f"{asked_by}: {type(model).__name__} cannot be cut into stages: its layers hand each other more than "
-            f"hidden vectors"
+            f"{asked_by}: {type(model).__name__} cannot be split into pipeline stages: its layers exchange more than "
+            f"hidden states. Train it without pipeline parallelism."
         )
-    layers = [Piece(f"layers.{number}", layer) for number, layer in enumerate(decoder.layers)]
-    return [Piece(EMBEDDING, decoder.embed_tokens), *layers, Piece(NORM, decoder.norm), Piece(HEAD, head)]
+    layers = [PipelineLayer(f"layers.{number}", layer) for number, layer in enumerate(decoder.layers)]
+    return [
+        PipelineLayer(EMBEDDING, decoder.embed_tokens),
+        *layers,
+        PipelineLayer(NORM, decoder.norm),
+        PipelineLayer(HEAD, head),
+    ]
 
 
 def is_tied(model: Any) -> bool:
-    """Whether head and embedding are one trainable parameter; a frozen one needs no gradient exchange."""
+    """Return whether the head and the embedding share a trainable weight; a frozen one needs no gradient exchange."""
     weight = model.get_input_embeddings().weight
     return model.get_output_embeddings().weight is weight and bool(weight.requires_grad)
 
 
 @dataclass(frozen=True)
 class StageRange:
-    """Which pieces of a model a stage runs: [`low`, `high`) of `count`."""
+    """The range [`low`, `high`) of pipeline layers that a stage runs, out of the model's `count` layers."""
 
     low: int
     high: int
@@ -70,24 +77,24 @@ class StageRange:
 
     @property
     def is_first(self) -> bool:
-        """Whether it begins with token ids."""
+        """Whether the stage starts with the embedding and so takes token ids."""
         return self.low == 0
 
     @property
     def is_last(self) -> bool:
-        """Whether it ends with logits."""
+        """Whether the stage ends with the head and so returns logits."""
         return self.high == self.count
 
     @staticmethod
     def of(bounds: Sequence[int], stage: int) -> StageRange:
-        """Number `stage` of those with these bounds."""
+        """Return the layer range of stage number `stage`, given the boundaries of all stages."""
         return StageRange(bounds[stage], bounds[stage + 1], bounds[-1])
 
 
-def cut(model: Any, stage: StageRange) -> None:
-    """Leave nothing of a whole model but a stage, in place; what stays has the names it had.
+def prune_to_stage(model: Any, stage: StageRange) -> None:
+    """Remove all layers outside `stage` from a complete model, in place and without renaming parameters.
 
-    The last stage of a model with tied embeddings keeps the embedding for its weight.
+    With tied embeddings, the last stage also keeps the embedding module, which owns the head's weight.
     """
     decoder, names, tied = model.base_model, [piece.name for piece in pieces(model)], is_tied(model)
     kept = set(names[stage.low : stage.high])
@@ -97,9 +104,8 @@ def cut(model: Any, stage: StageRange) -> None:
             layers.add_module(str(number), layer)
     decoder.layers = layers
     if kinds := getattr(decoder.config, "layer_types", None):
-        decoder.config = copy.copy(
-            decoder.config
-        )  # in which it looks up a layer's mask by its place in the row
+        # The decoder selects a layer's attention mask by the layer's position in the list.
+        decoder.config = copy.copy(decoder.config)
         decoder.config.layer_types = [kinds[int(number)] for number in layers._modules]
     if not stage.is_first and hasattr(decoder, "embedding_multiplier"):
         decoder.embedding_multiplier = 1
@@ -112,37 +118,30 @@ def cut(model: Any, stage: StageRange) -> None:
 
 
 def alone(model: Any, index: int) -> tuple[Any, StageRange]:
-    """A copy of one piece of a whole model as a stage of its own."""
+    """Copy one pipeline layer of a complete model into a standalone stage; return that model and its range."""
     decoder, stage = model.base_model, StageRange(index, index + 1, len(pieces(model)))
-    part, its_decoder = copy.copy(model), copy.copy(decoder)
-    its_decoder._modules = {**decoder._modules}
-    part._modules = {**model._modules, model.base_model_prefix: its_decoder}
-    cut(part, stage)
+    part, part_decoder = copy.copy(model), copy.copy(decoder)
+    part_decoder._modules = {**decoder._modules}
+    part._modules = {**model._modules, model.base_model_prefix: part_decoder}
+    prune_to_stage(part, stage)
     return copy.deepcopy(part), stage
 
 
 def run(model: Any, stage: StageRange, inputs: Any, **options: Any) -> tuple[Any, Any]:
-    """A stage's forward.
+    """Run a model pruned to `stage` on token ids [B, S] (first stage) or hidden states [B, S, D].
 
-    Args:
-        model: of which `cut` has left this stage.
-        stage: itself.
-        inputs: token ids [B, S] on the first stage, else hidden vectors [B, S, D].
-        options: for the decoder.
-
-    Returns:
-        hidden vectors [B, S, D], or of the last stage logits [B, S, V]; and all outputs.
+    Returns the hidden states, or the logits [B, S, V] on the last stage, and the model's full output object.
     """
     source = {"input_ids": inputs} if stage.is_first else {"inputs_embeds": inputs}
     if not stage.is_last:
         outputs = model.base_model(**source, use_cache=False, **options)
         return outputs.last_hidden_state, outputs
-    if not expert_layers(model, may_have_none=True):  # of whose routers' logits a family would want a loss
+    if not expert_layers(model, may_have_none=True):  # the auxiliary loss fails without router logits
         options["output_router_logits"] = False
     outputs = type(model).forward(model, **source, use_cache=False, **options)  # it may scale or cap logits
     return outputs.logits, outputs
 
 
 def parameters_of(module: nn.Module) -> Iterator[nn.Parameter]:
-    """The weights of a piece. Frozen weights count too, since they cost memory and compute."""
+    """Return a layer's floating-point parameters, including frozen ones, which also cost memory and compute."""
     return (parameter for parameter in module.parameters() if parameter.is_floating_point())

@@ -1,4 +1,4 @@
-"""Where a model is cut into stages: DeepSpeed's own methods, by measurement, by hand; and what cannot be cut."""
+"""Pipeline partitions: DeepSpeed's methods, measured and manual partitions, and unsupported models."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, alone, cut, pieces, run
+from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, alone, pieces, prune_to_stage, run
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
 from tests.fleet.models import VOCABULARY, build
@@ -28,8 +28,9 @@ def config(stages: int, partition: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("kind", ["qwen3", "mixtral", "fragment"])
 @pytest.mark.parametrize("tied", [False, True])
-def test_stages_one_after_the_other_are_the_model(kind: str, tied: bool) -> None:
-    """For every cut in three, to the bit; what a stage has keeps its name, and nobody has anything twice."""
+@pytest.mark.slow
+def test_stages_in_sequence_match_the_model(kind: str, tied: bool) -> None:
+    """Every three-stage partition gives identical logits, keeps names and duplicates only tied weights."""
     whole = build(kind, tie_word_embeddings=tied, num_hidden_layers=3).eval()
     tokens = torch.randint(0, VOCABULARY, (2, 7), generator=torch.Generator().manual_seed(0))
     mask = torch.ones_like(tokens)
@@ -42,7 +43,7 @@ def test_stages_one_after_the_other_are_the_model(kind: str, tied: bool) -> None
             bounds, hidden, held = [0, low, high, count], tokens, []
             for number in range(3):
                 model = build(kind, tie_word_embeddings=tied, num_hidden_layers=3).eval()
-                cut(model, stage := StageRange.of(bounds, number))
+                prune_to_stage(model, stage := StageRange.of(bounds, number))
                 hidden, _ = run(model, stage, hidden, attention_mask=mask)
                 held += [name for name, _ in model.named_parameters()]
             assert torch.equal(hidden, expected), bounds
@@ -50,8 +51,8 @@ def test_stages_one_after_the_other_are_the_model(kind: str, tied: bool) -> None
             assert sorted(held) == sorted([*names, *twice])
 
 
-def test_methods_are_deepspeeds() -> None:
-    """Against `PipelineModule._partition_layers` on the same pieces."""
+def test_methods_match_deepspeed() -> None:
+    """Compare with `PipelineModule._partition_layers` on the same layers."""
     from types import SimpleNamespace
 
     from deepspeed.pipe import PipelineModule
@@ -78,7 +79,7 @@ def test_a_model_of_another_shape_is_refused() -> None:
     model = build("qwen3")
     model.model.add_module("vision_tower", torch.nn.Linear(1, 1))
     with pytest.raises(
-        ConfigError, match="Qwen3MoeForCausalLM cannot be cut into stages: it has vision_tower"
+        ConfigError, match="Qwen3MoeForCausalLM cannot be split into pipeline stages: it has vision_tower"
     ):
         pieces(model)
 
@@ -87,8 +88,8 @@ COSTS = st.lists(st.tuples(st.floats(0.1, 10), st.floats(0, 10), st.floats(0, 10
 
 
 @given(first=COSTS, second=COSTS, stages=st.integers(2, 3), micro_batches=st.integers(1, 4))
-def test_balance_is_the_best_of_all_cuts(first: Any, second: Any, stages: int, micro_batches: int) -> None:
-    """The slowest stage of any cluster is at most 3 % slower than it must be, and of those cuts memory decides."""
+def test_balance_matches_exhaustive_search(first: Any, second: Any, stages: int, micro_batches: int) -> None:
+    """The result needs the least memory among the partitions within 3 % of the fastest."""
     from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost, balance
 
     count = min(len(first), len(second))
@@ -110,18 +111,18 @@ def test_balance_is_the_best_of_all_cuts(first: Any, second: Any, stages: int, m
             lambda cost, stage: cost.state_bytes + min(stages - stage, micro_batches) * cost.activation_bytes,
         )
 
-    every = [(0, *inner, count) for inner in itertools.combinations(range(1, count), stages - 1)]
-    fastest = min(map(seconds, every))
-    good = [bounds for bounds in every if seconds(bounds) <= 1.03 * fastest * (1 + 1e-12)]
-    found = tuple(balance(costs, stages, micro_batches))
-    assert found in every
-    assert seconds(found) <= 1.03 * fastest * (1 + 1e-9)
-    assert size(found) <= min(map(size, good)) * (1 + 1e-9)
+    candidates = [(0, *inner, count) for inner in itertools.combinations(range(1, count), stages - 1)]
+    fastest = min(map(seconds, candidates))
+    good = [bounds for bounds in candidates if seconds(bounds) <= 1.03 * fastest * (1 + 1e-12)]
+    chosen = tuple(balance(costs, stages, micro_batches))
+    assert chosen in candidates
+    assert seconds(chosen) <= 1.03 * fastest * (1 + 1e-9)
+    assert size(chosen) <= min(map(size, good)) * (1 + 1e-9)
 
 
 @pytest.mark.parametrize("tied", [False, True])
 def test_costs_are_measured_on_copies(tied: bool) -> None:
-    """The model stays as it is; experts elsewhere cost no memory; recomputed layers keep less."""
+    """The model is unchanged, remote experts cost no memory, and activation checkpointing saves memory."""
     from moe_fragment.backends.deepspeed.pipeline.layer_costs import measure_costs
     from moe_fragment.models.activation_checkpointing import recompute_layers
 
@@ -143,7 +144,8 @@ def test_costs_are_measured_on_copies(tied: bool) -> None:
     assert all(parameter.grad is None for parameter in model.parameters())
 
 
-def test_one_piece_alone() -> None:
+@pytest.mark.slow
+def test_copying_a_layer_leaves_the_model_intact() -> None:
     model = build("qwen3")
     copy, stage = alone(model, 1)
     assert (stage.is_first, stage.is_last) == (False, False)
