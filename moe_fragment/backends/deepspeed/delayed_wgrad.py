@@ -31,7 +31,7 @@ class LateGradients:
         self._clock = clock
         self._deferred = Deferred(layers * engine.turns * PRODUCTS, self._accumulator)
         self._stacks = {
-            name: (parameter, engine.fragmented.experts(layer))
+            name: (parameter, engine.fragmented.held(layer))
             for name, layer, parameter in engine.fragmented.stacked()
             if parameter.requires_grad and parameter.ndim == 3
         }
