@@ -86,10 +86,10 @@ def pad_layer_times(model: Any) -> None:
 
 def run(rank: Rank, setting: Setting, behind: tuple[int, ...], first: int, steps: int) -> dict[str, float]:
     """Return the median step time and cross-cluster wait time, in seconds."""
-    from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
+    from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import ClusterPartition
     from moe_fragment.fabric import OK
 
-    cut = Cut(tuple(range(len(setting.layers))), setting.layers, behind)
+    cut = ClusterPartition(tuple(range(len(setting.layers))), setting.layers, behind)
     build_fragmented(rank, setting.case, micro_batches=setting.micro_batches, chain=cut)
     stepper = rank.keep["stepper"]
     pad_layer_times(stepper.engine.module)

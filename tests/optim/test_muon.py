@@ -29,7 +29,7 @@ def random_tensor(shape: tuple[int, ...], seed: int = 0) -> torch.Tensor:
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
-@pytest.mark.parametrize("orthogonalise", [orthogonalize, orthogonalize_reproducibly])
+@pytest.mark.parametrize("method", [orthogonalize, orthogonalize_reproducibly])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_singular_values_come_near_one(method: Any, shape: tuple[int, int, int]) -> None:
     matrices = random_tensor(shape) * 1e-3
@@ -60,7 +60,7 @@ def test_reproducible_variant_ignores_summation_order(shape: tuple[int, int, int
     assert not torch.equal(orthogonalize(shuffled), orthogonalize(matrices)[:, rows][:, :, columns])
 
 
-@pytest.mark.parametrize("orthogonalise", [orthogonalize, orthogonalize_reproducibly])
+@pytest.mark.parametrize("method", [orthogonalize, orthogonalize_reproducibly])
 def test_zero_gradient_stays_zero(method: Any) -> None:
     """An expert that has never received a token has a zero gradient."""
     assert not method(torch.zeros(2, 5, 7)).any()

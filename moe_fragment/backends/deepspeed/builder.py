@@ -20,7 +20,7 @@ from moe_fragment.backends.deepspeed.pipeline.cross_cluster_engine import (
     CrossClusterEngine,
     CrossClusterPipelineEngine,
 )
-from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
+from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import ClusterPartition
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import ClusterBoundary
 from moe_fragment.backends.deepspeed.pipeline.engine import PipelineClusterEngine, PrunedStage
 from moe_fragment.backends.deepspeed.pipeline.partition import partition, partition_by_measurement
@@ -79,7 +79,7 @@ def build_engine(
     turns: int = 1,
     ahead: bool = False,
     fetches: bool = False,
-    chain: Cut | None = None,
+    chain: ClusterPartition | None = None,
     accumulation: int,
     optimizer: OptimizerName = "adamw",
     muon_momentum: float = MUON_MOMENTUM,
@@ -118,7 +118,7 @@ def build_engine(
     part = shared = None
     if chain is not None:
         shared = _find_shared(model, chain)
-        part = PrunedStage(model, partition(model, config, chain.pieces(fabric.cluster)), stage)
+        part = PrunedStage(model, partition(model, config, chain.pipeline_layers(fabric.cluster)), stage)
     elif stages > 1:
         if partition_method(config) == MEASURED:
             bounds = partition_by_measurement(
@@ -215,7 +215,7 @@ def build_engine(
     return built
 
 
-def _find_shared(model: Any, chain: Cut) -> Shared:
+def _find_shared(model: Any, chain: ClusterPartition) -> Shared:
     """Find the parameters that the first and last cluster of a cross-cluster pipeline both hold."""
     first, last = chain.members[0], chain.members[-1]
     if not is_tied(model):

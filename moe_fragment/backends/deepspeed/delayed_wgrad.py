@@ -12,22 +12,18 @@ from contextlib import contextmanager
 import torch
 import torch.distributed as dist
 
-from moe_fragment.backends.deepspeed.engine import ClusterEngine
+from moe_fragment.backends.deepspeed.engine import require_zero_1_or_2
 from moe_fragment.experts.delayed_wgrad import PRODUCTS, Deferred
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.fabric import WaitClock
 from moe_fragment.sync.sharded_state import Shard, ShardedState
 
 
-class LateGradients:
-    """Delays the experts' weight gradients by up to `layers` layers, to compute them during communication waits.
-
-    Requires ZeRO stage 1 or 2.
-    """
+class DelayedWgradReducer:
+    """Delays the experts' weight gradients by up to `layers` layers, to compute them during communication waits."""
 
     def __init__(self, shards: ShardedState, clock: WaitClock, layers: int) -> None:
-        assert isinstance(shards.engine, ClusterEngine)
-        self._engine = engine = shards.engine
+        self._engine = engine = require_zero_1_or_2(shards.engine, "experts.delay_wgrad")
         self._clock = clock
         self._deferred = Deferred(layers * engine.turns * PRODUCTS, self._accumulator)
         self._stacks = {

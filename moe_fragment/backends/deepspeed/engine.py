@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.backends.base import StageTimes as StageTimes
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.zero import ZeroShards, full_shape
 from moe_fragment.experts.forward_backward_overlap import Ahead
@@ -17,6 +16,7 @@ from moe_fragment.experts.interface import ATTRIBUTE, PAUSES
 from moe_fragment.models.loss import Losses
 from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.optim.state_layout import StateLayout
+from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import Gather, ShardedState
 
 
@@ -94,3 +94,12 @@ class ClusterEngine(Backend):
         if self._ahead is not None:
             self._ahead.close()
         self.deepspeed.destroy()
+
+
+def require_zero_1_or_2(backend: object, field: str) -> ClusterEngine:
+    """Return `backend` if it runs ZeRO stage 1 or 2, and otherwise raise a ConfigError for the setting `field`."""
+    if not isinstance(backend, ClusterEngine) or backend.deepspeed.zero_optimization_stage() not in (1, 2):
+        raise ConfigError(
+            f"{field}: requires DeepSpeed ZeRO stage 1 or 2. Use one of them, or remove the setting."
+        )
+    return backend

@@ -16,13 +16,14 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from moe_fragment.backends.deepspeed.engine import ClusterEngine
+from moe_fragment.backends.base import Backend
+from moe_fragment.backends.deepspeed.engine import require_zero_1_or_2
 from moe_fragment.codecs import HostCopy
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.sync import RailVector
 
 
-class EarlyGradients:
+class OverlappedReducer:
     """Accumulates trunk gradients in buckets and sends each bucket as soon as it is complete.
 
     Requires ZeRO stage 1 or 2 and no pipeline. `parts` has one vector per bucket, and `send(bucket index, this
@@ -31,11 +32,12 @@ class EarlyGradients:
 
     def __init__(
         self,
-        engine: ClusterEngine,
+        engine: Backend,
         parts: Sequence[RailVector],
         send: Callable[[int, torch.Tensor, int], None],
     ) -> None:
-        self._engine, self._parts, self._send = engine, parts, send
+        self._engine = require_zero_1_or_2(engine, "sync.overlap_grad_reduce")
+        self._parts, self._send = parts, send
         self._sums = [
             torch.zeros(part.vector.size, dtype=torch.float32, device=engine.device) for part in parts
         ]

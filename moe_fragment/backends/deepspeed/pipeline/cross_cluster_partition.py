@@ -9,7 +9,7 @@ from moe_fragment.placement import Placement
 
 
 @dataclass(frozen=True)
-class Cut:
+class ClusterPartition:
     """The layer partition of a cross-cluster pipeline, identical on all ranks. Fields are in pipeline order."""
 
     members: tuple[int, ...]
@@ -24,9 +24,9 @@ class Cut:
         index = self.members.index(cluster)
         return range(sum(self.layers[:index]), sum(self.layers[: index + 1]))
 
-    def pieces(self, cluster: int) -> range:
+    def pipeline_layers(self, cluster: int) -> range:
         """Return the indices of a cluster's pipeline layers, counting the embedding, final norm and head."""
-        return pieces_of(self.held(cluster), sum(self.layers))
+        return to_pipeline_layers(self.held(cluster), sum(self.layers))
 
     def neighbours(self, cluster: int) -> tuple[int | None, int | None]:
         """Return the previous and the next cluster in the pipeline, with None at either end."""
@@ -63,6 +63,6 @@ class Cut:
         return f"cross-cluster pipeline: {'; '.join(descriptions)}"
 
 
-def pieces_of(held: range, layers: int) -> range:
+def to_pipeline_layers(held: range, layers: int) -> range:
     """Convert decoder layer indices to pipeline layer indices, adding the embedding or norm and head at the ends."""
     return range(held.start + 1 if held.start else 0, held.stop + (1 if held.stop < layers else 3))

@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from moe_fragment.backends.base import BrokenChainError as BrokenChainError
-from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut
+from moe_fragment.backends.base import BrokenChainError
+from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import ClusterPartition
 from moe_fragment.backends.deepspeed.pipeline.stages import StageRange
 from moe_fragment.codecs.dispatch_quantization import VectorLayout
 from moe_fragment.data.batch import Batch
@@ -49,7 +49,7 @@ class ClusterBoundary:
 
     def __init__(
         self,
-        partition: Cut,
+        partition: ClusterPartition,
         fabric: Fabric,
         stage: StageRange,
         *,
@@ -61,7 +61,7 @@ class ClusterBoundary:
         self._partition, self._fabric, self._rows = partition, fabric, rows
         self._width, self._dtype, self._device = width, dtype, device
         self._previous, self._next = partition.neighbours(fabric.cluster)
-        layers = partition.pieces(fabric.cluster)
+        layers = partition.pipeline_layers(fabric.cluster)
         self.receives = self._previous is not None and stage.low == layers.start
         """Whether this rank receives its input activations from another cluster."""
         self.sends = self._next is not None and stage.high == layers.stop

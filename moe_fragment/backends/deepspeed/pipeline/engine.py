@@ -30,7 +30,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     EMBEDDING,
     StageRange,
     is_tied,
-    pieces,
+    pipeline_layers,
     prune_to_stage,
 )
 from moe_fragment.data.batch import Batch
@@ -170,7 +170,7 @@ class PrunedStage:
     def __init__(self, model: Any, bounds: Sequence[int], number: int) -> None:
         self._model = model
         self._bounds = bounds
-        layers = pieces(model)
+        layers = pipeline_layers(model)
         self.stage = StageRange(bounds[number], bounds[number + 1], len(layers))
         self._tied = is_tied(model) and bounds[-1] - bounds[0] == len(layers)
         self._modules = [piece.module for piece in layers[self.stage.low : self.stage.high]]

@@ -12,7 +12,13 @@ import torch
 from deepspeed.accelerator import get_accelerator
 from torch.autograd.graph import saved_tensors_hooks
 
-from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, alone, parameters_of, pieces, run
+from moe_fragment.backends.deepspeed.pipeline.stages import (
+    StageRange,
+    copy_layer,
+    parameters_of,
+    pipeline_layers,
+    run,
+)
 from moe_fragment.data.batch import Batch
 from moe_fragment.models.fragment import expert_layers
 from moe_fragment.models.loss import token_losses
@@ -66,7 +72,7 @@ def measure_costs(
     frozen = _count_parameters(model, placement, cluster, trainable=False)
     costs = []
     for index, parameters in enumerate(_count_parameters(model, placement, cluster, trainable=True)):
-        piece, stage = alone(model, index)
+        piece, stage = copy_layer(model, index)
         if weights is not None:
             materialize(piece, weights, device=device, dtype=dtype)
         seconds, activation_bytes = _profile(piece.to(device, dtype).train(), stage, sample)
@@ -87,7 +93,7 @@ def _count_parameters(model: Any, placement: Placement, cluster: int, *, trainab
             for parameter in parameters_of(piece.module)
             if parameter.requires_grad == trainable
         )
-        for piece in pieces(model)
+        for piece in pipeline_layers(model)
     ]
 
 

@@ -16,7 +16,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     NORM,
     PipelineLayer,
     parameters_of,
-    pieces,
+    pipeline_layers,
 )
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.materialize import Weights
@@ -35,7 +35,7 @@ def partition(model: Any, config: Mapping[str, Any], local_layers: range | None 
         ConfigError: the model cannot be partitioned as configured.
     """
     partition_balanced, partition_uniform = _import_partitioners()
-    layers, stages, method = pieces(model), pipeline_stages(config), partition_method(config)
+    layers, stages, method = pipeline_layers(model), pipeline_stages(config), partition_method(config)
     if local_layers is not None:
         layers = layers[local_layers.start : local_layers.stop]
     if stages == 1:
@@ -88,7 +88,8 @@ def _check_bounds(bounds: Sequence[int], layers: Sequence[PipelineLayer]) -> lis
     """Return the stage boundaries, or raise ConfigError if they miss a layer or leave a stage empty."""
     if bounds[-1] != len(layers):
         raise ConfigError(
-            f"deepspeed: pipeline.partition: expected {len(layers)} layers in all ({_describe_layers(layers)}), got {bounds[-1]}"
+            f"deepspeed: pipeline.partition: expected {len(layers)} layers in all "
+            f"({_describe_layers(layers)}), got {bounds[-1]}"
         )
     empty = [stage for stage in range(len(bounds) - 1) if bounds[stage] >= bounds[stage + 1]]
     if empty:

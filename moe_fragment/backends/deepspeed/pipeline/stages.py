@@ -29,7 +29,7 @@ class PipelineLayer:
     module: nn.Module
 
 
-def pieces(model: Any, asked_by: str = "deepspeed: pipeline.stages") -> list[PipelineLayer]:
+def pipeline_layers(model: Any, asked_by: str = "deepspeed: pipeline.stages") -> list[PipelineLayer]:
     """Return the pipeline layers of a complete model in execution order.
 
     Raises:
@@ -96,7 +96,7 @@ def prune_to_stage(model: Any, stage: StageRange) -> None:
 
     With tied embeddings, the last stage also keeps the embedding module, which owns the head's weight.
     """
-    decoder, names, tied = model.base_model, [piece.name for piece in pieces(model)], is_tied(model)
+    decoder, names, tied = model.base_model, [piece.name for piece in pipeline_layers(model)], is_tied(model)
     kept = set(names[stage.low : stage.high])
     layers = nn.ModuleList()
     for number, layer in enumerate(decoder.layers):
@@ -117,9 +117,9 @@ def prune_to_stage(model: Any, stage: StageRange) -> None:
         model.lm_head = nn.Identity()
 
 
-def alone(model: Any, index: int) -> tuple[Any, StageRange]:
+def copy_layer(model: Any, index: int) -> tuple[Any, StageRange]:
     """Copy one pipeline layer of a complete model into a standalone stage; return that model and its range."""
-    decoder, stage = model.base_model, StageRange(index, index + 1, len(pieces(model)))
+    decoder, stage = model.base_model, StageRange(index, index + 1, len(pipeline_layers(model)))
     part, part_decoder = copy.copy(model), copy.copy(decoder)
     part_decoder._modules = {**decoder._modules}
     part._modules = {**model._modules, model.base_model_prefix: part_decoder}

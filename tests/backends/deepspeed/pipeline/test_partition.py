@@ -11,7 +11,13 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, alone, pieces, prune_to_stage, run
+from moe_fragment.backends.deepspeed.pipeline.stages import (
+    StageRange,
+    copy_layer,
+    pipeline_layers,
+    prune_to_stage,
+    run,
+)
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
 from tests.fleet.models import VOCABULARY, build
@@ -35,7 +41,7 @@ def test_stages_in_sequence_match_the_model(kind: str, tied: bool) -> None:
     tokens = torch.randint(0, VOCABULARY, (2, 7), generator=torch.Generator().manual_seed(0))
     mask = torch.ones_like(tokens)
     mask[0, :3] = 0
-    count = len(pieces(whole))
+    count = len(pipeline_layers(whole))
     names = dict(whole.named_parameters())
     with torch.no_grad():
         expected = whole(input_ids=tokens, attention_mask=mask, use_cache=False).logits
@@ -65,7 +71,7 @@ def test_methods_match_deepspeed() -> None:
             num_stages=stages,
             global_rank=1,
             _topo=SimpleNamespace(get_coord=lambda _: SimpleNamespace(pipe=0)),
-            _layer_specs=[piece.module for piece in pieces(model)],
+            _layer_specs=[piece.module for piece in pipeline_layers(model)],
             _set_bounds=lambda **_: None,
         )
         theirs._count_layer_params = lambda theirs=theirs: PipelineModule._count_layer_params(theirs)
@@ -81,7 +87,7 @@ def test_a_model_of_another_shape_is_refused() -> None:
     with pytest.raises(
         ConfigError, match="Qwen3MoeForCausalLM cannot be split into pipeline stages: it has vision_tower"
     ):
-        pieces(model)
+        pipeline_layers(model)
 
 
 COSTS = st.lists(st.tuples(st.floats(0.1, 10), st.floats(0, 10), st.floats(0, 10)), min_size=3, max_size=7)
@@ -147,7 +153,7 @@ def test_costs_are_measured_on_copies(tied: bool) -> None:
 @pytest.mark.slow
 def test_copying_a_layer_leaves_the_model_intact() -> None:
     model = build("qwen3")
-    copy, stage = alone(model, 1)
+    copy, stage = copy_layer(model, 1)
     assert (stage.is_first, stage.is_last) == (False, False)
     assert [name for name, _ in copy.model.layers.named_children()] == ["0"]
     assert len(model.model.layers) == 2
