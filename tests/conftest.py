@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 
 import hypothesis
 import pytest
 
 from moe_fragment.import_speedup import heavy_imports
+from tests.fleet.harness import Fleets
 from tests.patience import FACTOR, patient
 from tests.pieces import PIECES, REFERENCE, find_piece, is_listed_slow
 from tests.warm import warm
@@ -28,6 +29,7 @@ hypothesis.settings.register_profile("seeded", hypothesis.settings.get_profile("
 hypothesis.settings.load_profile("seeded")
 
 _NODE_IDS = pytest.StashKey[list[str]]()
+_FLEET_TIMEOUT_S = 400.0  # above the harness's own time-outs, whose messages are better
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
 
@@ -60,6 +62,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.stash[_NODE_IDS] = [item.nodeid for item in items]
     _select_piece(config, items)
     _share_out(items)
+    for item in items:
+        if "fleets" in getattr(item, "fixturenames", ()) and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(_FLEET_TIMEOUT_S))
     gpu = [item for item in items if item.get_closest_marker("gpu")]
     if gpu and not _has_accelerator():
         for item in gpu:
@@ -80,6 +85,23 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     )
     item.add_marker(pytest.mark.timeout(patient(limit_s)), append=False)  # the closest marker counts
     return (yield)
+
+
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    # Idle ranks take time from the tests that follow, so fleets end with the last test that shares them.
+    running = getattr(item, "funcargs", {}).get("fleets")
+    if running and nextitem and "fleets" not in getattr(nextitem, "fixturenames", ()):
+        running.close()
+
+
+@pytest.fixture(scope="session")
+def fleets() -> Iterator[Fleets]:
+    """`fleets(2, 1)`: a running fleet of a cluster of two ranks and one of one."""
+    running = Fleets()
+    try:
+        yield running
+    finally:
+        running.close()
 
 
 @pytest.fixture

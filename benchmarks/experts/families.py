@@ -22,7 +22,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 
 from benchmarks import fleet
 from moe_fragment import fragment, place_experts
-from moe_fragment.backends.deepspeed.pipeline.stages import alone, pieces
+from moe_fragment.backends.deepspeed.pipeline.stages import copy_layer, pipeline_layers
 from moe_fragment.backends.deepspeed.pipeline.stages import run as run_stage
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.threads import in_threads
@@ -215,7 +215,7 @@ def in_stages(family: str) -> float | None:
         configuration, dtype=torch.float32, attn_implementation="eager"
     ).eval()
     try:
-        count = len(pieces(whole))
+        count = len(pipeline_layers(whole))
     except ValueError:
         return None
     hidden = tokens = torch.randint(0, SMALL["vocab_size"], (2, 13))
@@ -224,7 +224,7 @@ def in_stages(family: str) -> float | None:
             parameter.add_(0.05 * torch.randn_like(parameter))
         expected_BSV = whole(input_ids=tokens, use_cache=False).logits
         for index in range(count):
-            hidden, _ = run_stage(*alone(whole, index), hidden)
+            hidden, _ = run_stage(*copy_layer(whole, index), hidden)
     return float((hidden - expected_BSV).abs().max() / expected_BSV.abs().max())
 
 

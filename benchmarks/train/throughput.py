@@ -139,7 +139,7 @@ def build_fragmented(
         strategy, early: of its `sync`, one of those that sum gradients.
         stays: whether tokens use the experts of their own cluster only.
         replicated: whether every cluster has all experts, so that tokens need not travel.
-        chain: the `Cut` of a pipeline across the clusters.
+        chain: the `ClusterPartition` of a pipeline across the clusters.
     """
     from moe_fragment.backends.deepspeed.builder import build_engine
     from moe_fragment.placement import place_experts

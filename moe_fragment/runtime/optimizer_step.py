@@ -33,10 +33,9 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from moe_fragment.backends.base import Backend
-from moe_fragment.backends.deepspeed.delayed_wgrad import LateGradients
-from moe_fragment.backends.deepspeed.engine import StageTimes
-from moe_fragment.backends.deepspeed.overlapped_reduce import EarlyGradients
+from moe_fragment.backends.base import Backend, StageTimes
+from moe_fragment.backends.deepspeed.delayed_wgrad import DelayedWgradReducer
+from moe_fragment.backends.deepspeed.overlapped_reduce import OverlappedReducer
 from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, Together, Verdict, WaitClock
 from moe_fragment.fault_tolerance.catch_up_allreduce import Arrivals
 from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
@@ -137,14 +136,14 @@ class StepExecutor:
         fragmented = engine.fragmented
         sync = sync or SyncConfig()
         self.shards = engine.sharded_state(fabric.cluster_gather, equal_copies=sync.is_gradient)
-        self._late = LateGradients(self.shards, fabric.clock, defer) if defer else None
+        self._late = DelayedWgradReducer(self.shards, fabric.clock, defer) if defer else None
         self.statistics = fragmented.statistics
         self.expected_tokens = max(1, expected_tokens)
         self._clip_norm = clip_norm
         self._exchange_every = exchange_every
         self.sync = FleetSync(sync, self.shards, fabric, fragmented)
         parts = [part.vector for part in self.sync.early]
-        self._early = EarlyGradients(engine, parts, self.sync.send_early) if parts else None
+        self._early = OverlappedReducer(engine, parts, self.sync.send_early) if parts else None
         self.meets = exchange_tokens or self.sync.trunk_is_global
         """Whether clusters decide about every step together."""
         comes_live = self.sync.trunk_is_global and engine.shared is None

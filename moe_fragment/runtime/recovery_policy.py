@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import BrokenChainError
+from moe_fragment.backends.base import BrokenChainError
 from moe_fragment.checkpoint.progress import Position
 from moe_fragment.checkpoint.retention import forget_later
 from moe_fragment.fabric import FleetError

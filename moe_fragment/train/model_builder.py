@@ -9,7 +9,7 @@ import torch
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokenizerBase
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
-from moe_fragment.backends.deepspeed.pipeline.stages import pieces
+from moe_fragment.backends.deepspeed.pipeline.stages import pipeline_layers
 from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.load_balancing import check_balance
@@ -179,7 +179,7 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
 
 
 def _check_chain(model: Any, recipe: Recipe, topology: Topology) -> None:
-    layers = len(pieces(model, "chain")) - 3
+    layers = len(pipeline_layers(model, "chain")) - 3
     if recipe.given_layers is not None and (given := sum(recipe.given_layers.values())) != layers:
         raise ConfigError(f"chain.layers: expected the model's {layers} decoder layers in all, got {given}")
     if (stages := sum(map(recipe.stages_of, topology.names))) > layers:

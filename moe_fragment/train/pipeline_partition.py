@@ -1,4 +1,4 @@
-"""How the clusters that begin a run come to one `Cut`.
+"""How the clusters that begin a run come to one `ClusterPartition`.
 
 Each times every piece of the model on its first rank and tells the others, so that all work out the same: the cut whose
 slowest cluster is fastest, of those that fit every cluster's memory, with as much cover for the links as there is room
@@ -20,7 +20,10 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.backends.deepspeed.distributed import get_accelerator
-from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import Cut, pieces_of
+from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import (
+    ClusterPartition,
+    to_pipeline_layers,
+)
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost, measure_costs
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fabric import Fabric, FleetError
@@ -52,7 +55,9 @@ class Offer:
     """Step and `Manifest.chain` of its newest checkpoint."""
 
 
-def agree(model: Any, weights: Weights | None, recipe: Recipe, fabric: Fabric) -> tuple[Cut, str]:
+def agree(
+    model: Any, weights: Weights | None, recipe: Recipe, fabric: Fabric
+) -> tuple[ClusterPartition, str]:
     """The cut of this life of the fleet, and a warning about it if there is one; collective over the fleet.
 
     A cluster that comes later hears what was said at the beginning.
@@ -110,7 +115,9 @@ def _newest(directory: Path) -> tuple[int, Mapping[str, int]] | None:
     return None
 
 
-def decide(offers: Sequence[Offer], recipe: Recipe, *, layers: int, hidden_size: int) -> tuple[Cut, str]:
+def decide(
+    offers: Sequence[Offer], recipe: Recipe, *, layers: int, hidden_size: int
+) -> tuple[ClusterPartition, str]:
     """The cut for these clusters, and a warning if it does not seem to fit their memory.
 
     Args:
@@ -161,10 +168,10 @@ class _Choice:
             if sum(counts) == layers and all(map(operator.ge, counts, self._stages_C)):
                 self.settled = [0, *accumulate(counts)]
 
-    def cut(self, bounds: Sequence[int], covers: Sequence[int]) -> Cut:
+    def cut(self, bounds: Sequence[int], covers: Sequence[int]) -> ClusterPartition:
         more = (min(count, self._micro_batches - 1) for count in warmup_counts(self._stages_C, covers))
         counts = tuple(high - low for low, high in pairwise(bounds))
-        return Cut(tuple(offer.cluster for offer in self._offers), counts, tuple(more))
+        return ClusterPartition(tuple(offer.cluster for offer in self._offers), counts, tuple(more))
 
     def period_s(self, bounds: Sequence[int]) -> float:
         """What a micro-batch takes on the slowest stage."""
@@ -201,7 +208,7 @@ class _Choice:
         return sum(cost.seconds for cost in self._costs(at, low, high)) / self._stages_C[at]
 
     def _costs(self, at: int, low: int, high: int) -> Sequence[Cost]:
-        own = pieces_of(range(low, high), self._layers)
+        own = to_pipeline_layers(range(low, high), self._layers)
         return self._offers[at].costs_N[own.start : own.stop]
 
     def _best(self, cost: Callable[[int, int, int], float]) -> tuple[float, list[int]]:

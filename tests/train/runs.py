@@ -300,7 +300,7 @@ def restore_weights(rank: Rank, recipe: dict[str, Any]) -> tuple[list[str], bool
         masters = [master.clone() for master in shards.masters()]
         for flat, master in enumerate(shards.masters()):
             master.data.zero_()
-            shards.zero.optimizer.state.pop(shards._state_key(flat))
+            shards.set_moments(flat, {})
 
         def read(kind: str, name: str, offset: int, size: int) -> torch.Tensor:
             kinds.add(kind)
