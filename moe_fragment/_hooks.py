@@ -1,4 +1,4 @@
-"""Registrations with transformers, made as soon as the module they concern is imported by anybody."""
+"""Import hooks that register FragmentMoe and the `cross_cluster` experts once transformers is imported."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from types import ModuleType
 from typing import Any
 
 _MODELING = "moe_fragment.models.modeling"
-_NEEDED = (
+_MODEL_DEPENDENCIES = (
     "transformers.models.auto.modeling_auto",
     "transformers.modeling_layers",
     "transformers.models.qwen3_moe.modeling_qwen3_moe",
 )
-"""What our models import, each importing the one before on its way."""
-_complete: set[str] = set()
+"""The transformers modules that FragmentMoe imports. Each of them imports the previous one."""
+_imported: set[str] = set()
 
 
 def install() -> None:
-    """Register now what is imported already, and the rest when it is."""
+    """Register with the transformers modules that are already imported, and hook the import of the rest."""
     hooks: dict[str, Callable[[ModuleType], None]] = {
-        "transformers.models.auto.configuration_auto": _configurations,
-        **dict.fromkeys(_NEEDED, _models),
+        "transformers.models.auto.configuration_auto": _register_config,
+        **dict.fromkeys(_MODEL_DEPENDENCIES, _register_models_when_ready),
         _MODELING: _register_models,
-        "transformers.integrations.moe": _experts,
+        "transformers.integrations.moe": _register_experts,
     }
-    sys.meta_path.insert(0, _Watching(hooks))
+    sys.meta_path.insert(0, _PostImportFinder(hooks))
     for name, hook in hooks.items():
         if module := sys.modules.get(name):
             hook(module)
 
 
-class _Watching(MetaPathFinder):
-    """Finds modules where the others do, and calls a hook with each of some once it has been imported."""
+class _PostImportFinder(MetaPathFinder):
+    """Import finder that delegates to the other finders and runs a hook after selected modules are imported."""
 
     def __init__(self, hooks: dict[str, Callable[[ModuleType], None]]) -> None:
         self._hooks = hooks
@@ -42,7 +42,6 @@ class _Watching(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """None for modules without a hook."""
         hook = self._hooks.get(fullname)
         if hook is None:
             return None
@@ -55,22 +54,22 @@ class _Watching(MetaPathFinder):
                 run(module)
                 hook(module)
 
-            # On this one object, so that whoever asks the module for its loader gets the usual kind.
+            # Patch the instance instead of wrapping it, so that the module's loader keeps its usual type.
             spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec
 
 
-def _configurations(auto: ModuleType) -> None:
+def _register_config(auto: ModuleType) -> None:
     from moe_fragment.models.configuration import FragmentMoeConfig
 
     auto.AutoConfig.register(FragmentMoeConfig.model_type, FragmentMoeConfig, exist_ok=True)
 
 
-def _models(module: ModuleType) -> None:
-    _complete.add(module.__name__)
-    # Whoever begins with a later one of them is in the middle of importing it, and so would our models be.
-    under_way = any(name in sys.modules and name not in _complete for name in _NEEDED)
-    if not under_way and _MODELING not in sys.modules:
+def _register_models_when_ready(module: ModuleType) -> None:
+    _imported.add(module.__name__)
+    # Importing FragmentMoe while one of these modules is partly initialized would be a circular import.
+    is_importing = any(name in sys.modules and name not in _imported for name in _MODEL_DEPENDENCIES)
+    if not is_importing and _MODELING not in sys.modules:
         _register_models(module)
 
 
@@ -78,7 +77,7 @@ def _register_models(_module: ModuleType) -> None:
     import moe_fragment.models.register  # noqa: F401 (it registers on import)
 
 
-def _experts(moe: ModuleType) -> None:
+def _register_experts(moe: ModuleType) -> None:
     moe.ALL_EXPERTS_FUNCTIONS.register("cross_cluster", _cross_cluster)
 
 

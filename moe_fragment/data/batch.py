@@ -122,7 +122,7 @@ class Batch:
         return list(values_BS.split([sum(self.lengths[first:end]) for first, end in self._bounds(count)], 1))
 
     def concatenate(self, parts: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Undo `split`."""
+        """Concatenate the tensors that `split` produced back into one tensor for the whole batch."""
         return parts[0] if len(parts) == 1 else torch.cat(list(parts), dim=int(self.is_flat))
 
     def _bounds(self, count: int) -> list[tuple[int, int]]:

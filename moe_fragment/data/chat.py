@@ -24,7 +24,7 @@ from moe_fragment.data.rows import Completion, Conversation, Example, Message, R
 from moe_fragment.data.tokenizer import bos_prefix, working_copy
 
 TEMPLATE_DATE = datetime(2025, 1, 1)
-"""What templates see as today, so that the tokens are the same at every site and on every day."""
+"""The fixed date that chat templates see, so that tokenization is the same at every site and on every day."""
 DEFAULT_TEMPLATE = (
     "{% if tools %}{{ '### Tools:\\n' + tools | tojson + '\\n' }}{% endif %}"
     "{% for message in messages %}"
@@ -36,7 +36,7 @@ DEFAULT_TEMPLATE = (
     "{% endfor %}"
     "{% if add_generation_prompt %}{{ '### Assistant:\\n' }}{% endif %}"
 )
-"""For base models without a template. It needs no new tokens, so it works with frozen embeddings."""
+"""Chat template for models that have none. It needs no new tokens, so it works with frozen embeddings."""
 
 _CLOCK = re.compile(r"""strftime_now\(\s*(["'])(.*?)\1\s*\)""")
 _GENERATION_MARKER = re.compile(r"\{%-?\s*generation\s*-?%\}")
@@ -51,7 +51,7 @@ def default_template(tokenizer: PreTrainedTokenizerBase) -> str:
 
 
 class ExampleEncoder:
-    """Turns parsed rows into examples."""
+    """Tokenizes parsed dataset rows into examples with loss masks."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
         self._tokenizer = working_copy(tokenizer)

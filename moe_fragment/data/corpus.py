@@ -1,7 +1,7 @@
-"""The built-in corpus, and what tells one corpus from another.
+"""The built-in corpus, and content hashes of datasets.
 
-The built-in corpus is text that every machine with Python already has, in two domains unlike enough that
-clusters can be given different mixtures.
+The corpus is text that ships with Python. Its two domains, prose and code, let clusters train on different
+mixtures.
 """
 
 from __future__ import annotations
@@ -22,23 +22,22 @@ from datasets import Dataset
 from moe_fragment.schema import ConfigError
 
 TEXT = "text"
-"""The column of documents in every `Dataset` of ours."""
+"""Name of the column that holds the documents in a plain-text `Dataset`."""
 CODE_BYTES = 4_000_000
-"""How much of the standard library's source the domain `code` takes: small enough to tokenise in seconds."""
+"""Size limit of the built-in `code` domain, small enough to tokenize in seconds."""
 
 
 def prose_documents() -> Dataset:
-    """Python's language reference (`pydoc_data.topics`), a topic a document, in key order."""
+    """Return Python's language reference (`pydoc_data.topics`), one document per topic, in key order."""
     from pydoc_data.topics import topics
 
     return Dataset.from_dict({TEXT: [topics[key] for key in sorted(topics)]})
 
 
 def code_documents() -> Dataset:
-    """Source of the standard library's single-file modules, in name order, up to `CODE_BYTES`.
+    """Return the source of the standard library's single-file modules, in name order, up to `CODE_BYTES`.
 
-    Packages are left out: what distributions split off or add (tests, tkinter, ensurepip) sits there, and
-    clusters on different systems should see the same text.
+    Packages are excluded because they vary between distributions, and all clusters must see the same text.
     """
     documents, used = [], 0
     for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
@@ -62,7 +61,7 @@ BUILTIN: dict[str, Callable[[], Dataset]] = {"prose": prose_documents, "code": c
 
 
 def corpus_fingerprint(documents: Dataset) -> str:
-    """Hash of the documents of one domain, independent of how they are stored."""
+    """Hash the documents of a dataset, independently of how they are stored."""
     lengths, contents = hashlib.sha256(), hashlib.sha256()
     for batch in documents.with_format("arrow").iter(batch_size=1000):
         column = batch.column(TEXT)
@@ -77,5 +76,5 @@ def corpus_fingerprint(documents: Dataset) -> str:
 
 
 def stable_hash(*parts: Any) -> str:
-    """Hash of anything that JSON can write, the same in every process and release."""
+    """Hash JSON-serializable values. The result is the same in every process and release."""
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:32]

@@ -1,4 +1,4 @@
-"""One domain as numbered training sequences and held-out sequences, from plain text or from supervised examples."""
+"""Split a domain (one dataset of the mixture) into indexed training and held-out sequences."""
 
 from __future__ import annotations
 
@@ -25,13 +25,9 @@ Sequences = npt.NDArray[np.int64]
 
 
 class TextDomain:
-    """Concatenated documents, cut into sequences of equal length.
+    """Concatenated documents, split into sequences of equal length.
 
-    Args:
-        tokens: of the training files, then of the evaluation files if there are any.
-        fingerprint: hash of the documents.
-        config: the `data` section.
-        end: the token that follows each document.
+    `tokens` holds the training tokens and optionally separate evaluation tokens. Token `end` follows each document.
     """
 
     def __init__(
@@ -63,9 +59,8 @@ class TextDomain:
         sequences = np.array(tokens, dtype=np.int64)
         if self._end is not None:
             ends = sequences == self._end
-            ends[..., 1:] &= ~ends[
-                ..., :-1
-            ]  # a repeated token is the BOS of a tokenizer that uses one id for both
+            # A repeated token is the BOS of a tokenizer that uses one id for both BOS and EOS.
+            ends[..., 1:] &= ~ends[..., :-1]
             sequences[..., 1:][ends[..., :-1]] |= EXAMPLE_START
         return sequences
 
@@ -73,9 +68,7 @@ class TextDomain:
 class ExampleDomain:
     """Supervised examples: one per sequence, or as many as fit with packing. Held-out examples are never packed.
 
-    Args:
-        parts: examples of the training files, then of the evaluation files if there are any.
-        config: the `data` section.
+    `parts` holds the training examples and optionally separate evaluation examples.
     """
 
     def __init__(self, parts: list[Examples], config: DataConfig) -> None:
@@ -137,18 +130,14 @@ def open_domain(
     *,
     add_bos: bool = True,
 ) -> TextDomain | ExampleDomain:
-    """Read and tokenize a domain, or map it from the cache.
+    """Read and tokenize the domain `name` from the paths of `cluster`, or memory-map it from the cache.
 
     Args:
-        config: the `data` section.
-        name: the domain.
-        cluster: whose paths are read.
-        users: number of clusters that divide the training sequences.
-        tokenizer: of the run.
-        add_bos: whether documents start with the tokens that the tokenizer prepends at inference.
+        users: Number of clusters that divide the training sequences.
+        add_bos: Whether documents start with the tokens that the tokenizer prepends at inference.
 
     Raises:
-        ConfigError: the data is unreadable, malformed or too small.
+        ConfigError: If the data is unreadable, malformed or too small.
     """
     cache, where = cache_folder(config.cache_dir), f"data.domains.{name}"
     domain: TextDomain | ExampleDomain
@@ -181,7 +170,8 @@ def open_domain(
         raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
     if domain.train < users:
         raise ConfigError(
-            f"{where}: {domain.shortage}; with {domain.held_out} held out, none is left for some of {users} clusters"
+            f"{where}: {domain.shortage}; with {domain.held_out} held out, that is not enough for {users} clusters. "
+            "Add data."
         )
     if not domain.held_out:
         raise ConfigError(f"{where}.eval_files: the files contain no text")

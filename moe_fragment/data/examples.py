@@ -28,7 +28,7 @@ from moe_fragment.data.token_cache import storage_key
 from moe_fragment.data.tokenizer import tokenizer_fingerprint
 from moe_fragment.schema import ConfigError
 
-_CACHE_VERSION = 2  # raise it when the same row gives other tokens
+_CACHE_VERSION = 2  # Increment when the same row would give different tokens.
 _WRITE_EXAMPLES = 1000
 _PACKING_WINDOW = 1000
 _SCHEMA = pa.schema(
@@ -45,18 +45,10 @@ _SCHEMA = pa.schema(
 
 
 class Examples:
-    """The examples of a dataset, in the encoding of `moe_fragment.data.batch`.
+    """The tokenized examples of a supervised dataset, in the encoding of `moe_fragment.data.batch`.
 
-    Args:
-        dataset: supervised rows from `file_documents` or `hub_documents`.
-        tokenizer: with the chat template to apply.
-        row_format: name of the format, or `auto`.
-        width: longer examples are truncated to this many tokens.
-        where: the recipe's field, for messages.
-        cache: a writable directory.
-
-    Raises:
-        ConfigError: a row is malformed. The message names its file and line.
+    Examples are truncated to `width` tokens. A malformed row raises a `ConfigError` that names the recipe field
+    `where`, the file and the line.
     """
 
     def __init__(
@@ -79,7 +71,7 @@ class Examples:
         table = made_once(cache / f"examples-{key}.arrow", write, _read)
         self._tokens = table["tokens"]
         self.lengths: npt.NDArray[np.int64] = table["length"].to_numpy()
-        """Tokens of each example; 0 if none of its tokens has a loss."""
+        """Number of tokens in each example, or 0 if none of its tokens has a loss."""
         self.rows: npt.NDArray[np.int64] = table["row"].to_numpy()
         """The dataset row of each example."""
         self.usable = np.flatnonzero(self.lengths)

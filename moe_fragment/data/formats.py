@@ -1,9 +1,7 @@
-"""File readers: the text column of a table, its supervised rows, or the whole of any other file.
+"""File readers for the text column of a table, its supervised rows, or a whole file as one document.
 
-Problem: readers that infer what a column holds turn a text such as `2020-01-01` into a date and stop where a later
-row has one field more.
-Method: only the text column is read, and as text, in batches that bound memory; only a `.json` file that is one array
-is held as a whole. A row without text is a fault, unless it says so with null.
+Column types are never inferred: that would turn `2020-01-01` into a date and fail on rows with extra fields. Files
+are read in bounded batches, except a `.json` file that is one array. Missing text is an error unless it is null.
 """
 
 from __future__ import annotations
@@ -21,25 +19,20 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from moe_fragment.data.delimited import find_header, read_cells
-from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, refuse_known
+from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, check_signature
 from moe_fragment.data.rows import COLUMNS, column_name, detect_format, without_nulls
 
 _BATCH_CHARACTERS = 8_000_000
 _BATCH_ROWS = 10_000
 _NEXT_ENTRY = re.compile(r"[^\s,]")
-_SOMETHING = re.compile(r"\S")
+_NON_SPACE = re.compile(r"\S")
 
 
 def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
-    """The documents of `file`, in batches of `large_string`; null where a row has no text.
+    """Yield the documents of `file` in batches of `large_string`, with null for rows without text.
 
-    Args:
-        file: `.jsonl`, `.ndjson`, `.json`, `.csv`, `.tsv`, `.parquet` and `.arrow` are tables with a row a document;
-            any other ending is a document.
-        column: which column or key of a table holds the text.
-
-    Raises:
-        NotText: it cannot be read, has no such column, or nothing in it.
+    JSON, CSV, TSV, Parquet and Arrow files have one document per row, in `column`. Any other file is one document.
+    Raises `NotText` if the file is unreadable or the column is missing or empty.
     """
     if file.ending in _BINARY:
         batches = _arrow(file, column)
@@ -55,11 +48,7 @@ def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
 
 
 def read_rows(file: TextFile) -> Iterator[pa.Array]:
-    """Yield the supervised rows of a table in batches. Each is the JSON text of its location and its contents.
-
-    Raises:
-        NotText: the file is unreadable or not a table.
-    """
+    """Yield a table's supervised rows in batches, each as JSON `[location, row]`. Raises `NotText` on failure."""
     return _grouped(
         json.dumps([f"{file.name} {location}", row], ensure_ascii=False, default=str)
         for location, row in _rows(file)
@@ -104,41 +93,42 @@ def _rows(file: TextFile) -> Iterator[tuple[str, Any]]:
                 yield f"line {line}", dict(zip(names, cells, strict=False))
 
 
-def no_text(column: str, kinds: Mapping[str, str]) -> str:
-    """Why `column` is not it, with the columns there are and the one that was most likely meant.
-
-    Args:
-        column: what was asked for.
-        kinds: what each column holds; text is called `text`.
-    """
+def missing_text_message(column: str, kinds: Mapping[str, str]) -> str:
+    """Build the error message for a missing text column, listing the columns in `kinds` and suggesting one."""
     if not kinds:
         return f"no text under {column!r}"
-    there = ", ".join(f"{name!r} ({kind})" for name, kind in itertools.islice(kinds.items(), 20))
+    listing = ", ".join(f"{name!r} ({kind})" for name, kind in itertools.islice(kinds.items(), 20))
     names = {name.casefold(): name for name, kind in kinds.items() if kind == "text" and name != column}
     near = difflib.get_close_matches(column.casefold(), names, n=1) or (
         list(names) if len(names) == 1 and "id" not in names else []
     )
-    hint = f"is it 'text_column: {names[near[0]]}'?" if near else "'text_column' says where the text is"
+    hint = (
+        f"is it 'text_column: {names[near[0]]}'?" if near else "set 'text_column' to the column with the text"
+    )
     if detected := detect_format(kinds):
         hint = f"to train on these rows, give them a domain with 'format: {detected}' and no 'text_column'"
     elif not near:
         hint += ", and fine-tuning needs messages, conversations, instruction/output, prompt/completion or input_ids"
-    return f"no text under {column!r}, only {there}; {hint}"
+    return f"no text under {column!r}, only {listing}; {hint}"
 
 
 def arrow_kinds(schema: pa.Schema) -> dict[str, str]:
-    """What each column of a table holds, in words."""
+    """Return a readable type name for each column of a table, for error messages."""
     return {field.name: _kind(field.type) for field in schema}
 
 
-def _kind(of: pa.DataType) -> str:
-    if pa.types.is_dictionary(of):
-        return _kind(of.value_type)
-    if pa.types.is_string(of) or pa.types.is_large_string(of) or pa.types.is_string_view(of):
+def _kind(data_type: pa.DataType) -> str:
+    if pa.types.is_dictionary(data_type):
+        return _kind(data_type.value_type)
+    if (
+        pa.types.is_string(data_type)
+        or pa.types.is_large_string(data_type)
+        or pa.types.is_string_view(data_type)
+    ):
         return "text"
-    if pa.types.is_nested(of):
-        return "an object" if pa.types.is_struct(of) else "a list"
-    return "a number" if pa.types.is_integer(of) or pa.types.is_floating(of) else str(of)
+    if pa.types.is_nested(data_type):
+        return "an object" if pa.types.is_struct(data_type) else "a list"
+    return "a number" if pa.types.is_integer(data_type) or pa.types.is_floating(data_type) else str(data_type)
 
 
 def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
@@ -147,7 +137,7 @@ def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
         if schema.names.count(column) > 1:
             raise NotText(f"has {schema.names.count(column)} columns called {column!r}")
         if kinds.get(column) not in ("text", "null"):
-            raise NotText(f"has {no_text(column, kinds)}")
+            raise NotText(f"has {missing_text_message(column, kinds)}")
         return [column]
 
     for batch in _record_batches(file, select):
@@ -157,7 +147,7 @@ def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
 def _record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) -> Iterator[pa.RecordBatch]:
     """Yield the columns that `select` chooses from the schema of a Parquet or Arrow file."""
     with file.open_bytes() as stream:
-        # Both formats are read from their end; a compressed stream cannot be.
+        # Both formats need random access, which a compressed stream does not provide.
         plain = isinstance(stream, io.BufferedReader) and isinstance(stream.raw, io.FileIO)
         source = pa.PythonFile(stream, "r") if plain else pa.BufferReader(stream.read())
         head = source.read(HEAD_BYTES)
@@ -172,7 +162,7 @@ def _record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) ->
                 schema = table.schema
                 batches = (table.get_batch(index) for index in range(table.num_record_batches))
             else:
-                refuse_known(head)
+                check_signature(head)
                 batches = pa.ipc.open_stream(source)
                 schema = batches.schema
             columns = select(schema)
@@ -212,7 +202,7 @@ def _json_kind(value: Any) -> str:
 
 
 def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[str, int, Any]]:
-    """Rows with where they stand. One a line, or, if the first line is no whole row, the file is one JSON text."""
+    """Yield (unit, number, row) from JSON Lines, or from multi-line JSON if the first line is incomplete."""
     # Comments and Markdown fences are common in generated data, and no line of valid JSON starts like them.
     source = ("\n" if line.lstrip().startswith(("```", "//", "#")) else line for line in stream)
     lines = ((number, line) for number, line in enumerate(source, start=1) if line.strip())
@@ -228,7 +218,7 @@ def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[s
         text = ""
         for number, line in head:
             text += "\n" * (number - 1 - text.count("\n")) + line
-        yield from _one_json(text + "".join(source), column)
+        yield from _multiline_json_rows(text + "".join(source), column)
         return
     if len(head) == 1 and (may_wrap or isinstance(row, list)):
         yield from _unwrapped(row, column, number)
@@ -241,14 +231,14 @@ def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[s
             raise NotText(f"line {number}: not JSON ({error.msg})") from None
 
 
-def _one_json(text: str, column: str) -> Iterator[tuple[str, int, Any]]:
-    """The rows of an array, or of objects written over several lines each."""
-    decoder, place, line = json.JSONDecoder(), 0, 1
-    while found := _SOMETHING.search(text, place):
-        start = found.start()
-        line += text.count("\n", place, start)
+def _multiline_json_rows(text: str, column: str) -> Iterator[tuple[str, int, Any]]:
+    """Yield (unit, number, row) from a JSON array or from a series of multi-line JSON objects."""
+    decoder, position, line = json.JSONDecoder(), 0, 1
+    while match := _NON_SPACE.search(text, position):
+        start = match.start()
+        line += text.count("\n", position, start)
         try:
-            value, place = decoder.raw_decode(text, start)
+            value, position = decoder.raw_decode(text, start)
         except json.JSONDecodeError as error:
             raise NotText(f"line {error.lineno}: not JSON ({error.msg})") from None
         if isinstance(value, list):
@@ -258,7 +248,7 @@ def _one_json(text: str, column: str) -> Iterator[tuple[str, int, Any]]:
                 yield f"line {line + offset}, entry", number, row
         else:
             yield from _unwrapped(value, column, line)
-        line += text.count("\n", start, place)
+        line += text.count("\n", start, position)
 
 
 def _entry_lines(text: str, start: int) -> Iterator[int]:
@@ -272,7 +262,7 @@ def _entry_lines(text: str, start: int) -> Iterator[int]:
 
 
 def _unwrapped(value: Any, column: str, line: int) -> Iterator[tuple[str, int, Any]]:
-    """The rows of an array or of an object around one; anything else is a row."""
+    """Yield the entries of an array or of an object that wraps one. Any other value is a single row."""
     if isinstance(value, dict) and column not in value:
         lists = [inner for inner in value.values() if isinstance(inner, list)]
         first = lists[0][0] if len(lists) == 1 and lists[0] else None
@@ -291,10 +281,12 @@ def _separated(file: TextFile, column: str) -> Iterator[str | None]:
         return
     if (count := header.names.count(column)) != 1:
         several = f"{count} columns called {column!r}"
-        raise NotText(f"has {several if count else no_text(column, dict.fromkeys(header.names, 'text'))}")
-    place = header.names.index(column)
+        raise NotText(
+            f"has {several if count else missing_text_message(column, dict.fromkeys(header.names, 'text'))}"
+        )
+    position = header.names.index(column)
     for _, cells in read_cells(file, header):
-        yield cells[place] if place < len(cells) else None
+        yield cells[position] if position < len(cells) else None
 
 
 def _grouped(texts: Iterable[str | None]) -> Iterator[pa.Array]:
@@ -313,11 +305,11 @@ def _grouped(texts: Iterable[str | None]) -> Iterator[pa.Array]:
 def _array(texts: list[str | None]) -> pa.Array:
     try:
         return pa.array(texts, pa.large_string())
-    except UnicodeEncodeError:  # half of a surrogate pair, which JSON can write and UTF-8 cannot
-        whole = [
+    except UnicodeEncodeError:  # JSON can contain a lone surrogate, which UTF-8 cannot encode.
+        repaired = [
             text and text.encode("utf-16", "surrogatepass").decode("utf-16", "replace") for text in texts
         ]
-        return pa.array(whole, pa.large_string())
+        return pa.array(repaired, pa.large_string())
 
 
 def _first_line(error: Exception) -> str:

@@ -1,12 +1,10 @@
-"""What each cluster trains and evaluates on.
+"""The deterministic mixture of datasets (domains) that each cluster trains and evaluates on.
 
-Problem: clusters share no file system and may be killed at any step, yet the data of a run must be the same
-whoever reads it, never overlap between clusters, and resume from one integer.
-Method: a cluster opens only the domains that it reads (`domains.py`). The training sequences of a domain are divided
-among the clusters that train on it. Sample j of a cluster is a pure function of (seed, cluster, j): a fixed schedule
-selects the domain, and a seeded permutation per epoch selects the sequence.
+Clusters share no file system and may be killed at any step, so their data must be reproducible, disjoint and
+resumable from one integer. A domain's sequences are divided among the clusters that train on it. Sample j is a pure
+function of (seed, cluster, j): a fixed schedule selects the domain, and a per-epoch permutation the sequence.
 
-S sequence length.
+Legend: S sequence length.
 """
 
 from __future__ import annotations
@@ -32,34 +30,33 @@ from moe_fragment.settings.data import DataConfig
 from moe_fragment.settings.epochs import DomainRecord
 
 BOS_MARK = "bos-"
-"""Prefix of the fingerprint, and so a mark in the checkpoints, of runs whose documents start with BOS."""
-_FINEST_PERIOD = 10_000  # a schedule is held in memory: finer weights are rounded
+"""Prefix of the data fingerprint in checkpoints of runs whose documents start with BOS."""
+_MAX_PERIOD = 10_000  # a schedule is held in memory: finer weights are rounded
 
 
 class HeldOut(NamedTuple):
-    """Held-out sequences that the same clusters have."""
+    """Evaluation sequences, and the indices of the clusters that can read them."""
 
     clusters: tuple[int, ...]
     sequences: torch.Tensor
-    """int64 [n, S + 1]; empty on other clusters."""
+    """Encoded sequences, int64 [n, S + 1]. Empty on clusters that cannot read them."""
 
 
 class ClusterData:
     """The training and held-out sequences of one cluster, in the encoding of `moe_fragment.data.batch`.
 
     Args:
-        config: the `data` section.
         clusters: names of all clusters, in topology order.
-        cluster_index: which of them this is.
-        tokenizer: what `config.tokenizer` names, when it is loaded already.
+        cluster_index: index of this cluster in `clusters`.
+        tokenizer: the run's tokenizer, if it is already loaded.
         readers: the clusters that open each domain; default `config.readers`.
         rates: sequences per step by domain and cluster. Each domain is divided in proportion, so that all clusters
             finish an epoch together. Default: equal parts, which do not depend on the sizes of the clusters.
         add_bos: whether documents start with BOS if the tokenizer prepends it at inference.
-        layout: of the batches that `collate` returns.
+        layout: how `collate` arranges sequences in a batch.
 
     Raises:
-        ConfigError: text cannot be read, is too little, or the mixture does not fit the fleet.
+        ConfigError: the data is unreadable or too small, or the mixture does not fit the fleet.
     """
 
     def __init__(
@@ -85,7 +82,9 @@ class ClusterData:
             config.users(clusters),
         )
         self._unequal_rates = {
-            name: list(own.values()) for name, own in (rates or {}).items() if len(set(own.values())) > 1
+            name: list(by_cluster.values())
+            for name, by_cluster in (rates or {}).items()
+            if len(set(by_cluster.values())) > 1
         }
         self._tokenizer_hash = tokenizer_fingerprint(self.tokenizer)
         cluster = clusters[cluster_index]
@@ -111,7 +110,7 @@ class ClusterData:
         self.uses_default_template = False
         if any(isinstance(domain, ExampleDomain) and domain.is_templated for domain in self.opened.values()):
             self.use_default_template()
-        self._become(cluster)
+        self._select_cluster(cluster)
 
     @property
     def fingerprint(self) -> str:
@@ -130,7 +129,7 @@ class ClusterData:
             self.tokenizer.chat_template = default_template(self.tokenizer)
             self.uses_default_template = True
 
-    def _become(self, cluster: str) -> None:
+    def _select_cluster(self, cluster: str) -> None:
         self.cluster = cluster
         self._shares = {name: self._share(name) for name in self.domains if cluster in self._users[name]}
         if self._shares:
@@ -148,7 +147,7 @@ class ClusterData:
     def of(self, cluster: str) -> ClusterData:
         """Return the sequences of another cluster, whose domains this one must have opened."""
         other = copy.copy(self)
-        other._become(cluster)
+        other._select_cluster(cluster)
         return other
 
     def collate(self, sequences: torch.Tensor) -> Batch:
@@ -156,9 +155,9 @@ class ClusterData:
         return Batch.of(sequences, self.tokenizer.eos_token_id, self.layout)
 
     def sequences(self, start: int, count: int) -> torch.Tensor:
-        """Samples `start` to `start + count - 1` of this cluster: int64 [count, S + 1].
+        """Return samples `start` to `start + count - 1` of this cluster, int64 [count, S + 1].
 
-        `start` is the number of samples consumed so far, over all ranks and earlier lives of the cluster.
+        `start` is the number of samples consumed so far, over all ranks and earlier attempts of the cluster.
         """
         if start < 0 or count < 0:
             raise ValueError(f"start and count: expected at least 0, got {start} and {count}")
@@ -169,13 +168,13 @@ class ClusterData:
         return torch.from_numpy(rows)
 
     def locate(self, sample: int) -> tuple[str, int]:
-        """Which sequence sample number `sample` of this cluster is: its domain and its index there."""
-        cycle, place = divmod(sample, len(self._schedule))
-        which = int(self._schedule[place])
-        name = self.domains[which]
+        """Return the domain, and the sequence index within it, of this cluster's sample number `sample`."""
+        cycle, phase = divmod(sample, len(self._schedule))
+        domain = int(self._schedule[phase])
+        name = self.domains[domain]
         share = self._shares[name]
         epoch, position = divmod(
-            cycle * int(self._drawn[-1, which]) + int(self._drawn[place, which]), len(share)
+            cycle * int(self._drawn[-1, domain]) + int(self._drawn[phase, domain]), len(share)
         )
         order = _permutation(self.config.seed, self.cluster, name, epoch, len(share))
         return name, int(share[int(order[position])])
@@ -201,7 +200,7 @@ class ClusterData:
         return torch.from_numpy(np.concatenate([empty, *parts]))
 
     def unigram_entropy(self) -> float:
-        """Loss (nats per token) that a model knowing only token frequencies reaches on the evaluation set.
+        """Return the evaluation loss, in nats per token, of a model that knows only token frequencies.
 
         Frequencies are those of the training text, the domains mixed as the fleet's average mixture, with one
         added to each count so that no token is impossible.
@@ -225,7 +224,7 @@ class ClusterData:
 def mixture_schedule(
     weights: Sequence[float | Fraction],
 ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """A periodic order of D domains in which every start has the right mixture, to less than one sample.
+    """Build a periodic order of D domains in which every prefix matches `weights` to within one sample.
 
     Tijdeman's algorithm ("The chairman assignment problem", 1980), which bounds the deviation of every domain
     after every n samples by 1 - 1/(2D - 2). Weights that need a period above 10,000 are rounded.
@@ -239,8 +238,8 @@ def mixture_schedule(
     exact = [Fraction(str(weight)) for weight in weights]
     total = sum(exact)
     period = math.lcm(*((weight / total).denominator for weight in exact))
-    if period > _FINEST_PERIOD:
-        parts = [max(1, round(weight / total * _FINEST_PERIOD)) if weight else 0 for weight in exact]
+    if period > _MAX_PERIOD:
+        parts = [max(1, round(weight / total * _MAX_PERIOD)) if weight else 0 for weight in exact]
         period = sum(parts)
     else:
         parts = [int(weight / total * period) for weight in exact]
@@ -250,8 +249,8 @@ def mixture_schedule(
     scale = max(2 * len(active) - 2, 1)
     counts = [0] * len(weights)
     for n in range(1, period + 1):
-        # How far each domain is behind, in 1 / (period * scale): one that is not may not be drawn, and of the
-        # others the one comes first that would soonest be too far behind.
+        # Each domain's lag, in units of 1 / (period * scale). Only lagging domains are eligible, and the one that
+        # would exceed the bound soonest is chosen.
         behind = {domain: scale * (parts[domain] * n - period * counts[domain]) for domain in active}
         due = {
             domain: Fraction(scale * period - period - lag, parts[domain])

@@ -1,10 +1,7 @@
-"""Any file that people keep text in, opened as text: the one place that settles compression and encoding.
+"""Open files as text streams, detecting compression, encoding and binary formats from their first bytes.
 
-Problem: readers of tables take a byte-order mark for a letter, UTF-16 for letters with zeros between them and a
-web page for prose, and a model trained on that says nothing.
-Method: what a file is shows in its first bytes, whatever its name: how it is compressed, how it is encoded, or
-that it is no text. Everything is a stream, so that a file's size does not matter.
-What it does not do: guess. Text in a legacy code page is refused with the byte that is not UTF-8.
+Without these checks, byte-order marks, UTF-16 or HTML would silently end up in the training data. Legacy code pages
+are not guessed: the error names the first byte that is not UTF-8.
 """
 
 from __future__ import annotations
@@ -27,11 +24,11 @@ from typing import IO, Any, cast
 import pyarrow as pa
 
 HEAD_BYTES = 4096
-"""How much of a file decides what it is."""
+"""Number of leading bytes used to detect a file's format."""
 
 
 class NotText(ValueError):
-    """A file that cannot be read as text; the message goes on a sentence that began with the file's name."""
+    """Raised for a file that cannot be read as text. Callers prefix the message with the file name."""
 
 
 def _open_zstd(stream: IO[bytes]) -> IO[bytes]:
@@ -45,7 +42,7 @@ _COMPRESSIONS: dict[bytes, Callable[[Any], Any]] = {
     rb"\x28\xb5\x2f\xfd": _open_zstd,
 }
 _COMPRESSED_ENDINGS = (".gz", ".bz2", ".xz", ".zst", ".zstd")
-_ENCODINGS = {  # UTF-32 before UTF-16: the shorter mark is how the longer one begins
+_ENCODINGS = {  # UTF-32 comes first because its byte-order mark starts with that of UTF-16.
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -53,9 +50,9 @@ _ENCODINGS = {  # UTF-32 before UTF-16: the shorter mark is how the longer one b
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _CONTROLS = bytes(set(range(32)) - set(b"\t\n\v\f\r\x1b"))
-"""What text has next to none of; in UTF-16 every other byte is one, whatever the alphabet: 0 or 4, 6 and 14."""
+"""Control bytes, which are rare in UTF-8 text but make up about half of UTF-16 text in most alphabets."""
 _REFUSED = {
-    rb"%PDF-": "is a PDF: convert it to text first, with pdftotext for one",
+    rb"%PDF-": "is a PDF: convert it to text first, for example with pdftotext",
     rb"\x89PNG|\xff\xd8\xff|GIF8|II\*\x00|MM\x00\*|RIFF....WEBP": "is an image, not text",
     rb"\xd0\xcf\x11\xe0": "is an Office document: save it as text or CSV first",
     rb"\{\\rtf": "is an RTF document: save it as text first",
@@ -67,13 +64,13 @@ _REFUSED = {
 _REFUSED_ENDINGS = {
     **dict.fromkeys(
         (".html", ".htm", ".xhtml", ".mhtml"),
-        "is a web page, and its tags would be trained on: take the text out first, with trafilatura for one, "
-        "or call it .txt to train on the source",
+        "is a web page, and its tags would be trained on: extract the text first, for example with trafilatura, or "
+        "rename it to .txt to train on the source",
     ),
     ".ipynb": "is a notebook: convert it first, with 'jupyter nbconvert --to markdown'",
 }
-_BROKEN = (EOFError, OSError, lzma.LZMAError, zlib.error, zipfile.BadZipFile, RuntimeError)
-"""What readers of compressed files raise: a RuntimeError asks for a password, or names an unknown compression."""
+_READ_ERRORS = (EOFError, OSError, lzma.LZMAError, zlib.error, zipfile.BadZipFile, RuntimeError)
+"""Exceptions raised by decompressors. `RuntimeError` means a password or an unknown compression method."""
 
 
 @dataclass(frozen=True)
@@ -81,12 +78,12 @@ class TextFile:
     """A file, or one inside a zip archive, that may hold text."""
 
     name: str
-    """What messages call it."""
+    """The path shown in error messages."""
     opener: Callable[[], IO[bytes]]
 
     @cached_property
     def ending(self) -> str:
-        """What the name says about the contents: lower case and without the compression, such as `.jsonl`."""
+        """The lower-case file extension without compression suffixes, such as `.jsonl`."""
         endings = [suffix.lower() for suffix in PurePosixPath(self.name).suffixes]
         while endings and endings[-1] in _COMPRESSED_ENDINGS:
             endings.pop()
@@ -94,11 +91,7 @@ class TextFile:
 
     @contextmanager
     def open_bytes(self) -> Iterator[IO[bytes]]:
-        """The contents, uncompressed.
-
-        Raises:
-            NotText: the file cannot be read to its end, or not at all.
-        """
+        """Open the file as a decompressed byte stream. Read errors are raised as `NotText`."""
         try:
             with self.opener() as stored:
                 head = stored.read(HEAD_BYTES)
@@ -109,17 +102,13 @@ class TextFile:
                             yield stream
                         return
                 yield stored
-        except _BROKEN as error:
+        except _READ_ERRORS as error:
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise NotText(f"cannot be read ({reason})") from None
 
     @contextmanager
     def open_text(self) -> Iterator[IO[str]]:
-        r"""The contents as text, without its byte-order mark and with `\n` for every line ending.
-
-        Raises:
-            NotText: it is something else, or in an encoding that only its author knows.
-        """
+        """Open the file as text with universal newlines. Raises `NotText` for other formats and unknown encodings."""
         if self.ending in _REFUSED_ENDINGS:
             raise NotText(_REFUSED_ENDINGS[self.ending])
         with self.open_bytes() as stream:
@@ -147,10 +136,9 @@ class TextFile:
 
 
 def text_files(path: Path) -> Iterator[TextFile]:
-    """The file at `path`, or those inside it in name order if it is a zip archive; read each before taking the next.
+    """Yield the file at `path`, or the members of a zip archive in name order. Read each before taking the next.
 
-    Raises:
-        NotText: it cannot be read, or is a zip archive by format but a document by content.
+    Raises `NotText` if the file is unreadable or is a zip-based Office document.
     """
     try:
         with path.open("rb") as file:
@@ -177,21 +165,21 @@ def _is_hidden(path: PurePosixPath) -> bool:
     return any(part.startswith((".", "__MACOSX")) for part in path.parts)
 
 
-def refuse_known(head: bytes) -> None:
-    """Raises `NotText` with the way out if these first bytes are those of a format that is not read."""
+def check_signature(head: bytes) -> None:
+    """Raise `NotText` with conversion advice if the leading bytes belong to a known unsupported format."""
     for magic, reason in _REFUSED.items():
         if re.match(magic, head, re.DOTALL):
             raise NotText(reason)
 
 
 def _encoding(head: bytes) -> str:
-    refuse_known(head)
+    check_signature(head)
     for mark, encoding in _ENCODINGS.items():
         if head.startswith(mark):
             return encoding
     if len(head.translate(None, _CONTROLS)) < 0.9 * len(head):
         raise NotText(
-            "has control characters all over: it is binary data, or UTF-16 without a byte-order mark, which "
+            "has many control characters: it is binary data, or UTF-16 without a byte-order mark, which "
             "'iconv -f UTF-16LE -t UTF-8' converts"
         )
     return "utf-8"

@@ -1,4 +1,4 @@
-"""A recipe's data before training starts: validation, counts, and one rendered example with its loss mask."""
+"""Validate and preview a recipe's data before training: counts, and one rendered example with its loss mask."""
 
 from __future__ import annotations
 
@@ -32,8 +32,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
     tokenized only if `train.epochs` needs its size.
 
     Args:
-        recipe: the run.
-        clusters: those whose data must be on this host; default: the clusters that `launch` starts here.
+        clusters: the clusters whose data must be on this host; default: the clusters that `launch` starts here.
 
     Returns:
         `steps` (None if it depends on data elsewhere) and `domains`. Each domain has `name`, `clusters` and `summary`.
@@ -47,13 +46,15 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
     tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe))
     domains = []
     for name, readers in recipe.data_readers().items():
-        here = [reader for reader in readers if reader in clusters] or [
+        local_readers = [reader for reader in readers if reader in clusters] or [
             reader for reader in readers if all(map(path_exists, recipe.data.paths(name, reader).values()))
         ]
-        copies = {tuple(recipe.data.paths(name, reader).values()): reader for reader in here}
-        found = [_describe(recipe, name, reader, tokenizer) for reader in copies.values()]
+        copies = {tuple(recipe.data.paths(name, reader).values()): reader for reader in local_readers}
+        descriptions = [_describe(recipe, name, reader, tokenizer) for reader in copies.values()]
         elsewhere = {"summary": "not on this host; run `moe-fragment doctor` at its site to check it"}
-        domains.append({"name": name, "clusters": readers, **(found[0] if found else elsewhere)})
+        domains.append(
+            {"name": name, "clusters": readers, **(descriptions[0] if descriptions else elsewhere)}
+        )
     steps = total_steps(recipe) or None
     if recipe.train.epochs and all("sequences" in domain for domain in domains):
         steps = steps_for_epochs(recipe, {domain["name"]: domain["sequences"] for domain in domains})
@@ -61,7 +62,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
 
 
 def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
-    """Return what these clusters would refuse in the contents of their data. Inaccessible files are skipped."""
+    """Return the errors in the contents of these clusters' data. Inaccessible files are skipped."""
     try:
         tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe))
     except ConfigError as error:
@@ -82,10 +83,10 @@ def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
     return errors
 
 
-def print_preview(found: Mapping[str, Any]) -> None:
+def print_preview(report: Mapping[str, Any]) -> None:
     """Print the result of `preview`. Text is quoted, so that whitespace and control characters are visible."""
     console = Console(soft_wrap=True)
-    for domain in found["domains"]:
+    for domain in report["domains"]:
         console.print(
             Text(f"Dataset {domain['name']} ({', '.join(domain['clusters'])}): {domain['summary']}.")
         )
@@ -96,12 +97,12 @@ def print_preview(found: Mapping[str, Any]) -> None:
             console.print(
                 Text(f"  {label:7} {run['tokens']:5} tokens  {' ... '.join(map(repr, pieces))}", style)
             )
-    if found["steps"] is None:
+    if report["steps"] is None:
         console.print(
             "The number of steps depends on data at other sites, and is computed when the run starts."
         )
     else:
-        console.print(f"The run has {found['steps']:,} steps.")
+        console.print(f"The run has {report['steps']:,} steps.")
 
 
 def _is_accessible(pattern: str) -> bool:

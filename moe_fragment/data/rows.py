@@ -111,11 +111,7 @@ def without_nulls(value: Any) -> Any:
 
 
 def parse_row(row: Any, row_format: str = "auto") -> tuple[str, Conversation | Completion | Example]:
-    """Validate a row, and return the name of its format and its contents.
-
-    Raises:
-        RowError: the row is malformed.
-    """
+    """Validate a row and return its format name and parsed contents, or raise `RowError` if it is malformed."""
     if not isinstance(row, dict):
         raise _expected("row", "an object", row)
     row = {column_name(key): value for key, value in row.items() if value is not None}

@@ -1,4 +1,4 @@
-"""A folder of files that are made once and read by every rank and run of a machine."""
+"""A file cache that all ranks and runs on a host share. Each entry is written once, under a lock."""
 
 from __future__ import annotations
 
@@ -19,28 +19,25 @@ T = TypeVar("T")
 
 
 def cache_folder(cache_dir: str | None) -> Path:
-    """The folder called `cache_dir`, or the user's, made if it is not there.
-
-    Raises:
-        ConfigError: it cannot be written.
-    """
+    """Create and return `cache_dir`, by default in the user's cache. Raises `ConfigError` if it is not writable."""
     cache = Path(cache_dir or Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "moe_fragment"))
     try:
         cache = cache.expanduser()
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=cache):
             pass
-    except (OSError, RuntimeError) as error:  # the latter is a user without a home
+    except (OSError, RuntimeError) as error:  # RuntimeError: the user has no home directory.
         reason = getattr(error, "strerror", None) or error
         raise ConfigError(
-            f"data.cache_dir: {cache} cannot be written ({reason}); name a folder that can"
+            f"data.cache_dir: {cache} cannot be written ({reason}); choose a writable directory"
         ) from None
     return cache
 
 
 def made_once(path: Path, make: Callable[[Path], None], read: Callable[[Path], T]) -> T:
-    """What `read` finds in `path`, written by `make` if it is not there: whole or not at all, while others who want it
-    wait. Where `read` raises a ValueError or EOFError, it is written anew.
+    """Return `read(path)`, first creating the file atomically with `make` while other processes wait.
+
+    A file for which `read` raises `ValueError` or `EOFError` is treated as damaged and rebuilt.
     """
     if path.exists():
         with contextlib.suppress(ValueError, EOFError):
@@ -50,12 +47,12 @@ def made_once(path: Path, make: Callable[[Path], None], read: Callable[[Path], T
             try:
                 return read(path)
             except (ValueError, EOFError) as error:
-                log.warning("%s: damaged, and written anew (%s)", path, error)
+                log.warning("%s: damaged cache file, rebuilding it (%s)", path, error)
         partial = path.with_suffix(".partial")
         try:
             make(partial)
             with partial.open("rb") as file:
-                os.fsync(file.fileno())  # after a power cut there would be a file of zeros
+                os.fsync(file.fileno())  # Otherwise a power failure could leave a file of zeros.
             os.replace(partial, path)
         finally:
             partial.unlink(missing_ok=True)

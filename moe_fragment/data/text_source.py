@@ -1,9 +1,8 @@
-"""Text that people bring: local files, folders, saved data sets and those on the hub.
+"""Load user datasets from local files, directories, saved datasets and the Hugging Face Hub.
 
-Problem: a corpus is read by every rank of a machine, may not fit in memory, and changes between runs.
-Method: the first rank that asks copies the text of local files into one Arrow file in the cache, which all of them
-map into memory. Its name is a hash of the files' names, sizes and times, so that a changed file is read again.
-What it does not do: delete copies that are no longer of use; the cache may be deleted between runs.
+A corpus may not fit in memory, so the first rank on a host copies local files into one cached Arrow file that all
+ranks memory-map. The cache key covers file names, sizes and timestamps, so changed files are read again. Stale
+entries are not removed; the cache can be deleted between runs.
 """
 
 from __future__ import annotations
@@ -28,37 +27,29 @@ from datasets.data_files import DataFilesDict, get_data_patterns
 from tqdm import tqdm
 
 from moe_fragment.data.corpus import TEXT, stable_hash
-from moe_fragment.data.formats import arrow_kinds, no_text, read_columns, read_rows, read_texts
+from moe_fragment.data.formats import arrow_kinds, missing_text_message, read_columns, read_rows, read_texts
 from moe_fragment.data.plain_text import NotText, text_files
 from moe_fragment.data.rows import COLUMNS, column_name, is_supervised
 from moe_fragment.data.shared_cache import made_once
 from moe_fragment.schema import ConfigError
 
 ROW = "located_row"
-"""The only column of supervised rows that were read from files; see `read_rows`."""
-_READING = 1  # part of the names of copies: raise it when the same file is read as other text
+"""Name of the single column of a supervised dataset read from files. It holds JSON `[location, row]`."""
+_CACHE_VERSION = 1  # Increment when the same file would be read differently.
 _DETECTION_FILES = 100
 _BATCH_BYTES = 8_000_000
 _END = b"\xff\xff\xff\xff\0\0\0\0"
 """The last bytes of an Arrow stream."""
-_OURS = ("json", "csv", "text", "parquet", "arrow")  # folders of these are read like `files`
+_NATIVE_FORMATS = ("json", "csv", "text", "parquet", "arrow")  # Read by `formats`, not by `datasets`.
 
 
 def file_documents(
     pattern: str, text_column: str, where: str, cache: Path, *, row_format: str = "text", field: str = "files"
 ) -> Dataset:
-    """Local files, as `read_texts` or `read_rows` reads them, in name order.
+    """Load a file, a directory tree or a glob (including `**`) as a dataset, in name order.
 
-    Args:
-        pattern: a file, a folder (everything below it), or a glob, `**` included.
-        text_column: column or key of the text in tables.
-        where: the recipe's field, for error messages.
-        cache: a folder that can be written.
-        row_format: see `DomainConfig.format`. Supervised rows are returned without a text column.
-        field: the field below `where` that gives the pattern.
-
-    Raises:
-        ConfigError: nothing matches, or a file cannot be read.
+    Plain text is returned in the `TEXT` column; supervised rows have no such column. If nothing matches or a file
+    is unreadable, a `ConfigError` names the recipe field `{where}.{field}`.
     """
     where = f"{where}.{field}"
     path = Path(pattern).expanduser()
@@ -73,7 +64,7 @@ def file_documents(
             return _select_columns(saved, text_column, f"{where}: {pattern}", row_format)
     except OSError as error:
         raise ConfigError(f"{where}: {pattern!r} cannot be read ({error.strerror or error})") from None
-    return _copied(_matching_files(pattern, where), text_column, where, cache, row_format)
+    return _cached_dataset(_matching_files(pattern, where), text_column, where, cache, row_format)
 
 
 def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: str) -> bool:
@@ -85,7 +76,7 @@ def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: 
 
 
 def _are_supervised(paths: Sequence[Path], column: str, row_format: str, where: str) -> bool:
-    """Decide by the first table among the first files."""
+    """Return whether the files hold supervised rows, judging by the first table among them."""
     for path in paths[:_DETECTION_FILES] if row_format == "auto" else ():
         name = str(path)
         try:
@@ -103,7 +94,7 @@ def _matching_files(pattern: str, where: str) -> list[Path]:
     try:
         matches = [path] if path.exists() else sorted(map(Path, glob.glob(str(path), recursive=True)))
         files = [match for match in matches if match.is_file()] or [
-            file for match in matches for file in _below(match)
+            file for match in matches for file in _list_files(match)
         ]
     except OSError as error:
         raise ConfigError(f"{where}: {pattern!r} cannot be read ({error.strerror or error})") from None
@@ -122,27 +113,19 @@ def hub_documents(
     *,
     row_format: str = "text",
 ) -> Dataset:
-    """A data set on the hub, one that `save_to_disk` wrote, or a folder of files with splits, reduced to its text.
+    """Load a split of a hub dataset, a `save_to_disk` directory, or a directory of files with splits.
 
-    Args:
-        path: hub name or local folder.
-        name: its configuration, if it has several.
-        split: which split, slices included (`train[:1%]`).
-        text_column: column that holds the text.
-        where: the recipe's field, for error messages.
-        cache: a folder that can be written.
-        row_format: see `DomainConfig.format`. Supervised rows are returned without a text column.
-
-    Raises:
-        ConfigError: it cannot be loaded, or has no such split or text column.
+    `path`, `name` and `split` (such as `train[:1%]`) are as in `datasets.load_dataset`. Plain text is returned in
+    the `TEXT` column; supervised rows have no such column. On failure, a `ConfigError` names the recipe field
+    `where`.
     """
     folder = Path(path).expanduser()
-    # Downloads have their own place; what is made of them goes to ours where theirs cannot be written.
-    theirs = Path(datasets_config.HF_DATASETS_CACHE)
-    options = {} if _can_write(theirs) else {"cache_dir": str(cache / "datasets")}
+    # Prepared datasets go to our cache if that of `datasets` is read-only. Downloads are cached separately.
+    hf_cache = Path(datasets_config.HF_DATASETS_CACHE)
+    options = {} if _can_write(hf_cache) else {"cache_dir": str(cache / "datasets")}
     try:
         if folder.is_file():
-            raise ConfigError(f"{where}.path: {path!r} is a file: say 'source: files' and 'files: {path}'")
+            raise ConfigError(f"{where}.path: {path!r} is a file: use 'source: files' and 'files: {path}'")
         if path.startswith(("/", ".", "~")) and not folder.exists():
             raise ConfigError(f"{where}.path: there is no folder {path!r}")
         if _is_saved(folder):
@@ -150,33 +133,33 @@ def hub_documents(
                 raise ConfigError(f"{where}.name: {path!r} is one saved data set, without configurations")
             saved = load_from_disk(str(folder))
             parts = saved if isinstance(saved, DatasetDict) else {_split_names(split)[0]: saved}
-            whole = _part(list(parts), parts.__getitem__, split, where)
+            whole = _select_split(list(parts), parts.__getitem__, split, where)
             return _select_columns(whole, text_column, f"{where}.text_column: {path!r}", row_format)
         if folder.is_dir() and (files := _split_files(folder.absolute(), name, options)):
 
             def read(part: str) -> Dataset:
-                return _copied(files[part], text_column, f"{where}.path", cache, row_format)
+                return _cached_dataset(files[part], text_column, f"{where}.path", cache, row_format)
 
-            return _part(list(files), read, split, where)
+            return _select_split(list(files), read, split, where)
         dataset = load_dataset(str(folder) if folder.is_dir() else path, name, split=split, **options)
     except ConfigError:
         raise
     except Exception as error:  # hub, network, builder and split errors have no common base
-        cause = error.__cause__ or error  # "an error occurred" has what occurred as its cause
+        cause = error.__cause__ or error  # `datasets` wraps the real error in a generic one.
         reason = (str(cause).strip() or type(cause).__name__).splitlines()[0]
-        place = f"; {theirs} cannot be written, and HF_HOME names another folder" if options else ""
-        raise ConfigError(f"{where}: dataset {path!r} cannot be loaded ({reason}){place}") from error
+        hint = f"; {hf_cache} cannot be written, so set HF_HOME to another directory" if options else ""
+        raise ConfigError(f"{where}: dataset {path!r} cannot be loaded ({reason}){hint}") from error
     return _select_columns(dataset, text_column, f"{where}.text_column: {path!r}", row_format)
 
 
 def _split_files(folder: Path, name: str | None, options: dict[str, str]) -> dict[str, list[Path]]:
-    """The files of each split, by their names or by what the folder's README says; none if they need other readers."""
+    """Return each split's files, based on file names or the README. Empty if only `datasets` can read them."""
     if name is None and not (folder / "README.md").exists():
         splits = DataFilesDict.from_patterns(get_data_patterns(str(folder)), base_path=str(folder))
     else:
         builder = load_dataset_builder(str(folder), name, **options)
-        is_ours = type(builder).__module__.rpartition(".")[2] in _OURS
-        splits = builder.config.data_files if is_ours else {}
+        is_native = type(builder).__module__.rpartition(".")[2] in _NATIVE_FORMATS
+        splits = builder.config.data_files if is_native else {}
     return {str(split): list(map(Path, files)) for split, files in splits.items()}
 
 
@@ -185,13 +168,13 @@ def _select_columns(dataset: Dataset, column: str, where: str, row_format: str) 
         return dataset.select_columns([name for name in dataset.column_names if column_name(name) in COLUMNS])
     kinds = arrow_kinds(dataset.features.arrow_schema)
     if kinds.get(column) != "text":
-        raise ConfigError(f"{where} has {no_text(column, kinds)}")
+        raise ConfigError(f"{where} has {missing_text_message(column, kinds)}")
     dataset = dataset.select_columns([column])
     return dataset if column == TEXT else dataset.rename_column(column, TEXT)
 
 
-def _part(names: Sequence[str], read: Callable[[str], Dataset], split: str, where: str) -> Dataset:
-    """What `split` means in `load_dataset`, for splits that are read one by one: `train[:10%]+test`."""
+def _select_split(names: Sequence[str], read: Callable[[str], Dataset], split: str, where: str) -> Dataset:
+    """Evaluate a `load_dataset` split expression such as `train[:10%]+test`, loading each split with `read`."""
     split = "+".join(names) if split == "all" else split
     wanted = _split_names(split)
     for name in wanted:
@@ -199,22 +182,22 @@ def _part(names: Sequence[str], read: Callable[[str], Dataset], split: str, wher
             raise ConfigError(f"{where}.split: there is no {name!r}, only {', '.join(names)}")
     parts = {name: read(name) for name in wanted}
     chosen = ReadInstruction.from_spec(split).to_absolute({name: len(part) for name, part in parts.items()})
-    return concatenate_datasets([parts[one.splitname].select(range(one.from_, one.to)) for one in chosen])
+    return concatenate_datasets([parts[span.splitname].select(range(span.from_, span.to)) for span in chosen])
 
 
 def _split_names(split: str) -> list[str]:
     return [part.partition("[")[0].strip() for part in split.split("+")]
 
 
-def _copied(paths: Sequence[Path], column: str, where: str, cache: Path, row_format: str) -> Dataset:
-    """The text or the rows of these files, from the cache; the first who asks puts it there."""
+def _cached_dataset(paths: Sequence[Path], column: str, where: str, cache: Path, row_format: str) -> Dataset:
+    """Return the text or rows of these files as a memory-mapped dataset, converting and caching them if needed."""
     try:
         stats = [(str(path.absolute()), path.stat()) for path in paths]
     except OSError as error:
         raise ConfigError(f"{where}: {error.filename} cannot be read ({error.strerror})") from None
-    # A file's change time cannot be set, so that a copy with an old date is noticed too.
+    # The ctime cannot be set, so it reveals a replaced file even if the mtime was preserved.
     states = [(name, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) for name, stat in stats]
-    copy = cache / f"text-{stable_hash(_READING, column, row_format, states)}.arrow"
+    copy = cache / f"text-{stable_hash(_CACHE_VERSION, column, row_format, states)}.arrow"
 
     def make(partial: Path) -> None:
         supervised = _are_supervised(paths, column, row_format, where)
@@ -226,14 +209,14 @@ def _copied(paths: Sequence[Path], column: str, where: str, cache: Path, row_for
     def read(copy: Path) -> Dataset:
         with copy.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - len(_END)))
-            if file.read() != _END:  # of a stream without it, Arrow reads what there is
-                raise ValueError("its end is missing")
+            if file.read() != _END:  # Arrow would silently read a truncated stream.
+                raise ValueError("the Arrow stream is truncated")
         try:
             return Dataset.from_file(str(copy))
         except OSError as error:
             if error.errno is not None:
                 raise
-            raise ValueError(str(error)) from None  # Arrow's word for numbers that are too large
+            raise ValueError(str(error)) from None  # Arrow reports corrupt sizes as OSError.
 
     return made_once(copy, make, read)
 
@@ -261,18 +244,18 @@ def _batches(paths: Sequence[Path], column: str | None, where: str) -> Iterator[
         yield pa.concat_arrays(waiting)
 
 
-def _below(folder: Path) -> list[Path]:
-    """All files in a folder and in those below it or linked from it, without hidden ones."""
+def _list_files(folder: Path) -> list[Path]:
+    """List the non-hidden files below a directory recursively, following symbolic links."""
     below = map(Path, glob.glob(f"{glob.escape(str(folder))}/**", recursive=True))
     return sorted(path for path in below if path.is_file())
 
 
 def _is_saved(folder: Path) -> bool:
-    """Whether `save_to_disk` wrote it: a `DatasetDict` or a `Dataset`."""
-    has = {
+    """Return whether a directory holds a `Dataset` or `DatasetDict` written by `save_to_disk`."""
+    markers = {
         name for name in ("dataset_dict.json", "dataset_info.json", "state.json") if (folder / name).is_file()
     }
-    return "dataset_dict.json" in has or len(has) == 2
+    return "dataset_dict.json" in markers or len(markers) == 2
 
 
 def _can_write(folder: Path) -> bool:

@@ -1,7 +1,7 @@
-"""Documents as tokens, made once by whichever rank of a machine asks first and mapped into memory by all.
+"""Tokenize documents once per host into a cache file that all ranks memory-map.
 
-Method: tokens go straight to their file, so that memory depends on the longest document and not on the corpus. A
-very long document is tokenised in pieces that begin where any tokenizer begins a new word.
+Tokens are streamed to the file, so memory use depends on the longest document and not on the corpus size. Very long
+documents are tokenized in pieces, split at line starts where every tokenizer begins a new word.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from moe_fragment.data.shared_cache import made_once
 from moe_fragment.data.tokenizer import working_copy
 from moe_fragment.settings.data import BYTES
 
-_PIECE_CHARACTERS = 4_000_000  # tokenizers take some 200 bytes a character
+_PIECE_CHARACTERS = 4_000_000  # Tokenizers need about 200 bytes of memory per character.
 _NEW_WORD = re.compile(r"(?<=\S\n)(?=\S)")
 
 
@@ -34,20 +34,20 @@ def storage_key(dataset: Dataset) -> str:
 
 
 def stored_fingerprint(documents: Dataset, cache: Path) -> str:
-    """`corpus_fingerprint`, which reads every byte, remembered for documents that lie in files."""
+    """Return the content hash of a dataset. It reads every byte, so it is cached for file-backed datasets."""
     if not documents.cache_files:
         return corpus_fingerprint(documents)
-    note = cache / f"{storage_key(documents)}.corpus"
+    path = cache / f"{storage_key(documents)}.corpus"
 
     def make(partial: Path) -> None:
         partial.write_text(corpus_fingerprint(documents))
 
-    def read(note: Path) -> str:
-        if found := re.fullmatch("[0-9a-f]{32}", note.read_text()):
-            return found[0]
-        raise ValueError("it has no fingerprint")
+    def read(path: Path) -> str:
+        if match := re.fullmatch("[0-9a-f]{32}", path.read_text()):
+            return match[0]
+        raise ValueError("the cache file does not contain a fingerprint")
 
-    return made_once(note, make, read)
+    return made_once(path, make, read)
 
 
 def stored_tokens(
@@ -58,11 +58,9 @@ def stored_tokens(
     kind: str,
     bos: Sequence[int] = (),
 ) -> npt.NDArray[Any]:
-    """All tokens of the domain `name`, memory-mapped from `path`, with an end-of-text token after each document.
+    """Return the tokens of the domain `name`, memory-mapped from `path`, tokenizing the documents if needed.
 
-    Args:
-        kind: what the recipe calls `tokenizer`; `bytes` needs no tokenizer to be run.
-        bos: tokens that each document starts with.
+    Each document starts with `bos` and ends with EOS. `kind` is `data.tokenizer`; `bytes` takes a fast path.
     """
 
     def make(partial: Path) -> None:
@@ -72,7 +70,7 @@ def stored_tokens(
     def read(path: Path) -> npt.NDArray[Any]:
         tokens = np.load(path, mmap_mode="r")
         if not isinstance(tokens, np.memmap) or tokens.ndim != 1 or tokens.dtype.kind != "u":
-            raise ValueError("it has no tokens")
+            raise ValueError("the cache file does not contain a token array")
         return tokens
 
     return made_once(path, make, read)
@@ -91,7 +89,7 @@ def _write(
     np.lib.format.write_array_header_1_0(file, header)
     start = file.tell()
     with tqdm(
-        desc=f"Tokenising {name}", total=len(documents), unit=" documents", delay=2, mininterval=1
+        desc=f"Tokenizing {name}", total=len(documents), unit=" documents", delay=2, mininterval=1
     ) as progress:
         for batch in documents.with_format("arrow").iter(64):
             for tokens in token_arrays(batch.column(TEXT).to_pylist(), tokenizer, kind, bos):
@@ -99,14 +97,14 @@ def _write(
             progress.update(len(batch))
     header["shape"] = ((file.tell() - start) // width.itemsize,)
     file.seek(0)
-    np.lib.format.write_array_header_1_0(file, header)  # numpy leaves room for an array that has grown
+    np.lib.format.write_array_header_1_0(file, header)  # NumPy pads the header, so the longer shape fits.
     assert file.tell() == start
 
 
 def token_arrays(
     texts: Iterable[str | None], tokenizer: PreTrainedTokenizerBase, kind: str, bos: Sequence[int] = ()
 ) -> Iterator[npt.NDArray[Any]]:
-    """The tokens of all `texts` that are not empty, each ended by an end-of-text token, in arrays of any length."""
+    """Yield the tokens of all non-empty texts, each followed by EOS, in arrays of arbitrary length."""
     documents = (text for text in texts if text)
     end = np.array([tokenizer.eos_token_id])
     if kind == BYTES:
@@ -129,7 +127,7 @@ def token_arrays(
 
 
 def _groups(texts: Iterable[str]) -> Iterator[list[tuple[str, bool]]]:
-    """Pieces of documents and whether each is its document's last, in groups that bound memory."""
+    """Yield size-limited groups of (piece of a document, whether it is the document's last piece)."""
     group: list[tuple[str, bool]] = []
     characters = 0
     for text in texts:

@@ -30,7 +30,7 @@ _SAMPLE = "The quick brown fox, 1 2 3."
 def load_tokenizer(
     name: str = BYTES, *, field: str = "data.tokenizer", revision: str | None = None
 ) -> PreTrainedTokenizerBase:
-    """The tokenizer called `name`: `bytes`, or what `AutoTokenizer` knows (a directory or a hub name).
+    """Load the built-in `bytes` tokenizer, or an `AutoTokenizer` from a directory or hub name.
 
     Raises:
         ConfigError: it cannot be loaded, has no vocabulary, or has no end-of-text token to put between documents.
@@ -39,7 +39,7 @@ def load_tokenizer(
         return byte_tokenizer()
     try:
         tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(name, revision=revision)
-    except Exception as error:  # whatever its readers raise of a damaged file
+    except Exception as error:  # A damaged file can raise any exception type.
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
         raise ConfigError(f"{field}: {name!r} cannot be loaded ({reason})") from None
     # Given only config.json, transformers builds the family's tokenizer with little more than its special tokens.
@@ -70,14 +70,9 @@ def recorded_revisions(recipe: Recipe) -> dict[str, str | None]:
 def run_tokenizer(
     config: DataConfig, revisions: Mapping[str, str | None] | None = None
 ) -> PreTrainedTokenizerBase:
-    """Load the tokenizer of a run, with `data.chat_template` in place of its own template.
+    """Load a run's tokenizer and apply `data.chat_template`. Raises `ConfigError` if either cannot be loaded.
 
-    Args:
-        config: the `data` section.
-        revisions: see `recorded_revisions`. Other hub repositories are read at their latest revision.
-
-    Raises:
-        ConfigError: the tokenizer or the template cannot be loaded.
+    `revisions` pins hub repositories by name. Other repositories are read at their latest revision.
     """
     revisions = revisions or {}
     tokenizer = load_tokenizer(config.tokenizer, revision=revisions.get(config.tokenizer))
@@ -107,13 +102,13 @@ def bos_prefix(tokenizer: PreTrainedTokenizerBase) -> list[int]:
 
 
 def working_copy(tokenizer: PreTrainedTokenizerBase) -> PreTrainedTokenizerBase:
-    """Copy a tokenizer that was saved with truncation or padding: a call resets both, and so its fingerprint."""
+    """Return a copy if the tokenizer has truncation or padding set: calls reset both, changing its fingerprint."""
     backend: Any = getattr(tokenizer, "backend_tokenizer", None)
     return copy.deepcopy(tokenizer) if backend and (backend.truncation or backend.padding) else tokenizer
 
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:
-    """A tokenizer whose first 256 tokens are the bytes; any text survives the round trip."""
+    """Build a lossless byte-level tokenizer, whose first 256 token ids are the byte values."""
     vocabulary = {character: byte for byte, character in enumerate(_byte_characters())}
     vocabulary |= {token: 256 + i for i, token in enumerate((BOS, EOS, PAD))}
     backend = Tokenizer(models.BPE(vocab=vocabulary, merges=[]))
@@ -131,10 +126,7 @@ def byte_tokenizer() -> PreTrainedTokenizerFast:
 
 
 def export_tokenizer(source: Path, out: Path) -> None:
-    """Copy a saved tokenizer such that transformers 4 opens it as well.
-
-    Both versions know the class and the field that version 4 wrote; only version 5 knows those that it writes itself.
-    """
+    """Copy a saved tokenizer, rewriting its configuration so that both transformers 4 and 5 can load it."""
     shutil.copytree(source, out, dirs_exist_ok=True)
     path = out / "tokenizer_config.json"
     config = json.loads(path.read_text())
@@ -146,7 +138,7 @@ def export_tokenizer(source: Path, out: Path) -> None:
 
 
 def tokenizer_fingerprint(tokenizer: PreTrainedTokenizerBase) -> str:
-    """Hash of what decides the tokens of a text, for clusters to compare."""
+    """Hash everything that determines how text is tokenized, so that clusters can compare their tokenizers."""
     digest = hashlib.sha256()
     backend: Any = getattr(tokenizer, "backend_tokenizer", None)
     if backend is not None:
@@ -158,7 +150,7 @@ def tokenizer_fingerprint(tokenizer: PreTrainedTokenizerBase) -> str:
 
 
 def _byte_characters() -> list[str]:
-    """The printable stand-in for each byte, as in GPT-2's `bytes_to_unicode`."""
+    """Return the printable stand-in for each byte, as in GPT-2's `bytes_to_unicode`."""
     printable = {*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)}
     characters, substitutes = [], 0
     for byte in range(256):

@@ -1,4 +1,4 @@
-"""The expert path: each token reaches its experts, wherever they live."""
+"""Expert parallelism across and within clusters: token dispatch, expert computation and combine."""
 
 from moe_fragment.experts.dispatcher import ExpertPath, LayerPlacement
 from moe_fragment.experts.expert_parallel import ExpertParallel

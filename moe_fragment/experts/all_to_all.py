@@ -1,17 +1,14 @@
-"""Dispatch and combine as autograd functions over a fabric route.
+"""Cross-cluster all-to-all dispatch and combine as autograd functions.
 
-Each direction is a pair of nodes, one that starts the transfer and one that waits for it, joined by an empty "ticket"
-tensor, so that whatever the caller computes between the two overlaps with the transfer. In backward the roles swap: the
-waiting node starts the gradient's way back and the starting node waits for it. Autograd runs nodes in reverse order of
-creation, so the local experts' backward, created between dispatch's two nodes, runs while row gradients fly.
+Each transfer is two autograd nodes joined by an empty "ticket" tensor: one starts the transfer and one waits for
+it, so computation between them overlaps with communication. In backward the roles swap. Autograd runs nodes in
+reverse order of creation, so the local experts' backward overlaps with the transfer of token gradients.
 
-Dispatch sends hidden vectors, expert ids and routing weights along a new route; its backward brings the gradients of
-vectors and weights back. Combine answers along the route; its backward goes forward along it. No row counts are
-exchanged again, not by the recompute of a checkpointed layer either: it takes what arrived in the first forward, or
-where nobody has kept that, sends its rows along the same route, so that what arrives has the same shape even after a
-failed exchange.
+Dispatch opens a fabric route and sends hidden vectors, expert ids and routing weights. Combine and both backward
+transfers reuse the route, so row counts are exchanged only once. Activation recomputation reuses the rows that the
+first forward received, or resends along the same route, so shapes match even after a failed exchange.
 
-Vectors may travel in fewer bits. An expert then sees what arrived, and gradients pass as if nothing had been rounded.
+Hidden vectors may be quantized on the wire. Gradients pass straight through the quantization.
 """
 
 from __future__ import annotations
@@ -22,28 +19,24 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs import VectorLayout
-from moe_fragment.experts.forward_backward_overlap import ahead
+from moe_fragment.experts.forward_backward_overlap import current_overlap
 from moe_fragment.experts.permutation import add_rows
 from moe_fragment.fabric import Fabric, Route, Transfer
 from moe_fragment.settings.dispatch_quantization import RowFormats
 
 ID_DTYPE = torch.int16
-"""Expert ids on the wire; a layer has fewer than 32,768 experts."""
+"""The dtype of expert ids on the wire, which limits a layer to fewer than 32,768 experts."""
 
 
 class Exchange:
-    """One layer's exchange in one forward: the route and what is under way.
+    """State of one MoE layer's dispatch and combine in one forward and its backward.
 
     Args:
-        fabric: of this rank.
-        width: D, width of a hidden vector.
-        top_k: K, experts per token.
-        dtype: of hidden vectors, weights_dtype of routing weights.
-        formats: of vectors on their way; ids, weights and gradients of weights travel as they are.
-        where: layer and micro-batch, which an error names.
-        repeats: the forward that this one recomputes: rows take its route, and the same pairs are computed even when
-            they do not arrive. None opens a route.
-        after_last_rows: called when its backward has begun to send the last of them.
+        formats: Quantization of hidden vectors. Ids, routing weights and their gradients are never quantized.
+        where: Names the layer and micro-batch in error messages.
+        repeats: The original exchange, if this forward is a recomputation. Its route and expert ids are reused even
+            if the transfer fails. None opens a new route.
+        after_last_rows: Called once backward has started its last transfer.
     """
 
     def __init__(
@@ -68,58 +61,56 @@ class Exchange:
         self.combined_rows = VectorLayout(formats.summed, width, dtype)
         self.combined_gradients = VectorLayout(formats.copied, width, dtype)
         self.route: Route | None = repeats.route if repeats is not None else None
-        self.spent = False
-        """Whether it has been recomputed, or its backward is through."""
+        self.is_consumed = False
+        """Whether this exchange has been recomputed or has finished its backward."""
         self.pending: Transfer[Any] | None = None
         self.ids_MK: torch.Tensor | None = repeats.ids_MK if repeats is not None else None
-        self.keeps = False
-        """Whether a recompute will ask for what arrives."""
-        self.arrived: torch.Tensor | None = repeats.arrived if repeats is not None else None
-        """Dispatched rows as they came, in host memory, if somebody keeps them."""
+        self.keep_received = False
+        """Whether to keep the received rows for activation recomputation."""
+        self.received: torch.Tensor | None = repeats.received if repeats is not None else None
+        """The received rows, still packed and in host memory, if they are kept for recomputation."""
         self.is_recompute = repeats is not None
         self.unsent_MD: torch.Tensor | None = None
-        """Sums that a recompute sends only if it goes on after them."""
-        self._ahead = ahead.get()
+        """Expert outputs of a recomputation, which are sent only if it continues past the combine."""
+        self._overlap = current_overlap.get()
 
-    def gradients(self) -> Any:
-        """`wait` in a backward, where the next micro-batch may have something to do first."""
-        if self._ahead is not None:
-            self._ahead.let_forward_go_on()
+    def wait_in_backward(self) -> Any:
+        """Wait for a backward transfer, after letting an overlapped forward of the next micro-batch run."""
+        if self._overlap is not None:
+            self._overlap.yield_to_forward()
         return self.wait()
 
     def wait(self) -> Any:
-        """Result of the transfer under way."""
-        assert self.pending is not None, "no transfer is under way"
+        """Wait for the pending transfer and return its result."""
+        assert self.pending is not None, "no transfer is pending"
         transfer, self.pending = self.pending, None
         return transfer.wait()
 
-    def answer(self, rows_MD: torch.Tensor) -> None:
-        """Start sending arrived rows' sums back."""
+    def send_outputs(self, rows_MD: torch.Tensor) -> None:
+        """Start sending expert outputs back to the clusters that dispatched the tokens."""
         assert self.route is not None
         self.pending = self.fabric.reverse(self.route, self.combined_rows.start(rows_MD), "combine")
 
     def token_dispatch(
         self, rows_ND: torch.Tensor, ids_NK: torch.Tensor, weights_NK: torch.Tensor, sent_C: list[int]
     ) -> torch.Tensor:
-        """Start sending rows (grouped by destination cluster); returns the ticket for `dispatched_rows`."""
+        """Start sending rows, grouped by destination cluster, and return the ticket for `dispatched_rows`."""
         return _DispatchStart.apply(rows_ND, weights_NK, ids_NK, sent_C, self)
 
     def dispatched_rows(self, ticket: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Wait for the rows of the other clusters: vectors [M, D], weights [M, K], and global expert ids [M, K], which
-        stay in host memory.
-        """
+        """Wait for the dispatch and return vectors [M, D], expert ids [M, K] (on the host) and weights [M, K]."""
         rows_MD, weights_MK = _DispatchWait.apply(ticket, self)
         assert self.ids_MK is not None
         return rows_MD, self.ids_MK, weights_MK
 
     def token_combine(self, rows_MD: torch.Tensor) -> torch.Tensor:
-        """Start sending each arrived row's weighted expert sum back; returns the ticket for `combined_rows`."""
+        """Start sending the expert outputs of the received rows back, and return the ticket for `combined`."""
         return _CombineStart.apply(rows_MD, self)
 
     def combined(
         self, ticket: torch.Tensor, local_TD: torch.Tensor, token_N: torch.Tensor, sent_C: list[int]
     ) -> torch.Tensor:
-        """Wait for the answers (in the order the rows were sent) and add them to the local sums, [T, D]."""
+        """Wait for the outputs of remote experts and return their sum with the local outputs, [T, D]."""
         return _CombineWait.apply(ticket, local_TD, token_N, sent_C, self)
 
 
@@ -134,21 +125,25 @@ class _DispatchStart(torch.autograd.Function):
         exchange: Exchange,
     ) -> torch.Tensor:
         ctx.exchange, ctx.device = exchange, rows_ND.device
-        if exchange.arrived is not None:
+        if exchange.received is not None:
             return rows_ND.new_empty(0)
         packed = exchange.dispatched.start(rows_ND, ids_NK, weights_NK)
         if exchange.route is None:
             exchange.pending = exchange.fabric.open_route(packed, sent_C, where=exchange.where)
         else:
-            assert exchange.route.sent_C == sent_C, "a recompute must route as its forward did"
+            assert exchange.route.sent_C == sent_C, (
+                "a recomputation must route tokens as the first forward did"
+            )
             exchange.pending = exchange.fabric.forward(exchange.route, packed, "dispatch")
         return rows_ND.new_empty(0)
 
     @staticmethod
     def backward(ctx: Any, *_ticket_gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         exchange: Exchange = ctx.exchange
-        grad_rows_ND, grad_weights_NK = exchange.dispatched_gradients.unpack(exchange.gradients(), ctx.device)
-        exchange.spent = True
+        grad_rows_ND, grad_weights_NK = exchange.dispatched_gradients.unpack(
+            exchange.wait_in_backward(), ctx.device
+        )
+        exchange.is_consumed = True
         return grad_rows_ND, grad_weights_NK, None, None, None
 
 
@@ -156,11 +151,11 @@ class _DispatchWait(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, ticket: torch.Tensor, exchange: Exchange) -> tuple[torch.Tensor, torch.Tensor]:
         ctx.exchange = exchange
-        packed = exchange.arrived if exchange.arrived is not None else exchange.wait()
+        packed = exchange.received if exchange.received is not None else exchange.wait()
         if exchange.route is None:
             exchange.route, packed = packed
-        if exchange.keeps:
-            exchange.arrived = packed
+        if exchange.keep_received:
+            exchange.received = packed
         rows_MD, _, weights_MK = exchange.dispatched.unpack(packed, ticket.device)
         if exchange.ids_MK is None:
             exchange.ids_MK = exchange.dispatched.beside(packed, 0).long()
@@ -180,24 +175,24 @@ class _CombineStart(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, rows_MD: torch.Tensor, exchange: Exchange) -> torch.Tensor:
         ctx.exchange, ctx.device = exchange, rows_MD.device
-        if exchange.arrived is not None:  # of a checkpointed layer
+        if exchange.received is not None:  # The layer uses activation checkpointing.
             ctx.save_for_backward(rows_MD.new_empty(0))
         if exchange.is_recompute:
-            exchange.unsent_MD = rows_MD.detach()  # their graph holds the exchange, and would never be freed
+            exchange.unsent_MD = rows_MD.detach()  # Their graph references the exchange and would leak.
         else:
-            exchange.answer(rows_MD)
+            exchange.send_outputs(rows_MD)
         return rows_MD.new_empty(0)
 
     @staticmethod
     def backward(ctx: Any, *_ticket_gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         exchange: Exchange = ctx.exchange
-        _ = ctx.saved_tensors  # has the layer recomputed while the gradients fly
-        (grad_rows_MD,) = exchange.combined_gradients.unpack(exchange.gradients(), ctx.device)
+        _ = ctx.saved_tensors  # Triggers the layer's recomputation while the gradients are in transit.
+        (grad_rows_MD,) = exchange.combined_gradients.unpack(exchange.wait_in_backward(), ctx.device)
         return grad_rows_MD, None
 
 
 class _CombineWait(torch.autograd.Function):
-    """Keeps its indices out of autograd's saved tensors: a checkpointed layer's recompute then stops before combine."""
+    """Waits for the combine. Saves no tensors for backward, so activation recomputation stops before this node."""
 
     @staticmethod
     def forward(
@@ -210,7 +205,7 @@ class _CombineWait(torch.autograd.Function):
     ) -> torch.Tensor:
         ctx.exchange, ctx.token_N = exchange, token_N
         if exchange.unsent_MD is not None:
-            exchange.answer(exchange.unsent_MD)
+            exchange.send_outputs(exchange.unsent_MD)
             exchange.unsent_MD = None
         (rows_ND,) = exchange.combined_rows.unpack(exchange.wait(), ticket.device)
         total_TD = local_TD.clone()

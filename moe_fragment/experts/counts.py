@@ -1,7 +1,7 @@
-"""How many rows and pairs of a layer go where: what the host has to know, in one copy from the device.
+"""Copy an MoE layer's token counts to the host, and cache its routing for activation recomputation.
 
-That copy is the only wait for an accelerator in an MoE layer. A checkpointed layer's recompute does without: routing is
-replayed there, so its counts are those of the first forward. Nor does it ask other clusters for their tokens again.
+This copy is the only host-device synchronization in an MoE layer. A recomputation avoids it by reusing the counts,
+the routing decisions and the received tokens of the first forward.
 """
 
 from __future__ import annotations
@@ -13,82 +13,74 @@ import torch
 
 from moe_fragment.codecs import HostCopy
 
-_memory: ContextVar[Memory | None] = ContextVar("memory", default=None)
+_active_cache: ContextVar[RoutingCache | None] = ContextVar("routing_cache", default=None)
 
 
-class Memory:
-    """Counts of one layer's forward, for its recompute. `enter` and `leave` go around either."""
+class RoutingCache:
+    """Routing state that a checkpointed layer records in its first forward and replays when it is recomputed."""
 
     def __init__(self) -> None:
-        self._kept: list[dict[str, list[int]]] = []
+        self._counts: list[dict[str, list[int]]] = []
         self._choices: list[torch.Tensor] = []
-        self._exchange: Any = None
-        self._at: int | None = None
-        self._chosen = 0
-        self._before: Token[Memory | None] | None = None
+        self.exchange: Any = None
+        self._next_counts: int | None = None
+        self._next_choice = 0
+        self._reset_token: Token[RoutingCache | None] | None = None
 
     def enter(self, *, replays: bool) -> None:
-        """From here on counts are kept, or those that were kept hold."""
-        self._at, self._chosen = 0 if replays else None, 0
-        self._before = _memory.set(self)
+        """Activate this cache, to replay recorded values if `replays` is set and to record them otherwise."""
+        self._next_counts, self._next_choice = 0 if replays else None, 0
+        self._reset_token = _active_cache.set(self)
 
     def leave(self) -> None:
-        """The layer is through, or as much of it as was needed."""
-        assert self._before is not None
-        _memory.reset(self._before)
+        """Deactivate this cache after the layer's forward or recomputation."""
+        assert self._reset_token is not None
+        _active_cache.reset(self._reset_token)
 
     def counts(self, parts: dict[str, torch.Tensor]) -> dict[str, list[int]]:
-        """See `counted`."""
-        if self._at is None:
-            self._kept.append(_read(parts))
-            return self._kept[-1]
-        self._at += 1
-        return self._kept[self._at - 1]
+        """Copy count tensors to the host and record them, or return the recorded counts when replaying."""
+        if self._next_counts is None:
+            self._counts.append(_read(parts))
+            return self._counts[-1]
+        self._next_counts += 1
+        return self._counts[self._next_counts - 1]
 
-    def choice(self, found: torch.Tensor) -> torch.Tensor:
-        """See `replayed`."""
-        if self._at is None:
-            self._choices.append(found)
-            return found
-        self._chosen += 1
-        return self._choices[self._chosen - 1]
-
-    def keep(self, exchange: Any) -> None:
-        """See `kept`."""
-        self._exchange = exchange
-
-    def recall(self) -> Any:
-        """See `recalled`."""
-        return self._exchange
+    def choice(self, values: torch.Tensor) -> torch.Tensor:
+        """Record and return a routing decision, or return the recorded decision when replaying."""
+        if self._next_counts is None:
+            self._choices.append(values)
+            return values
+        self._next_choice += 1
+        return self._choices[self._next_choice - 1]
 
 
-def kept(exchange: Any) -> bool:
-    """Keep a layer's exchange for its recompute; whether there will be one that asks for it."""
-    memory = _memory.get()
-    if memory is not None:
-        memory.keep(exchange)
-    return memory is not None
+def cache_exchange(exchange: Any) -> bool:
+    """Cache a layer's exchange for recomputation, and return whether the layer has an active cache."""
+    cache = _active_cache.get()
+    if cache is not None:
+        cache.exchange = exchange
+    return cache is not None
 
 
-def recalled() -> Any:
-    """What was `kept` in the forward that is recomputed; None where nobody does."""
-    memory = _memory.get()
-    return None if memory is None else memory.recall()
+def cached_exchange() -> Any:
+    """Return the exchange of the forward that is being recomputed, or None if it was not cached."""
+    cache = _active_cache.get()
+    return None if cache is None else cache.exchange
 
 
-def replayed(choice: torch.Tensor) -> torch.Tensor:
-    """What was chosen in a layer's first forward, also where a recompute would choose otherwise by other roundings."""
-    memory = _memory.get()
-    return choice if memory is None else memory.choice(choice)
+def replay_choice(choice: torch.Tensor) -> torch.Tensor:
+    """Return `choice`, or during recomputation the first forward's choice, which may differ through rounding."""
+    cache = _active_cache.get()
+    return choice if cache is None else cache.choice(choice)
 
 
-def counted(**parts: torch.Tensor) -> dict[str, list[int]]:
-    """Vectors of counts, int64 each, as numbers."""
-    memory = _memory.get()
-    return _read(parts) if memory is None else memory.counts(parts)
+def counts_to_host(**parts: torch.Tensor) -> dict[str, list[int]]:
+    """Return int64 count tensors as Python lists, with one device-to-host copy, or none during recomputation."""
+    cache = _active_cache.get()
+    return _read(parts) if cache is None else cache.counts(parts)
 
 
 def _read(parts: dict[str, torch.Tensor]) -> dict[str, list[int]]:
     sizes = [part.numel() for part in parts.values()]
     numbers = HostCopy.of(torch.cat([*parts.values()])).wait().split(sizes)
-    return {name: found.tolist() for name, found in zip(parts, numbers, strict=True)}
+    return {name: values.tolist() for name, values in zip(parts, numbers, strict=True)}

@@ -1,12 +1,12 @@
-"""Gradients of experts' weights, computed where a rank would otherwise wait.
+"""Delayed weight gradients (wgrad) of experts, computed while the rank waits for communication.
 
-Half of an expert's backward is the gradient of its weights, which no layer and no other cluster needs before the step
-ends. Put off, it delays no message, and fills any later wait: of a backward, of the next forward, for the trunk's sum.
+Half of an expert's backward is its weight gradient, which is not needed until the step ends. Delaying it lets
+transfers start sooner and fills later waits: in backward, in the next forward, or for the trunk's all-reduce.
 
-What is put off is done in the order in which it came, so that no bit of a sum depends on when a message arrives. Only
-products by torch's grouped matmul are; biases, and GPUs that lack it, go autograd's way.
+The queue is first in, first out, so results do not depend on message timing. Only torch's grouped matmul is
+delayed; biases, and GPUs without that kernel, use plain autograd.
 
-Legend: P pairs of a token and an expert, E experts, I and O the widths that go into a product and come out of it.
+Legend: P token-expert pairs, E experts, I input features, O output features.
 """
 
 from __future__ import annotations
@@ -21,51 +21,52 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 PRODUCTS = 4
-"""Of a layer, for one part of a micro-batch: up and down, of own tokens and of those that came."""
+"""Grouped matmuls per layer and interleaved part: the up and down projections of local and of received tokens."""
 
 
 class Deferred:
-    """What one rank has put off.
+    """Queue of the expert weight gradients that a rank has yet to compute.
 
     Args:
-        products: how many may wait, each with its input and the gradient of its output; beyond, the oldest is done.
-        total: of a parameter, the fp32 tensor of its shape to which gradients are added.
+        capacity: Maximum number of queued matmuls, each of which holds its input and output gradient. When the
+            queue overflows, the oldest is computed.
+        total: Returns the fp32 tensor in which a parameter's gradient is accumulated.
     """
 
-    def __init__(self, products: int, total: Callable[[torch.Tensor], torch.Tensor]) -> None:
-        self._products = products
+    def __init__(self, capacity: int, total: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        self._capacity = capacity
         self._total = total
-        self._waiting: deque[tuple[torch.Tensor, ...]] = deque()
+        self._queue: deque[tuple[torch.Tensor, ...]] = deque()
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._queue)
 
     def taking(self) -> TorchFunctionMode:
-        """Inside, products with a stack of experts leave their weights' gradients to this."""
-        return _Deferring(self._put_off)
+        """Return a context in which grouped matmuls queue their weight gradients here instead of computing them."""
+        return _InterceptMode(self._enqueue)
 
     @torch.no_grad()
     def do_one(self) -> None:
-        """Compute the oldest."""
-        parameter, left, right, ends_E = self._waiting.popleft()
+        """Compute and accumulate the oldest queued weight gradient."""
+        parameter, left, right, ends_E = self._queue.popleft()
         total = self._total(parameter)
         if left.device.type != "cpu" or left.dtype != total.dtype:
             total.add_(torch._grouped_mm(left.T, right, offs=ends_E))
             return
-        # The host's grouped matmul is such a loop too, but into a new stack, which for few rows takes as long again.
-        for of_expert, (first, end) in zip(total, pairwise([0, *ends_E.tolist()]), strict=True):
-            of_expert.addmm_(left[first:end].T, right[first:end])
+        # The CPU grouped matmul also loops, but allocates a new stack, which doubles the time for few rows.
+        for expert_grad, (first, end) in zip(total, pairwise([0, *ends_E.tolist()]), strict=True):
+            expert_grad.addmm_(left[first:end].T, right[first:end])
 
     def do_all(self) -> None:
-        """Leave nothing."""
-        while self._waiting:
+        """Compute and accumulate all queued weight gradients."""
+        while self._queue:
             self.do_one()
 
     def forget(self) -> None:
-        """Leave nothing, of a step that was broken off."""
-        self._waiting.clear()
+        """Discard the queued weight gradients of an aborted step."""
+        self._queue.clear()
 
-    def _put_off(
+    def _enqueue(
         self,
         parameter: torch.Tensor,
         transposed: bool,
@@ -73,17 +74,17 @@ class Deferred:
         grad_PO: torch.Tensor,
         ends_E: torch.Tensor,
     ) -> None:
-        self._waiting.append((parameter, *((grad_PO, rows_PI) if transposed else (rows_PI, grad_PO)), ends_E))
-        if len(self._waiting) > self._products:
+        self._queue.append((parameter, *((grad_PO, rows_PI) if transposed else (rows_PI, grad_PO)), ends_E))
+        if len(self._queue) > self._capacity:
             self.do_one()
 
 
-class _Deferring(TorchFunctionMode):
-    """Finds the products in transformers' experts, whose gates, biases and layouts differ from family to family."""
+class _InterceptMode(TorchFunctionMode):
+    """Intercepts grouped matmuls in transformers' experts, whose gates, biases and layouts vary by model family."""
 
-    def __init__(self, put_off: Callable[..., None]) -> None:
+    def __init__(self, enqueue: Callable[..., None]) -> None:
         super().__init__()
-        self._put_off = put_off
+        self._enqueue = enqueue
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
@@ -93,26 +94,26 @@ class _Deferring(TorchFunctionMode):
             rows_PI, weight_EIO = args
             parameter = weight_EIO if weight_EIO.is_leaf else weight_EIO._base
             if isinstance(parameter, torch.nn.Parameter):
-                put_off = partial(self._put_off, parameter, weight_EIO is not parameter)
-                return _Product.apply(rows_PI, weight_EIO.detach(), kwargs["offs"], put_off)
+                enqueue = partial(self._enqueue, parameter, weight_EIO is not parameter)
+                return _GroupedMatmul.apply(rows_PI, weight_EIO.detach(), kwargs["offs"], enqueue)
         return func(*args, **kwargs)
 
 
-class _Product(torch.autograd.Function):
+class _GroupedMatmul(torch.autograd.Function):
     @staticmethod
     def forward(
         ctx: Any,
         rows_PI: torch.Tensor,
         weight_EIO: torch.Tensor,
         ends_E: torch.Tensor,
-        put_off: Callable[..., None],
+        enqueue: Callable[..., None],
     ) -> torch.Tensor:
         ctx.save_for_backward(rows_PI, weight_EIO, ends_E)
-        ctx.put_off = put_off
+        ctx.enqueue = enqueue
         return torch._grouped_mm(rows_PI, weight_EIO, offs=ends_E)
 
     @staticmethod
     def backward(ctx: Any, grad_PO: torch.Tensor) -> Any:
         rows_PI, weight_EIO, ends_E = ctx.saved_tensors
-        ctx.put_off(rows_PI.detach(), grad_PO, ends_E)
+        ctx.enqueue(rows_PI.detach(), grad_PO, ends_E)
         return torch._grouped_mm(grad_PO, weight_EIO.mT, offs=ends_E), None, None, None

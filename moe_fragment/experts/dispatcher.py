@@ -1,7 +1,9 @@
-"""The way of one layer's tokens to their experts and back, in named stages; only `token_*` communicate.
+"""The token dispatcher of an MoE layer, in named stages. Only the `token_*` stages start transfers.
 
-Legend: T tokens of this rank, K experts per token, D model width, E experts, C clusters, N rows sent to other
-clusters (one per token and remote cluster), M rows that arrived from other clusters.
+A slot is an expert's index among the experts of this cluster. The slot after the last marks a non-local expert.
+
+Legend: T tokens of this rank, K experts per token, D model width, E experts, C clusters, N rows sent (one per token
+and remote cluster), M rows received.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import torch
 
 from moe_fragment.codecs import to_device
 from moe_fragment.experts.all_to_all import Exchange
-from moe_fragment.experts.counts import counted, kept, recalled
+from moe_fragment.experts.counts import counts_to_host, cache_exchange, cached_exchange
 from moe_fragment.experts.delayed_wgrad import Deferred
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.permutation import group_rows, wanted_rows
@@ -29,14 +31,14 @@ from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
 @dataclass(frozen=True)
 class LayerPlacement:
-    """Lookup tables of one layer on one cluster: which cluster computes each expert, and local slot of the own ones."""
+    """Lookup tables from a layer's expert ids to the cluster that computes each expert and to its local slot."""
 
     owner_E: torch.Tensor
-    """The cluster itself where nobody present holds an expert."""
+    """The cluster that computes each expert, or this cluster if no present cluster holds the expert."""
     slot_E: torch.Tensor
     local: int
     absent_E: torch.Tensor | None = None
-    """Which experts nobody present holds; None if there are none."""
+    """Mask of the experts that no present cluster holds, or None if all experts are available."""
 
     @staticmethod
     def of(
@@ -46,10 +48,10 @@ class LayerPlacement:
         near: Sequence[int],
         present: Sequence[int] | None = None,
     ) -> LayerPlacement:
-        """The placement of decoder layer `layer` of `placement`; foreign experts get the sentinel slot `local`.
+        """Build the tables of one decoder layer for `cluster`. Remote experts get the sentinel slot `local`.
 
-        Of a replicated expert a cluster uses its own copy, else the first in `near` (clusters by distance) that is
-        `present`; None if all are.
+        A cluster uses its own replica of an expert if it has one, and otherwise the first in `near` (clusters
+        sorted by distance) that is `present`. `present=None` means all clusters.
         """
         experts = placement.experts_of(layer, cluster)
         owner_E = torch.tensor(placement.serving(layer, cluster, near, present))
@@ -60,38 +62,35 @@ class LayerPlacement:
         return LayerPlacement(owner_E, slot_E, len(experts), absent_E if absent_E.any() else None)
 
     def to(self, device: torch.device) -> LayerPlacement:
-        """The same tables on `device`."""
+        """Return the same tables on `device`."""
         absent_E = None if self.absent_E is None else self.absent_E.to(device)
         return LayerPlacement(self.owner_E.to(device), self.slot_E.to(device), self.local, absent_E)
 
 
 @dataclass(frozen=True)
 class Dispatch:
-    """What leaves this rank: per row its token and expert ids (-1 where not meant), and the rows per cluster."""
+    """The rows that a rank sends: their token indices, expert ids (-1 if not at the destination) and counts."""
 
     token_N: torch.Tensor
     ids_NK: torch.Tensor
-    meant_NK: torch.Tensor
+    served_NK: torch.Tensor
     sent_C: list[int]
     slots_TK: torch.Tensor
-    """Local slots of the chosen experts; the sentinel where the expert lives elsewhere."""
+    """Local slot of each selected expert, or the sentinel slot for a remote expert."""
     work: list[int]
-    """See `ExpertPath.work`."""
+    """Counts that size the local expert computation, from `ExpertPath.work`."""
     formats: RowFormats
-    """Of vectors on their way."""
+    """Quantization of the hidden vectors on the wire."""
 
 
 class ExpertPath:
-    """Stages of the expert path of one MoE layer.
+    """Dispatches the tokens of one MoE layer to the clusters that hold their experts, and combines the outputs.
 
     Args:
-        fabric: of this rank.
-        placement: tables of this layer.
-        index: decoder layer, for errors.
-        layer: position among the MoE layers, for statistics.
-        statistics: counters shared by all layers of the model.
-        parallel: how the cluster's experts are spread over its ranks; None where each rank holds them all.
-        formats: of vectors on their way to other clusters and back, in training.
+        index: Decoder layer index, for error messages.
+        layer: Index among the MoE layers, for `statistics`, which all layers share.
+        parallel: Expert parallelism within the cluster. None if each rank holds all of the cluster's experts.
+        formats: Quantization of dispatched and combined vectors during training.
     """
 
     def __init__(
@@ -108,68 +107,63 @@ class ExpertPath:
         self.fabric = fabric
         self.formats = formats
         self.placement = placement
-        self._of = self._there = placement
-        """A placement, and the same where the tokens are."""
+        self._cached_placement = self._device_placement = placement
         self.index = index
         self.layer = layer
         self.statistics = statistics
         self.local_path: ParallelPath | None = None
-        """The path to the cluster's ranks that hold the experts; None where this one holds them all."""
+        """Dispatcher among the ranks of this cluster, or None without expert parallelism."""
         if parallel is not None:
             self.local_path = ParallelPath(parallel, placement.local, fabric.clock)
         self.present = fabric.everybody
-        """The clusters whose experts `placement` counts on."""
+        """Indices of the clusters whose experts `placement` routes to."""
         self.local_only = False
-        """Whether tokens stay: each uses the experts of this cluster among those it chose (`exchange: local`)."""
+        """Whether tokens use only this cluster's experts and are never dispatched (`exchange: local`)."""
         self.fetching: Fetching | None = None
-        """Brings other clusters' experts here in training (`exchange: weights`); None where tokens go to them."""
+        """Fetches remote experts' weights during training (`exchange: weights`). None if tokens are dispatched."""
         self.thrift: Thrift | None = None
-        """Which trips to other clusters are left out in training; None for none, or where the router sees to it."""
+        """Drops low-value remote experts during training. None if disabled, or if the router reroutes instead."""
         self.deferred: Deferred | None = None
-        """Takes the gradients of the experts' weights out of the backward; None where they are part of it."""
+        """Queue for the experts' weight gradients. None if backward computes them immediately."""
         self.own_last = False
-        """Whether own tokens meet the experts after those that came. Where other parts fill the waits, the link
-        then has work sooner in a forward, and until later in a backward."""
+        """Whether to compute local tokens after received ones, which keeps the link busier when interleaving."""
         self.after_last_rows: Callable[[], None] = lambda: None
-        """See `Exchange`."""
+        """Callback that runs once this layer's backward has started its last transfer."""
         self._exchanges: list[weakref.ref[Exchange]] = []
-        """Those whose backward is to come, in order; they live as long as their autograd graphs."""
+        """Exchanges that await backward, oldest first. Each lives as long as its autograd graph."""
 
     def keep_local(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
-        """The chosen experts that this cluster holds: local slots [T, K] (the sentinel for others), routing weights
-        [T, K], raised to what all chosen ones had together, and what `work` says of the slots.
+        """Drop remote experts, and return local slots [T, K], rescaled routing weights [T, K] and `work` counts.
 
-        A router that knows about clusters chooses from them only; a stock one does not, and a token none of whose
-        experts is here passes the layer by.
+        Each token's weights keep their original sum. A transformers router is unaware of clusters and may select no
+        local expert for a token, which then skips the routed experts.
         """
         slots_TK = self._tables(ids_TK.device).slot_E[ids_TK]
-        here_TK = slots_TK < self.placement.local
+        local_TK = slots_TK < self.placement.local
         parts = {"work": self.work(slots_TK)}
         if counts := training and self.statistics.counts:
-            parts |= self.statistics.parts(ids_TK, here_TK, only_here=True)
-        found = counted(**parts)
+            parts |= self.statistics.parts(ids_TK, local_TK, only_here=True)
+        host_counts = counts_to_host(**parts)
         if counts:
-            self.statistics.add(self.layer, found, cluster=self.fabric.cluster)
-        return slots_TK, _raised(weights_TK, here_TK), found["work"]
+            self.statistics.add(self.layer, host_counts, cluster=self.fabric.cluster)
+        return slots_TK, _renormalize(weights_TK, local_TK), host_counts["work"]
 
     def keep_present(self, ids_TK: torch.Tensor, weights_TK: torch.Tensor) -> torch.Tensor:
-        """Routing weights [T, K] without the experts that nobody present holds, raised as by `keep_local`."""
+        """Zero the routing weights [T, K] of experts on absent clusters, and rescale the rest to the same sum."""
         absent_E = self._tables(ids_TK.device).absent_E
-        return weights_TK if absent_E is None else _raised(weights_TK, ~absent_E[ids_TK])
+        return weights_TK if absent_E is None else _renormalize(weights_TK, ~absent_E[ids_TK])
 
     def keep_worthy(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Routing weights [T, K] without the experts that are not worth the trip, raised as by `keep_local`, and which
-        those are, bool [T, K]; None where all are visited.
-        """
+        """Apply token dropping, and return the rescaled routing weights and the dropped mask [T, K] or None."""
         if self.thrift is None or not training:
             return weights_TK, None
         owner_TK = self._tables(ids_TK.device).owner_E[ids_TK]
-        out_TK = self.thrift.left_out(owner_TK, weights_TK, counts=self.statistics.counts)
-        return _raised(weights_TK, ~out_TK), out_TK
+        out_TK = self.thrift.drop_mask(owner_TK, weights_TK, counts=self.statistics.counts)
+        return _renormalize(weights_TK, ~out_TK), out_TK
 
     def choose_worthy(
         self,
@@ -178,22 +172,20 @@ class ExpertPath:
         choice_TE: torch.Tensor,
         scores_TE: torch.Tensor,
     ) -> torch.Tensor:
-        """A router's choice in training without trips that are not worth it; see `Thrift.choose`."""
+        """Select experts [T, K] with the function `freely`, replacing remote experts that add little score."""
         if self.local_only:
             return freely(choice_TE)
         owner_E = self._tables(choice_TE.device).owner_E
         return thrift.choose(freely, choice_TE, scores_TE, owner_E, counts=self.statistics.counts)
 
     def _tables(self, device: torch.device) -> LayerPlacement:
-        """The lookup tables, where the tokens are."""
-        if self._of is not self.placement or self._there.owner_E.device != device:
-            self._of, self._there = self.placement, self.placement.to(device)
-        return self._there
+        """Return the placement's lookup tables on `device`, cached between calls."""
+        if self._cached_placement is not self.placement or self._device_placement.owner_E.device != device:
+            self._cached_placement, self._device_placement = self.placement, self.placement.to(device)
+        return self._device_placement
 
     def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """What has to be known before these slots of this cluster can be computed, int64: how many pairs have one; or
-        where experts are spread over ranks, see `ParallelPath.counts`.
-        """
+        """Count the token-expert pairs with a local slot, or under expert parallelism the rows and pairs per rank."""
         if self.local_path is not None:
             return self.local_path.counts(slots_TK)
         return (slots_TK < self.placement.local).sum().view(1)
@@ -201,57 +193,57 @@ class ExpertPath:
     def fetch_preprocess(
         self, ids_TK: torch.Tensor, fetched: torch.Tensor
     ) -> tuple[torch.Tensor, list[int], int]:
-        """Where experts are fetched: local slots [T, K], what `work` says of them, and the number in `fetched`."""
+        """Prepare a weight-gather forward: return local slots [T, K], their `work` counts and `fetched` as an int."""
         tables = self._tables(ids_TK.device)
         slots_TK = tables.slot_E[ids_TK]
         parts = {"work": self.work(slots_TK), "fetched": fetched}
         if counts := self.statistics.counts:
             absent_TK = None if tables.absent_E is None else tables.absent_E[ids_TK]
             parts |= self.statistics.parts(ids_TK, torch.ones_like(ids_TK, dtype=torch.bool), absent_TK)
-        found = counted(**parts)
+        host_counts = counts_to_host(**parts)
         if counts:
-            self.statistics.add(self.layer, found, cluster=self.fabric.cluster)
-        return slots_TK, found["work"], found["fetched"][0]
+            self.statistics.add(self.layer, host_counts, cluster=self.fabric.cluster)
+        return slots_TK, host_counts["work"], host_counts["fetched"][0]
 
     def dispatch_preprocess(
         self, ids_TK: torch.Tensor, *, training: bool, out_TK: torch.Tensor | None = None
     ) -> Dispatch:
-        """Decide which tokens go where: one row per (token, remote cluster), grouped by cluster. Nobody goes to the
-        experts `out_TK` says (`keep_worthy`).
-        """
+        """Plan the dispatch: one row per token and remote cluster, without the dropped pairs in `out_TK`."""
         tables = self._tables(ids_TK.device)
         owner_TK, slots_TK = tables.owner_E[ids_TK], tables.slot_E[ids_TK]
-        if out_TK is not None:  # experts elsewhere have no slot here
+        if out_TK is not None:  # Dropped pairs are assigned to this cluster, where they have no slot.
             owner_TK = torch.where(out_TK, self.fabric.cluster, owner_TK)
-        wanted_CT = wanted_rows(owner_TK, self.fabric.clusters, nowhere=self.fabric.cluster)
+        wanted_CT = wanted_rows(owner_TK, self.fabric.clusters, skip=self.fabric.cluster)
         parts = {"sent": wanted_CT.sum(1), "work": self.work(slots_TK)}
         if counts := training and self.statistics.counts:
-            here_TK = owner_TK == self.fabric.cluster
+            local_TK = owner_TK == self.fabric.cluster
             absent_TK = out_TK
             if tables.absent_E is not None:
                 absent_TK = tables.absent_E[ids_TK] if out_TK is None else tables.absent_E[ids_TK] | out_TK
-            parts |= self.statistics.parts(ids_TK, here_TK, absent_TK)
-        found = counted(**parts)
+            parts |= self.statistics.parts(ids_TK, local_TK, absent_TK)
+        host_counts = counts_to_host(**parts)
         if counts:
-            self.statistics.add(self.layer, found, cluster=self.fabric.cluster)
-        token_N, meant_NK = group_rows(wanted_CT, owner_TK, sum(found["sent"]))
-        ids_NK = torch.where(meant_NK, ids_TK[token_N], -1)
+            self.statistics.add(self.layer, host_counts, cluster=self.fabric.cluster)
+        token_N, served_NK = group_rows(wanted_CT, owner_TK, sum(host_counts["sent"]))
+        ids_NK = torch.where(served_NK, ids_TK[token_N], -1)
         formats = self.formats if training else ROW_LEVELS["exact"]
-        return Dispatch(token_N, ids_NK, meant_NK, found["sent"], slots_TK, found["work"], formats)
+        return Dispatch(
+            token_N, ids_NK, served_NK, host_counts["sent"], slots_TK, host_counts["work"], formats
+        )
 
     def token_dispatch(
         self, dispatch: Dispatch, hidden_TD: torch.Tensor, weights_TK: torch.Tensor
     ) -> tuple[Exchange, torch.Tensor]:
-        """Start sending; returns the exchange and its ticket."""
+        """Start sending tokens to remote experts, and return the exchange and the ticket to wait on."""
         exchange = self.exchange(hidden_TD, weights_TK, dispatch.formats)
         rows_ND = hidden_TD.index_select(0, dispatch.token_N)
-        weights_NK = weights_TK.index_select(0, dispatch.token_N) * dispatch.meant_NK
+        weights_NK = weights_TK.index_select(0, dispatch.token_N) * dispatch.served_NK
         return exchange, exchange.token_dispatch(rows_ND, dispatch.ids_NK, weights_NK, dispatch.sent_C)
 
     def exchange(
         self, hidden_TD: torch.Tensor, weights_TK: torch.Tensor, formats: RowFormats = ROW_LEVELS["exact"]
     ) -> Exchange:
-        """The exchange of this forward, for rows and weights like these."""
+        """Create this forward's `Exchange` for tensors with the widths and dtypes of the given ones."""
         new = partial(
             Exchange,
             self.fabric,
@@ -264,52 +256,51 @@ class ExpertPath:
             after_last_rows=self.after_last_rows,
         )
         if in_recompute():
-            exchange = new(repeats=recalled() or self._repeated())
+            exchange = new(repeats=cached_exchange() or self._original_exchange())
         else:
             exchange = new()
-            exchange.keeps = kept(exchange)
-            if torch.is_grad_enabled() and not exchange.keeps:
-                self._exchanges = [held for held in self._exchanges if _awaits_backward(held())]
+            exchange.keep_received = cache_exchange(exchange)
+            if torch.is_grad_enabled() and not exchange.keep_received:
+                self._exchanges = [
+                    reference for reference in self._exchanges if _awaits_backward(reference())
+                ]
                 self._exchanges.append(weakref.ref(exchange))
         return exchange
 
-    def _repeated(self) -> Exchange | None:
-        """The forward that a recompute repeats, where nobody has kept it: micro-batches go backward in the order in
-        which they went forward.
+    def _original_exchange(self) -> Exchange | None:
+        """Find the uncached exchange that is being recomputed, given that micro-batches run backward in order.
 
-        None under reentrant checkpointing, whose first forward leaves no graph: its recompute is the real forward.
+        Returns None under reentrant checkpointing, whose first forward builds no graph.
         """
-        for held in self._exchanges:
-            exchange = held()
+        for reference in self._exchanges:
+            exchange = reference()
             if exchange is not None and _awaits_backward(exchange):
-                exchange.spent = True
+                exchange.is_consumed = True
                 return exchange
         return None
 
     def dispatch_postprocess(
         self, exchange: Exchange, ticket: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, list[int]]:
-        """Wait for the rows of the other clusters: vectors [M, D], local slots [M, K], weights [M, K], and what `work`
-        says of the slots, which the host finds out while it has them.
-        """
+        """Wait for remote tokens and return their vectors [M, D], local slots, weights [M, K] and `work` counts."""
         rows_MD, ids_MK, weights_MK = exchange.dispatched_rows(ticket)
         slots_MK = torch.where(ids_MK < 0, self.placement.local, self.placement.slot_E[ids_MK.clamp_min(0)])
         work: list[int] = self.work(slots_MK).tolist()
         return rows_MD, to_device(slots_MK, rows_MD.device), weights_MK, work
 
     def token_combine(self, exchange: Exchange, sums_MD: torch.Tensor) -> torch.Tensor:
-        """Start answering with each arrived row's weighted expert sum; returns the ticket."""
+        """Start sending the expert outputs of the received tokens back, and return the ticket to wait on."""
         return exchange.token_combine(sums_MD)
 
     def combine_postprocess(
         self, dispatch: Dispatch, exchange: Exchange, ticket: torch.Tensor, local_TD: torch.Tensor
     ) -> torch.Tensor:
-        """Wait for the answers and add them to this cluster's own sums: [T, D]."""
+        """Wait for the outputs of remote experts and return their sum with the local outputs, [T, D]."""
         return exchange.combined(ticket, local_TD, dispatch.token_N, dispatch.sent_C)
 
 
-def _raised(weights_TK: torch.Tensor, kept_TK: torch.Tensor) -> torch.Tensor:
-    """Zero for pairs that are not kept; the others are raised to what all pairs of the token had together."""
+def _renormalize(weights_TK: torch.Tensor, kept_TK: torch.Tensor) -> torch.Tensor:
+    """Zero the routing weights that are not kept, and rescale the rest so that each token's sum is unchanged."""
     left_TK = weights_TK * kept_TK
     total_T1, left_T1 = weights_TK.sum(dim=-1, keepdim=True), left_TK.sum(dim=-1, keepdim=True)
     whole_T1 = kept_TK.all(dim=-1, keepdim=True)
@@ -317,4 +308,4 @@ def _raised(weights_TK: torch.Tensor, kept_TK: torch.Tensor) -> torch.Tensor:
 
 
 def _awaits_backward(exchange: Exchange | None) -> bool:
-    return exchange is not None and not exchange.spent
+    return exchange is not None and not exchange.is_consumed

@@ -1,11 +1,10 @@
-"""Expert parallelism inside a cluster: its experts are spread over its ranks, each on one of them.
+"""Expert parallelism within a cluster: each of the cluster's experts lives on one of its ranks.
 
-A token, of this rank or arrived from another cluster, travels once to every rank here that holds any of its experts;
-that rank applies the routing weights, sums, and one vector comes back. It is what `path.py` does between clusters,
-without hiding anything behind computation: the network inside a cluster is fast.
+A local or received token is sent once to every rank that holds any of its experts, and one weighted sum comes back.
+Unlike the cross-cluster dispatcher, this does not overlap communication, because the local network is fast.
 
-Legend: T tokens, K experts per token, D model width, S slots (the cluster's experts of a layer, then one for none), R
-ranks of the cluster, N rows sent (one per token and rank), M rows that arrived.
+Legend: T tokens, K experts per token, D model width, S slots (the cluster's experts and one sentinel), R ranks, N
+rows sent (one per token and rank), M rows received.
 """
 
 from __future__ import annotations
@@ -25,17 +24,17 @@ from moe_fragment.placement.policies import apportion
 
 SLOT_DTYPE = torch.int16
 Compute = Callable[[torch.Tensor, torch.Tensor, torch.Tensor, int], torch.Tensor]
-"""(rows [M, D], own slots [M, K], weights [M, K], pairs with an own slot) -> weighted sums [M, D]"""
+"""Runs a rank's experts: (rows [M, D], slots [M, K], weights [M, K], number of local pairs) -> outputs [M, D]."""
 
 
 class ExpertParallel:
-    """Which rank of a cluster holds which of its experts: consecutive ones, as many as its share.
+    """Shards a cluster's experts over its ranks in consecutive blocks.
 
     Args:
-        rank: this rank's place in the cluster.
-        shares: of all its ranks, relative to each other, positive; none goes without an expert where there are enough.
-        group: of all its ranks; None for the default group.
-        control: the same over host memory; default `group`.
+        rank: This rank's index within the cluster.
+        shares: Positive relative block size of each rank. Every rank gets an expert if there are enough.
+        group: Process group of the cluster's ranks. None selects the default group.
+        control: Group of the same ranks for CPU tensors. Defaults to `group`.
     """
 
     def __init__(
@@ -51,23 +50,17 @@ class ExpertParallel:
         self.control = group if control is None else control
 
     def counts(self, experts: int) -> list[int]:
-        """How many of a layer's `experts` each rank holds."""
+        """Return how many of a layer's `experts` each rank holds."""
         return apportion(experts, self.shares)
 
     def own(self, experts: Sequence[int]) -> tuple[int, ...]:
-        """This rank's experts, out of a cluster's in a layer."""
+        """Return the ids that this rank holds, given the cluster's expert ids in one layer."""
         bounds = [0, *accumulate(self.counts(len(experts)))]
         return tuple(experts[bounds[self.rank] : bounds[self.rank + 1]])
 
 
 class ParallelPath:
-    """The way of one layer's tokens to the ranks of a cluster and back.
-
-    Args:
-        parallel: of the cluster.
-        experts: how many of the layer it holds.
-        clock: waits are booked there, as local ones.
-    """
+    """Dispatches one layer's tokens among the ranks of a cluster. Waiting is recorded in `clock` as local time."""
 
     def __init__(self, parallel: ExpertParallel, experts: int, clock: WaitClock) -> None:
         self._parallel = parallel
@@ -82,15 +75,15 @@ class ParallelPath:
         self._slot_S = torch.where(self._rank_S == parallel.rank, slots_S, counts[parallel.rank])
         self._tables = {self._rank_S.device: (self._rank_S, self._slot_S)}
 
-    def _on(self, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
+    def _tables_on(self, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
         if device not in self._tables:
             self._tables[device] = self._rank_S.to(device), self._slot_S.to(device)
         return self._tables[device]
 
     def counts(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """How many rows go to each rank, then how many pairs it computes: int64 [2 R], where the slots are."""
-        rank_TK = self._on(slots_TK.device)[0][slots_TK]
-        rows_R = wanted_rows(rank_TK, self._ranks + 1, nowhere=self._ranks).sum(1)[: self._ranks]
+        """Count the rows sent to each rank, followed by the token-expert pairs for each rank: int64 [2R]."""
+        rank_TK = self._tables_on(slots_TK.device)[0][slots_TK]
+        rows_R = wanted_rows(rank_TK, self._ranks + 1, skip=self._ranks).sum(1)[: self._ranks]
         return torch.cat([rows_R, occurrences(rank_TK, self._ranks + 1)[: self._ranks]])
 
     def __call__(
@@ -101,33 +94,28 @@ class ParallelPath:
         compute: Compute,
         counts: Sequence[int],
     ) -> torch.Tensor:
-        """Weighted sums over the chosen experts of this cluster, [T, D]; collective over its ranks.
+        """Return each token's weighted sum over this cluster's experts, [T, D]. Collective over the cluster.
 
-        Args:
-            hidden_TD: tokens.
-            slots_TK: the cluster's slots of the chosen experts.
-            weights_TK: routing weights.
-            compute: this rank's experts.
-            counts: of these slots, see `counts`.
+        `compute` runs this rank's experts, and `counts` is the result of `self.counts(slots_TK)`.
         """
-        rank_S, slot_S = self._on(slots_TK.device)
+        rank_S, slot_S = self._tables_on(slots_TK.device)
         rank_TK = rank_S[slots_TK]
-        wanted_RT = wanted_rows(rank_TK, self._ranks + 1, nowhere=self._ranks)
-        token_N, meant_NK = group_rows(wanted_RT, rank_TK, sum(counts[: self._ranks]))
-        slots_NK = torch.where(meant_NK, slots_TK[token_N], len(slot_S) - 1)
-        shuffle = _Shuffle(self._parallel, counts, token_N, self._clock)
+        wanted_RT = wanted_rows(rank_TK, self._ranks + 1, skip=self._ranks)
+        token_N, served_NK = group_rows(wanted_RT, rank_TK, sum(counts[: self._ranks]))
+        slots_NK = torch.where(served_NK, slots_TK[token_N], len(slot_S) - 1)
+        splits = _Splits(self._parallel, counts, token_N, self._clock)
         rows_MD, weights_MK, slots_MK = _DispatchRows.apply(
             hidden_TD.index_select(0, token_N),
-            weights_TK.index_select(0, token_N) * meant_NK,
+            weights_TK.index_select(0, token_N) * served_NK,
             slots_NK,
-            shuffle,
+            splits,
         )
-        sums_MD = compute(rows_MD, slot_S[slots_MK.long()], weights_MK, shuffle.pairs)
-        return _CombineRows.apply(sums_MD, len(hidden_TD), shuffle)
+        sums_MD = compute(rows_MD, slot_S[slots_MK.long()], weights_MK, splits.pairs)
+        return _CombineRows.apply(sums_MD, len(hidden_TD), splits)
 
 
-class _Shuffle:
-    """Who sends how many rows to whom, of one exchange."""
+class _Splits:
+    """Split sizes of one all-to-all within the cluster. Construction exchanges them between the ranks."""
 
     def __init__(
         self,
@@ -140,70 +128,61 @@ class _Shuffle:
         self.group = parallel.group
         self.clock = clock
         sent_R2 = torch.tensor(counts).view(2, -1).t().contiguous()
-        arrived_R2 = torch.empty_like(sent_R2)
+        received_R2 = torch.empty_like(sent_R2)
         with clock.waiting(local=True):
-            dist.all_to_all_single(arrived_R2, sent_R2, group=parallel.control)
+            dist.all_to_all_single(received_R2, sent_R2, group=parallel.control)
         self.sent_R: list[int] = sent_R2[:, 0].tolist()
-        self.arrived_R: list[int] = arrived_R2[:, 0].tolist()
-        self.pairs = int(arrived_R2[:, 1].sum())
-        """How many pairs of what arrives have an expert here."""
+        self.received_R: list[int] = received_R2[:, 0].tolist()
+        self.pairs = int(received_R2[:, 1].sum())
+        """Number of received token-expert pairs whose expert is on this rank."""
 
-    def there(self, *parts: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Matrices [N, ...] to [M, ...], together."""
-        return self._move(parts, self.sent_R, self.arrived_R)
+    def dispatch(self, *parts: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """Send tensors [N, ...] to the experts' ranks in one all-to-all, and return the received [M, ...]."""
+        return self._all_to_all(parts, self.sent_R, self.received_R)
 
-    def back(self, *parts: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Matrices [M, ...] to [N, ...], together."""
-        return self._move(parts, self.arrived_R, self.sent_R)
+    def combine(self, *parts: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """Send tensors [M, ...] back to the tokens' ranks in one all-to-all, and return the received [N, ...]."""
+        return self._all_to_all(parts, self.received_R, self.sent_R)
 
-    def _move(
-        self, parts: Sequence[torch.Tensor], sent: list[int], arrived: list[int]
+    def _all_to_all(
+        self, parts: Sequence[torch.Tensor], sent: list[int], received: list[int]
     ) -> tuple[torch.Tensor, ...]:
         layout = RowLayout(tuple((part.shape[1], part.dtype) for part in parts))
         packed = layout.join(*parts)
-        moved = packed.new_empty(sum(arrived), layout.row_bytes)
-        self._all_to_all(moved, packed, arrived, sent)
-        return layout.unpack(moved, packed.device)
-
-    def _all_to_all(
-        self,
-        moved: torch.Tensor,
-        rows: torch.Tensor,
-        arrived: list[int],
-        sent: list[int],
-    ) -> None:
+        moved = packed.new_empty(sum(received), layout.row_bytes)
         with self.clock.waiting(local=True):
-            dist.all_to_all_single(moved, rows, arrived, sent, group=self.group)
+            dist.all_to_all_single(moved, packed, received, sent, group=self.group)
+        return layout.unpack(moved, packed.device)
 
 
 class _DispatchRows(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any, rows_ND: torch.Tensor, weights_NK: torch.Tensor, slots_NK: torch.Tensor, shuffle: _Shuffle
+        ctx: Any, rows_ND: torch.Tensor, weights_NK: torch.Tensor, slots_NK: torch.Tensor, splits: _Splits
     ) -> Any:
-        ctx.shuffle = shuffle
-        rows_MD, weights_MK, slots_MK = shuffle.there(rows_ND, weights_NK, slots_NK.to(SLOT_DTYPE))
+        ctx.splits = splits
+        rows_MD, weights_MK, slots_MK = splits.dispatch(rows_ND, weights_NK, slots_NK.to(SLOT_DTYPE))
         ctx.mark_non_differentiable(slots_MK)
         return rows_MD, weights_MK, slots_MK
 
     @staticmethod
     def backward(ctx: Any, grad_rows_MD: torch.Tensor, grad_weights_MK: torch.Tensor, _slots: Any) -> Any:
-        grad_rows_ND, grad_weights_NK = ctx.shuffle.back(grad_rows_MD, grad_weights_MK)
+        grad_rows_ND, grad_weights_NK = ctx.splits.combine(grad_rows_MD, grad_weights_MK)
         return grad_rows_ND, grad_weights_NK, None, None
 
 
 class _CombineRows(torch.autograd.Function):
-    """Saves no tensor: a checkpointed layer's recompute stops before the last of them."""
+    """Combines expert outputs within the cluster. Saves no tensors, so recomputation stops before this node."""
 
     @staticmethod
-    def forward(ctx: Any, sums_MD: torch.Tensor, tokens: int, shuffle: _Shuffle) -> torch.Tensor:
-        ctx.shuffle = shuffle
-        (rows_ND,) = shuffle.back(sums_MD)
+    def forward(ctx: Any, sums_MD: torch.Tensor, tokens: int, splits: _Splits) -> torch.Tensor:
+        ctx.splits = splits
+        (rows_ND,) = splits.combine(sums_MD)
         total_TD = rows_ND.new_zeros(tokens, rows_ND.shape[1])
-        add_rows(total_TD, shuffle.token_N, rows_ND, shuffle.sent_R)
+        add_rows(total_TD, splits.token_N, rows_ND, splits.sent_R)
         return total_TD
 
     @staticmethod
     def backward(ctx: Any, grad_TD: torch.Tensor) -> Any:
-        (grad_MD,) = ctx.shuffle.there(grad_TD.index_select(0, ctx.shuffle.token_N))
+        (grad_MD,) = ctx.splits.dispatch(grad_TD.index_select(0, ctx.splits.token_N))
         return grad_MD, None, None

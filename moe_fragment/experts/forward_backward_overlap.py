@@ -1,11 +1,11 @@
-"""The forward of the next micro-batch, in the waits of this one's backward.
+"""Overlap the forward of the next micro-batch with the backward of the current one.
 
-Both send as many bytes, but a backward computes twice as long. By itself a forward waits for a link that has time to
-spare in the backward; together they keep it busy all the time. What one frees of its activations the other takes.
-Where micro-batches have parts, a forward begins while the last rows of the one before it are on their way.
+Both send the same bytes, but backward computes twice as long. Alone, forward waits for a link that is partly idle
+in backward; together they keep it busy. Forward reuses the activation memory that backward frees. With
+interleaving, a forward also starts during the previous forward's last transfer.
 
-Forwards run in threads of their own, since torch keeps by thread whether a backward runs and gradients are on. Only
-one of them computes at a time, and they change at the same places on all ranks: exchanges keep one order everywhere.
+Forwards run in their own threads because torch's autograd state is thread-local. Only one thread computes at a
+time, and all ranks switch at the same points, so exchanges have the same order everywhere and cannot deadlock.
 """
 
 from __future__ import annotations
@@ -25,106 +25,107 @@ T = TypeVar("T")
 
 @dataclass
 class _Forward(Generic[T]):
-    """One that has begun."""
+    """A forward pass that has been started in a worker thread."""
 
     result: Future[T]
-    goes: threading.Semaphore
-    turns: int = 0
-    """How many it has had."""
+    resume: threading.Semaphore
+    segments: int = 0
+    """Number of times this forward has been scheduled. Each time it runs to its next yield point."""
 
 
 class Ahead(Generic[T]):
-    """Runs the micro-batches of a rank.
+    """Runs a rank's micro-batches, switching between a backward and the next forward whenever one would wait.
 
     Args:
-        device: on which it computes.
-        lead: turns that a forward has in the last pause of the one before it, which lasts until no backward runs; with
-            0 it begins when that one is through.
-        pauses: how often a forward gives way.
+        lead: Number of segments that a forward runs at the previous forward's last yield point, where that forward
+            stays until no backward is running. With 0, it starts after the previous forward has finished.
+        pauses: Number of yield points in one forward.
     """
 
     def __init__(self, device: torch.device, *, lead: int = 0, pauses: int = 0) -> None:
-        self._threads = ThreadPoolExecutor(2 if lead else 1, "forward", initializer=_use, initargs=(device,))
+        self._threads = ThreadPoolExecutor(
+            2 if lead else 1, "forward", initializer=_set_device, initargs=(device,)
+        )
         self._lead, self._pauses = lead, pauses
-        self._backward_goes = threading.Semaphore(0)
-        self._begun: deque[_Forward[T]] = deque()
-        """Forwards whose backward is to come."""
-        self._given_up = False
+        self._resume_backward = threading.Semaphore(0)
+        self._started: deque[_Forward[T]] = deque()
+        """Started forwards whose backward has not begun, oldest first."""
+        self._aborted = False
 
     def run(self, forwards: Sequence[Callable[[], T]], backward: Callable[[int, T], None]) -> None:
-        """Run all forwards in order, and `backward` with the index and the result of each."""
-        self._given_up = False
-        self._begun.clear()
+        """Run all forwards in order, and call `backward` with the index and result of each."""
+        self._aborted = False
+        self._started.clear()
         try:
-            self._begin(forwards[0], 1)
+            self._start(forwards[0], 1)
             for index in range(len(forwards)):
-                own = self._begun[0]
-                self._let_go_on(own, until=self._pauses if self._lead else None)
+                current = self._started[0]
+                self._advance(current, until=self._pauses if self._lead else None)
                 if index + 1 < len(forwards):
-                    self._begin(forwards[index + 1], self._lead)
-                self._let_go_on(own)
-                backward(index, self._begun.popleft().result.result())
+                    self._start(forwards[index + 1], self._lead)
+                self._advance(current)
+                backward(index, self._started.popleft().result.result())
         except Exception:
-            self._given_up = True
-            for forward in self._begun:
-                self._let_go_on(forward)
+            self._aborted = True
+            for forward in self._started:
+                self._advance(forward)
             raise
-        except BaseException:  # an interrupt: a forward may be running, and ends at its next pause
-            self._given_up = True
-            for forward in self._begun:
-                forward.goes.release()
+        except BaseException:  # On an interrupt, a running forward stops at its next yield point.
+            self._aborted = True
+            for forward in self._started:
+                forward.resume.release()
             raise
 
-    def let_forward_go_on(self) -> None:
-        """Where a backward would wait: the forward, if there is one, computes until it would wait itself."""
-        if self._begun and not (self._lead and self._begun[0].turns == self._pauses):
-            self._let_go_on(self._begun[0], until=self._begun[0].turns + 1)
+    def yield_to_forward(self) -> None:
+        """Run the pending forward, if any, to its next yield point. Backward calls this before it waits."""
+        if self._started and not (self._lead and self._started[0].segments == self._pauses):
+            self._advance(self._started[0], until=self._started[0].segments + 1)
 
-    def let_backward_go_on(self) -> None:
-        """The same where a forward would wait."""
-        self._backward_goes.release()
-        self._wait_for_turn()
+    def yield_to_backward(self) -> None:
+        """Suspend the calling forward until it is scheduled again. Forward calls this before it waits."""
+        self._resume_backward.release()
+        self._wait_until_scheduled()
 
-    def _wait_for_turn(self) -> None:
-        _goes.get().acquire()
-        if self._given_up:
+    def _wait_until_scheduled(self) -> None:
+        _resume.get().acquire()
+        if self._aborted:
             raise CancelledError
 
     def close(self) -> None:
-        """Let the threads go."""
+        """Shut down the worker threads."""
         self._threads.shutdown(wait=False)
 
-    def _begin(self, forward: Callable[[], T], turns: int) -> None:
-        """Give a forward its first turns, one at least."""
-        context, goes = copy_context(), threading.Semaphore(0)
-        context.run(ahead.set, self)
-        context.run(_goes.set, goes)
+    def _start(self, forward: Callable[[], T], segments: int) -> None:
+        """Start a forward in a worker thread and run its first `segments` segments, at least one."""
+        context, resume = copy_context(), threading.Semaphore(0)
+        context.run(current_overlap.set, self)
+        context.run(_resume.set, resume)
 
-        def when_it_may() -> T:
-            self._wait_for_turn()
+        def run_when_scheduled() -> T:
+            self._wait_until_scheduled()
             return forward()
 
-        begun = _Forward(self._threads.submit(context.run, when_it_may), goes)
-        begun.result.add_done_callback(lambda _: self._backward_goes.release())
-        self._begun.append(begun)
-        self._let_go_on(begun, until=max(1, turns))
+        started = _Forward(self._threads.submit(context.run, run_when_scheduled), resume)
+        started.result.add_done_callback(lambda _: self._resume_backward.release())
+        self._started.append(started)
+        self._advance(started, until=max(1, segments))
 
-    def _let_go_on(self, forward: _Forward[T], until: int | None = None) -> None:
-        """Until it has had so many turns, or is through."""
-        while not forward.result.done() and (until is None or forward.turns < until):
-            forward.turns += 1
-            forward.goes.release()
-            self._backward_goes.acquire()
-        if forward.result.done() and not self._given_up:
-            forward.result.result()  # if it has failed, exchanges are out of order from here on
-
-
-_goes: ContextVar[threading.Semaphore] = ContextVar("goes")
-"""What this forward waits for in its pauses."""
-ahead: ContextVar[Ahead | None] = ContextVar("ahead", default=None)
-"""Who runs this forward; None in a backward, and where micro-batches follow each other."""
+    def _advance(self, forward: _Forward[T], until: int | None = None) -> None:
+        """Run a forward until it has completed `until` segments or has finished."""
+        while not forward.result.done() and (until is None or forward.segments < until):
+            forward.segments += 1
+            forward.resume.release()
+            self._resume_backward.acquire()
+        if forward.result.done() and not self._aborted:
+            forward.result.result()  # Raise now: after a failure, later exchanges would be out of order.
 
 
-def _use(device: torch.device) -> None:
+_resume: ContextVar[threading.Semaphore] = ContextVar("resume")
+"""The semaphore on which the current forward blocks at its yield points."""
+current_overlap: ContextVar[Ahead | None] = ContextVar("current_overlap", default=None)
+"""The scheduler that runs the current forward. None in backward, and without forward/backward overlap."""
+
+
+def _set_device(device: torch.device) -> None:
     if device.type != "cpu":
         torch.accelerator.set_device_index(device)

@@ -22,12 +22,12 @@ _RANK_ALIGNMENT = 8
 
 
 def factor_names(projection: str) -> tuple[str, str]:
-    """Names of the LoRA factors A [E, R, I] and B [E, O, R] of a fused projection."""
+    """Return the names of the LoRA factors A [E, R, I] and B [E, O, R] of a fused projection."""
     return f"{projection}_lora_A", f"{projection}_lora_B"
 
 
 def has_frozen_weights(module: Any) -> bool:
-    """Whether an experts module needs `frozen_experts_forward`."""
+    """Return whether an experts module needs `frozen_experts_forward`."""
     up = module.gate_up_proj if module.has_gate else module.up_proj
     return hasattr(module, "lora_scaling") or not (up.requires_grad and module.down_proj.requires_grad)
 
@@ -64,7 +64,7 @@ def _grouped_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tens
 
 
 def _upcasting_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tensor) -> torch.Tensor:
-    """Grouped matmul in the dtype of the tokens, outside of autograd."""
+    """Compute a grouped matmul in the dtype of the tokens, outside of autograd."""
     if weight_EIO.dtype == x_PI.dtype or not x_PI.is_cpu:
         return _grouped_mm(x_PI, weight_EIO.to(x_PI.dtype), ends_E)
     # One expert at a time, so that the upcast weight is still in the cache when it is multiplied.
@@ -77,7 +77,7 @@ def _upcasting_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Te
 
 
 class _FrozenLinear(torch.autograd.Function):
-    """Saves only the parameter for backward: an upcast copy or a view would keep a full stack alive under ZeRO-3."""
+    """Grouped matmul with a frozen weight. Saves only the parameter: a copy or view would stay gathered in ZeRO-3."""
 
     @staticmethod
     def forward(

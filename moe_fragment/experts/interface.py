@@ -12,20 +12,20 @@ from moe_fragment.experts.dispatcher import ExpertPath
 from moe_fragment.experts.frozen import frozen_experts_forward, has_frozen_weights
 from moe_fragment.experts.interleave import give_way
 from moe_fragment.experts.permutation import true_at
-from moe_fragment.experts.shared_overlap import use_the_wait
+from moe_fragment.experts.shared_overlap import run_overlapped_work
 
 IMPLEMENTATION = "cross_cluster"
 LOCAL_IMPLEMENTATION = "grouped_mm"
 FP64_IMPLEMENTATION = "batched_mm"
-"""torch's grouped matmul has no fp64, which is for comparisons only."""
+"""Experts implementation for fp64 reference runs, because torch's grouped matmul does not support fp64."""
 ATTRIBUTE = "cross_cluster_path"
-"""Where an experts module keeps its `ExpertPath`."""
+"""Name of the attribute in which an experts module stores its `ExpertPath`."""
 PAUSES = 2
-"""How often a layer gives way where tokens travel."""
+"""Number of `yield_control` calls in the forward of an MoE layer that dispatches tokens."""
 
 
 def register() -> None:
-    """Make `experts_implementation="cross_cluster"` known to transformers."""
+    """Register `experts_implementation="cross_cluster"` with transformers."""
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 
     ALL_EXPERTS_FUNCTIONS.register(IMPLEMENTATION, cross_cluster_experts_forward)
@@ -34,20 +34,12 @@ def register() -> None:
 def cross_cluster_experts_forward(
     module: Any, hidden_TD: torch.Tensor, ids_TK: torch.Tensor, weights_TK: torch.Tensor
 ) -> torch.Tensor:
-    """Compute the chosen experts of each token, on whichever clusters they live.
+    """Return each token's weighted sum over its selected experts, [T, D], wherever those experts are placed.
 
-    Collective over the fleet, except under `exchange: local`: all ranks call it the same number of times, with any
-    number of tokens, zero included.
+    `module` is an experts module that `fragment` has prepared, and `ids_TK` holds global expert ids.
 
-    Args:
-        module: experts module holding this cluster's experts only, or this rank's of them, prepared by `fragment`.
-        hidden_TD: tokens [T, D].
-        ids_TK: global expert ids [T, K], int64.
-        weights_TK: routing weights [T, K].
-
-    Returns:
-        [T, D], the weighted sum of each token's experts. After a failed exchange remote contributions are zero; the
-        step is then discarded fleet-wide.
+    Collective over the fleet, except under `exchange: local`: all ranks call it equally often, with any number of
+    tokens including zero. After a failed exchange, remote outputs are zero and the fleet discards the step.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
     if path.local_only:
@@ -56,16 +48,18 @@ def cross_cluster_experts_forward(
     weights_TK = path.keep_present(ids_TK, weights_TK)
     if path.fetching is not None and module.training:
         return with_fetched_experts(module, hidden_TD, ids_TK, weights_TK)
-    weights_TK, out_TK = path.keep_worthy(ids_TK, weights_TK, training=module.training)
-    dispatch = path.dispatch_preprocess(ids_TK, training=module.training, out_TK=out_TK)
+    weights_TK, dropped_TK = path.keep_worthy(ids_TK, weights_TK, training=module.training)
+    dispatch = path.dispatch_preprocess(ids_TK, training=module.training, out_TK=dropped_TK)
     exchange, ticket = path.token_dispatch(dispatch, hidden_TD, weights_TK)
-    own = functools.partial(cluster_experts, module, hidden_TD, dispatch.slots_TK, weights_TK, dispatch.work)
-    local_TD = None if path.own_last else own()
+    compute_local = functools.partial(
+        cluster_experts, module, hidden_TD, dispatch.slots_TK, weights_TK, dispatch.work
+    )
+    local_TD = None if path.own_last else compute_local()
     give_way()
     sums_MD = cluster_experts(module, *path.dispatch_postprocess(exchange, ticket))
     ticket = path.token_combine(exchange, sums_MD)
-    local_TD = own() if local_TD is None else local_TD
-    use_the_wait()
+    local_TD = compute_local() if local_TD is None else local_TD
+    run_overlapped_work()
     give_way()
     return path.combine_postprocess(dispatch, exchange, ticket, local_TD)
 
@@ -73,25 +67,22 @@ def cross_cluster_experts_forward(
 def with_fetched_experts(
     module: Any, hidden_TD: torch.Tensor, ids_TK: torch.Tensor, weights_TK: torch.Tensor
 ) -> torch.Tensor:
-    """The same sums where experts come to the tokens (`fetching.py`)."""
+    """Compute the experts' output [T, D] by fetching remote weights instead of dispatching tokens."""
     path: ExpertPath = getattr(module, ATTRIBUTE)
     assert path.fetching is not None
     exchange, ticket = path.fetching.send(module, hidden_TD)
-    guests_TK, fetched = path.fetching.slots(ids_TK)
+    fetched_slots_TK, fetched = path.fetching.slots(ids_TK)
     slots_TK, work, pairs = path.fetch_preprocess(ids_TK, fetched)
     local_TD = cluster_experts(module, hidden_TD, slots_TK, weights_TK, work)
-    use_the_wait()
-    guests, zero = path.fetching.arrive(module, exchange, ticket)
-    return local_TD + experts(guests, hidden_TD, guests_TK, weights_TK, pairs) + zero
+    run_overlapped_work()
+    fetched_module, zero = path.fetching.receive(module, exchange, ticket)
+    return local_TD + experts(fetched_module, hidden_TD, fetched_slots_TK, weights_TK, pairs) + zero
 
 
 def cluster_experts(
     module: Any, hidden_TD: torch.Tensor, slots_TK: torch.Tensor, weights_TK: torch.Tensor, work: list[int]
 ) -> torch.Tensor:
-    """Weighted sums over this cluster's experts by slot, [T, D]; collective over its ranks if they are spread.
-
-    `work` is what `ExpertPath.work` says of the slots.
-    """
+    """Run this cluster's experts, given the `ExpertPath.work` counts. Collective under expert parallelism."""
     path: ExpertPath = getattr(module, ATTRIBUTE)
     with nullcontext() if path.deferred is None else path.deferred.taking():
         if path.local_path is None:
@@ -106,11 +97,10 @@ def experts(
     weights_TK: torch.Tensor,
     pairs: int | None = None,
 ) -> torch.Tensor:
-    """This rank's experts through transformers' grouped matmul; the slot `num_experts` contributes nothing.
+    """Run this rank's experts with a grouped matmul. The sentinel slot `num_experts` contributes nothing.
 
-    Only the P `pairs` with a local slot are gathered and computed: transformers would carry the others along as rows of
-    zeros. Indexed and summed such that no result depends on the order of atomics. Not to know how many they are costs a
-    wait for the accelerator.
+    Only token-expert pairs with a local slot are computed; transformers would carry the rest as zero rows. Passing
+    their number as `pairs` avoids a device synchronization. The result does not depend on the order of atomics.
     """
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 

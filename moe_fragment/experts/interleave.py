@@ -1,8 +1,8 @@
-"""Parts of a micro-batch that take turns: while the rows of one are on their way, another computes.
+"""Micro-batch interleaving: one part of a micro-batch computes while another part's tokens are in transit.
 
-Each part is a forward of its own in a coroutine of the same thread, and gives way wherever it would wait for another
-cluster. All ranks of all clusters give way at the same places, so that exchanges keep one order everywhere. Autograd
-goes backward in the reverse order in which a thread's nodes were made: gradients take turns too.
+Each part runs its forward in a greenlet of the same thread and yields wherever it would wait for another cluster.
+All ranks yield at the same points, so exchanges have the same order everywhere. Autograd runs a thread's nodes in
+reverse order of creation, so backward is interleaved too.
 """
 
 from __future__ import annotations
@@ -19,53 +19,50 @@ import torch
 from greenlet import greenlet
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
-from moe_fragment.experts.forward_backward_overlap import ahead
+from moe_fragment.experts.forward_backward_overlap import current_overlap
 
 T = TypeVar("T")
 Hooks = tuple[Any, Any]
 
 
 @dataclass(frozen=True)
-class _Taker:
-    """Who has the next turn after a part, and what was open for the thread before the first."""
+class _Scheduler:
+    """The greenlet that parts yield to, and the depths of the dispatch-mode and hook stacks that they all share."""
 
     greenlet: greenlet
     modes: int
     hooks: int
 
 
-_taker: ContextVar[_Taker | None] = ContextVar("taker", default=None)
-"""None outside."""
+_scheduler: ContextVar[_Scheduler | None] = ContextVar("scheduler", default=None)
 
 
 def give_way() -> None:
-    """Let the other parts go on, and the last micro-batch's backward, if there are any, until they have had a turn."""
-    if (runs := ahead.get()) is not None:
-        runs.let_backward_go_on()
-    if (taker := _taker.get()) is not None:
-        with _own_checkpointing_set_aside(taker):
-            taker.greenlet.switch()
+    """Let an overlapped backward and the other interleaved parts, if any, run to their next yield points."""
+    if (overlap := current_overlap.get()) is not None:
+        overlap.yield_to_backward()
+    if (scheduler := _scheduler.get()) is not None:
+        with _suspend_checkpointing(scheduler):
+            scheduler.greenlet.switch()
 
 
-def in_turns(parts: Sequence[Callable[[], T]], begins: Callable[[int], None]) -> list[T]:
-    """Run parts that `give_way` to each other; what they return.
+def in_turns(parts: Sequence[Callable[[], T]], on_switch: Callable[[int], None]) -> list[T]:
+    """Run the parts round-robin, switching at each `yield_control`, and return their results.
 
-    Args:
-        parts: begin in this order. What is open for the thread where one gives way, such as `torch.no_grad`, must be
-            open for all of them; activation checkpointing is looked after.
-        begins: told of each turn whose it is.
+    `on_switch` receives the index of the part that runs next. Thread-local contexts that are active at a yield
+    point, such as `torch.no_grad`, must be the same for all parts. Activation checkpointing is handled here.
     """
     if len(parts) == 1:
-        begins(0)
+        on_switch(0)
         return [parts[0]()]
-    found: dict[int, T] = {}
-    hooks = _take_hooks()
-    _put_hooks(hooks)
-    taker = _Taker(greenlet.getcurrent(), len(_get_current_dispatch_mode_stack()), len(hooks))
+    results: dict[int, T] = {}
+    hooks = _pop_hooks()
+    _push_hooks(hooks)
+    scheduler = _Scheduler(greenlet.getcurrent(), len(_get_current_dispatch_mode_stack()), len(hooks))
 
     def run(index: int) -> None:
-        _taker.set(taker)
-        found[index] = parts[index]()
+        _scheduler.set(scheduler)
+        results[index] = parts[index]()
 
     waiting = deque((index, greenlet(partial(run, index))) for index in range(len(parts)))
     for _, part in waiting:
@@ -73,43 +70,43 @@ def in_turns(parts: Sequence[Callable[[], T]], begins: Callable[[int], None]) ->
     try:
         while waiting:
             index, part = waiting[0]
-            begins(index)
+            on_switch(index)
             part.switch()
             waiting.popleft()
             if not part.dead:
                 waiting.append((index, part))
     finally:
-        for _, part in waiting:  # one of them has failed
+        for _, part in waiting:  # Parts remain only if one of them raised.
             part.throw()
-    return [found[index] for index in range(len(parts))]
+    return [results[index] for index in range(len(parts))]
 
 
 @contextmanager
-def _own_checkpointing_set_aside(taker: _Taker) -> Iterator[None]:
-    """What the checkpointing of a layer has put up for the thread is for the tokens of one part only."""
-    modes = _get_current_dispatch_mode_stack()[taker.modes :]
+def _suspend_checkpointing(scheduler: _Scheduler) -> Iterator[None]:
+    """Remove this part's activation checkpointing modes and hooks from the thread while other parts run."""
+    modes = _get_current_dispatch_mode_stack()[scheduler.modes :]
     for mode in reversed(modes):
         mode.__exit__(None, None, None)
-    hooks = _take_hooks()
-    _put_hooks(hooks[: taker.hooks])
+    hooks = _pop_hooks()
+    _push_hooks(hooks[: scheduler.hooks])
     try:
         yield
     finally:
-        _put_hooks(hooks[taker.hooks :])
+        _push_hooks(hooks[scheduler.hooks :])
         for mode in modes:
             mode.__enter__()
 
 
-def _take_hooks() -> list[Hooks]:
-    """The thread's hooks for saved tensors, the innermost last; it has none then."""
+def _pop_hooks() -> list[Hooks]:
+    """Pop all of the thread's saved-tensor hooks and return them, innermost last."""
     hooks: list[Hooks] = []
-    autograd: Any = torch._C._autograd  # whose stubs do not know that there may be none
+    autograd: Any = torch._C._autograd  # The stubs omit that the top hook may be None.
     while (innermost := autograd._top_saved_tensors_default_hooks(False)) is not None:
         autograd._pop_saved_tensors_default_hooks()
         hooks.insert(0, innermost)
     return hooks
 
 
-def _put_hooks(hooks: Sequence[Hooks]) -> None:
+def _push_hooks(hooks: Sequence[Hooks]) -> None:
     for pack, unpack in hooks:
         torch._C._autograd._push_saved_tensors_default_hooks(pack, unpack)

@@ -1,7 +1,7 @@
-"""What an MoE block computes while its tokens are away: shared experts, which need nothing from another cluster.
+"""Shared-expert overlap: compute an MoE block's shared experts while its routed tokens are in transit.
 
-The block offers the work before it calls its routed experts, and asks for the result after them. The path between
-clusters does it where it would otherwise wait; under any other implementation it is done when it is asked for.
+The block registers the computation before calling its routed experts and reads the result afterwards. The
+`cross_cluster` implementation runs it during the exchange; with any other it runs when the result is read.
 """
 
 from __future__ import annotations
@@ -14,42 +14,42 @@ from typing import Any
 
 import torch
 
-Offered = Callable[[], torch.Tensor]
+Work = Callable[[], torch.Tensor]
 
 SHARED_LAST = ("deepseek_v2", "deepseek_v3", "dots1", "exaone_moe", "glm4_moe", "glm4_moe_lite", "solar_open")
-"""Stock families whose blocks call `shared_experts` on their own input, after the routed ones."""
+"""Model types of transformers whose MoE blocks call `shared_experts` on the block input after the routed experts."""
 
-_offered: ContextVar[Offered | None] = ContextVar("offered", default=None)
-"""Parts of a micro-batch that take turns have one each."""
+_work: ContextVar[Work | None] = ContextVar("overlapped_work", default=None)
+"""The computation to overlap with the current exchange. Each interleaved part has its own."""
 
 
 @contextmanager
-def meanwhile(work: Offered) -> Iterator[Offered]:
-    """Offer work to the experts that are called inside; gives what returns its result, which is computed once."""
+def overlap_with_exchange(work: Work) -> Iterator[Work]:
+    """Register `work` to run during the expert exchange. Yields a function that returns its cached result."""
     once = cache(work)
-    before = _offered.set(once)
+    token = _work.set(once)
     try:
         yield once
     finally:
-        _offered.reset(before)
+        _work.reset(token)
 
 
-def use_the_wait() -> None:
-    """Do what was offered, if anything was."""
-    if (work := _offered.get()) is not None:
+def run_overlapped_work() -> None:
+    """Run the computation that `overlap_with_exchange` registered, if any."""
+    if (work := _work.get()) is not None:
         work()
 
 
-def offer_shared_experts(block: Any) -> None:
-    """Have a stock block of a family in `SHARED_LAST` offer its shared experts."""
-    whole, shared = block.forward, block.shared_experts.forward
+def overlap_shared_experts(block: Any) -> None:
+    """Patch an MoE block of a model type in `SHARED_LAST` to compute its shared experts during the exchange."""
+    block_forward, shared = block.forward, block.shared_experts.forward
 
     def forward(hidden_states: torch.Tensor) -> Any:
-        with meanwhile(partial(shared, hidden_states)):
-            return whole(hidden_states)
+        with overlap_with_exchange(partial(shared, hidden_states)):
+            return block_forward(hidden_states)
 
     def result(hidden_states: torch.Tensor) -> Any:
-        work = _offered.get()
+        work = _work.get()
         return shared(hidden_states) if work is None else work()
 
     block.forward, block.shared_experts.forward = forward, result

@@ -1,7 +1,7 @@
-"""What the expert path did in one step, by layer: counted once, in training forwards only (never in a recompute).
+"""Per-step routing statistics of each MoE layer, counted in training forwards but not in recomputations.
 
-Which experts act together is no count. It is told by what a few tokens chose, other ones in every step; a placement is
-looked for with that (`planning/placing`).
+Counts do not show which experts are selected together, so each step also samples the routing of a few tokens. The
+placement optimizer uses these samples.
 """
 
 from __future__ import annotations
@@ -14,30 +14,28 @@ from moe_fragment.experts.permutation import occurrences
 from moe_fragment.observe.layout import SAMPLED
 
 _GOLDEN = 0.6180339887
-"""Multiples of it spread evenly over what follows the point."""
+"""Golden ratio conjugate. Its multiples modulo 1 are evenly distributed, which varies the sampled positions."""
 
 
 def in_recompute() -> bool:
-    """Whether autograd is running a backward now, which is when checkpointed layers run forward again."""
+    """Return whether autograd is running backward, in which case a forward call is an activation recomputation."""
     return torch._C._current_graph_task_id() != -1
 
 
 class ExpertStatistics:
-    """Counters of one rank for all MoE layers of a model.
+    """Routing counters of one rank for all MoE layers of a model.
 
     Args:
-        layers, clusters, experts: how many.
-        top_k: experts that a token chooses; 0 if nobody asks what it chose.
-        slots: places of this rank's tokens among those of its cluster whose choices are kept.
+        top_k: Experts per token. 0 disables the sampling of routing decisions.
+        slots: The indices along S of `chosen_LSK` that this rank fills.
 
     Attributes:
-        traffic_LC: int64 [L, C], rows sent to each cluster; the own column counts tokens that use a local expert.
-        load_LE: int64 [L, E], (token, expert) pairs of this rank's tokens by expert.
-        chosen_LSK: int64 [L, S, K], experts that some tokens of a step's first micro-batch chose, by number from 1; 0
-            in places of other ranks, or where there were fewer tokens.
-        local_pairs, remote_pairs: (token, expert) pairs computed here and elsewhere.
-        dropped_pairs: pairs whose expert is elsewhere, under `exchange: local`, or with a cluster that is gone.
-        remote_rows: rows sent, one per (token, remote cluster).
+        traffic_LC: Rows sent to each cluster. This cluster's column counts tokens that use a local expert.
+        load_LE: Number of this rank's tokens that selected each expert.
+        chosen_LSK: Expert ids plus 1 of tokens sampled from a step's first micro-batch; 0 in unfilled entries.
+        local_pairs, remote_pairs: Token-expert pairs computed in this cluster and in other clusters.
+        dropped_pairs: Pairs skipped through local routing, token dropping or the absence of a cluster.
+        remote_rows: Rows sent, one per token and remote cluster.
     """
 
     def __init__(
@@ -53,13 +51,13 @@ class ExpertStatistics:
         self.remote_rows = 0
         self.dropped_pairs = 0
         self.paused = False
-        """Whether what runs now is not to be counted."""
+        """Whether counting is suspended, as for a placeholder micro-batch."""
         self.micro_batch = 0
-        """Which of a step's micro-batches runs now."""
+        """Index of the current micro-batch within the step."""
 
     @property
     def counts(self) -> bool:
-        """Whether a training forward that runs now is to be counted."""
+        """Whether the current training forward should be counted."""
         return not self.paused and not in_recompute()
 
     def parts(
@@ -70,13 +68,10 @@ class ExpertStatistics:
         *,
         only_here: bool = False,
     ) -> dict[str, torch.Tensor]:
-        """What `add` is to be told of one layer's forward, where the tokens are.
+        """Compute one forward's counts on the device. The caller copies them to the host and passes them to `add`.
 
-        Args:
-            ids_TK: chosen experts.
-            here_TK: which of them this cluster computes.
-            absent_TK: which of them nobody does; None for none.
-            only_here: nobody computes the others.
+        `here_TK` masks the selected experts that this cluster computes, and `absent_TK` the dropped ones. With
+        `only_here`, all remote experts count as dropped.
         """
         experts = self.load_LE.shape[1]
         if only_here:
@@ -92,17 +87,17 @@ class ExpertStatistics:
         count = min(len(self._slots), len(ids_TK))
         is_whole = not only_here and ids_TK.shape[1] == self.chosen_LSK.shape[-1]
         if count and is_whole and self.micro_batch == 0:
-            parts["chosen"] = self._some(ids_TK, count).flatten()
+            parts["chosen"] = self._sample(ids_TK, count).flatten()
         return parts
 
-    def _some(self, ids_TK: torch.Tensor, count: int) -> torch.Tensor:
-        """What `count` tokens chose, at equal distances and each time at other places."""
-        distance = len(ids_TK) // count
-        places = len(ids_TK) - distance * (count - 1)
-        return ids_TK[int(self._drained * _GOLDEN % 1 * places) :: distance][:count]
+    def _sample(self, ids_TK: torch.Tensor, count: int) -> torch.Tensor:
+        """Return the expert ids of `count` evenly spaced tokens, at an offset that changes every step."""
+        stride = len(ids_TK) // count
+        offsets = len(ids_TK) - stride * (count - 1)
+        return ids_TK[int(self._drained * _GOLDEN % 1 * offsets) :: stride][:count]
 
     def add(self, layer: int, found: Mapping[str, list[int]], *, cluster: int) -> None:
-        """Count one forward of MoE layer `layer` (position among the MoE layers): its `parts`, and rows `sent`."""
+        """Accumulate the counts from `parts`, and optionally the rows `sent`, for the `layer`-th MoE layer."""
         local, dropped, tokens = found["pairs"]
         self.local_pairs += local
         self.dropped_pairs += dropped
@@ -117,8 +112,8 @@ class ExpertStatistics:
             self.traffic_LC[layer] += torch.tensor(sent_C)
 
     def drain(self) -> ExpertStatistics:
-        """Hand over what was counted and start at zero."""
-        counted = ExpertStatistics(
+        """Return a copy of the counters and reset them to zero."""
+        snapshot = ExpertStatistics(
             len(self.traffic_LC),
             self.traffic_LC.shape[1],
             self.load_LE.shape[1],
@@ -126,9 +121,9 @@ class ExpertStatistics:
         )
         self._drained += 1
         for name in ("traffic_LC", "load_LE", "chosen_LSK"):
-            getattr(counted, name).copy_(getattr(self, name))
+            getattr(snapshot, name).copy_(getattr(self, name))
             getattr(self, name).zero_()
         for name in ("local_pairs", "remote_pairs", "remote_rows", "dropped_pairs"):
-            setattr(counted, name, getattr(self, name))
+            setattr(snapshot, name, getattr(self, name))
             setattr(self, name, 0)
-        return counted
+        return snapshot

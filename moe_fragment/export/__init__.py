@@ -81,7 +81,7 @@ def export(
 
 
 def summary(exported: Exported) -> dict[str, Any]:
-    """What `export --json` prints."""
+    """Return the description of an export that `export --json` prints."""
     return {**asdict(exported), "path": str(exported.path)}
 
 

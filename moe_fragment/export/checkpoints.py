@@ -13,21 +13,17 @@ from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoi
 
 
 def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint]:
-    """The checkpoints of all clusters of a run after the same step, by cluster.
-
-    Raises:
-        CheckpointError: a cluster's directory or checkpoint is missing or damaged.
-    """
+    """Open every cluster's checkpoint at `step`, by default the latest common one, or raise `CheckpointError`."""
     directories = sorted(path.parent for path in run.glob("*/checkpoints"))
     if not directories:
-        raise CheckpointError(f"{run}: no checkpoints of any cluster there")
+        raise CheckpointError(f"{run}: no checkpoints found; pass the directory that contains the clusters")
     steps = {directory.name: saved_steps(directory) for directory in directories}
     steps = {name: saved for name, saved in steps.items() if saved} or steps
-    for name in _left_behind(run, steps, step):
+    for name in _dropped_clusters(run, steps, step):
         steps.pop(name, None)
     common = set.intersection(*map(set, steps.values()))
     if step is None and not common:
-        raise CheckpointError(f"{run}: no step that all clusters saved: {steps}")
+        raise CheckpointError(f"{run}: there is no step that all clusters saved; saved steps: {steps}")
     chosen = max(common) if step is None else step
     if chosen not in common:
         raise CheckpointError(
@@ -44,23 +40,21 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
     return opened
 
 
-def _left_behind(run: Path, steps: Mapping[str, Sequence[int]], step: int | None) -> Sequence[str]:
-    """Clusters that a chain has gone on without by a step, or by the newest; it has all their layers."""
-    saved = [(own, name) for name, all_own in steps.items() for own in all_own if step in (None, own)]
+def _dropped_clusters(run: Path, steps: Mapping[str, Sequence[int]], step: int | None) -> Sequence[str]:
+    """Return the clusters that a cross-cluster pipeline had dropped at `step`. The others hold all their layers."""
+    saved = [
+        (number, name) for name, numbers in steps.items() for number in numbers if step in (None, number)
+    ]
     if saved:
-        own, name = max(saved)
-        with suppress(CheckpointError):  # which whoever needs it will say
-            manifest = Checkpoint(checkpoint_path(run / name, own)).manifest
+        number, name = max(saved)
+        with suppress(CheckpointError):  # The caller reports the damage if it needs this checkpoint.
+            manifest = Checkpoint(checkpoint_path(run / name, number)).manifest
             return manifest.absent if manifest.chain else ()
     return ()
 
 
 def whole_state(checkpoints: Mapping[str, Checkpoint]) -> dict[str, torch.Tensor]:
-    """State dict (fp32) of the whole model, all at once; see `JoinedModel`.
-
-    Raises:
-        CheckpointError: copies that must be equal differ between clusters, or an expert is nowhere.
-    """
+    """Load the consolidated fp32 state dict. Raises `CheckpointError` if replicas differ or an expert is missing."""
     joined = JoinedModel(checkpoints)
     return {name: joined.read(name) for name in joined.outline}
 
@@ -73,4 +67,6 @@ def check_tensors(
     wrong = sorted(required - saved.keys())
     wrong += sorted(name for name, tensor in saved.items() if tensor.shape != shapes.get(name))
     if wrong:
-        raise CheckpointError(f"{path}: does not fit {type(model).__name__}: {wrong[:3]}")
+        raise CheckpointError(
+            f"{path}: does not fit {type(model).__name__}; missing or mismatched: {wrong[:3]}"
+        )

@@ -73,7 +73,7 @@ def copy_base_files(source: Source, out: Path) -> list[str]:
 
 
 def _list_files(directory: Path, root: Path, out: Path) -> Iterator[str]:
-    """Relative paths of all files, without the export itself and hidden folders such as `.git`."""
+    """Yield the relative paths of all files, without the export itself and hidden folders such as `.git`."""
     for path in directory.iterdir():
         if not path.is_dir() or path.is_symlink():
             yield path.relative_to(root).as_posix()
@@ -82,7 +82,7 @@ def _list_files(directory: Path, root: Path, out: Path) -> Iterator[str]:
 
 
 def _card_name(name: str) -> str:
-    """Make room for the new model card. A base that is itself an export has the card of its own base, too."""
+    """Return a base file's name in the export: model cards get one more `.base` suffix, to free `README.md`."""
     return re.sub(r"^README((\.base)*\.md)$", r"README.base\1", name)
 
 
@@ -91,12 +91,12 @@ def _same_tokenizer(*directories: Path) -> bool:
         tokenizers = [load_tokenizer(str(directory)) for directory in directories]
     except ConfigError:
         return False
-    first, second = ((tokenizer_fingerprint(each), each.chat_template) for each in tokenizers)
+    first, second = ((tokenizer_fingerprint(loaded), loaded.chat_template) for loaded in tokenizers)
     return first == second
 
 
 def _convert_tokenizer_config(path: Path) -> None:
-    """Rewrite the file only if transformers 4 could not read it."""
+    """Rewrite `tokenizer_config.json` if transformers 4 could not read it."""
     with TemporaryDirectory() as source, TemporaryDirectory() as target:
         shutil.copy(path, source)
         export_tokenizer(Path(source), Path(target))

@@ -53,11 +53,11 @@ class FineTunedModel:
                 del self._trained[name]
 
     def is_changed(self, name: str) -> bool:
-        """Whether training changed this parameter or buffer of the base model."""
+        """Return whether training changed this parameter or buffer of the base model."""
         return name in self._trained or name in self._adapted
 
     def read(self, name: str) -> torch.Tensor:
-        """A parameter or buffer after training, with its adapter merged."""
+        """Return a parameter or buffer after training, with its adapter merged."""
         if name in self._trained:
             return self.joined.read(self._trained[name])
         weight = self.weights.read(name)
@@ -67,7 +67,7 @@ class FineTunedModel:
         return adapter.merge(weight, self.joined.read(adapter.a), self.joined.read(adapter.b))
 
     def describe(self, out: Path, *, adapter: bool = False) -> Exported:
-        """The result of exporting this model to `out`."""
+        """Return the `Exported` record for an export of this model to `out`."""
         architecture = type(self.weights.model).__name__
         if self.base.is_multimodal:
             architecture = (self.base.config_json.get("architectures") or [architecture])[0]
@@ -107,9 +107,8 @@ def write_finetuned(model: FineTunedModel, out: Path, dtype: torch.dtype | None)
     write_weights(outlines, parts(), out)
     content = dict(base.config_json)
     if getattr(base.config, "tie_word_embeddings", False) and not weights.tied:
-        content["tie_word_embeddings"] = (
-            False  # the base stores two different matrices, and training used both
-        )
+        # The base stores two different matrices, and training used both.
+        content["tie_word_embeddings"] = False
     write_config(content, dtype or base.dtype, out)
     exported = model.describe(out)
     if cut:

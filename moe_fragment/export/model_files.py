@@ -25,17 +25,17 @@ from moe_fragment.units import format_size
 StateDict = dict[str, torch.Tensor]
 _PATTERN = "model{suffix}.safetensors"
 _SHARD_SIZE = "50GB"
-"""Of the largest file, as transformers has it."""
+"""Maximum size of one weight file, the same as transformers' default."""
 
 
 def layer_of(name: str) -> str:
-    """What a parameter is read and written together with: its decoder layer, or all that is in none."""
-    found = re.match(r"(.*?\.\d+)\.", name)
-    return found[1] if found else ""
+    """Return the decoder layer prefix of a parameter name, or an empty string outside the decoder layers."""
+    match = re.match(r"(.*?\.\d+)\.", name)
+    return match[1] if match else ""
 
 
 def by_layer(state: Mapping[str, torch.Tensor]) -> dict[str, StateDict]:
-    """A state dict in parts, by `layer_of`."""
+    """Split a state dict into one state dict per decoder layer, and one for all other tensors."""
     layers: dict[str, StateDict] = defaultdict(dict)
     for name, tensor in state.items():
         layers[layer_of(name)][name] = tensor
@@ -43,12 +43,10 @@ def by_layer(state: Mapping[str, torch.Tensor]) -> dict[str, StateDict]:
 
 
 def save_by_layer(model: PreTrainedModel, read: Callable[[Sequence[str]], StateDict], out: Path) -> None:
-    """Write the weight files that `save_pretrained` would write.
+    """Write the weight files that `save_pretrained` would write, one layer at a time.
 
-    Args:
-        model: on the meta device, its tensors of the types that they are to be stored in.
-        read: gives the state dict of these layers, see `layer_of`; each is asked for once.
-        out: directory.
+    `model` is on the meta device and defines the stored dtypes. `read` returns the state dict for a list of
+    `layer_of` prefixes, each of which is requested once.
     """
     left_out = {*model.all_tied_weights_keys, *(model._keys_to_ignore_on_save or ())}
     state = {name: tensor for name, tensor in model.state_dict().items() if name not in left_out}
@@ -58,7 +56,7 @@ def save_by_layer(model: PreTrainedModel, read: Callable[[Sequence[str]], StateD
     if {
         name for layer in layers.values() for name in revert_weight_conversion(model, layer)
     } != stored.keys():
-        parts = [list(layers)]  # something is stored that several layers are in
+        parts = [list(layers)]  # A stored tensor spans several layers.
 
     def convert(part: Sequence[str]) -> StateDict:
         values = {name: tensor.to(state[name].dtype) for name, tensor in read(part).items() if name in state}
@@ -68,15 +66,11 @@ def save_by_layer(model: PreTrainedModel, read: Callable[[Sequence[str]], StateD
 
 
 def write_weights(stored: StateDict, parts: Iterable[StateDict], out: Path) -> None:
-    """Write sharded safetensors files, with a progress bar on a terminal.
+    """Write sharded safetensors files, or raise `OSError` if the disk has too little space.
 
     Args:
-        stored: shape and dtype of every tensor, on the meta device.
-        parts: the values, in any order and dtype. Each part is emptied before the next one is requested.
-        out: directory.
-
-    Raises:
-        OSError: the disk has too little space.
+        stored: Meta tensors with the shape and dtype of everything to write.
+        parts: The values, in any order and dtype. Each part is emptied before the next one is requested.
     """
     out.mkdir(parents=True, exist_ok=True)
     size_bytes, disk = sum(tensor.nbytes for tensor in stored.values()), shutil.disk_usage(out)
@@ -130,5 +124,5 @@ def write_config(content: Json, dtype: torch.dtype, out: Path) -> None:
 
 
 def stays_in_fp32(model: PreTrainedModel, name: str) -> bool:
-    """Whether the model class loads this tensor in fp32 under any dtype, typically because it decides the routing."""
+    """Return whether the model class loads this tensor in fp32 under any dtype, as is common for routers."""
     return any(f".{module}." in f".{name}." for module in model._keep_in_fp32_modules_strict or ())

@@ -15,12 +15,12 @@ class Exported:
     architecture: str
     """The class that loads the model, or the base model of an adapter."""
     needs_moe_fragment: bool = False
-    """Whether loading requires `import moe_fragment`, because no stock class computes this model."""
+    """Whether loading requires `import moe_fragment`, because transformers has no equivalent built-in class."""
     why: str = ""
-    """The options that no stock class has, if it needs moe_fragment."""
+    """The reason why loading requires moe_fragment, or an empty string."""
     adapter: bool = False
     """Whether this is a peft adapter."""
     left_out: list[str] = field(default_factory=list)
     """Files, tensors and settings that did not reach the export, with the reasons."""
     warnings: list[str] = field(default_factory=list)
-    """Other things to know before using the export."""
+    """Warnings to show to the user of the exported model."""

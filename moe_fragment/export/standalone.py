@@ -22,7 +22,7 @@ from moe_fragment.models.transformers_equivalent import stock_equivalent
 def write_standalone(
     joined: JoinedModel, checkpoint: Checkpoint, out: Path, dtype: torch.dtype | None
 ) -> Exported:
-    """Write weights and configuration; FragmentMoe becomes its stock equivalent where one exists."""
+    """Write weights and configuration, converting FragmentMoe to a built-in transformers class if possible."""
     manifest = checkpoint.manifest
     if dtype is None:
         dtype = getattr(torch, manifest.base.dtype) if manifest.base else torch.float32

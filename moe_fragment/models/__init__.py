@@ -1,6 +1,6 @@
-"""FragmentMoe, the package's own mixture-of-experts model; `models.fragment` spreads it, or a stock one, over clusters.
+"""The FragmentMoe model, and tools that load MoE models and shard their experts over clusters.
 
-The configuration can be had without the model, and both without the fabric.
+Names are imported lazily: the configuration does not import the model, and neither imports the fabric.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ if TYPE_CHECKING:
 
 __all__ = ["FragmentMoeConfig", "FragmentMoeForCausalLM"]
 
-_HOMES = {
+_MODULES = {
     "FragmentMoeConfig": "moe_fragment.models.configuration",
     "FragmentMoeForCausalLM": "moe_fragment.models.modeling",
 }
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_HOMES[name]), name)
+    return getattr(importlib.import_module(_MODULES[name]), name)

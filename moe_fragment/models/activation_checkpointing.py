@@ -1,8 +1,8 @@
-"""Activation checkpointing of decoder layers that routes no token twice.
+"""Activation checkpointing of decoder layers with deterministic routing.
 
-A choice made again from other roundings (another kernel, another order of atomics) would send a token's rows elsewhere
-than its forward did, whatever model's router makes it. So the indices of every `topk` in a layer are kept, and replayed
-when the layer is run again; its values, which have a gradient, are computed anew.
+Rounding can differ in a recomputation (another kernel, another order of atomics), so any router could send a token
+to other experts than in the first forward. The indices of every `topk` in a layer are therefore recorded and
+replayed. Its values, which have a gradient, are recomputed.
 """
 
 from __future__ import annotations
@@ -13,75 +13,75 @@ from typing import Any
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from moe_fragment.experts.counts import Memory
+from moe_fragment.experts.counts import RoutingCache
 
-_CHOICE = torch.ops.aten.topk.default
+_TOPK = torch.ops.aten.topk.default
 
 
 class _Record(TorchDispatchMode):
-    """Keeps the indices of each choice in `kept`, and what follows from them in `memory`."""
+    """Records the indices of every `topk`, and the resulting token counts, in a layer's first forward."""
 
-    def __init__(self, kept: list[torch.Tensor], memory: Memory) -> None:
+    def __init__(self, recorded: list[torch.Tensor], routing: RoutingCache) -> None:
         super().__init__()
-        self._kept, self._memory = kept, memory
+        self._recorded, self._routing = recorded, routing
 
     def __enter__(self) -> Any:
-        self._memory.enter(replays=False)
+        self._routing.enter(replays=False)
         return super().__enter__()
 
     def __exit__(self, *error: Any) -> None:
         super().__exit__(*error)
-        self._memory.leave()
+        self._routing.leave()
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         result = func(*args, **(kwargs or {}))
-        if func is _CHOICE:
-            self._kept.append(result[1])
+        if func is _TOPK:
+            self._recorded.append(result[1])
         return result
 
 
 class _Replay(TorchDispatchMode):
-    """Chooses what was chosen before."""
+    """Makes every `topk` in a recomputation return the indices that the first forward recorded."""
 
-    def __init__(self, kept: list[torch.Tensor], memory: Memory) -> None:
+    def __init__(self, recorded: list[torch.Tensor], routing: RoutingCache) -> None:
         super().__init__()
-        self._kept, self._memory = kept, memory
-        self._at = 0
+        self._recorded, self._routing = recorded, routing
+        self._next = 0
 
     def __enter__(self) -> Any:
-        self._at = 0
-        self._memory.enter(replays=True)
+        self._next = 0
+        self._routing.enter(replays=True)
         return super().__enter__()
 
     def __exit__(self, *error: Any) -> None:
         super().__exit__(*error)
-        self._memory.leave()
+        self._routing.leave()
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        if func is not _CHOICE:
+        if func is not _TOPK:
             return func(*args, **(kwargs or {}))
-        indices = self._kept[self._at]
-        self._at += 1
+        indices = self._recorded[self._next]
+        self._next += 1
         values, dimension = args[0], args[2] if len(args) > 2 else -1
         return values.gather(dimension, indices), indices
 
 
 def _contexts() -> tuple[_Record, _Replay]:
-    kept: list[torch.Tensor] = []
-    memory = Memory()
-    return _Record(kept, memory), _Replay(kept, memory)
+    recorded: list[torch.Tensor] = []
+    routing = RoutingCache()
+    return _Record(recorded, routing), _Replay(recorded, routing)
 
 
 @cache
 def _resolve_operators() -> None:
-    """Make torch's Python objects for all operators now, one thread alone.
+    """Create torch's Python objects for all ATen operators up front, from a single thread.
 
-    They are made at their first use under a dispatch mode. Two threads that use one for the first time at once, as the
-    clusters of `in_threads` do, make two; torch keeps a pointer to one of them and lets it go, and crashes at the next.
+    Torch otherwise creates them on first use under a dispatch mode. If two threads race there, as the clusters of
+    `in_threads` can, torch keeps a pointer to a freed object and later crashes.
     """
     for name in torch._C._dispatch_get_all_op_names():
         space, _, operator = name.partition("::")
@@ -91,11 +91,7 @@ def _resolve_operators() -> None:
 
 
 def recompute_layers(model: Any) -> None:
-    """Run each decoder layer again in backward instead of keeping its activations; routing is replayed.
-
-    Args:
-        model: a transformers model that supports activation checkpointing.
-    """
+    """Enable activation checkpointing for the decoder layers of a transformers model, with replayed routing."""
     _resolve_operators()
-    # Without reentrance, which would run a nested backward.
+    # Reentrant checkpointing would run a nested backward.
     model.activation_checkpointing_enable({"use_reentrant": False, "context_fn": _contexts})

@@ -1,8 +1,7 @@
 """Configuration of FragmentMoe, the package's own mixture-of-experts transformer.
 
-A Qwen3-MoE shaped decoder whose routing is a set of options: softmax or sigmoid scores, shared experts, a
-per-layer balance loss, z-loss, the auxiliary-loss-free bias. `models.stock` says which of its settings a
-class of plain `transformers` can express.
+It is a Qwen3-MoE style decoder with configurable routing: softmax or sigmoid scores, shared experts, a per-layer
+load-balancing loss, z-loss and an auxiliary-loss-free bias. `transformers_equivalent` maps it to built-in classes.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ _FLAGS = ("qk_norm", "attention_bias", "norm_topk_prob", "router_bias", "tie_wor
 
 @strict
 class FragmentMoeConfig(PreTrainedConfig):
-    """Every field of a FragmentMoe model; impossible settings raise `ValueError` with the field's name.
+    """Configuration of a FragmentMoe model. An invalid setting raises a `ValueError` that names the field.
 
     Size:
         vocab_size: number of tokens.
@@ -51,7 +50,7 @@ class FragmentMoeConfig(PreTrainedConfig):
         num_hidden_layers: decoder layers.
         intermediate_size: width of the MLP in the `first_k_dense` leading layers.
         moe_intermediate_size: width of one routed (or shared) expert.
-        max_position_embeddings: longest sequence, tokens.
+        max_position_embeddings: maximum sequence length in tokens.
 
     Attention:
         num_attention_heads, num_key_value_heads: query heads, and key/value heads that share them (grouped
@@ -75,9 +74,9 @@ class FragmentMoeConfig(PreTrainedConfig):
         router_aux_loss_coef: weight of the balance loss, which is computed per layer and summed over layers;
             uniform routing costs exactly `num_experts_per_tok` a layer before this factor (Switch scaling).
         router_z_loss_coef: weight of the mean squared log-partition of the router, per layer (ST-MoE, eq. 5).
-        router_bias: keep a bias per expert that steers selection only (arXiv 2408.15664). It is moved by
+        router_bias: keep a bias per expert that steers selection only (arXiv 2408.15664). It is updated by
             `update_router_bias`, not by a gradient.
-        router_bias_update_rate: the step of that bias for each optimizer step.
+        router_bias_update_rate: change of that bias per optimizer step.
         n_group: groups of neighbouring experts, all of one size (DeepSeek-V3, arXiv 2412.19437, section 2.1.2).
         topk_group: how many groups a token's experts may come from: those whose two best scores have the largest sum.
         output_router_logits: return the raw router logits of each MoE layer. Losses do not depend on it.
@@ -129,7 +128,7 @@ class FragmentMoeConfig(PreTrainedConfig):
             _require(
                 self.hidden_size % self.num_attention_heads == 0,
                 "hidden_size",
-                f"{self.hidden_size} is no multiple of num_attention_heads; set head_dim",
+                f"{self.hidden_size} is not a multiple of num_attention_heads; set head_dim",
             )
             self.head_dim = self.hidden_size // self.num_attention_heads
         super().__post_init__(**kwargs)
@@ -139,14 +138,14 @@ class FragmentMoeConfig(PreTrainedConfig):
         for name in _SIZES:
             value = getattr(self, name)
             if name != "head_dim" or value is not None:
-                _require(type(value) is int and value >= 1, name, f"must be an integer from 1, got {value!r}")
+                _require(type(value) is int and value >= 1, name, f"must be an integer >= 1, got {value!r}")
         for name in ("num_shared_experts", "first_k_dense"):
             value = getattr(self, name)
-            _require(type(value) is int and value >= 0, name, f"must be an integer from 0, got {value!r}")
+            _require(type(value) is int and value >= 0, name, f"must be an integer >= 0, got {value!r}")
         for name in _RATES:
             value = getattr(self, name)
             _require(
-                type(value) in (int, float) and value >= 0, name, f"must be a number from 0, got {value!r}"
+                type(value) in (int, float) and value >= 0, name, f"must be a number >= 0, got {value!r}"
             )
         for name in _FLAGS:
             value = getattr(self, name)
@@ -173,7 +172,7 @@ class FragmentMoeConfig(PreTrainedConfig):
         known = self.scoring in SCORINGS
         _require(known, "scoring", f"must be one of {', '.join(SCORINGS)}, got {self.scoring!r}")
         _require(
-            self.hidden_act in ACT2FN, "hidden_act", f"{self.hidden_act!r} is no activation of transformers"
+            self.hidden_act in ACT2FN, "hidden_act", f"transformers has no activation {self.hidden_act!r}"
         )
         _require(self.routed_scaling_factor > 0, "routed_scaling_factor", "must be above 0")
         _require(self.attention_dropout < 1, "attention_dropout", "must be below 1")
@@ -183,7 +182,7 @@ class FragmentMoeConfig(PreTrainedConfig):
         _require(
             self.n_group == 1 or (not left and size >= 2),
             "n_group",
-            f"{self.n_group} groups of equal size, at least 2, cannot be made of {self.num_experts} experts",
+            f"cannot split {self.num_experts} experts into {self.n_group} equal groups of at least 2",
         )
         _require(
             self.topk_group <= self.n_group,

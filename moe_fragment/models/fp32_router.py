@@ -1,7 +1,7 @@
-"""Stock routers of families that keep them in fp32, in a model that was cast to bf16 as a whole.
+"""Run routers in fp32 in a bf16 model, for the transformers model families that require it.
 
-Transformers loads such a model with its routers in fp32, and some families' code relies on it. DeepSpeed casts every
-parameter, so that a router then multiplies fp32 vectors by a bf16 weight, which is an error.
+Transformers loads these routers in fp32, but DeepSpeed casts every parameter. The router would then multiply fp32
+activations by a bf16 weight, which raises an error.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ if TYPE_CHECKING:
 
 
 def use_routers_in_fp32(model: Any, layers: Iterable[ExpertLayer]) -> None:
-    """Have what stands beside the experts of `layers` find its parameters in fp32 where transformers keeps them so."""
-    kept = getattr(model, "_keep_in_fp32_modules_strict", None)
-    if not kept:
+    """Patch the routers of `layers` to upcast the parameters that transformers keeps in fp32."""
+    fp32_names = getattr(model, "_keep_in_fp32_modules_strict", None)
+    if not fp32_names:
         return
-    pattern = re.compile("|".join(kept).replace("*", ".*"))  # as transformers reads them
+    pattern = re.compile("|".join(fp32_names).replace("*", ".*"))  # Same matching as in transformers.
     for layer in layers:
         block = layer.name.rpartition(".")[0]
         for path, module in model.get_submodule(block).named_modules(prefix=block):
-            own = (name for name, _ in module.named_parameters(recurse=False))
-            names = tuple(name for name in own if pattern.search(f"{path}.{name}"))
+            direct = (name for name, _ in module.named_parameters(recurse=False))
+            names = tuple(name for name in direct if pattern.search(f"{path}.{name}"))
             if names and module is not layer.module:
                 module.forward = partial(_forward, module, names)
 
 
 def _forward(module: nn.Module, names: Sequence[str], *args: Any, **kwargs: Any) -> Any:
-    """A module's own forward, with these parameters in fp32 at least; gradients reach the stored ones."""
+    """Run a module with the named parameters upcast to at least fp32. Gradients reach the stored parameters."""
     for name in names:
         stored = getattr(module, name)
         module.__dict__[name] = stored.to(torch.promote_types(stored.dtype, torch.float32))

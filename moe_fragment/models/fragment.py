@@ -1,8 +1,7 @@
-"""`fragment`: keep only this cluster's experts of a MoE model and route the others' tokens over the fabric.
+"""Shard an MoE model's experts over clusters, and dispatch tokens to remote experts over the fabric.
 
-Works on any transformers model whose experts module holds `gate_up_proj` and `down_proj` (or `up_proj`) with experts in
-the first dimension and dispatches through `ALL_EXPERTS_FUNCTIONS`; docs/models.md lists them.
-Weights and names stay as they are, only the first dimension shrinks.
+This works for any transformers model whose experts module uses `ALL_EXPERTS_FUNCTIONS` and stacks its experts along
+the first dimension of `down_proj` and `gate_up_proj` (or `up_proj`). Only that dimension shrinks; names stay.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from moe_fragment.experts import (
 )
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
 from moe_fragment.experts.interface import ATTRIBUTE
-from moe_fragment.experts.shared_overlap import SHARED_LAST, offer_shared_experts
+from moe_fragment.experts.shared_overlap import SHARED_LAST, overlap_shared_experts
 from moe_fragment.experts.token_dropping import Thrift
 from moe_fragment.experts.weight_gather import Fetching, Groups
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fp32_router import use_routers_in_fp32
-from moe_fragment.models.optimizer_guard import retire
+from moe_fragment.models.optimizer_guard import mark_replaced
 from moe_fragment.models.router import FragmentMoeRouter, routers
 from moe_fragment.models.selection_bias import SelectionBias, selection_biases
 from moe_fragment.observe.layout import SAMPLED
@@ -39,7 +38,7 @@ from moe_fragment.placement import Placement, splits_groups
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
 TOP_K = ("num_experts_per_tok", "num_experts_per_token", "moe_topk", "moe_k")
-"""What families call the number of experts that each token chooses."""
+"""Names that different model configurations use for the number of experts per token."""
 _STACKED = (
     *PROJECTIONS,
     *(f"{name}_bias" for name in PROJECTIONS),
@@ -56,14 +55,14 @@ class ExpertLayer:
     module: Any
 
     def stacked(self) -> Iterator[tuple[str, nn.Parameter]]:
-        """Parameters with experts in their first dimension, by attribute name."""
+        """Yield the attribute name and value of each parameter that stacks experts along its first dimension."""
         for attribute in _STACKED:
             parameter = getattr(self.module, attribute, None)
             if isinstance(parameter, nn.Parameter):
                 yield attribute, parameter
 
     def others(self) -> list[str]:
-        """What the module has beside its stacks, by name: a norm of each expert, for one."""
+        """Return the names of the module's other parameters and buffers, such as a per-expert norm."""
         stacked = {attribute for attribute, _ in self.stacked()}
         return [
             name
@@ -74,30 +73,30 @@ class ExpertLayer:
 
 @dataclass(frozen=True)
 class Fragmented:
-    """What `fragment` did to a model; found on it as `model.fragmented`."""
+    """Expert placement and routing controls of a sharded model, available as `model.fragmented`."""
 
     placement: Placement
     cluster: int
     layers: tuple[ExpertLayer, ...]
-    """Those of this rank; of a pipeline, of its stage."""
+    """The MoE layers on this rank. Under pipeline parallelism, these are the layers of its stage."""
     statistics: ExpertStatistics
     routers: tuple[FragmentMoeRouter, ...] = ()
-    """Routers of `layers`; none in a stock model."""
+    """The FragmentMoe routers of `layers`. Empty for other model families."""
     biases: tuple[SelectionBias | None, ...] = ()
-    """Biases of the stock routers of `layers`; none in FragmentMoe, whose routers see to their own."""
+    """The router selection bias of each layer. Empty for FragmentMoe, whose routers manage their own."""
     parallel: ExpertParallel | None = None
-    """How the cluster's experts are spread over its ranks; None where each rank holds them all.
+    """Expert parallelism within the cluster, or None if each rank holds all of the cluster's experts.
 
-    If they are, the parameters that hold them are attributes of their modules, but not registered ones: nothing that
-    walks over a model's parameters may take them for something that all ranks have."""
+    If set, expert parameters are unregistered attributes, so that data parallelism does not treat them as replicas.
+    """
 
     def held(self, layer: ExpertLayer) -> tuple[int, ...]:
-        """Global ids of the experts of a layer on this rank, in the order of its stacked parameters."""
+        """Return the global ids of this rank's experts in a layer, in the order in which they are stacked."""
         experts = self.placement.experts_of(layer.index, self.cluster)
         return experts if self.parallel is None else self.parallel.own(experts)
 
     def expert_ids(self, parameter_name: str) -> tuple[int, ...] | None:
-        """Global expert ids along the first dimension of a stacked parameter; None for a trunk parameter."""
+        """Return the global expert ids along a parameter's first dimension, or None for a non-expert parameter."""
         for layer in self.layers:
             prefix, _, attribute = parameter_name.rpartition(".")
             if prefix == layer.name and attribute in _STACKED:
@@ -105,32 +104,27 @@ class Fragmented:
         return None
 
     def stacked(self) -> Iterator[tuple[str, ExpertLayer, nn.Parameter]]:
-        """Name, layer and parameter of every stack of experts on this rank."""
+        """Yield the name, layer and value of every stacked expert parameter on this rank."""
         for layer in self.layers:
             for attribute, parameter in layer.stacked():
                 yield f"{layer.name}.{attribute}", layer, parameter
 
     def holders(self, parameter_name: str, expert: int) -> tuple[int, ...]:
-        """Indices of the clusters that hold a copy of an expert of a stacked parameter."""
+        """Return the indices of the clusters that hold `expert` in the named parameter's layer."""
         return self.placement.holders(layer_index(parameter_name), expert)
 
     def replica_sets(self) -> tuple[tuple[int, ...], ...]:
-        """The sets of clusters that share experts, each once; the same on every cluster."""
-        found = {
+        """Return the distinct sets of clusters that replicate an expert, in the same order on every cluster."""
+        holder_sets = {
             self.placement.holders(layer, expert)
             for layer in self.placement.layers
             for expert in range(self.placement.num_experts)
         }
-        return tuple(sorted(holders for holders in found if len(holders) > 1))
+        return tuple(sorted(holders for holders in holder_sets if len(holders) > 1))
 
     @contextmanager
     def micro_batch(self, index: int, *, counted: bool = True) -> Iterator[None]:
-        """What runs inside is a step's micro-batch `index`, counted from 0.
-
-        Args:
-            index: errors name it.
-            counted: whether statistics and router load see it; a filler's token is nobody's.
-        """
+        """Mark the enclosed forward as micro-batch `index`. Pass `counted=False` to exclude it from statistics."""
         self.statistics.micro_batch = index
         self.count(counted)
         yield
@@ -138,57 +132,57 @@ class Fragmented:
 
     @property
     def counts(self) -> bool:
-        """Whether statistics and router load see what runs now."""
+        """Whether forwards currently contribute to the routing statistics and the router load."""
         return not self.statistics.paused
 
     def count(self, counts: bool) -> None:
-        """Whether statistics and router load see what runs from here on."""
+        """Enable or disable the counting of routing statistics and router load."""
         self.statistics.paused = not counts
         for router in self.routers:
             router.is_counting = counts
 
-    def save_trips(self, thrift: Thrift) -> None:
-        """Have tokens leave out trips to other clusters that `thrift` finds too dear, in training.
+    def save_trips(self, dropper: Thrift) -> None:
+        """Skip the cross-cluster dispatches that fall below the thresholds of `dropper` during training.
 
-        FragmentMoe's routers choose other experts instead, if this cluster has enough for a token that stays. Of a
-        stock router's choice those elsewhere are dropped.
+        FragmentMoe's routers reroute the token if this cluster has enough experts. Otherwise the experts are
+        dropped.
         """
-        for place, layer in enumerate(self.layers):
+        for position, layer in enumerate(self.layers):
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
-            router = self.routers[place] if self.routers else None
+            router = self.routers[position] if self.routers else None
             held = self.placement.layers[layer.index]
             if (
                 router is None
                 or len(held[self.cluster]) < router.top_k
-                or any(splits_groups(own, router.num_experts, router.n_group) for own in held)
+                or any(splits_groups(experts, router.num_experts, router.n_group) for experts in held)
             ):
-                path.thrift = thrift
+                path.thrift = dropper
             else:
-                router.thrifty = partial(path.choose_worthy, thrift)
+                router.thrifty = partial(path.choose_worthy, dropper)
 
     def fetch_experts(self, groups: Groups) -> None:
-        """Have other clusters' experts come here in training, instead of tokens going there; before DeepSpeed wraps."""
+        """Fetch remote weights during training instead of dispatching tokens. Call before `deepspeed.initialize`."""
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
             shapes = {attribute: parameter.shape[1:] for attribute, parameter in layer.stacked()}
             path.fetching = Fetching(path, self.placement, self.held(layer), shapes, groups)
 
     def prefer_home(self, bias: float) -> None:
-        """Add this to FragmentMoe's logits of this cluster's experts when they are chosen in training."""
+        """Add `bias` to the logits of local experts when FragmentMoe's routers select experts during training."""
         for layer, router in zip(self.layers, self.routers, strict=True):
             router.preferred_E = torch.zeros(router.num_experts)
             router.preferred_E[list(self.placement.experts_of(layer.index, self.cluster))] = bias
 
     def positions(self) -> list[int]:
-        """This rank's layers by their places among all MoE layers of the model."""
-        every = sorted(self.placement.layers)
-        return [every.index(layer.index) for layer in self.layers]
+        """Return the index of each of this rank's layers among all MoE layers of the model."""
+        indices = sorted(self.placement.layers)
+        return [indices.index(layer.index) for layer in self.layers]
 
     def reach(self, present: tuple[int, ...]) -> None:
-        """Route to the experts of the clusters that are present.
+        """Route tokens only to the experts of the `present` clusters.
 
-        FragmentMoe's routers choose among them, as if there were no others; of a stock router's choice the others are
-        dropped, as they are where too few are left.
+        FragmentMoe's routers select among those experts if enough remain. Otherwise unavailable experts are
+        dropped.
         """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
@@ -202,7 +196,7 @@ class Fragmented:
             self.route_locally(path.local_only)
 
     def present_experts(self) -> torch.Tensor | None:
-        """Which experts of this rank's layers the present clusters hold, bool [L, E]; None if they hold all."""
+        """Return a mask [L, E] of the experts that present clusters hold, or None if all experts are available."""
         absent = [getattr(layer.module, ATTRIBUTE).placement.absent_E for layer in self.layers]
         if all(absent_E is None for absent_E in absent):
             return None
@@ -210,11 +204,10 @@ class Fragmented:
         return torch.stack([every_E if absent_E is None else ~absent_E.cpu() for absent_E in absent])
 
     def rivals(self) -> list[torch.Tensor | None]:
-        """Groups of experts that the same tokens can choose from, as they are routed now: each bool [L, E], of this
-        rank's layers; None for all experts.
+        """Return a mask [L, E] for each group of experts that compete for the same tokens. None means all experts.
 
-        Where tokens stay, they are those that the same of the present clusters hold: a cluster may have more tokens for
-        each of its experts than another, which no balance among them can change.
+        Under local routing, a group is the experts held by the same set of present clusters. Load can be balanced
+        only within a group, because clusters may have different numbers of tokens per expert.
         """
         paths: list[ExpertPath] = [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
         if not paths or not self.stays:
@@ -234,16 +227,14 @@ class Fragmented:
 
     @property
     def stays(self) -> bool:
-        """Whether tokens use this cluster's experts only; see `route_locally`."""
+        """Whether routing is restricted to this cluster's experts."""
         return all(getattr(layer.module, ATTRIBUTE).local_only for layer in self.layers)
 
     def route_locally(self, local: bool) -> None:
-        """Restrict routing to this cluster's experts (`exchange: local`), or lift that.
+        """Restrict routing to this cluster's experts (`exchange: local`), or lift the restriction.
 
-        FragmentMoe's routers choose among them; of a stock router's choice the others are dropped.
-
-        Raises:
-            ValueError: a FragmentMoe router is to choose more experts than this cluster holds in its layer.
+        FragmentMoe's routers select among the local experts, and raise `ValueError` if there are fewer than top-k.
+        With other routers, the selected remote experts are dropped.
         """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
@@ -258,12 +249,12 @@ class Fragmented:
 
 
 def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[ExpertLayer, ...]:
-    """The MoE layers of a transformers model, or of a part that `may_have_none`, by decoder layer.
+    """Return the MoE layers of a transformers model in order.
 
     Raises:
-        ValueError: the model has none, or one whose experts cannot be told apart by their first dimension.
+        ValueError: If there are none and `may_have_none` is False, or experts are not stacked along dimension 0.
     """
-    found = []
+    layers = []
     for name, module in model.named_modules():
         if not hasattr(module, "_is_expert_parallel") or not hasattr(module, "num_experts"):
             continue
@@ -277,33 +268,32 @@ def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[Exp
             raise ValueError(
                 f"{name}: expected {module.num_experts} experts in the first dimension, got {wrong}"
             )
-        found.append(layer)
-    if not found and not may_have_none:
+        layers.append(layer)
+    if not layers and not may_have_none:
         raise ValueError(
             f"{type(model).__name__} has no experts module that dispatches through transformers' experts interface"
         )
-    return tuple(found)
+    return tuple(layers)
 
 
 def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLayer, ...]:
-    """The MoE layers of a model, or of a `part` of one, whose experts may live in different clusters.
+    """Return the MoE layers of a model, or of a pipeline stage if `part` is set, checking that they can be sharded.
 
     Raises:
-        ValueError: see `expert_layers`; or an expert is more than its projections, and a token in another cluster would
-            meet another expert's share of the rest, or none.
+        ValueError: If `expert_layers` fails, or experts have state besides their projections, which is not sharded.
     """
     layers = expert_layers(model, may_have_none=part)
     for layer in layers:
         if others := layer.others():
             raise ValueError(
-                f"the experts of {type(model).__name__} cannot live in different clusters: beside their projections "
-                f"they have {', '.join(others)}"
+                f"the experts of {type(model).__name__} cannot be sharded over clusters: besides their projections "
+                f"they have {', '.join(others)}. Use another model family."
             )
     return layers
 
 
 def is_router(name: str, layers: Iterable[ExpertLayer]) -> bool:
-    """Whether a module or parameter belongs to the router of one of `layers`."""
+    """Return whether a module or parameter belongs to the router of one of `layers`."""
     blocks = (layer.name.rpartition(".")[0] for layer in layers)
     return not {"gate", "router"}.isdisjoint(name.split(".")) and any(
         name.startswith(f"{block}.") for block in blocks
@@ -311,17 +301,13 @@ def is_router(name: str, layers: Iterable[ExpertLayer]) -> bool:
 
 
 def top_k_of(configuration: Any) -> int | None:
-    """How many experts each token chooses, as a transformers configuration says; None if it does not."""
+    """Return the number of experts per token in a transformers configuration, or None if it is not specified."""
     text = configuration.get_text_config(decoder=True)
     return next((k for field in TOP_K if (k := getattr(text, field, None))), None)
 
 
 def layer_index(name: str) -> int:
-    """Which decoder layer a module or parameter of this dotted name belongs to.
-
-    Raises:
-        ValueError: the name does not say.
-    """
+    """Return the decoder layer index in a dotted module or parameter name, or raise `ValueError` if it has none."""
     numbers = [int(part) for part in name.split(".") if part.isdigit()]
     if not numbers:
         raise ValueError(f"{name}: cannot tell which decoder layer these experts belong to")
@@ -337,30 +323,32 @@ def fragment(
     part: bool = False,
     rows: RowFormats = ROW_LEVELS["exact"],
 ) -> Any:
-    """Keep this cluster's experts and send other tokens to where their experts live; changes `model` in place.
+    """Shard a model's experts over the fleet in place, keeping only this cluster's experts.
+
+    Tokens are then dispatched to the clusters that hold their experts. Build the optimizer afterwards: one that
+    holds the unsharded experts raises an error in its next step.
 
     Args:
-        model: a transformers MoE model with all its experts.
-        placement: over the fabric's clusters, covering every MoE layer of the model. Copies of a replicated expert are
-            used where they are nearest; keeping them together is the sync's business.
-        fabric: of this rank.
-        parallel: how the cluster's ranks share its experts: each keeps its own only, in parameters that are attributes
-            of their modules but not registered. `model.to`, `state_dict` and `parameters` do not see them,
-            `build_engine` does. None keeps all of them on each rank.
-        part: the model is a stage of a pipeline and lacks some of the placement's layers.
-        rows: how tokens travel to other clusters and back while the model is in training mode, the same on all of them,
-            such as `ROW_LEVELS["half"]` of `moe_fragment.settings.dispatch_quantization`. Otherwise they travel as they are.
+        model: A transformers MoE model with all its experts. peft may wrap it before or after this call, as long as
+            no adapter targets the routed experts.
+        placement: Assigns the experts of every MoE layer to the fabric's clusters. Tokens use the nearest replica
+            of an expert; the sync strategy keeps replicas consistent.
+        fabric: This rank's connection to the other clusters.
+        parallel: Also shards the cluster's experts over its ranks. Expert parameters then become unregistered
+            attributes, which `build_engine` handles but `to`, `state_dict` and `parameters` do not see.
+        part: Whether the model is a pipeline stage that lacks some of the placement's layers.
+        rows: Dispatch quantization in training mode, which must be the same on all clusters. See
+            `moe_fragment.settings.dispatch_quantization` for the levels.
 
     Returns:
-        the same model, with `model.fragmented` describing what was done.
+        The same model, with a `fragmented` attribute that describes the sharding.
 
     Raises:
-        ValueError: the placement does not fit the model or the fabric, the model is fragmented already or wrapped by
-            DeepSpeed, its experts are more than their projections, or it did not take the `cross_cluster`
-            implementation. An optimizer that was built before and holds experts says so in its next step.
+        ValueError: If the placement does not match the model or the fabric, the model is already fragmented or
+            wrapped by DeepSpeed, or its experts cannot be sharded.
     """
     if hasattr(model, "fragmented"):
-        raise ValueError("the model is fragmented already")
+        raise ValueError("the model is fragmented already; call fragment() only once")
     layers = placeable_layers(model, part=part)
     _check_not_wrapped(model)
     _check_placement(layers, placement, fabric, part)
@@ -371,20 +359,20 @@ def fragment(
         len(placement.layers),
         fabric.clusters,
         placement.num_experts,
-        top_k=top_k if isinstance(top_k, int) else 0,  # some have one for each layer
+        top_k=top_k if isinstance(top_k, int) else 0,  # Some families have one value per layer.
         slots=range(first, end),
     )
-    own_routers = tuple(routers(model))
-    biases = () if own_routers else selection_biases(model, layers, placement.num_experts)
+    native_routers = tuple(routers(model))
+    biases = () if native_routers else selection_biases(model, layers, placement.num_experts)
     use_routers_in_fp32(model, layers)
-    fragmented = Fragmented(placement, fabric.cluster, layers, statistics, own_routers, biases, parallel)
+    fragmented = Fragmented(placement, fabric.cluster, layers, statistics, native_routers, biases, parallel)
     for position, layer in zip(fragmented.positions(), layers, strict=True):
         experts = list(fragmented.held(layer))
         for attribute, parameter in list(layer.stacked()):
             # A cluster without experts in this layer has nothing to train; DeepSpeed cannot partition empty groups.
             trains = parameter.requires_grad and (bool(experts) or parallel is not None)
             kept = nn.Parameter(parameter.detach()[experts].clone(), requires_grad=trains)
-            retire(parameter, f"{layer.name}.{attribute}")
+            mark_replaced(parameter, f"{layer.name}.{attribute}")
             if parallel is not None:
                 del layer.module._parameters[attribute]
                 layer.module.__dict__[attribute] = kept
@@ -403,7 +391,7 @@ def fragment(
         )
         setattr(layer.module, ATTRIBUTE, path)
         if model.config.model_type in SHARED_LAST:
-            offer_shared_experts(model.get_submodule(layer.name.rpartition(".")[0]))
+            overlap_shared_experts(model.get_submodule(layer.name.rpartition(".")[0]))
     _use_cross_cluster(model, layers)
     model.fragmented = fragmented
     return model
@@ -413,23 +401,27 @@ def _check_placement(
     layers: tuple[ExpertLayer, ...], placement: Placement, fabric: Fabric, part: bool
 ) -> None:
     if tuple(placement.clusters) != tuple(fabric.names):
-        raise ValueError(f"the placement is for clusters {placement.clusters}, the fabric has {fabric.names}")
+        raise ValueError(
+            f"the placement is for clusters {placement.clusters}, but the fabric has {fabric.names}"
+        )
     for layer in layers:
         if layer.index not in placement.layers:
-            raise ValueError(f"the placement says nothing about layer {layer.index}, which has experts")
+            raise ValueError(
+                f"the placement has no entry for MoE layer {layer.index}; include every MoE layer"
+            )
         if placement.num_experts != layer.module.num_experts:
             raise ValueError(
-                f"the placement places {placement.num_experts} experts, {layer.name} has {layer.module.num_experts}"
+                f"the placement has {placement.num_experts} experts, but {layer.name} has {layer.module.num_experts}"
             )
     unknown = set(placement.layers) - {layer.index for layer in layers}
     if unknown and not part:
         raise ValueError(
-            f"the placement places experts of layers {sorted(unknown)}, which have none in this model"
+            f"the placement includes layers {sorted(unknown)}, which have no experts; remove them"
         )
 
 
 def _check_not_wrapped(model: nn.Module) -> None:
-    """DeepSpeed would go on training the whole experts, which the model no longer uses."""
+    """Refuse a model that DeepSpeed has wrapped, because the engine would keep training the unsharded experts."""
     if any(
         hasattr(parameter, "ds_id") or hasattr(parameter, "_hp_mapping") for parameter in model.parameters()
     ):
@@ -443,14 +435,14 @@ def _use_cross_cluster(model: Any, layers: tuple[ExpertLayer, ...]) -> None:
     ]
     if ignored:
         raise ValueError(
-            f"{type(model).__name__} did not take the {IMPLEMENTATION} experts implementation ({ignored[0]} still "
+            f"{type(model).__name__} did not switch to the {IMPLEMENTATION} experts implementation ({ignored[0]} still "
             f"uses {layers[0].module.config._experts_implementation}); its experts class must be decorated with "
             f"transformers' use_experts_implementation"
         )
 
 
 def local_state(state: Mapping[str, torch.Tensor], fragmented: Fragmented) -> dict[str, torch.Tensor]:
-    """The part of a whole model's state dict that this rank holds (stacked parameters sliced to its experts)."""
+    """Return an unsharded model's state dict with the stacked parameters sliced to this rank's experts."""
     local = {}
     for name, tensor in state.items():
         ids = fragmented.expert_ids(name)

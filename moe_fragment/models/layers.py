@@ -1,4 +1,4 @@
-"""The layers of FragmentMoe: norm, attention, experts, the mixture block, the decoder layer.
+"""The layers of FragmentMoe: normalization, attention, experts, the MoE block and the decoder layer.
 
 Attention, MLP and rotary embedding are transformers' own. Parallelism enters at one place only: the experts
 function that `config._experts_implementation` names ("eager", "grouped_mm", "batched_mm", or a registered
@@ -26,7 +26,7 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import (
     Qwen3MoeRotaryEmbedding,
 )
 
-from moe_fragment.experts.shared_overlap import meanwhile
+from moe_fragment.experts.shared_overlap import overlap_with_exchange
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.router import ExactBuffers, FragmentMoeRouter, balance_loss, z_loss
 
@@ -81,19 +81,10 @@ class FragmentMoeExperts(nn.Module):
         self.act_fn = ACT2FN[config.hidden_act]
 
     def forward(self, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
-        """Weighted sum of each token's experts.
+        """Return each token's weighted sum over its experts, [T, D]. Ids of `num_experts` and above are skipped.
 
-        Experts without a token still run on zero rows: their gradients are then zeros instead of missing, and
-        the result stays connected to the graph. `unbind` because the backward of `weight[e]` allocates all of
-        [E, ...].
-
-        Args:
-            hidden_states: [T, D].
-            top_k_index: [T, K] expert ids; ids from `num_experts` on are skipped.
-            top_k_weights: [T, K] routing weights.
-
-        Returns:
-            [T, D] in the dtype of `hidden_states`.
+        Experts without tokens still run on zero rows, so their gradients are zero instead of None and the result
+        stays in the graph. `unbind` is used because the backward of `weight[e]` allocates the full [E, ...] tensor.
         """
         out_TD = torch.zeros_like(hidden_states)
         for expert, (gate_up, down) in enumerate(
@@ -107,7 +98,7 @@ class FragmentMoeExperts(nn.Module):
 
 
 class FragmentMoeBlock(nn.Module):
-    """Router, routed experts, and the shared experts that every token visits."""
+    """An MoE block: the router, the routed experts and the optional shared experts."""
 
     def __init__(self, config: FragmentMoeConfig) -> None:
         super().__init__()
@@ -127,17 +118,12 @@ class FragmentMoeBlock(nn.Module):
         with_aux: bool = False,
         count_load: bool = False,
     ) -> tuple[Tensor, Tensor | None]:
-        """Mix experts.
+        """Return the block's output [B, S, D] and its weighted auxiliary loss, or None if there is no such loss.
 
         Args:
-            hidden_BSD: [B, S, D].
-            token_mask: [B, S] bool, False for padding (which is computed, but counts in no loss and no load).
-            with_aux: compute the auxiliary loss.
-            count_load: add to the router's `tokens_per_expert`.
-
-        Returns:
-            [B, S, D] and this layer's auxiliary loss, coefficients applied (None if both are 0 or not asked
-            for).
+            token_mask: [B, S] bool, False for padding, which is computed but excluded from losses and load.
+            with_aux: Whether to compute the auxiliary loss.
+            count_load: Whether to update the router's `tokens_per_expert`.
         """
         mask_T = None if token_mask is None else token_mask.reshape(-1)
         logits_TE, weights_TK, index_TK = self.gate(hidden_BSD)
@@ -146,9 +132,9 @@ class FragmentMoeBlock(nn.Module):
         aux_loss = self.aux_loss(logits_TE, index_TK, hidden_BSD.shape[:2], mask_T) if with_aux else None
         if self.shared_experts is None:
             return self._routed(hidden_BSD, index_TK, weights_TK), aux_loss
-        # Views that are made here fix the order in which gradients are added, whenever shared experts compute.
+        # Creating the views here fixes the order of gradient accumulation, whenever the shared experts run.
         inputs = hidden_BSD.view_as(hidden_BSD), hidden_BSD.view_as(hidden_BSD)
-        with meanwhile(partial(_shared, self.shared_experts, *inputs)) as shared:
+        with overlap_with_exchange(partial(_shared, self.shared_experts, *inputs)) as shared:
             return self._routed(hidden_BSD, index_TK, weights_TK) + shared(), aux_loss
 
     def _routed(self, hidden_BSD: Tensor, index_TK: Tensor, weights_TK: Tensor) -> Tensor:
@@ -158,12 +144,12 @@ class FragmentMoeBlock(nn.Module):
     def aux_loss(
         self, logits_TE: Tensor, index_TK: Tensor, shape_BS: torch.Size, mask_T: Tensor | None
     ) -> Tensor | None:
-        """Weighted balance loss plus weighted z-loss of this layer."""
+        """Return this layer's weighted load-balancing loss plus z-loss, or None if both coefficients are 0."""
         terms = []
         if self.balance_coef > 0:
             mask_BS = None if mask_T is None else mask_T.view(shape_BS)
             scores_TE = self.gate.scores(logits_TE)
-            if self.gate.held is not None:  # balance among those that can be chosen
+            if self.gate.held is not None:  # Balance only the selectable experts.
                 held = self.gate.held_on(logits_TE.device)
                 scores_TE, index_TK = scores_TE[:, held], torch.searchsorted(held, index_TK)
             scores_BSE, index_BSK = (rows.view(*shape_BS, -1) for rows in (scores_TE, index_TK))
@@ -174,9 +160,9 @@ class FragmentMoeBlock(nn.Module):
 
 
 def _shared(mlp: Qwen3MoeMLP, gate_BSD: Tensor, up_BSD: Tensor) -> Tensor:
-    """The MLP, with its input given once for each projection."""
-    found_BSD: Tensor = mlp.down_proj(mlp.act_fn(mlp.gate_proj(gate_BSD)) * mlp.up_proj(up_BSD))
-    return found_BSD
+    """Run the shared-expert MLP with separate input views for its gate and up projections."""
+    out_BSD: Tensor = mlp.down_proj(mlp.act_fn(mlp.gate_proj(gate_BSD)) * mlp.up_proj(up_BSD))
+    return out_BSD
 
 
 class FragmentMoeDecoderLayer(GradientCheckpointingLayer):
@@ -204,20 +190,11 @@ class FragmentMoeDecoderLayer(GradientCheckpointingLayer):
         count_load: bool = False,
         **kwargs: Any,
     ) -> tuple[Tensor, Tensor | None]:
-        """One layer.
+        """Return the layer's output [B, S, D] and its auxiliary loss or None.
 
-        The auxiliary loss is an output and not a hook's catch, so that its gradient passes both kinds of
-        activation checkpointing (the reentrant one cuts every other path).
-
-        Args:
-            hidden_BSD: [B, S, D], positional (reentrant checkpointing tracks only those).
-            attention_mask: what `create_causal_mask` made for the attention implementation.
-            position_embeddings: cosines and sines, [B or 1, S, head_dim] each.
-            cache: key/value cache, updated in place.
-            token_mask, with_aux, count_load: as in `FragmentMoeBlock.forward`.
-
-        Returns:
-            [B, S, D] and the layer's auxiliary loss or None.
+        Reentrant activation checkpointing tracks only positional inputs and returned outputs. `hidden_BSD` must
+        therefore be positional, and the auxiliary loss is returned instead of captured by a hook. `token_mask`,
+        `with_aux` and `count_load` are passed to `FragmentMoeBlock.forward`.
         """
         attended_BSD, _ = self.self_attn(
             hidden_states=self.input_layernorm(hidden_BSD),

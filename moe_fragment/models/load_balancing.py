@@ -1,9 +1,8 @@
-"""Balance without a loss: routers' selection biases follow the load of the whole fleet, one step each.
+"""Auxiliary-loss-free load balancing: update the routers' selection biases from the fleet's expert load.
 
-FragmentMoe's routers count what they choose and know their rate. Of stock routers it is what their experts were given
-that counts, and the recipe has the rate. All clusters come to the same biases, since all are told the same load.
-
-Clusters that train apart know only their own load. Each follows that, and biases are merged when trunks are.
+FragmentMoe's routers count their own load and have their own update rate. For other models the load comes from the
+dispatch statistics. Clusters that step together see the same load and so keep identical biases. Clusters that take
+local steps use their own load, and average their biases at each outer step.
 """
 
 from __future__ import annotations
@@ -21,18 +20,16 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 
 RATE = 0.001
-"""The rate of DeepSeek-V3 for most of its training."""
+"""Default bias update rate, which DeepSeek-V3 used for most of its training."""
 
 
 class RouterBalance:
-    """Moves a fragmented model's selection biases; built by all ranks of a cluster together.
+    """Updates the selection biases of a fragmented model or pipeline stage. Construction is collective in a cluster.
 
     Args:
-        model: fragmented, or a stage of such a model.
-        fabric: of this rank.
-        rate: what a stock router's biases move by in a step; 0 leaves them, None is the usual `RATE`.
-        alone: no other cluster has these layers.
-        apart: clusters do not meet in their steps.
+        rate: Bias change per step for transformers' own routers. 0 disables updates, and None selects `RATE`.
+        exclusive_layers: Whether only this cluster has these layers, as in a cross-cluster pipeline.
+        local_steps: Whether clusters step independently between outer steps.
     """
 
     def __init__(
@@ -47,85 +44,85 @@ class RouterBalance:
         self._model = model
         self._fabric = fabric
         self._fragmented: Fragmented = model.fragmented
-        self._summed = fabric.cluster_sum if alone or apart else fabric.fleet_sum
+        self._all_reduce = fabric.cluster_sum if alone or apart else fabric.fleet_sum
         self._rate = RATE if rate is None else rate
-        self._is_own = model.config.model_type == "moe_fragment"
-        if self._is_own:
-            self._learns = self._rate > 0 and bool(model.config.router_bias)
-        else:  # also of a stage without any, whose load belongs to the sum
-            self._learns = self._rate > 0 and any(fabric.cluster_gather(any(self._fragmented.biases)))
+        self._is_fragment_moe = model.config.model_type == "moe_fragment"
+        if self._is_fragment_moe:
+            self._enabled = self._rate > 0 and bool(model.config.router_bias)
+        else:  # A stage without biases must still take part in summing the load.
+            self._enabled = self._rate > 0 and any(fabric.cluster_gather(any(self._fragmented.biases)))
         self._before_LE = torch.zeros(0)
-        self.drifts = self._learns and apart
-        """Whether the clusters' biases come to differ, and need `merge`."""
+        self.drifts = self._enabled and apart
+        """Whether the biases diverge between clusters and must be averaged with `merge`."""
 
     def begin_step(self) -> None:
-        """What experts are given from now on counts."""
-        if self._learns and not self._is_own:
+        """Start measuring the expert load of a new step."""
+        if self._enabled and not self._is_fragment_moe:
             self._before_LE = self._fragmented.statistics.load_LE.clone()
 
     def fleet_load(self) -> torch.Tensor | None:
-        """Tokens per expert of this rank's layers over all clusters that step together [L, E]; collective over them.
-        None if there is nothing to move.
-        """
-        if not self._learns:
+        """All-reduce the tokens per expert [L, E] over the clusters that step together. Return None if disabled."""
+        if not self._enabled:
             return None
         load_LE = self._fragmented.statistics.load_LE.double()
-        own = self._fragmented.positions()
-        if not self._is_own:
+        positions = self._fragmented.positions()
+        if not self._is_fragment_moe:
             load_LE -= self._before_LE
         else:
             load_LE.zero_()
-            if own:
-                load_LE[own] = router_load(self._model).double().cpu()
+            if positions:
+                load_LE[positions] = router_load(self._model).double().cpu()
             reset_router_load(self._model)
-        return self._summed(load_LE)[own]
+        return self._all_reduce(load_LE)[positions]
 
     def move(self, load_LE: torch.Tensor | None) -> None:
-        """Take a step with what `fleet_load` said."""
+        """Update the selection biases once from the load that `fleet_load` returned."""
         if load_LE is None or not len(load_LE):
             return
-        for among_LE in self._fragmented.rivals():
-            if self._is_own:
-                update_router_bias(self._model, load_LE, among_LE)
+        for group_LE in self._fragmented.rivals():
+            if self._is_fragment_moe:
+                update_router_bias(self._model, load_LE, group_LE)
                 continue
             for layer, (bias, load_E) in enumerate(zip(self._fragmented.biases, load_LE, strict=True)):
-                among_E = None if among_LE is None else among_LE[layer]
-                if bias is not None and (among_E is None or among_E.any()):
-                    bias.move(load_E, self._rate, among_E)
+                group_E = None if group_LE is None else group_LE[layer]
+                if bias is not None and (group_E is None or group_E.any()):
+                    bias.move(load_E, self._rate, group_E)
 
     @torch.no_grad()
     def merge(self, step: int) -> bool:
-        """Give every expert the mean of its biases on the ranks that hold it; collective over the fleet.
+        """Average each expert's bias over the ranks that hold the expert. Collective over the fleet.
 
-        Returns whether that went well; if not, all have what they had.
+        Returns whether the commit vote passed. If it failed, no bias has changed.
         """
         fabric, fragmented = self._fabric, self._fragmented
-        if self._is_own:
+        if self._is_fragment_moe:
             biases = [router.e_score_correction_bias for router in routers(self._model)]
         else:
             biases = [None if bias is None else bias.values for bias in fragmented.biases]
-        own = [
-            (at, layer.index, bias.view(-1))
-            for at, layer, bias in zip(fragmented.positions(), fragmented.layers, biases, strict=True)
+        entries = [
+            (position, layer.index, bias.view(-1))
+            for position, layer, bias in zip(fragmented.positions(), fragmented.layers, biases, strict=True)
             if bias is not None
         ]
         sums_LE, ranks_LE = both = torch.zeros(2, *fragmented.statistics.load_LE.shape, dtype=torch.float64)
         with fabric.meeting(step) as meeting:
-            for at, index, bias_E in own if fabric.cluster in fabric.reading else ():
-                ranks_LE[at, list(fragmented.placement.experts_of(index, fabric.cluster))] = 1
-                sums_LE[at] = ranks_LE[at] * bias_E.cpu()
+            for position, index, bias_E in entries if fabric.cluster in fabric.reading else ():
+                ranks_LE[position, list(fragmented.placement.experts_of(index, fabric.cluster))] = 1
+                sums_LE[position] = ranks_LE[position] * bias_E.cpu()
             sums_LE, ranks_LE = fabric.fleet_sum(both)
             if meeting.decide().outcome != OK:
                 return False
-        for at, _, bias_E in own:
-            bias_E.copy_(torch.where(ranks_LE[at] > 0, sums_LE[at] / ranks_LE[at], bias_E.cpu()))
+        for position, _, bias_E in entries:
+            bias_E.copy_(
+                torch.where(ranks_LE[position] > 0, sums_LE[position] / ranks_LE[position], bias_E.cpu())
+            )
         return True
 
 
 def balance_of(model: Any) -> str | None:
-    """What keeps a model's experts equally busy: `loss`, `bias`, `loss and bias`; None for nothing."""
-    layers, own = expert_layers(model), routers(model)
-    if own:
+    """Return how a model balances its expert load: "loss", "bias", "loss and bias" or None."""
+    layers, native_routers = expert_layers(model), routers(model)
+    if native_routers:
         loss, bias = model.config.router_aux_loss_coef > 0, model.config.router_bias
     else:
         loss = stock_auxiliary_weight(model) > 0
@@ -134,19 +131,11 @@ def balance_of(model: Any) -> str | None:
 
 
 def check_balance(model: Any, recipe: Recipe) -> None:
-    """Refuse a rate for biases that a model does not have.
-
-    Args:
-        model: whole; its weights are not looked at.
-        recipe: of the run.
-
-    Raises:
-        ConfigError: see above.
-    """
-    rate, layers, own = recipe.model.router_bias_update_rate, expert_layers(model), routers(model)
-    stock = not own and any(selection_biases(model, layers, layers[0].module.num_experts))
+    """Raise `ConfigError` if `model.router_bias_update_rate` is set for a model to which it does not apply."""
+    rate, layers, native_routers = recipe.model.router_bias_update_rate, expert_layers(model), routers(model)
+    stock = not native_routers and any(selection_biases(model, layers, layers[0].module.num_experts))
     if rate is not None and not stock:
         raise ConfigError(
-            f"model.router_bias_update_rate: {type(model).__name__} has no selection bias that it could move"
-            + (" (FragmentMoe has a rate of its own in `config`)" if own else "")
+            f"model.router_bias_update_rate: {type(model).__name__} has no selection bias that this setting updates"
+            + ("; set FragmentMoe's rate in model.config instead" if native_routers else "; remove it")
         )

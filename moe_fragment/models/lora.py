@@ -61,9 +61,9 @@ class Adapters:
     peft_config: Any
     """The `peft.LoraConfig` that creates the same adapters on the base model."""
     by_weight: dict[str, Adapter]
-    """Name of a weight in the base model to its adapter."""
+    """Maps the name of each adapted weight in the base model to its adapter."""
     shapes: dict[str, torch.Size]
-    """Parameter name of a factor to its shape, with all experts."""
+    """Maps the parameter name of each LoRA factor to its unsharded shape."""
 
     def initial_factor(self, name: str, seed: int, experts: Sequence[int] | None = None) -> torch.Tensor:
         """Initialize a factor as peft does: A is Kaiming-uniform and B is zero.
@@ -80,7 +80,7 @@ class Adapters:
 
 
 def base_name(name: str) -> str:
-    """The name that a module or frozen parameter had before peft wrapped it."""
+    """Return the name that a module or frozen parameter had before peft wrapped it."""
     return name.replace(".base_layer", "")
 
 
@@ -148,7 +148,7 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
 
 
 def _is_fused(model: Any, name: str) -> bool:
-    """Whether a Mamba kernel reads the weight of this linear layer directly, which would bypass an adapter."""
+    """Return whether a Mamba kernel reads this linear layer's weight directly, which would bypass an adapter."""
     parent, _, attribute = name.rpartition(".")
     return attribute == "out_proj" and "Mamba" in type(model.get_submodule(parent)).__name__
 
@@ -163,7 +163,7 @@ def _stack_factors(wrapper: Any) -> None:
 
 
 def _suffixes(names: Iterable[str]) -> list[str]:
-    """Distinct names relative to their decoder layer."""
+    """Return the distinct names relative to their decoder layer."""
     return sorted({_LAYER_PREFIX.sub("", name) for name in names})
 
 

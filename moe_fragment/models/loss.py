@@ -1,8 +1,7 @@
-"""Losses as sums: the only form that adds up over micro-batches, ranks and clusters of unequal size.
+"""Losses as sums over tokens, so that they add up over micro-batches, ranks and clusters of unequal size.
 
-Each micro-batch contributes the sum of its token losses. The fleet divides once per step by the true number of
-loss-bearing tokens. Balance losses belong to a sequence, so that they too are sums, however a step's sequences are cut
-into micro-batches: each is a mean over tokens, and weighted with their number.
+The fleet divides once per step by the total number of label tokens. Load-balancing losses are computed per sequence
+and weighted by its token count, so they too are independent of how a step is split into micro-batches.
 """
 
 from __future__ import annotations
@@ -20,11 +19,12 @@ from moe_fragment.data.batch import IGNORED as IGNORED
 from moe_fragment.data.batch import Batch as Batch
 from moe_fragment.experts.interleave import in_turns
 from moe_fragment.models.fragment import expert_layers
+from moe_fragment.models.peft_support import unwrap_peft
 
 
 @dataclass(frozen=True)
 class Losses:
-    """Sums over one micro-batch: `total` is backpropagated, `cross_entropy` is what people look at (nats)."""
+    """Summed losses of one micro-batch: `total` is backpropagated, and `cross_entropy` (in nats) is logged."""
 
     total: torch.Tensor
     cross_entropy: torch.Tensor
@@ -32,22 +32,19 @@ class Losses:
 
 
 def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, turns: int = 1) -> Losses:
-    """Run `model` (a transformers causal LM or an engine around one) on a batch.
+    """Run a causal LM, or an engine that wraps one, on a batch and return its summed losses.
 
-    Args:
-        model: called with input_ids and `batch_options`.
-        batch: on the model's device.
-        auxiliary: whether to add the router losses, as in training.
-        turns: parts in which the batch takes turns; more than one only with a model that `let_parts_take_turns`.
+    `auxiliary` adds the router losses. `interleave` splits the batch into that many interleaved parts, which
+    requires `enable_interleaving`.
     """
     options = {"use_cache": False, **(router_options(model) if auxiliary else {})}
     if turns == 1:
-        own, found = [batch], [_outputs(model, model, batch, options)]
+        parts, part_outputs = [batch], [_outputs(model, model, batch, options)]
     else:
-        own = batch.parts(turns)
-        found = model(turns=own, **options)
+        parts = batch.parts(turns)
+        part_outputs = model(turns=parts, **options)
     totals, cross_entropies = [], []
-    for part, outputs in zip(own, found, strict=True):
+    for part, outputs in zip(parts, part_outputs, strict=True):
         cross_entropy = token_losses(outputs.logits, part)
         router_loss = auxiliary_loss(model, outputs, part) if auxiliary else None
         cross_entropies.append(cross_entropy.detach())
@@ -77,18 +74,18 @@ def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, A
 
 
 def let_parts_take_turns(model: Any) -> None:
-    """Have a fragmented model take batches as `turns`, and return the outputs of each; see `experts.turns`.
+    """Patch a fragmented model so that `model(interleave=batches)` interleaves them and returns each output.
 
-    That happens inside its forward, so that whatever an engine around it opens for a thread is open for all parts.
+    This happens inside the model's forward, so the thread-local contexts of a wrapping engine cover all parts.
     """
-    whole = model.forward
+    original_forward = model.forward
 
     def forward(*inputs: Any, turns: Sequence[Batch] | None = None, **options: Any) -> Any:
         if turns is None:
-            return whole(*inputs, **options)
+            return original_forward(*inputs, **options)
         counts = model.fragmented.counts
         return in_turns(
-            [functools.partial(_outputs, whole, model, batch, options) for batch in turns],
+            [functools.partial(_outputs, original_forward, model, batch, options) for batch in turns],
             lambda index: model.fragmented.count(counts and not turns[index].filler),
         )
 
@@ -96,7 +93,7 @@ def let_parts_take_turns(model: Any) -> None:
 
 
 def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
-    """Sum of the cross-entropies (nats) of a batch's loss-bearing tokens, in fp32 at least.
+    """Return the summed cross-entropy of a batch's label tokens in nats, computed in at least fp32.
 
     The logits are [B, S, V], or [T, V] if they were computed only at the T positions with a loss.
     """
@@ -106,22 +103,14 @@ def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
 
 
 def router_options(model: Any) -> dict[str, bool]:
-    """What a model must be called with to give what `auxiliary_loss` needs.
-
-    A stock model returns router logits only when asked for them (transformers#44242).
-    """
+    """Return the forward arguments that make a model output its router logits if needed (transformers#44242)."""
     return {"output_router_logits": True} if stock_auxiliary_weight(model) > 0 else {}
 
 
 def auxiliary_loss(model: Any, outputs: Any, batch: Batch) -> torch.Tensor | None:
-    """Router losses of the layers that ran, coefficients applied, weighted with the batch's loss-bearing tokens.
+    """Return the weighted router losses in `outputs`, scaled by the number of label tokens, or None without any.
 
-    A sum over layers as well as over sequences, so that each stage of a pipeline can add its own. None without any.
-
-    Args:
-        model: a causal LM, a stage of one, or an engine around one.
-        outputs: of it or of its decoder.
-        batch: that it ran on.
+    The result is a sum over layers and sequences, so each pipeline stage can add its own part.
     """
     if weight := stock_auxiliary_weight(model):
         logits = outputs.router_logits
@@ -131,16 +120,15 @@ def auxiliary_loss(model: Any, outputs: Any, batch: Batch) -> torch.Tensor | Non
 
 
 def _stock_auxiliary(model: Any, router_logits: tuple[torch.Tensor, ...], batch: Batch) -> torch.Tensor:
-    """A stock family's own balance loss of each sequence and layer, weighted with its loss-bearing tokens and summed,
-    and divided by the number of the whole model's MoE layers.
+    """Sum a transformers model's load-balancing loss over sequences, weighted by tokens, and average over layers.
 
-    The one in its output is of the whole micro-batch, which is not a sum over sequences, and multiplies the load of one
-    layer with the scores of another, which is none over layers. Where routing is balanced all have the same value.
+    The model's own `aux_loss` pools all sequences and layers, so it cannot be split over micro-batches or pipeline
+    stages. Both have the same value when routing is balanced.
     """
-    inner = getattr(model, "module", model)
+    inner = unwrap_peft(getattr(model, "module", model))
     balance = sys.modules[type(inner).__module__].load_balancing_loss_func
     fragmented = getattr(inner, "fragmented", None)
-    # Not those that gave logits: a stage has some of them, and a layer that routes by a table has none.
+    # Not len(router_logits): a pipeline stage has only some layers, and hash-routed layers have no logits.
     layers = len(expert_layers(inner)) if fragmented is None else len(fragmented.placement.layers)
     has_loss_T = (batch.labels != IGNORED).flatten().cpu()
     terms = []
@@ -149,16 +137,13 @@ def _stock_auxiliary(model: Any, router_logits: tuple[torch.Tensor, ...], batch:
         tokens = int(has_loss_T[span].sum())
         mask = batch.attention_mask[row : row + 1] if batch.attention_mask is not None and tokens else None
         for layer_TE in router_logits:
-            own_TE = layer_TE[span]
-            terms.append(tokens * balance((own_TE,), inner.num_experts, inner.num_experts_per_tok, mask))
+            sequence_TE = layer_TE[span]
+            terms.append(tokens * balance((sequence_TE,), inner.num_experts, inner.num_experts_per_tok, mask))
     return torch.stack(terms).sum() / layers
 
 
 def stock_auxiliary_weight(model: Any) -> float:
-    """Coefficient of a stock model's auxiliary loss, which its output leaves unweighted; 0 for FragmentMoe.
-
-    FragmentMoe returns its router losses weighted and summed.
-    """
+    """Return the coefficient to apply to a model's auxiliary loss. It is 0 for FragmentMoe, which applies its own."""
     config = getattr(model, "module", model).config
     if config.model_type == "moe_fragment":
         return 0.0

@@ -1,7 +1,7 @@
 """FragmentMoe: a single-device mixture-of-experts decoder with Qwen3-MoE's parameter names and layout.
 
-What differs from it is the routing (`router.py`), and that the balance losses belong to each layer and reach
-the loss by default. Nothing here knows about clusters.
+It differs from Qwen3-MoE in its routing (`router.py`) and in its load-balancing losses, which are computed per
+layer and added to the loss by default. This module is independent of clusters.
 
 Shapes: `B` batch, `S` sequence, `T` tokens (B * S), `D` model width, `E` experts, `V` vocabulary.
 """
@@ -43,7 +43,7 @@ class FragmentMoeModelOutput(MoeModelOutputWithPast):
 
 
 class FragmentMoePreTrainedModel(PreTrainedModel):
-    """Loading, saving, initialisation, and what the architecture supports."""
+    """Base class of the FragmentMoe models, with weight initialization and the supported transformers features."""
 
     config: FragmentMoeConfig
     config_class = FragmentMoeConfig
@@ -82,7 +82,7 @@ class FragmentMoePreTrainedModel(PreTrainedModel):
 
 
 class FragmentMoeModel(FragmentMoePreTrainedModel):
-    """The decoder without its head."""
+    """The FragmentMoe decoder without a language-model head."""
 
     def __init__(self, config: FragmentMoeConfig) -> None:
         super().__init__(config)
@@ -110,24 +110,24 @@ class FragmentMoeModel(FragmentMoePreTrainedModel):
         token_mask: Tensor | None = None,
         **kwargs: Any,
     ) -> FragmentMoeModelOutput:
-        """Run the layers.
+        """Run the embedding, the decoder layers and the final norm.
 
         Args:
             input_ids: [B, S] tokens; or inputs_embeds: [B, S, D].
             attention_mask: [B, S + cached] with 0 for padding on either side; or a ready-made mask of the
                 attention implementation (then no token is taken for padding).
-            position_ids: [B or 1, S]; default: counted on from the cache.
+            position_ids: [B or 1, S]; default: continues from the cache.
             cache: filled in place; use_cache makes one where none is given.
             output_router_logits: also return raw router logits, [T, E] of each MoE layer.
             token_mask: [B, S] bool, False for padding, which counts in no router loss or load; default: from
                 attention_mask. Packed rows need it, because an attention mask turns off their isolation.
 
         Returns:
-            last_hidden_state [B, S, D], cache, aux_loss (in training, or with output_router_logits), and what
-            was asked for of hidden_states, attentions, router_logits.
+            last_hidden_state [B, S, D], cache, aux_loss (in training, or with output_router_logits), and the
+            requested hidden_states, attentions and router_logits.
         """
         if (input_ids is None) == (inputs_embeds is None):
-            raise ValueError("give exactly one of input_ids and inputs_embeds")
+            raise ValueError("specify exactly one of input_ids and inputs_embeds")
         if use_cache and cache is None:
             cache = DynamicCache(config=self.config)
         hidden_BSD = self.embed_tokens(input_ids) if inputs_embeds is None else inputs_embeds
@@ -202,11 +202,11 @@ class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, GenerationMixin):
         logits_to_keep: int | Tensor = 0,
         **kwargs: Any,
     ) -> MoeCausalLMOutputWithPast:
-        """Next-token logits, and losses.
+        """Compute next-token logits and, if `labels` are given, the loss.
 
         Args:
-            labels: [B, S], shifted here; -100 bears no loss.
-            logits_to_keep: only the last so many positions (0: all), or their indices.
+            labels: [B, S], shifted here; -100 is ignored.
+            logits_to_keep: number of trailing positions to compute (0: all), or their indices.
             num_items_in_batch (keyword): loss-bearing tokens of the whole step, over micro-batches and ranks.
                 The returned loss is then this call's share of the step's loss, of the auxiliary loss as well,
                 whose weight must not grow with the number of ranks or micro-batches.
@@ -247,7 +247,7 @@ class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, GenerationMixin):
 
 
 def _token_mask(attention_mask: Any, length: int) -> Tensor | None:
-    """[B, S] bool from a 2-D attention mask, which may also cover cached positions; None for others."""
+    """Return the non-padding mask [B, S] of the new tokens, or None unless the attention mask is 2-D."""
     if not isinstance(attention_mask, Tensor) or attention_mask.dim() != 2:
         return None
     return attention_mask[:, -length:].bool()

@@ -1,8 +1,7 @@
-"""Parameters that a model has given up, and optimizers that have not noticed.
+"""Detect optimizers that were built before `fragment` and would silently train the replaced expert parameters.
 
-An optimizer built before `fragment` goes on training whole experts that the model no longer uses, and nothing else
-would tell. Who holds a parameter cannot be asked without touching every object of the process, half-made ones of other
-threads included; an optimizer is asked when it steps, which is soon enough.
+The check runs when an optimizer steps. Finding optimizers earlier would mean scanning every object in the process,
+including partly constructed objects of other threads.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 _NAME = "retired_by_fragment"
 
 
-def retire(parameter: nn.Parameter, name: str) -> None:
-    """From now on no optimizer that holds `parameter`, which the model calls `name`, can take a step."""
+def mark_replaced(parameter: nn.Parameter, name: str) -> None:
+    """Make every optimizer that holds `parameter` raise in its next step, with `name` in the error message."""
     _watch_optimizers()
     setattr(parameter, _NAME, name)
 

@@ -1,4 +1,4 @@
-"""Which model families can train on several examples in one row.
+"""The model families that support sequence packing.
 
 transformers derives a block-diagonal attention mask from `position_ids` that restart at 0. That does not isolate
 examples in a family with linear attention, state-space layers, convolutions or compressed keys, or in one that builds

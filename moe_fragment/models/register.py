@@ -1,7 +1,4 @@
-"""Make `transformers` know the model type "moe_fragment": Auto classes and the layout of checkpoints on disk.
-
-Importing this module registers; doing it again changes nothing.
-"""
+"""Registers the "moe_fragment" model type with transformers' Auto classes on import. Registration is idempotent."""
 
 from __future__ import annotations
 
@@ -16,11 +13,10 @@ from moe_fragment.models.modeling import FragmentMoeForCausalLM, FragmentMoeMode
 
 
 def register() -> None:
-    """Register the configuration, both models, and one tensor per expert on disk, as Qwen3-MoE stores them.
+    """Register FragmentMoe's classes and its checkpoint layout, which has one tensor per expert as in Qwen3-MoE.
 
-    Without the mapping transformers skips conversion for classes outside its own package: saved files would
-    hold stacked experts that no stock class reads, and loading a per-expert file would leave experts at
-    random.
+    Without the layout mapping, saved files would hold stacked experts that no transformers class reads, and loading
+    a per-expert file would leave the experts randomly initialized.
     """
     name = FragmentMoeConfig.model_type
     AutoConfig.register(name, FragmentMoeConfig, exist_ok=True)

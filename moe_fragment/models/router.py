@@ -1,11 +1,9 @@
-"""The router of FragmentMoe: scores, top-k, balance losses, and the auxiliary-loss-free bias.
+"""The FragmentMoe router: scores, top-k selection, load-balancing losses and the auxiliary-loss-free bias.
 
-All of it computes in fp32 (fp64 for an fp64 model) whatever the module's dtype and whether or not autocast is
-on: in half precision, near-tied experts change places from one run to the next. Nothing here communicates;
-loads of several ranks are summed by whoever calls `update_router_bias`.
+Routing runs in fp32 (fp64 for an fp64 model) regardless of dtype and autocast, because nearly tied experts swap
+between runs in half precision. This module does not communicate; callers sum the load over ranks.
 
-Shapes: `B` batch, `S` sequence, `T` tokens (B * S), `D` model width, `E` experts, `K` experts per token, `L`
-MoE layers.
+Shapes: B batch, S sequence, T tokens (B * S), D model width, E experts, K experts per token, L MoE layers.
 """
 
 from __future__ import annotations
@@ -25,21 +23,21 @@ from moe_fragment.placement import splits_groups
 _SIGMOID_SUM_EPS = 1e-20
 
 Choose = Callable[[Tensor], Tensor]
-"""K experts of each token [T, K] by scores [T, E] that are -inf where an expert is ruled out."""
+"""A function that selects expert ids [T, K] from scores [T, E], in which excluded experts are -inf."""
 
 
 class ExactBuffers(nn.Module):
     """A module whose own buffers keep their dtype when the model is cast (`.to(dtype)`, `.bfloat16()`).
 
-    In bf16 a router bias of 1 swallows an update of 1e-3, and rotary frequencies lose whole positions.
+    In bf16 an update of 1e-3 to a router bias of 1 is rounded away, and rotary frequencies lose whole positions.
     """
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Any:
-        own = [buffer for buffer in self._buffers.values() if buffer is not None]
+        buffers = [buffer for buffer in self._buffers.values() if buffer is not None]
 
         def keep_dtype(tensor: Tensor) -> Tensor:
             out = fn(tensor)
-            if out.dtype != tensor.dtype and any(tensor is buffer for buffer in own):
+            if out.dtype != tensor.dtype and any(tensor is buffer for buffer in buffers):
                 return tensor.to(out.device)
             return out
 
@@ -73,37 +71,32 @@ class FragmentMoeRouter(ExactBuffers):
         bias = torch.zeros(config.num_experts, dtype=torch.float32) if config.router_bias else None
         self.register_buffer("e_score_correction_bias", bias)
         self.held: tuple[int, ...] | None = None
-        """Ids of the experts to choose from; None for all."""
+        """Ids of the experts that may be selected, or None for all experts."""
         self.is_counting = True
-        """Whether the tokens that come are somebody's."""
+        """Whether forwards update `tokens_per_expert`. False for placeholder micro-batches."""
         self.thrifty: Callable[[Choose, Tensor, Tensor], Tensor] | None = None
-        """Chooses in training, given `choose`, its argument and unbiased scores; None for `choose` itself."""
+        """Optional replacement for `choose` in training. It takes `choose`, selection scores and unbiased scores."""
         self.preferred_E: Tensor | None = None
-        """Added to the logits in training, for the choice alone; None for nothing."""
+        """Optional locality bias, added to the logits in training. It affects selection but not routing weights."""
         self._limits_groups = self.n_group > 1
-        self._ruled_out: tuple[tuple[int, ...], Tensor] = ((), torch.zeros(0))
+        self._excluded_cache: tuple[tuple[int, ...], Tensor] = ((), torch.zeros(0))
         counts = torch.zeros(config.num_experts, dtype=torch.int64)
         self.register_buffer("tokens_per_expert", counts, persistent=False)
 
     def forward(self, hidden: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Route tokens.
+        """Route tokens [..., D], and return raw logits [T, E], routing weights [T, K] and expert ids [T, K].
 
-        Args:
-            hidden: [..., D], any float dtype.
-
-        Returns:
-            Raw logits [T, E] (-inf where `restrict` rules an expert out), routing weights [T, K] (both fp32, or fp64
-            for an fp64 input), and expert ids [T, K] int64. The weights stay in fp32: every experts implementation
-            multiplies them into the expert output before it casts back, and rounding them first (as Qwen3-MoE does in
-            bf16) gains nothing.
+        Logits are -inf for experts that `restrict` excludes. Logits and weights are at least fp32: every experts
+        implementation applies the weights before casting back, so rounding them first (as Qwen3-MoE does) gains
+        nothing.
         """
         hidden_TD = hidden.reshape(-1, hidden.shape[-1])
         exact = torch.promote_types(torch.promote_types(hidden.dtype, self.weight.dtype), torch.float32)
         with maybe_autocast(hidden.device.type, enabled=False):
             logits_TE = F.linear(hidden_TD.to(exact), self.weight.to(exact))
-            elsewhere_E = self._elsewhere(logits_TE.device) if self.held is not None else None
-            if elsewhere_E is not None:
-                logits_TE = logits_TE.masked_fill(elsewhere_E, -torch.inf)
+            excluded_E = self._excluded(logits_TE.device) if self.held is not None else None
+            if excluded_E is not None:
+                logits_TE = logits_TE.masked_fill(excluded_E, -torch.inf)
             scores_TE = self.scores(logits_TE)
             bias_E = self.e_score_correction_bias
             choice_TE = scores_TE
@@ -112,8 +105,8 @@ class FragmentMoeRouter(ExactBuffers):
                 choice_TE = self.scores(logits_TE + self.preferred_E)
             if bias_E is not None:
                 choice_TE = choice_TE + bias_E
-            if elsewhere_E is not None:
-                choice_TE = choice_TE.masked_fill(elsewhere_E, -torch.inf)
+            if excluded_E is not None:
+                choice_TE = choice_TE.masked_fill(excluded_E, -torch.inf)
             if self.thrifty is not None and self.training:
                 index_TK = self.thrifty(self.choose, choice_TE, scores_TE)
             else:
@@ -126,7 +119,7 @@ class FragmentMoeRouter(ExactBuffers):
         return logits_TE, weights_TK, index_TK
 
     def choose(self, choice_TE: Tensor) -> Tensor:
-        """The best K experts of the best groups, [T, K], by scores [T, E]: -inf where an expert is ruled out."""
+        """Select the top K experts within the best groups, [T, K], from scores that are -inf for excluded experts."""
         if self._limits_groups:
             choice_TE = choice_TE.masked_fill(~self._best_groups(choice_TE), -torch.inf)
         # The order of the K experts decides the rounding of their sum. Stock sigmoid models do not sort,
@@ -134,7 +127,7 @@ class FragmentMoeRouter(ExactBuffers):
         return torch.topk(choice_TE, self.top_k, dim=-1, sorted=self.scoring == "softmax").indices
 
     def _best_groups(self, choice_TE: Tensor) -> Tensor:
-        """[T, E] bool: the experts of the `topk_group` groups whose two best have the largest sum."""
+        """Return a mask [T, E] of the `topk_group` expert groups whose two best scores have the largest sum."""
         choice_TGX = choice_TE.unflatten(-1, (self.n_group, -1))
         sums_TG = choice_TGX.topk(2, dim=-1).values.sum(dim=-1)
         best_TG = torch.zeros_like(sums_TG, dtype=torch.bool)
@@ -142,50 +135,42 @@ class FragmentMoeRouter(ExactBuffers):
         return best_TG.unsqueeze(-1).expand_as(choice_TGX).flatten(1)
 
     def restrict(self, held: tuple[int, ...] | None) -> None:
-        """Choose from these experts only, as if there were no others; None for all.
+        """Restrict selection to the experts in `held`, at least top-k of them, or lift the restriction with None.
 
-        Where they are parts of groups, these do not count: a token might not find enough experts in the best ones.
-
-        Raises:
-            ValueError: they are fewer than each token is to have.
+        If `held` splits a group, group-limited routing is disabled, because the best groups might have too few
+        experts.
         """
         if held is not None and len(held) < self.top_k:
-            raise ValueError(f"cannot choose {self.top_k} experts for each token from {len(held)}")
+            raise ValueError(f"cannot choose {self.top_k} experts per token from only {len(held)} available")
         self.held = held
         self._limits_groups = self.n_group > 1 and not splits_groups(
             held or (), self.num_experts, self.n_group
         )
 
     def held_on(self, device: torch.device) -> Tensor:
-        """`held`, ascending, without a wait for a GPU."""
+        """Return the sorted ids of the selectable experts on `device`, without a device synchronization."""
         assert self.held is not None
-        return (~self._elsewhere(device)).nonzero_static(size=len(self.held))[:, 0]
+        return (~self._excluded(device)).nonzero_static(size=len(self.held))[:, 0]
 
-    def _elsewhere(self, device: torch.device) -> Tensor:
-        """[E] bool: the experts not to choose from. Kept where it was needed last: making it waits for a GPU."""
+    def _excluded(self, device: torch.device) -> Tensor:
+        """Return a mask [E] of the excluded experts. It is cached because building it synchronizes the device."""
         assert self.held is not None
-        known, elsewhere_E = self._ruled_out
-        if known != self.held or elsewhere_E.device != device:
-            elsewhere_E = torch.ones(self.num_experts, dtype=torch.bool)
-            elsewhere_E[list(self.held)] = False
-            elsewhere_E = elsewhere_E.to(device)
-            self._ruled_out = self.held, elsewhere_E
-        return elsewhere_E
+        known, excluded_E = self._excluded_cache
+        if known != self.held or excluded_E.device != device:
+            excluded_E = torch.ones(self.num_experts, dtype=torch.bool)
+            excluded_E[list(self.held)] = False
+            excluded_E = excluded_E.to(device)
+            self._excluded_cache = self.held, excluded_E
+        return excluded_E
 
     def scores(self, logits_TE: Tensor) -> Tensor:
-        """Unbiased scores [T, E] in (0, 1) from raw logits [T, E]."""
+        """Compute unbiased scores [T, E] in (0, 1) from raw logits [T, E]."""
         return logits_TE.softmax(dim=-1) if self.scoring == "softmax" else logits_TE.sigmoid()
 
     @torch.no_grad()
     def count(self, index_TK: Tensor, token_mask_T: Tensor | None = None) -> None:
-        """Add the assignments of non-padding tokens to `tokens_per_expert`, if `is_counting`; not while a backward
-        recomputes.
-
-        Args:
-            index_TK: [T, K] expert ids.
-            token_mask_T: [T] bool, False for padding; None when there is none.
-        """
-        # Inside backward activation checkpointing runs us again.
+        """Add the assignments of non-padding tokens to `tokens_per_expert`, if `is_counting` is set."""
+        # Do not count again when activation checkpointing reruns the forward during backward.
         if not self.is_counting or torch._C._current_graph_task_id() != -1:
             return
         self.tokens_per_expert += assignments(index_TK, self.num_experts, token_mask_T)
@@ -195,33 +180,24 @@ class FragmentMoeRouter(ExactBuffers):
 
 
 def assignments(index_TK: Tensor, num_experts: int, token_mask_T: Tensor | None = None) -> Tensor:
-    """[..., E] int64: how many non-padding tokens of [..., T, K] go to each expert, in any order of atomics."""
+    """Count the non-padding tokens assigned to each expert, deterministically: [..., T, K] to int64 [..., E]."""
     counts_TK = torch.ones_like(index_TK)
     if token_mask_T is not None:
         counts_TK = counts_TK * token_mask_T[..., None].bool()
-    none_E = index_TK.new_zeros(*index_TK.shape[:-2], num_experts)
-    return none_E.scatter_add_(-1, index_TK.flatten(-2), counts_TK.flatten(-2))
+    zeros_E = index_TK.new_zeros(*index_TK.shape[:-2], num_experts)
+    return zeros_E.scatter_add_(-1, index_TK.flatten(-2), counts_TK.flatten(-2))
 
 
 def balance_loss(scores_BSE: Tensor, index_BSK: Tensor, token_mask_BS: Tensor | None = None) -> Tensor:
-    """Load-balancing loss of one layer, of each sequence by itself: `E * sum_e f_e P_e`.
+    """Compute one layer's sequence-wise load-balancing loss, `E * sum_e f_e P_e`, from unbiased scores.
 
-    The form is Switch's (arXiv 2101.03961, eq. 4 to 6) within a sequence (DeepSeek-V3, arXiv 2412.19437, eq. 17
-    to 20): `f_e` is the number of assignments to expert e per token of the sequence, `P_e` its mean score after each
-    token's scores are divided by their sum (which changes nothing for softmax). Perfectly uniform routing gives
-    exactly K; a layer that collapses onto K experts gives up to E. Padding counts in neither.
+    This is the Switch loss (arXiv 2101.03961, eq. 4 to 6) within each sequence (DeepSeek-V3, arXiv 2412.19437, eq.
+    17 to 20). `f_e` is the number of assignments to expert e per token, and `P_e` its mean normalized score.
+    Uniform routing gives K, and collapse onto K experts up to E. Tokens that are False in the mask are excluded;
+    without any token the loss is 0.
 
-    Sequences are averaged with their tokens as weights, so that a batch's loss is a sum over its sequences: cutting
-    it into other micro-batches, over other ranks, changes nothing. Balance over the fleet's whole batch is the
-    router bias's business.
-
-    Args:
-        scores_BSE: [B, S, E] unbiased scores, with gradient.
-        index_BSK: [B, S, K] chosen experts.
-        token_mask_BS: [B, S] bool, False for padding; None when there is none.
-
-    Returns:
-        Scalar of the scores' dtype; 0 when no token counts.
+    Sequences are averaged with their token counts as weights, so the step's loss does not depend on how it is split
+    over micro-batches and ranks. Balance over the global batch is left to the router bias.
     """
     batch, length, num_experts = scores_BSE.shape
     share_BSE = scores_BSE / scores_BSE.sum(dim=-1, keepdim=True).clamp(min=_SIGMOID_SUM_EPS)
@@ -237,12 +213,7 @@ def balance_loss(scores_BSE: Tensor, index_BSK: Tensor, token_mask_BS: Tensor | 
 
 
 def z_loss(logits_TE: Tensor, token_mask_T: Tensor | None = None) -> Tensor:
-    """Router z-loss of one layer: mean of `logsumexp(logits)^2` (ST-MoE, arXiv 2202.08906, eq. 5).
-
-    Args:
-        logits_TE: [T, E] raw logits.
-        token_mask_T: [T] bool, False for padding; None when there is none.
-    """
+    """Compute the router z-loss, the mean `logsumexp(logits)^2` of unmasked tokens (arXiv 2202.08906, eq. 5)."""
     return _masked_mean(torch.logsumexp(logits_TE, dim=-1, keepdim=True).square(), token_mask_T).squeeze(0)
 
 
@@ -257,47 +228,39 @@ def _count(token_mask_T: Tensor | None, num_tokens: int) -> Tensor | int:
 
 
 def routers(model: nn.Module) -> list[FragmentMoeRouter]:
-    """The model's routers in layer order (of a pipeline stage: those it holds)."""
+    """Return the FragmentMoe routers of a model or pipeline stage in layer order."""
     return [module for module in model.modules() if isinstance(module, FragmentMoeRouter)]
 
 
 def router_load(model: nn.Module) -> Tensor:
-    """[L, E] int64: how many non-padding tokens went to each expert in training since `reset_router_load`.
-
-    A copy, local to this rank: sum it over every rank that holds other tokens before `update_router_bias`.
-    """
-    found = routers(model)
-    if not found:
+    """Return a copy of this rank's non-padding training tokens per expert since the last reset, int64 [L, E]."""
+    all_routers = routers(model)
+    if not all_routers:
         raise ValueError("router_load: the model has no FragmentMoe router")
-    return torch.stack([router.tokens_per_expert for router in found])
+    return torch.stack([router.tokens_per_expert for router in all_routers])
 
 
 def reset_router_load(model: nn.Module) -> None:
-    """Forget the counted load: after each optimizer step, committed or discarded."""
+    """Reset the routers' token counts. Call this after every optimizer step, whether committed or discarded."""
     for router in routers(model):
         router.tokens_per_expert.zero_()
 
 
 @torch.no_grad()
 def update_router_bias(model: nn.Module, load_LE: Tensor, present_LE: Tensor | None = None) -> None:
-    """Move every router's selection bias by one step towards balance (arXiv 2408.15664, algorithm 1).
+    """Update every router's selection bias once (arXiv 2408.15664, algorithm 1).
 
-    `bias += rate * sign(mean load - load)`, then minus its mean, so that it cannot drift. Call it once for
-    each optimizer step, on every rank with the same load.
-
-    Args:
-        model: has at least one router, all with `router_bias`.
-        load_LE: [L, E] tokens per expert over the whole step and the whole fleet; any real dtype.
-        present_LE: [L, E] bool: experts that tokens could go to; the biases of others stand still. None for all.
+    The update is `bias += rate * sign(mean load - load)`, centered to prevent drift. Call it once per optimizer
+    step on every rank, with `router_load` summed over all ranks. Only experts in the mask `present_LE` are updated.
     """
-    found = routers(model)
-    if not found or any(router.e_score_correction_bias is None for router in found):
+    all_routers = routers(model)
+    if not all_routers or any(router.e_score_correction_bias is None for router in all_routers):
         raise ValueError("update_router_bias: the model has no router bias; build it with router_bias=True")
-    expected = (len(found), found[0].num_experts)
+    expected = (len(all_routers), all_routers[0].num_experts)
     if tuple(load_LE.shape) != expected:
         raise ValueError(f"update_router_bias: load has shape {tuple(load_LE.shape)}, expected {expected}")
-    present = [None] * len(found) if present_LE is None else present_LE
-    for router, load_E, present_E in zip(found, load_LE, present, strict=True):
+    present = [None] * len(all_routers) if present_LE is None else present_LE
+    for router, load_E, present_E in zip(all_routers, load_LE, present, strict=True):
         bias_E = router.e_score_correction_bias
         assert bias_E is not None
         assert bias_E.dtype == torch.float32, "the router bias was cast away from fp32"

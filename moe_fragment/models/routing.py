@@ -1,8 +1,7 @@
-"""`route_text`: which experts a model chooses for each token of a text.
+"""Record which experts a model selects for each token of a text.
 
-Every MoE family hands its routers' choice to its experts module, which dispatches through transformers' experts
-interface (the seam that `fragment` uses too). The choice is recorded there, so no family needs a hook of its own, and
-it is what the experts were really given: after biases, groups and renormalisation.
+The inputs of each experts module are recorded, so this works for every model family and shows the final routing,
+after biases, group limits and renormalization.
 
 Legend: T tokens, K experts per token, L MoE layers.
 """
@@ -27,18 +26,15 @@ Choice = tuple[torch.Tensor, torch.Tensor]
 
 
 def route_text(model: Any, tokenizer: Any, text: str) -> RoutedText:
-    """Run a text through a model once and record the choice of every MoE layer.
+    """Run a text through an unsharded transformers MoE model, and return the routing of every MoE layer.
 
-    Args:
-        model: any transformers MoE model that `fragment` takes, whole and in this process; it stays as it was.
-        tokenizer: the model's.
-        text: what does not fit the model's context is left out.
+    The model is not modified. Text beyond its context length is truncated.
 
     Raises:
-        RoutingError: there is no text, the tokenizer is another model's, or the model has no experts or is fragmented.
+        RoutingError: If the text is empty, the tokenizer does not match, or the model is dense or fragmented.
     """
     if not text:
-        raise RoutingError("there is no text to route; type some")
+        raise RoutingError("there is no text to route; enter some text")
     if hasattr(model, "fragmented"):
         raise RoutingError(
             f"the model's experts are spread over clusters {', '.join(model.fragmented.placement.clusters)}; "
@@ -51,26 +47,26 @@ def route_text(model: Any, tokenizer: Any, text: str) -> RoutedText:
     ids, names = _tokens(tokenizer, text)
     vocabulary = model.get_input_embeddings().num_embeddings
     if not ids or max(ids) >= vocabulary:
-        found = f"token {max(ids)}, but the model knows {vocabulary}" if ids else "no token"
-        raise RoutingError(f"the tokenizer makes of this text {found}; is it the model's own?")
-    room = getattr(model.config.get_text_config(), "max_position_embeddings", None) or len(ids)
+        problem = f"token {max(ids)}, but the model's vocabulary size is {vocabulary}" if ids else "no token"
+        raise RoutingError(f"the tokenizer produced {problem}; use the model's own tokenizer")
+    max_length = getattr(model.config.get_text_config(), "max_position_embeddings", None) or len(ids)
     with _recorded(layers) as choices, _evaluating(model), torch.no_grad():
-        # Without the head, whose logits of a long text may be larger than the model.
-        model.base_model(input_ids=torch.tensor([ids[:room]], device=model.device), use_cache=False)
+        # Skip the head: the logits of a long text can be larger than the model.
+        model.base_model(input_ids=torch.tensor([ids[:max_length]], device=model.device), use_cache=False)
     order = [_by_weight(*choices[layer.index]) for layer in layers]
     return RoutedText(
-        tokens=tuple(names[:room]),
+        tokens=tuple(names[:max_length]),
         layers=tuple(layer.index for layer in layers),
         num_experts=layers[0].module.num_experts,
         ids_LTK=np.stack([ids_TK for ids_TK, _ in order]),
         weights_LTK=np.stack([weights_TK for _, weights_TK in order]),
-        left_out=max(0, len(ids) - room),
+        left_out=max(0, len(ids) - max_length),
     )
 
 
 @contextmanager
 def _recorded(layers: Sequence[ExpertLayer]) -> Iterator[dict[int, Choice]]:
-    """Inside, what each layer's experts are asked for is kept by layer."""
+    """Record the expert ids and routing weights of each layer, by layer index, while the context is active."""
     choices: dict[int, Choice] = {}
 
     def keep(index: int, _module: Any, inputs: tuple[torch.Tensor, ...]) -> None:
@@ -87,7 +83,7 @@ def _recorded(layers: Sequence[ExpertLayer]) -> Iterator[dict[int, Choice]]:
 
 @contextmanager
 def _evaluating(model: Any) -> Iterator[None]:
-    """Runs the model without dropout and load statistics; every module then gets its own mode back."""
+    """Put the model in evaluation mode, and restore each module's previous mode on exit."""
     training = [module for module in model.modules() if module.training]
     model.eval()
     try:
@@ -98,7 +94,7 @@ def _evaluating(model: Any) -> Iterator[None]:
 
 
 def _by_weight(ids_TK: torch.Tensor, weights_TK: torch.Tensor) -> tuple[Any, Any]:
-    """Arrays with each token's heaviest expert first; not every family sorts them."""
+    """Return expert ids and weights as arrays, sorted by descending weight for each token."""
     weights = weights_TK.double().cpu().numpy()
     order = np.argsort(-weights, axis=1, kind="stable")
     ids = ids_TK.long().cpu().numpy()
@@ -106,21 +102,21 @@ def _by_weight(ids_TK: torch.Tensor, weights_TK: torch.Tensor) -> tuple[Any, Any
 
 
 def _tokens(tokenizer: Any, text: str) -> tuple[list[int], list[str]]:
-    """Ids of a text's tokens, and what each of them says."""
-    if not tokenizer.is_fast:  # knows no places in the text
+    """Return the token ids of a text and a display label for each token."""
+    if not tokenizer.is_fast:  # Slow tokenizers provide no character offsets.
         ids = tokenizer(text)["input_ids"]
-        return ids, [tokenizer.decode([one]) for one in ids]
+        return ids, [tokenizer.decode([token]) for token in ids]
     encoded = tokenizer(text, return_offsets_mapping=True)
     ids, spans = encoded["input_ids"], [tuple(span) for span in encoded["offset_mapping"]]
     names = []
-    for place, (start, end) in enumerate(spans):
-        if start == end:  # added by the tokenizer, such as a beginning of text
-            names.append(tokenizer.convert_ids_to_tokens(ids[place]))
+    for position, (start, end) in enumerate(spans):
+        if start == end:  # A special token, such as BOS.
+            names.append(tokenizer.convert_ids_to_tokens(ids[position]))
             continue
-        first = place
-        while first and spans[first - 1] == spans[place]:
+        first = position
+        while first and spans[first - 1] == spans[position]:
             first -= 1
-        alone = first == place and spans[place + 1 : place + 2] != [spans[place]]
-        part = "" if alone else str(place - first + 1).translate(_SUBSCRIPTS)
+        alone = first == position and spans[position + 1 : position + 2] != [spans[position]]
+        part = "" if alone else str(position - first + 1).translate(_SUBSCRIPTS)
         names.append(text[start:end] + part)
     return ids, names

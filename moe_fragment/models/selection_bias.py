@@ -1,7 +1,7 @@
-"""The selection biases of stock routers: a number for each expert that decides who is chosen, not how much it counts.
+"""Per-expert selection biases of transformers' routers, which affect top-k selection but not routing weights.
 
-Families since DeepSeek-V3 balance their experts by them instead of a loss (arXiv 2408.15664). Transformers reads them
-and leaves it to whoever trains to move them; `train.balance` does.
+Models since DeepSeek-V3 use them for auxiliary-loss-free load balancing (arXiv 2408.15664). Transformers only reads
+them; `load_balancing` updates them during training.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ NAMES = ("e_score_correction_bias", "expert_bias")
 
 @dataclass(frozen=True)
 class SelectionBias:
-    """Where a layer's bias is: a buffer, saved with the model, that stays fp32 whatever the model computes in."""
+    """Reference to a router's selection bias, a persistent buffer that stays in fp32 under any model dtype."""
 
     owner: nn.Module
     name: str
 
     @property
     def values(self) -> torch.Tensor:
-        """One number for each expert, in the family's shape."""
+        """The bias buffer, with one value per expert in the shape that the model family uses."""
         return self.owner.get_buffer(self.name)
 
     @torch.no_grad()
     def move(self, load_E: torch.Tensor, rate: float, present_E: torch.Tensor | None = None) -> None:
-        """One step towards balance: up by `rate` where the load is below its mean, down where it is above.
+        """Raise the bias of underloaded experts by `rate` and lower that of overloaded experts.
 
-        The mean of the bias stays what it was; a trained model's need not be zero. Only experts that are present count
-        and move; None for all.
+        The mean bias is preserved, since a pretrained model's need not be zero. Only experts in `present_E` take
+        part.
         """
         present_E = torch.ones_like(load_E, dtype=torch.bool) if present_E is None else present_E
         mean = load_E.double()[present_E].mean()
@@ -48,17 +48,16 @@ class SelectionBias:
 def selection_biases(
     model: nn.Module, layers: Sequence[ExpertLayer], num_experts: int
 ) -> tuple[SelectionBias | None, ...]:
-    """The bias of each of a model's MoE `layers`; None where there is none for exactly its `num_experts`.
+    """Return the selection bias of each layer, or None for a layer without one of size `num_experts`.
 
-    Some families have them as parameters that no gradient reaches, and that a pretrained model says are trained: they
-    become buffers of the same name, which no optimizer takes.
+    Biases that a model registers as parameters receive no gradient, and are converted to buffers of the same name.
     """
     return tuple(
-        _of_block(model.get_submodule(layer.name.rpartition(".")[0]), num_experts) for layer in layers
+        _find_bias(model.get_submodule(layer.name.rpartition(".")[0]), num_experts) for layer in layers
     )
 
 
-def _of_block(block: nn.Module, num_experts: int) -> SelectionBias | None:
+def _find_bias(block: nn.Module, num_experts: int) -> SelectionBias | None:
     for path, values in (*block.named_buffers(), *block.named_parameters()):
         name = path.rpartition(".")[2]
         if name in NAMES and values.numel() == num_experts:

@@ -17,13 +17,10 @@ from moe_fragment.settings.model import ModelConfig
 
 
 def select_trainable(model: Any, config: ModelConfig) -> Adapters | None:
-    """Apply `config.lora` or `config.freeze` to a whole model in place. The model may be on the meta device.
-
-    Returns:
-        The adapters that were added, or None without LoRA.
+    """Apply `config.lora` or `config.freeze` in place to an unsharded model, and return the adapters, if any.
 
     Raises:
-        ConfigError: a target or pattern matches nothing, or no parameter is left to train.
+        ConfigError: If a target or pattern matches nothing, or no parameter is left to train.
     """
     adapters = None if config.lora is None else add_adapters(model, config.lora)
     if config.freeze:
@@ -35,20 +32,19 @@ def select_trainable(model: Any, config: ModelConfig) -> Adapters | None:
 
 
 def has_trainable_experts(model: Any) -> bool:
-    """Whether training changes any routed expert of a whole model."""
+    """Return whether any routed expert of an unsharded model is trainable."""
     return any(weight.requires_grad for layer in expert_layers(model) for weight in layer.module.parameters())
 
 
 def has_trainable_routers(model: Any) -> bool:
-    """Whether training changes any router weight of a whole model."""
+    """Return whether any router weight of an unsharded model is trainable."""
     layers = expert_layers(model)
     return any(weight.requires_grad and is_router(name, layers) for name, weight in model.named_parameters())
 
 
 def _freeze(model: Any, patterns: Sequence[str]) -> None:
-    parameters = dict(
-        model.named_parameters(remove_duplicate=False)
-    )  # a tied weight matches under either name
+    # Duplicates are kept so that a tied weight matches under either name.
+    parameters = dict(model.named_parameters(remove_duplicate=False))
     for pattern in patterns:
         matched = [name for name in parameters if fnmatchcase(f".{name}.", f"*.{pattern}.*")]
         if not matched:

@@ -1,11 +1,11 @@
-"""Which class of plain `transformers` computes the same as a FragmentMoe model, and with which tensors.
+"""Convert a FragmentMoe model to an equivalent built-in ("stock") transformers model.
 
-A trained FragmentMoe should open where moe_fragment was never heard of. For every setting below, a stock
+This lets a trained FragmentMoe load without moe_fragment installed. For every setting below, a stock
 model with the converted tensors gives logits equal to the last bit in fp32 (same experts and attention
 implementation). Settings that no stock class computes are refused by name. Training terms (balance and
-z-loss, the bias update) are not part of what a stock class is asked to reproduce.
+z-loss, the bias update) are not reproduced.
 
-In bf16 the two may round apart: stock softmax routers compute logits in bf16 and Qwen's round the routing
+In bf16 the two may round differently: stock softmax routers compute logits in bf16 and Qwen's round the routing
 weights to it, ours are fp32 throughout. Stock sigmoid routers (Dots1, Glm4Moe) are fp32 as ours are.
 
 | scoring | qk_norm | shared experts | stock class |
@@ -61,35 +61,29 @@ _SAME_NAME = (
 
 
 def stock_equivalent(config: FragmentMoeConfig) -> tuple[PreTrainedConfig, Callable[[StateDict], StateDict]]:
-    """The stock configuration that computes what `config` computes, and the conversion of its tensors.
+    """Return the equivalent built-in transformers configuration and a function that converts state dicts to it.
 
-    Args:
-        config: of the FragmentMoe model.
-
-    Returns:
-        A configuration for `AutoModelForCausalLM.from_config`, and a function from the state dict of
-        `FragmentMoeForCausalLM`, or to that of some of its layers, to that of the stock model. The function copies
-        no tensor that it does not change.
+    The function also accepts the state dict of a subset of the layers, and copies only the tensors that it changes.
 
     Raises:
-        ValueError: no stock class computes this; the message names the fields that stand in the way.
+        ValueError: If no built-in class is equivalent. The message names the incompatible fields.
     """
     return _softmax(config) if config.scoring == "softmax" else _sigmoid(config)
 
 
 def _softmax(config: FragmentMoeConfig) -> tuple[PreTrainedConfig, Callable[[StateDict], StateDict]]:
-    obstacles = []
+    unsupported = []
     if config.router_bias:
-        obstacles.append("router_bias with scoring softmax")
+        unsupported.append("router_bias with scoring softmax")
     if config.routed_scaling_factor != 1:
-        obstacles.append("routed_scaling_factor other than 1 with scoring softmax")
+        unsupported.append("routed_scaling_factor other than 1 with scoring softmax")
     if config.n_group > 1:
-        obstacles.append("n_group above 1 with scoring softmax")
+        unsupported.append("n_group above 1 with scoring softmax")
     if config.num_shared_experts and config.qk_norm:
-        obstacles.append("num_shared_experts with scoring softmax and qk_norm")
+        unsupported.append("num_shared_experts with scoring softmax and qk_norm")
     if config.attention_bias and not config.qk_norm:
-        obstacles.append("attention_bias with scoring softmax and no qk_norm")
-    _refuse(obstacles)
+        unsupported.append("attention_bias with scoring softmax and no qk_norm")
+    _refuse(unsupported)
     if config.qk_norm:
         return Qwen3MoeConfig(
             **_common(config),
@@ -122,12 +116,12 @@ def _softmax(config: FragmentMoeConfig) -> tuple[PreTrainedConfig, Callable[[Sta
 
 
 def _sigmoid(config: FragmentMoeConfig) -> tuple[PreTrainedConfig, Callable[[StateDict], StateDict]]:
-    obstacles = []
+    unsupported = []
     if config.attention_bias and not config.qk_norm:
-        obstacles.append("attention_bias with scoring sigmoid and no qk_norm")
+        unsupported.append("attention_bias with scoring sigmoid and no qk_norm")
     if config.num_experts < 2:
-        obstacles.append("num_experts below 2 with scoring sigmoid")
-    _refuse(obstacles)
+        unsupported.append("num_experts below 2 with scoring sigmoid")
+    _refuse(unsupported)
     sizes: dict[str, Any] = {
         "intermediate_size": config.intermediate_size,
         "moe_intermediate_size": config.moe_intermediate_size,
@@ -155,16 +149,15 @@ def _common(config: FragmentMoeConfig) -> dict[str, Any]:
     return fields
 
 
-def _refuse(obstacles: list[str]) -> None:
-    if obstacles:
-        raise ValueError(f"no stock transformers class computes {'; or '.join(obstacles)}")
+def _refuse(unsupported: list[str]) -> None:
+    if unsupported:
+        raise ValueError(f"no stock transformers class computes {'; or '.join(unsupported)}")
 
 
 def _to_qwen2_moe(config: FragmentMoeConfig, state: StateDict) -> StateDict:
-    """Qwen2-MoE halves its shared expert by a gate: `sigmoid(w x) * shared(x)`.
+    """Convert a state dict to Qwen2-MoE, which gates its shared expert as `sigmoid(w x) * shared(x)`.
 
-    With w = 0 the gate is exactly 1/2, and doubling `down_proj` undoes it without rounding. Without shared
-    experts theirs has width 0 and adds exactly 0.
+    With w = 0 the gate is exactly 1/2, which doubling `down_proj` undoes. A missing shared expert gets width 0.
     """
     out: StateDict = {}
     for name, tensor in state.items():
@@ -173,7 +166,7 @@ def _to_qwen2_moe(config: FragmentMoeConfig, state: StateDict) -> StateDict:
     for layer in range(config.first_k_dense, config.num_hidden_layers):
         prefix = f"model.layers.{layer}.mlp."
         if (weight := state.get(prefix + "gate.weight")) is None:
-            continue  # of another part
+            continue  # This layer is not in the partial state dict.
         out[prefix + "shared_expert_gate.weight"] = weight.new_zeros(1, config.hidden_size)
         if not config.num_shared_experts:
             out |= _empty_mlp(prefix + "shared_expert.", weight)
@@ -181,12 +174,12 @@ def _to_qwen2_moe(config: FragmentMoeConfig, state: StateDict) -> StateDict:
 
 
 def _to_grouped_sigmoid(config: FragmentMoeConfig, state: StateDict) -> StateDict:
-    """Dots1 and Glm4Moe always have a bias and shared experts: zeros, and width 0, where ours has none."""
+    """Convert a state dict to Dots1 or Glm4Moe, adding a zero bias and zero-width shared experts if missing."""
     out = dict(state)
     for layer in range(config.first_k_dense, config.num_hidden_layers):
         prefix = f"model.layers.{layer}.mlp."
         if (weight := state.get(prefix + "gate.weight")) is None:
-            continue  # of another part
+            continue  # This layer is not in the partial state dict.
         if not config.router_bias:
             bias = torch.zeros(config.num_experts, dtype=torch.float32, device=weight.device)
             out[prefix + "gate.e_score_correction_bias"] = bias
@@ -196,7 +189,7 @@ def _to_grouped_sigmoid(config: FragmentMoeConfig, state: StateDict) -> StateDic
 
 
 def _empty_mlp(prefix: str, like_ED: Tensor) -> StateDict:
-    """The tensors of an MLP of width 0, which adds exactly 0 to its input's stream."""
+    """Return the weights of an MLP of width 0, whose output is exactly 0."""
     width = like_ED.shape[-1]
     return {
         prefix + "gate_proj.weight": like_ED.new_empty(0, width),

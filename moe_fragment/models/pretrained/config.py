@@ -23,14 +23,14 @@ _MTP_COUNTS = ("num_nextn_predict_layers", "num_mtp_layers", "mtp_num_hidden_lay
 
 
 def parse_config(content: Json) -> Any:
-    """The transformers configuration for the content of a `config.json`. No code of the model is run."""
+    """Build the transformers configuration from the content of a `config.json`, without running remote code."""
     if content.get("model_type") not in CONFIG_MAPPING:
         raise ValueError(f"transformers does not know the model type {content.get('model_type')!r}")
     return CONFIG_MAPPING[content["model_type"]].from_dict(deepcopy(content))
 
 
 def text_section(content: Json) -> Json:
-    """The part of a `config.json` that describes the text model."""
+    """Return the part of a `config.json` that describes the text model."""
     return content.get("text_config") or content
 
 
@@ -49,7 +49,7 @@ def check_fields(family: Any, fields: Iterable[str]) -> None:
 
 
 def _is_converted(family: Any, field: str) -> bool:
-    """Whether the class accepts a field without declaring it, as it does for the names of transformers 4."""
+    """Return whether a configuration class accepts an undeclared field, such as a transformers 4 name."""
     try:
         source = inspect.getsource(family)
     except (OSError, TypeError):
@@ -58,11 +58,7 @@ def _is_converted(family: Any, field: str) -> bool:
 
 
 def apply_overrides(content: Json, overrides: Mapping[str, Any]) -> Json:
-    """A copy of a `config.json` with `model.config` applied to its text model.
-
-    Raises:
-        ConfigError: a field is unknown or cannot be overridden.
-    """
+    """Return a copy of a `config.json` with overrides applied to its text model, or raise `ConfigError`."""
     content = deepcopy(content)
     if not overrides:
         return content
@@ -115,7 +111,7 @@ def _cut_layers(section: Json, layers: int, kept: Any) -> None:
 
 
 def remove_mtp_layers(section: Json) -> None:
-    """Stop announcing multi-token-prediction layers, for a model that is written without them."""
+    """Set the number of multi-token-prediction layers to 0, for a model that is written without them."""
     section.update({key: 0 for key in _MTP_COUNTS if section.get(key)})
 
 
@@ -133,13 +129,11 @@ def add_version_4_keys(content: Json) -> None:
         if alias in declared and name in section and name not in _MTP_COUNTS:
             added[alias] = section[name]
     section.update(added | section)
-    if (
-        "tie_word_embeddings" in content.keys() & section.keys()
-    ):  # version 4 reads the inner key, version 5 the outer
+    # Version 4 reads the inner key, and version 5 the outer key.
+    if "tie_word_embeddings" in content.keys() & section.keys():
         section["tie_word_embeddings"] = content["tie_word_embeddings"]
-    if config.model_type == "granitemoehybrid" and section.get(
-        "layer_types"
-    ):  # version 5 reads both spellings
+    if config.model_type == "granitemoehybrid" and section.get("layer_types"):
+        # Version 5 reads both spellings.
         names = {"linear_attention": "mamba", "full_attention": "attention"}
         section["layer_types"] = [names.get(name, name) for name in section["layer_types"]]
 

@@ -94,12 +94,12 @@ class Pretrained:
 
     @cached_property
     def fingerprint(self) -> str:
-        """Identifies the weights, wherever they are stored."""
+        """A hash that identifies the weights independently of their path and sharding."""
         with self._loading():
             return fingerprint(self._stored)
 
     def is_cut(self, key: str) -> bool:
-        """Whether an override of `num_hidden_layers` removes this tensor."""
+        """Return whether an override of `num_hidden_layers` removes this tensor."""
         kept = self.overrides.get("num_hidden_layers")
         if kept is None or kept == self._original.get_text_config(decoder=True).num_hidden_layers:
             return False
@@ -122,9 +122,9 @@ class Pretrained:
                 self._check_experts()
                 raise
         weights.model.config.name_or_path = self.name
-        for name, found, expected in sorted(weights.found["mismatched_keys"]):
-            raise self._error(f"has {name} of shape {list(found)}, expected {list(expected)}")
-        if missing := sorted(weights.found["missing_keys"]):
+        for name, actual, expected in sorted(weights.loading_info["mismatched_keys"]):
+            raise self._error(f"has {name} of shape {list(actual)}, expected {list(expected)}")
+        if missing := sorted(weights.loading_info["missing_keys"]):
             more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
             kind = type(weights.model).__name__
             raise self._error(f"lacks {missing[0]}{more}; is it a complete checkpoint of a {kind}?")
@@ -152,22 +152,22 @@ class Pretrained:
                 )
 
     def _check_experts(self) -> None:
-        """Name the expert that lacks a tensor, or whose tensor has an unusual shape."""
+        """Raise a `ConfigError` that names the expert with a missing or differently shaped tensor, if there is one."""
         shapes: dict[tuple[str, str], dict[int, list[int]]] = defaultdict(dict)
         experts: dict[str, set[int]] = defaultdict(set)
         for key, tensor in self.tensors.items():
             if parts := re.fullmatch(r"(.*\.experts)\.(\d+)\.(.*)", key):
                 shapes[parts[1], parts[3]][int(parts[2])] = list(tensor.shape)
                 experts[parts[1]].add(int(parts[2]))
-        for (prefix, suffix), found in sorted(shapes.items()):
-            usual = max(found.values(), key=list(found.values()).count)
+        for (prefix, suffix), by_expert in sorted(shapes.items()):
+            usual = max(by_expert.values(), key=list(by_expert.values()).count)
             for expert in sorted(experts[prefix]):
                 key = f"{prefix}.{expert}.{suffix}"
-                if expert not in found:
+                if expert not in by_expert:
                     raise self._error(f"lacks {key}, which its other experts have")
-                if found[expert] != usual:
+                if by_expert[expert] != usual:
                     raise self._error(
-                        f"has {key} of shape {found[expert]}, its other experts of shape {usual}"
+                        f"has {key} of shape {by_expert[expert]}, its other experts of shape {usual}"
                     )
 
     def _error(self, problem: str) -> ConfigError:
@@ -191,25 +191,25 @@ def _shapes(config: Any) -> dict[str, list[int]]:
 
 
 def load_configuration(pretrained: str) -> Any:
-    """The transformers configuration of a directory or hub name; see `Pretrained.config`."""
+    """Return the transformers configuration of the text model in a directory or hub repository."""
     return Pretrained(pretrained).config
 
 
 def open_weights(pretrained: str, *, attention: str) -> tuple[Any, StoredWeights]:
-    """The model of a directory or hub name on the meta device, and the reader of its weights."""
+    """Return a pretrained model on the meta device and the reader of its weights."""
     weights = Pretrained(pretrained).open_weights(attention)
     return weights.model, weights
 
 
 def load_weights(pretrained: str, *, attention: str, overrides: Mapping[str, Any] | None = None) -> Any:
-    """The whole model of a directory or hub name, in fp32 on the CPU."""
+    """Load a complete pretrained model in fp32 on the CPU."""
     weights = Pretrained(pretrained, overrides).open_weights(attention)
     fill(weights.model, weights, device=torch.device("cpu"), dtype=torch.float32)
     return weights.model
 
 
 def generation_settings(pretrained: str | None, revision: str | None = None) -> bytes | None:
-    """A pretrained model's unmodified `generation_config.json`, with its stop tokens and sampling settings."""
+    """Return a pretrained model's unmodified `generation_config.json`, or None if it has none."""
     if pretrained is None:
         return None
     path = cached_file(

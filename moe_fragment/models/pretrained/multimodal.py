@@ -18,11 +18,7 @@ axes of multimodal RoPE have the same position, which reduces it to ordinary RoP
 
 
 def text_config(config: Any) -> Any:
-    """The causal LM configuration for the text model of a multimodal configuration.
-
-    Raises:
-        ValueError: transformers has no such class.
-    """
+    """Return the causal LM configuration of a multimodal model's text part, or raise `ValueError` if none exists."""
     text = deepcopy(config.text_config)
     if text.model_type in _EQUIVALENTS:
         name, settings = _EQUIVALENTS[text.model_type]
@@ -44,5 +40,5 @@ def text_config(config: Any) -> Any:
 
 
 def text_key(key: str) -> str:
-    """The key that a tensor of a multimodal checkpoint would have in a text-only checkpoint."""
+    """Return the key that a tensor of a multimodal checkpoint would have in a text-only checkpoint."""
     return re.sub(r"^(model\.)?language_model\.", r"\1", key)

@@ -22,7 +22,7 @@ _ACTIVATION_SCALES = (".input_scale", ".input_scale_ub", "activation_scale", ".k
 
 @dataclass(frozen=True)
 class _Dequantized:
-    """A matrix or a stack of matrices. Values are read in fp32; `dtype` is that of the unquantized model."""
+    """A lazily dequantized matrix or stack of matrices. `read` returns fp32; `dtype` is the unquantized model's."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -57,15 +57,10 @@ def check_quantization(config: Mapping[str, Any]) -> None:
 def dequantize(
     stored: Mapping[str, LazyTensor], config: Mapping[str, Any], dtype: torch.dtype
 ) -> dict[str, LazyTensor]:
-    """Replace each quantized tensor and its scales by one lazy tensor.
+    """Replace each quantized tensor and its scales by one lazily dequantized tensor.
 
-    Args:
-        stored: the tensors of the weight files.
-        config: the checkpoint's `quantization_config`; empty if it has none.
-        dtype: of the unquantized model.
-
-    Raises:
-        ValueError: scales are missing or have the wrong shape.
+    `config` is the checkpoint's `quantization_config`, possibly empty, and `dtype` that of the unquantized model.
+    Raises `ValueError` if scales are missing or have the wrong shape.
     """
     tensors = {
         key: value for key, value in stored.items() if not (config and key.endswith(_ACTIVATION_SCALES))
@@ -98,7 +93,7 @@ def dequantize(
 def _block_shape(
     key: str, shape: tuple[int, ...], scales: tuple[int, ...], config: Mapping[str, Any]
 ) -> Sequence[int]:
-    """The rows and columns that share one scale. Edge blocks may be partial, so the shapes alone do not tell."""
+    """Return the shape of a block that shares one scale. Edge blocks may be partial, so `config` is needed."""
     stack, (rows, columns) = shape[:-2], shape[-2:]
     grid = (*scales[len(stack) :], 1, 1)[:2]
     blocks = [config.get("weight_block_size")]
@@ -133,7 +128,7 @@ def _decode_fp8(block: Sequence[int], codes: torch.Tensor, scales: torch.Tensor)
 
 
 def _decode_mxfp4(codes: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
-    """Each byte holds two E2M1 values, low nibble first. The model holds the transposed matrix."""
+    """Decode MXFP4 (two E2M1 values per byte, low nibble first) and transpose it to the model's layout."""
     values = torch.tensor([*_E2M1, *(-value for value in _E2M1)], dtype=torch.float32)
     pairs = torch.stack([values.repeat(16), values.repeat_interleave(16)], dim=1)
     return pairs[codes.int()].mul_(_decode_scales(scales)[..., None, None]).flatten(1).T

@@ -29,7 +29,7 @@ class Source:
     revision: str | None
     """Commit hash on the hub; None for a directory."""
     directory: Path
-    """The directory itself, or the snapshot in the hub cache."""
+    """The local model directory, or the snapshot directory in the hub cache."""
 
     @staticmethod
     def locate(name: str, revision: str | None = None) -> Source:
@@ -48,18 +48,18 @@ class Source:
         return Source(name, snapshot.name, snapshot)
 
     def read_config(self) -> dict[str, Any]:
-        """The content of `config.json`, without defaults or renamed keys."""
+        """Return the content of `config.json`, without defaults or renamed keys."""
         return dict(PreTrainedConfig.get_config_dict(self.directory)[0])
 
     def find(self, file: str, *, download: bool = True) -> Path | None:
-        """The local path of a file, or None if the model has no such file."""
+        """Return the local path of a file, or None if the model has no such file."""
         path = self.directory / file
         if download and self.revision and not path.is_file():
             cached_file(self.name, file, revision=self.revision, _raise_exceptions_for_missing_entries=False)
         return path if path.is_file() else None
 
     def weight_files(self, *, download: bool = True) -> list[Path]:
-        """The weight files that transformers would load. Without `download`, files may be missing."""
+        """Return the weight files that transformers would load. Without `download`, files may be missing."""
         explicit = self.read_config().get("transformers_weights")
         for name in [explicit] if explicit else _WEIGHT_FILES:
             if (path := self.find(name, download=download)) is None:

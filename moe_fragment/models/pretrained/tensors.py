@@ -51,7 +51,7 @@ class LazyTensor(Protocol):
     def dtype(self) -> torch.dtype: ...
 
     def read(self, index: int | None = None) -> torch.Tensor:
-        """The whole tensor, or one matrix of a stack of experts."""
+        """Read the whole tensor, or one matrix of a stack of experts."""
 
 
 @dataclass(frozen=True)
@@ -61,17 +61,17 @@ class FileTensor:
     shape: tuple[int, ...]
     dtype: torch.dtype
     read_bytes: Callable[[int, int], torch.Tensor]
-    """Takes an offset into the tensor's data and a length; returns uint8."""
+    """Function that reads `(offset, length)` bytes of the tensor's data as a uint8 tensor."""
 
     def read(self, index: int | None = None) -> torch.Tensor:
-        """See `LazyTensor`."""
+        """Read the whole tensor from its file, or only entry `index` of its first dimension."""
         shape = self.shape if index is None else self.shape[1:]
         size_bytes = math.prod(shape) * self.dtype.itemsize
         return self.read_bytes((index or 0) * size_bytes, size_bytes).view(self.dtype).view(shape)
 
 
 def open_tensors(files: Sequence[Path]) -> dict[str, FileTensor]:
-    """All tensors of these safetensors or PyTorch files, by key."""
+    """Return lazy readers for all tensors in the given safetensors or PyTorch files, by key."""
     tensors: dict[str, FileTensor] = {}
     for path in files:
         tensors |= _open_safetensors(path) if path.suffix == ".safetensors" else _open_pytorch(path)

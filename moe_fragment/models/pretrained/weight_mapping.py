@@ -45,7 +45,7 @@ class _Header:
         return self
 
     def to(self, *, device: Any = None, dtype: torch.dtype | None = None) -> torch.Tensor:
-        """A meta tensor of this shape."""
+        """Return a meta tensor of this shape."""
         return torch.empty(self.shape, dtype=dtype, device="meta")
 
 
@@ -64,7 +64,7 @@ class TensorGroup:
 class StoredWeights:
     """The weights of a pretrained model.
 
-    `model` is on the meta device, except for buffers that no file has. `found` is the loading report of transformers.
+    `model` is on the meta device, except for buffers that no file has. `loading_info` is transformers' report.
     Tensors that the model does not use, such as a vision tower, are in none of the `groups`.
 
     Args:
@@ -90,9 +90,9 @@ class StoredWeights:
         self._tensors = tensors
         self._text_keys = {key: text_key(key) if multimodal else key for key in tensors}
         with torch.device("meta"):
-            outline = AutoModelForCausalLM.from_config(configuration)
+            meta = AutoModelForCausalLM.from_config(configuration)
         # Qwen3-VL-MoE stores its stacks of experts transposed.
-        flipped = {name: value.mT.shape for name, value in outline.named_parameters() if value.ndim == 3}
+        flipped = {name: value.mT.shape for name, value in meta.named_parameters() if value.ndim == 3}
         self._transposed = {
             key
             for key, tensor in tensors.items()
@@ -102,7 +102,7 @@ class StoredWeights:
         }
         headers = {self._text_keys[key]: _Header(self._meta_tensor(key).shape) for key in tensors}
         by_name = {self._text_keys[key]: tensor for key, tensor in tensors.items()}
-        for name, source in outline.all_tied_weights_keys.items():
+        for name, source in meta.all_tied_weights_keys.items():
             # Transformers cannot compare meta tensors, and would untie the two.
             if (
                 tie_copies
@@ -111,7 +111,7 @@ class StoredWeights:
             ):
                 del headers[name]
         with Drawing(draws=False), _silence_transformers():  # missing tensors are reported, not initialized
-            self.model, self.found = type(outline).from_pretrained(
+            self.model, self.loading_info = type(meta).from_pretrained(
                 None,
                 config=configuration,
                 state_dict=headers,
@@ -123,8 +123,8 @@ class StoredWeights:
             )
         self._state: Mapping[str, torch.Tensor] = self.model.state_dict()
         conversions = get_model_conversion_mapping(self.model)
-        self._renamings = [one for one in conversions if isinstance(one, WeightRenaming)]
-        self._converters = [one for one in conversions if isinstance(one, WeightConverter)]
+        self._renamings = [rule for rule in conversions if isinstance(rule, WeightRenaming)]
+        self._converters = [rule for rule in conversions if isinstance(rule, WeightConverter)]
         self.groups = list(self._find_groups())
         self._sources = {name: (name, group) for group in self.groups for name in group.names}
         tied: dict[int, list[str]] = defaultdict(list)
@@ -137,20 +137,20 @@ class StoredWeights:
                 self._sources.setdefault(name, self._sources[other])
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
-        """A parameter or buffer in the model's layout, or these experts of a stack; None if no file has it."""
+        """Read a parameter or buffer in the model's layout, or only the experts in `rows`; None if not stored."""
         if name not in self._sources:
             return None
         name, group = self._sources[name]
-        keys, outline = group.keys, self._state[name]
+        keys, meta = group.keys, self._state[name]
         if rows is None:
             return self._convert(group.target, keys, self._tensor)[name].contiguous()
         if group.is_verbatim or not len(rows):
-            stack = torch.empty(len(rows), *outline.shape[1:], dtype=outline.dtype)
+            stack = torch.empty(len(rows), *meta.shape[1:], dtype=meta.dtype)
             for position, expert in enumerate(rows):
-                stack[position] = self._tensor(keys[0], outline.dtype, expert)
+                stack[position] = self._tensor(keys[0], meta.dtype, expert)
             return stack
-        held: Sequence[int] = range(len(outline))
-        experts = {key: int(found[1]) for key in keys if (found := _EXPERT.search(key))}
+        held: Sequence[int] = range(len(meta))
+        experts = {key: int(match[1]) for key in keys if (match := _EXPERT.search(key))}
         if len(experts) == len(keys):  # one tensor per expert
             held = sorted(rows)
             keys = [key for key in keys if experts[key] in held]
@@ -158,7 +158,7 @@ class StoredWeights:
         return values if list(held) == list(rows) else values[[held.index(row) for row in rows]]
 
     def to_stored(self, group: TensorGroup, values: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """The inverse of `read`: convert a group's parameters to the keys and layout of the files."""
+        """Convert a group's parameters to the keys and layout of the weight files. This is the inverse of `read`."""
         if group.is_verbatim:
             stored = {group.keys[0]: values[group.target]}
         else:
@@ -188,7 +188,7 @@ class StoredWeights:
         return self._orient(key, torch.empty(self._tensors[key].shape, dtype=dtype, device="meta"))
 
     def _target(self, key: str) -> tuple[str, str | None]:
-        """The first parameter that a stored tensor goes into, and the converter pattern that matched."""
+        """Return the first parameter that a stored tensor goes into, and the converter pattern that matched."""
         key, prefix = self._text_keys[key], self.model.base_model_prefix
         target, pattern = rename_source_key(key, self._renamings, self._converters, prefix, self._state)
         if target not in self._state and key in self._state:
@@ -207,12 +207,12 @@ class StoredWeights:
             elif conversion is None:
                 conversion = deepcopy(next(c for c in self._converters if pattern in c.source_patterns))
             conversion.add_tensor(target, key, pattern or key, partial(read, key, self._state[target].dtype))
-        made = conversion.convert(target, model=self.model, config=self.model.config)
-        return {name: value[0] if isinstance(value, list) else value for name, value in made.items()}
+        converted = conversion.convert(target, model=self.model, config=self.model.config)
+        return {name: value[0] if isinstance(value, list) else value for name, value in converted.items()}
 
 
 def _are_copies(first: LazyTensor, second: LazyTensor) -> bool:
-    """Compare a sample of rows; whole embeddings take gigabytes."""
+    """Return whether two stored tensors are equal in a sample of rows. Whole embeddings can take gigabytes."""
     if not (isinstance(first, FileTensor) and isinstance(second, FileTensor)) or first.shape != second.shape:
         return False
     rows = range(0, first.shape[0], max(1, first.shape[0] // 256))
