@@ -422,9 +422,9 @@ def _check_placement(
 
 def _check_not_wrapped(model: nn.Module) -> None:
     """Refuse a model that DeepSpeed has wrapped, because the engine would keep training the unsharded experts."""
-    if any(
-        hasattr(parameter, "ds_id") or hasattr(parameter, "_hp_mapping") for parameter in model.parameters()
-    ):
+    # ZeRO attaches its own functions to every parameter that it manages.
+    attached = (value for parameter in model.parameters() for value in vars(parameter).values())
+    if any(str(getattr(value, "__module__", "")).startswith("deepspeed.") for value in attached):
         raise ValueError("DeepSpeed already wraps this model; fragment it before deepspeed.initialize")
 
 
