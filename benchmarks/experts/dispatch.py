@@ -1,16 +1,13 @@
-"""One MoE layer, forward and backward, three ways on two clusters of one rank each.
+"""Time one MoE layer's forward and backward with three dispatch methods, on two clusters of one rank each.
 
-* `cross_cluster`: this package. One row per (token, remote cluster) goes out, one weighted sum per row comes back.
-* `pairs`: one row per (token, expert) goes out and comes back, weights applied by the sender, as most expert-parallel
-  systems do it. Built here from the same fabric, with the same overlap (`benchmarks/experts/per_expert_dispatch.py`).
-* `local`: transformers' grouped matmul with all experts on the rank; nothing crosses. Same tokens, same arithmetic
-  altogether: each rank computes about as many (token, expert) pairs in all three ways.
+`cross_cluster` (this package) sends one row per token and remote cluster. `pairs` sends one row per token and
+expert, like most expert-parallel systems, over the same fabric with the same overlap. `local` runs transformers'
+grouped matmul with all experts on the rank. Each rank computes about as many token-expert pairs in all three.
 
-The three take turns in the same processes; figures are medians over turns. Outputs and gradients are compared before
-anything is timed. A second pair of processes repeats it over emulated links and says how much of the exchange was
-hidden behind computation.
+Outputs and gradients are compared first. The methods then alternate in the same processes, and medians are
+reported. A second run over emulated links measures how much communication overlaps with computation.
 
-CPU only: both ranks share this machine's cores, so a ratio compares work, not what a GPU would do.
+Both ranks share this machine's CPU cores, so the ratios compare work and do not predict GPU speed.
 """
 
 from __future__ import annotations
@@ -25,14 +22,14 @@ from benchmarks import fleet
 from benchmarks.experts import per_expert_dispatch as pairs
 from benchmarks.fleet import Rank, Wiring, say
 
-WAYS = ("cross_cluster", "pairs", "local")
+METHODS = ("cross_cluster", "pairs", "local")
 TOLERANCE = 1e-5
-"""Largest relative L2 distance between the ways' outputs and gradients, fp32."""
+"""Maximum relative L2 error between the methods' outputs and gradients in fp32."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """One row of the table."""
+    """The layer and batch sizes of one benchmark case."""
 
     experts: int
     top_k: int
@@ -42,11 +39,8 @@ class Case:
     dtype: str
 
 
-# -- what runs on the ranks ------------------------------------------------------------------------------------------
-
-
 def build(rank: Rank, case: Case) -> None:
-    """The layer whole and in fragments, over equal weights, and one batch of tokens."""
+    """Build the unsharded and the sharded layer with equal weights, and one batch of tokens."""
     import torch
     from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
 
@@ -93,27 +87,27 @@ def build(rank: Rank, case: Case) -> None:
 
 
 def compare(rank: Rank) -> dict[str, float]:
-    """How far the other ways are from `local`."""
+    """Return the relative error of each dispatch method against `local`."""
     assert rank.fabric is not None
-    found = {}
-    for way in WAYS[:2]:
-        found[way] = results(rank, way) + [
+    measured = {}
+    for method in METHODS[:2]:
+        measured[method] = results(rank, method) + [
             parameter.grad.float() for parameter in rank.keep["part"].parameters()
         ]
-    found["local"] = results(rank, "local")
+    measured["local"] = results(rank, "local")
     for parameter in rank.keep["whole"].parameters():
-        found["local"].append(rank.fabric.fleet_sum(parameter.grad.float())[rank.keep["owned"]])
-    return {way: apart(found[way], found["local"]) for way in WAYS[:2]}
+        measured["local"].append(rank.fabric.fleet_sum(parameter.grad.float())[rank.keep["owned"]])
+    return {method: relative_error(measured[method], measured["local"]) for method in METHODS[:2]}
 
 
-def results(rank: Rank, way: str) -> list[Any]:
-    """Output and gradients of tokens and routing weights, one way."""
-    output = forward_backward(rank, way)
+def results(rank: Rank, method: str) -> list[Any]:
+    """Return one method's output and its gradients of the tokens and routing weights."""
+    output = forward_backward(rank, method)
     return [output.detach(), rank.keep["hidden"].grad, rank.keep["weights"].grad]
 
 
-def forward_backward(rank: Rank, way: str) -> Any:
-    """One way, from cleared gradients; returns the output."""
+def forward_backward(rank: Rank, method: str) -> Any:
+    """Clear the gradients, run forward and backward with one method, and return the output."""
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 
     from moe_fragment.experts.interface import LOCAL_IMPLEMENTATION, cross_cluster_experts_forward
@@ -123,9 +117,9 @@ def forward_backward(rank: Rank, way: str) -> Any:
         module.zero_grad()
     keep["hidden"].grad = keep["weights"].grad = None
     inputs = keep["hidden"], keep["ids"], keep["weights"]
-    if way == "local":
+    if method == "local":
         output = ALL_EXPERTS_FUNCTIONS[LOCAL_IMPLEMENTATION](keep["whole"], *inputs)
-    elif way == "pairs":
+    elif method == "pairs":
         output = pairs.experts_forward(keep["part"], rank.fabric, keep["tables"], *inputs)
     else:
         output = cross_cluster_experts_forward(keep["part"], *inputs)
@@ -133,13 +127,13 @@ def forward_backward(rank: Rank, way: str) -> Any:
     return output
 
 
-def apart(found: list[Any], expected: list[Any]) -> float:
-    """Largest relative L2 distance between the results of two ways."""
-    return max(float((a - b).norm() / b.norm()) for a, b in zip(found, expected, strict=True))
+def relative_error(measured: list[Any], expected: list[Any]) -> float:
+    """Return the largest relative L2 error between two lists of tensors."""
+    return max(float((a - b).norm() / b.norm()) for a, b in zip(measured, expected, strict=True))
 
 
-def time_once(rank: Rank, way: str) -> dict[str, Any]:
-    """One forward and backward: seconds, waits and bytes sent by channel."""
+def time_once(rank: Rank, method: str) -> dict[str, Any]:
+    """Measure the time, waiting time and bytes sent of one forward and backward."""
     import torch
 
     assert rank.fabric is not None
@@ -148,7 +142,7 @@ def time_once(rank: Rank, way: str) -> dict[str, Any]:
     rank.fabric.clock.reset()
     fleet.settle()
     wall_s, cpu_s = time.perf_counter(), time.process_time()
-    forward_backward(rank, way)
+    forward_backward(rank, method)
     fleet.settle()
     answer = {"wall_s": time.perf_counter() - wall_s, "cpu_s": time.process_time() - cpu_s}
     clock = rank.fabric.clock.reset()
@@ -161,33 +155,30 @@ def time_once(rank: Rank, way: str) -> dict[str, Any]:
     }
 
 
-# -- driving and reporting -------------------------------------------------------------------------------------------
-
-
 def measure(group: fleet.Group, case: Case, turns: int) -> dict[str, Any]:
-    """One row."""
+    """Verify and time all methods for one case, and return its table row."""
     group.run(build, case)
     distances = group.run(compare)
-    worst = max(max(found.values()) for found in distances)
+    worst = max(max(measured.values()) for measured in distances)
     if case.dtype == "float32" and worst > TOLERANCE:
-        raise RuntimeError(f"the three ways do not agree: {distances}")
-    got: dict[str, list[list[dict[str, Any]]]] = {way: [] for way in WAYS}
+        raise RuntimeError(f"the three methods do not agree: {distances}")
+    timings: dict[str, list[list[dict[str, Any]]]] = {method: [] for method in METHODS}
     for turn in range(turns + 1):
-        for way in WAYS:
-            answers = group.run(time_once, way)
+        for method in METHODS:
+            answers = group.run(time_once, method)
             if turn:
-                got[way].append(answers)
+                timings[method].append(answers)
     row: dict[str, Any] = asdict(case) | {"distance": worst, "ways": {}}
-    wall = {way: [max(r["wall_s"] for r in turn) for turn in got[way]] for way in WAYS}
-    cpu = {way: [sum(r["cpu_s"] for r in turn) for turn in got[way]] for way in WAYS}
-    for way in WAYS:
-        middle = {
-            name: statistics.median(max(r[name] for r in turn) for turn in got[way])
+    wall = {method: [max(r["wall_s"] for r in turn) for turn in timings[method]] for method in METHODS}
+    cpu = {method: [sum(r["cpu_s"] for r in turn) for turn in timings[method]] for method in METHODS}
+    for method in METHODS:
+        medians = {
+            name: statistics.median(max(r[name] for r in turn) for turn in timings[method])
             for name in ("wall_s", "exposed_s", "hidden_s", "payload_bytes", "framing_bytes")
         }
-        transfer_s = middle["exposed_s"] + middle["hidden_s"]
-        middle["hidden_fraction"] = middle["hidden_s"] / transfer_s if transfer_s else 0.0
-        row["ways"][way] = middle
+        transfer_s = medians["exposed_s"] + medians["hidden_s"]
+        medians["hidden_fraction"] = medians["hidden_s"] / transfer_s if transfer_s else 0.0
+        row["ways"][method] = medians
     for other in ("local", "pairs"):
         row[f"time_over_{other}"] = fleet.median_ratio(wall["cross_cluster"], wall[other])
         row[f"cpu_over_{other}"] = fleet.median_ratio(cpu["cross_cluster"], cpu[other])
@@ -226,18 +217,18 @@ EMULATED_COLUMNS = {
 
 
 def render(rows: list[dict[str, Any]], columns: dict[str, str]) -> str:
-    """One table for people; times are of one forward and backward, bytes are sent by one rank."""
+    """Format the results as a table. Times cover one forward and backward; bytes are those sent by one rank."""
     flat = []
     for row in rows:
         values = dict(row)
-        for short, way in (("cross", "cross_cluster"), ("pairs", "pairs"), ("local", "local")):
-            found = row["ways"][way]
+        for short, method in (("cross", "cross_cluster"), ("pairs", "pairs"), ("local", "local")):
+            measured = row["ways"][method]
             values |= {
-                f"{short}_ms": found["wall_s"] * 1e3,
-                f"{short}_mb": found["payload_bytes"] / 1e6,
-                f"{short}_exposed": found["exposed_s"] * 1e3,
-                f"{short}_hidden": found["hidden_s"] * 1e3,
-                f"{short}_fraction": found["hidden_fraction"],
+                f"{short}_ms": measured["wall_s"] * 1e3,
+                f"{short}_mb": measured["payload_bytes"] / 1e6,
+                f"{short}_exposed": measured["exposed_s"] * 1e3,
+                f"{short}_hidden": measured["hidden_s"] * 1e3,
+                f"{short}_fraction": measured["hidden_fraction"],
             }
         cross = row["ways"]["cross_cluster"]
         values["framing"] = cross["framing_bytes"] / cross["payload_bytes"]
@@ -246,12 +237,11 @@ def render(rows: list[dict[str, Any]], columns: dict[str, str]) -> str:
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "expert_path",
         __doc__,
         """  E / K / T       experts of the layer, experts per token, tokens per rank
-  time / pairs    seconds of cross_cluster over those of the other way, turn by turn (below 1: faster)
+  time / pairs    seconds of cross_cluster divided by those of the other method (below 1: faster)
   CPU / pairs     the same for CPU seconds of both ranks; hardly disturbed by other jobs
   MB, bytes       payload one rank sends in forward and backward, as the fabric counts it
   framing         frames and row counts over payload
@@ -260,13 +250,15 @@ def main() -> None:
     parser.add_argument(
         "--experts", nargs="+", default=["8:2", "64:8", "128:8"], metavar="E:K", help="(8:2 64:8 128:8)"
     )
-    parser.add_argument("--tokens", nargs="+", type=int, default=[512, 2048], help="per rank (512 2048)")
+    parser.add_argument(
+        "--tokens", nargs="+", type=int, default=[512, 2048], help="tokens per rank (512 2048)"
+    )
     parser.add_argument("--hidden", type=int, default=256, help="model width (256)")
     parser.add_argument("--width", type=int, default=256, help="expert width (256)")
     parser.add_argument("--dtype", choices=("float32", "bfloat16"), default="float32", help="(float32)")
-    parser.add_argument("--bandwidth", default="1 Gbit/s", help="of the emulated links (1 Gbit/s)")
+    parser.add_argument("--bandwidth", default="1 Gbit/s", help="emulated bandwidth (1 Gbit/s)")
     parser.add_argument("--rtt", default="10 ms", help="round trip of the emulated links (10 ms)")
-    parser.add_argument("--turns", type=int, default=9, help="turns that count (9)")
+    parser.add_argument("--turns", type=int, default=9, help="timed repetitions (9)")
     options = parser.parse_args()
     pairs_of_counts = [tuple(map(int, text.split(":"))) for text in options.experts]
     cases = [

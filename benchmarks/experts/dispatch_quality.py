@@ -1,4 +1,4 @@
-"""What dispatch quantization (`experts.rows`) and a traffic budget cost a pretrained model.
+"""Measure how dispatch quantization and a traffic budget affect a pretrained model's loss and gradient.
 
 Two clusters hold half of the experts each and run forward and backward in fp32 on the same text under every setting.
 The gradient is that of the default LoRA adapters at initialization. A budget is held by dropping the remote experts of
@@ -26,9 +26,9 @@ from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.train.model_builder import draft_model, experts_of
 
 SETTINGS = (("exact", 1.0), ("safe", 1.0), ("half", 1.0), ("deep", 1.0), ("exact", 0.85), ("exact", 0.65))
-"""`experts.rows`, and the fraction of dispatched tokens that the budget allows. The first is the baseline."""
+"""Pairs of dispatch quantization and the fraction of dispatches allowed. The first is the baseline."""
 COLUMNS = {
-    "`experts.rows`": "{rows}",
+    "quantization": "{rows}",
     "budget": "{budget:.0%}",
     "bytes, of exact fp32": "{bytes:.2f}",
     "loss": "{loss:.4f}",

@@ -1,9 +1,8 @@
-"""Rows of tokens in fewer bits: bytes, errors, and time in copies of the rows, for the levels of `experts.rows`.
+"""Measure the size, error and speed of each level of `experts.dispatch_quantization`.
 
-Errors are relative, of 4,096 rows with 2,048 channels from a Gaussian, of the same where one channel in a hundred is 20
-times larger, and of rows that a small model gives when it has been trained on this manual for a while: 64 experts, of
-which 32 are in another cluster, 8 per token. Encoding and decoding take turns with a copy of the Gaussian rows in bf16,
-in one process on one thread; times are medians over turns.
+Relative errors are measured on 4,096 Gaussian rows of 2,048 channels, on the same rows with 1 % of the channels
+scaled by 20, and on the activations of a small model trained on the manual (top-8 of 64 experts, 32 of them
+remote). Encoding and decoding times are single-thread medians, relative to copying the rows in bf16.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormat
 CPU = torch.device("cpu")
 ROWS, CHANNELS = 4096, 2048
 WIDTH, EXPERTS, TOP_K = 512, 64, 8
-"""Of the small model."""
+"""Sizes of the small model whose activations are recorded."""
 LENGTH, BATCH = 128, 8
 COLUMNS = {
-    "`experts.rows`": "{levels}",
-    "ways": "{kind}",
+    "quantization": "{levels}",
+    "data": "{kind}",
     "**bytes / bf16**": "**{share:.3f}**",
     "Gaussian": "{gaussian:.4f}",
     "outliers": "{outliers:.4f}",
@@ -39,9 +38,7 @@ COLUMNS = {
 
 
 def recorded(steps: int) -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
-    """What the last layer of a model trained for so many steps sends to another cluster and gets back, by kind of way:
-    vectors, then gradients.
-    """
+    """Train a small model, and return the (activations, gradients) that its last layer sends in each wire format."""
     from moe_fragment import FragmentMoeConfig, FragmentMoeForCausalLM
 
     torch.manual_seed(0)
@@ -65,11 +62,11 @@ def recorded(steps: int) -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     experts, seen = model.model.layers[-1].mlp.experts, dict[str, Any]()
 
-    def see(_module: Any, arguments: tuple[torch.Tensor, ...], output: torch.Tensor) -> None:
+    def record(_module: Any, arguments: tuple[torch.Tensor, ...], output: torch.Tensor) -> None:
         seen["arguments"] = [one.detach() for one in arguments]
         output.register_hook(lambda gradient: seen.update(gradient=gradient))
 
-    experts.register_forward_hook(see)
+    experts.register_forward_hook(record)
     for step in range(steps):
         starts = torch.randint(len(text) - LENGTH, (BATCH, 1))
         tokens = text[starts + torch.arange(LENGTH)]
@@ -88,43 +85,42 @@ def recorded(steps: int) -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
 
 
 def timed(call: Callable[..., Any], *arguments: Any) -> tuple[Any, float]:
-    """A result and its seconds."""
+    """Call a function and return its result and duration in seconds."""
     start = time.perf_counter()
     result = call(*arguments)
     return result, time.perf_counter() - start
 
 
 def error(form: RowFormat, rows: torch.Tensor) -> float:
-    """Root mean square of what is lost, relative to the rows."""
+    """Return the relative RMS quantization error of `rows` in a wire format."""
     layout = VectorLayout(form, rows.shape[1], rows.dtype)
     (arrived,) = layout.unpack(layout.start(rows).wait(), CPU)
     return float((arrived - rows).norm() / rows.norm())
 
 
-def copies(form: RowFormat, rows: torch.Tensor, turns: int) -> dict[str, float]:
-    """How long encoding and decoding take, over a copy; the first turn, which allocates, does not count."""
-    layout, there, found = VectorLayout(form, rows.shape[1], rows.dtype), torch.empty_like(rows), []
+def time_codec(form: RowFormat, rows: torch.Tensor, turns: int) -> dict[str, float]:
+    """Time encoding and decoding relative to a copy. The first repetition is a warm-up."""
+    layout, target, ratios = VectorLayout(form, rows.shape[1], rows.dtype), torch.empty_like(rows), []
     for _ in range(turns + 1):
-        copy_s = timed(there.copy_, rows)[1]
+        copy_s = timed(target.copy_, rows)[1]
         packed, encode_s = timed(lambda: layout.start(rows).wait())
         decode_s = timed(layout.unpack, packed, CPU)[1]
-        found.append((encode_s / copy_s, decode_s / copy_s))
-    encode, decode = map(statistics.median, zip(*found[1:], strict=True))
+        ratios.append((encode_s / copy_s, decode_s / copy_s))
+    encode, decode = map(statistics.median, zip(*ratios[1:], strict=True))
     return {"encode_copies": encode, "decode_copies": decode}
 
 
 def main() -> None:
-    """Command line."""
     parser = command_line(
         "rows",
         __doc__,
-        """  ways           copied: the hidden vector to its experts, and the gradient of their answer;
-                 summed: that answer, and the gradient of the hidden vector
-  bytes / bf16   of a row's vector with its scales, over the same in bf16
-  recorded       errors of what the small model sends on these ways, vectors forward and gradients backward""",
+        """  data           copied: dispatched hidden vectors, and gradients of expert outputs;
+                 summed: expert outputs, and gradients of hidden vectors
+  bytes / bf16   size of a vector with its scales, relative to bf16
+  recorded       errors on the small model's activations and gradients""",
     )
-    parser.add_argument("--steps", type=int, default=200, help="that the small model is trained (200)")
-    parser.add_argument("--turns", type=int, default=9, help="turns that count (9)")
+    parser.add_argument("--steps", type=int, default=200, help="training steps of the small model (200)")
+    parser.add_argument("--turns", type=int, default=9, help="timed repetitions (9)")
     options = parser.parse_args()
     torch.set_num_threads(1)
     real = recorded(options.steps)
@@ -144,7 +140,7 @@ def main() -> None:
             "outliers": error(form, outliers),
             "vectors": error(form, real[kind][0]),
             "gradients": error(form, real[kind][1]),
-            **copies(form, gaussian.bfloat16(), options.turns),
+            **time_codec(form, gaussian.bfloat16(), options.turns),
         }
         for (kind, form), levels in used.items()
         if form != RowFormat()

@@ -1,7 +1,7 @@
-"""Every mixture-of-experts family of the installed transformers, spread over two clusters: does it compute the same?
+"""Check that every MoE family in transformers gives the same results when sharded over two clusters.
 
-A model of each family, small in everything, runs whole and then in fragments, a cluster to a thread, on the same text.
-Compared are logits, loss (the family's own balance loss included) and the gradient of every parameter.
+A small model of each family runs unsharded and then sharded, with one thread per cluster. The logits and all
+gradients of the loss, including the family's load-balancing loss, are compared.
 
 Legend: B sequences, S tokens, V vocabulary.
 """
@@ -34,8 +34,7 @@ from moe_fragment.train.model_builder import outline
 
 CLUSTERS = ("ada", "bob")
 TOLERANCE = 1e-5
-"""Largest relative difference of logits and gradients that passes, in fp32; a family that is not spread right is off by
-a tenth or more."""
+"""Maximum relative error of logits and gradients in fp32. Incorrect sharding gives errors of 0.1 or more."""
 TOPOLOGY = {
     "clusters": [{"name": name, "processes": 1} for name in CLUSTERS],
     "links": [{"between": list(CLUSTERS), "bandwidth": "1 Gbit/s", "rtt": "1 ms"}],
@@ -73,7 +72,7 @@ SMALL: dict[str, Any] = {
     "bos_token_id": None,
     "eos_token_id": None,
 }
-"""Fields of configurations, whatever a family calls them."""
+"""Configuration values for a small model, under all the names that model families use."""
 SPECIAL: dict[str, dict[str, Any]] = {
     "beam": {"mlp_layer_types": ["sparse", "sparse"]},
     "deepseek_v4": {"mlp_layer_types": ["hash_moe", "moe"]},
@@ -92,8 +91,8 @@ SPECIAL: dict[str, dict[str, Any]] = {
     },
     "zaya": {"num_experts_per_tok": 1},
 }
-"""What single families need besides."""
-BETWEEN = {
+"""Additional configuration values that individual families need."""
+PIPELINE_FIELDS = {
     "num_hidden_layers": 4,
     "num_layers": 4,
     "sliding_window": 4,
@@ -105,55 +104,55 @@ BETWEEN = {
     "logit_scale": 0.5,
     "final_logit_softcapping": 1.0,
 }
-"""Fields that a stage of a pipeline could get wrong."""
+"""Configuration values that a pipeline stage could handle incorrectly."""
 
 
 @dataclass(frozen=True)
 class Result:
-    """What the comparison found for one family."""
+    """The comparison result for one model family."""
 
     family: str
     architecture: str = ""
     balance: str = ""
-    """See `balance_of`."""
+    """The family's load-balancing method: a loss, a bias, both or none."""
     logits: float = 0.0
-    """Largest difference, relative to the largest logit."""
+    """Largest logit error, relative to the largest logit."""
     gradients: float = 0.0
-    """Largest difference of a parameter's, relative to its norm."""
+    """Largest error of a parameter's gradient, relative to its norm."""
     refused: str = ""
-    """Why it cannot be trained, if so."""
+    """The reason why the family is unsupported, or an empty string."""
     staged: float | None = None
-    """See `in_stages`."""
+    """Relative logit error under pipeline parallelism, or None if the model cannot be partitioned."""
 
     @property
     def equal(self) -> bool:
-        """Whether fragments compute what the whole does."""
+        """Whether the sharded model matches the unsharded one within `TOLERANCE`."""
         return not self.refused and max(self.logits, self.gradients, self.staged or 0.0) < TOLERANCE
 
 
 def families() -> list[str]:
-    """Model types of causal language models whose configuration speaks of experts; of some it is their text model's."""
-    speaking = (
-        name for name in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES if _speaks_of_experts(CONFIG_MAPPING[name])
+    """Return the text model types of all causal LMs whose configuration mentions experts."""
+    moe_types = (
+        name for name in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES if _mentions_experts(CONFIG_MAPPING[name])
     )
-    return sorted({_text_type(name) for name in speaking} - {"moe_fragment"})
+    return sorted({_text_type(name) for name in moe_types} - {"moe_fragment"})
 
 
 def _text_type(family: str) -> str:
-    with contextlib.suppress(Exception):  # no defaults that go together
+    with contextlib.suppress(Exception):  # The family's defaults are inconsistent.
         return str(CONFIG_MAPPING[family]().get_text_config(decoder=True).model_type)
     return family
 
 
-def _speaks_of_experts(family: Any) -> bool:
+def _mentions_experts(family: Any) -> bool:
     try:
         return "expert" in str(family().to_dict())
-    except Exception:  # no defaults that go together
+    except Exception:  # The family's defaults are inconsistent.
         return "expert" in str(inspect.signature(family))
 
 
 def small(family: str, **options: Any) -> Any:
-    """A configuration of a family in which everything is small."""
+    """Return a small configuration of a model family."""
     known = inspect.signature(CONFIG_MAPPING[family]).parameters
     fields = {name: value for name, value in SMALL.items() if name in known}
     if "kv_lora_rank" in known:  # latent attention, which has no groups
@@ -162,7 +161,7 @@ def small(family: str, **options: Any) -> Any:
 
 
 def compare(family: str) -> Result:
-    """Build a small model of a family, whole and in fragments, and run both."""
+    """Compare a small model of a family with its sharded version."""
     configuration = small(family)
     try:
         layers = placeable_layers(outline(configuration, "eager"))
@@ -175,7 +174,7 @@ def compare(family: str) -> Result:
         for parameter in whole.parameters():  # routing is then far from uniform
             parameter.add_(0.05 * torch.randn_like(parameter))
     tokens = torch.randint(0, SMALL["vocab_size"], (len(CLUSTERS), 1, 13))
-    batches = [Batch.of(own, 0) for own in tokens]
+    batches = [Batch.of(local, 0) for local in tokens]
     placement = place_experts(
         CLUSTERS, num_experts=layers[0].module.num_experts, layers=[layer.index for layer in layers]
     )
@@ -185,29 +184,25 @@ def compare(family: str) -> Result:
         return run(fragment(parts[fabric.cluster], placement, fabric), [batches[fabric.cluster]])
 
     expected_BSV = run(whole, batches)
-    found_BSV = torch.cat(list(in_threads(Topology.from_dict(TOPOLOGY), run_part).values()))
+    actual_BSV = torch.cat(list(in_threads(Topology.from_dict(TOPOLOGY), run_part).values()))
     return Result(
         family,
         type(whole).__name__,
         balance_of(whole) or "",
-        float((found_BSV - expected_BSV).abs().max() / expected_BSV.abs().max()),
-        float(
-            torch.tensor(list(distances(whole, parts))).max()
-        ),  # unlike Python's, not a number if any is not
+        float((actual_BSV - expected_BSV).abs().max() / expected_BSV.abs().max()),
+        float(torch.tensor(list(distances(whole, parts))).max()),  # Unlike Python's max, this propagates NaN.
         staged=in_stages(family),
     )
 
 
 def in_stages(family: str) -> float | None:
-    """Largest difference of logits, relative to the largest, where a model of four layers runs in stages of one; None
-    if it cannot be cut. What families do between layers is set to something that shows.
-    """
+    """Return the relative logit error of a model run as one-layer pipeline stages, or None if unsupported."""
     known = inspect.signature(CONFIG_MAPPING[family]).parameters
     fields = {
         name: value * 2 for name, value in SPECIAL.get(family, {}).items() if name.endswith("layer_types")
     }
-    fields |= {name: value for name, value in BETWEEN.items() if name in known}
-    if family == "qwen4_exp_text":  # whose fourth layer would be of a kind that has no defaults
+    fields |= {name: value for name, value in PIPELINE_FIELDS.items() if name in known}
+    if family == "qwen4_exp_text":  # Its fourth layer has a type without defaults.
         fields["num_hidden_layers"] = 3
     torch.manual_seed(0)
     configuration = small(family, **fields)
@@ -229,7 +224,7 @@ def in_stages(family: str) -> float | None:
 
 
 def run(model: Any, batches: Sequence[Batch]) -> torch.Tensor:
-    """Logits [B, S, V] of batches; the gradients of their losses stay in the parameters."""
+    """Accumulate the gradients of the batches' losses, and return their logits [B, S, V]."""
     for batch in batches:
         micro_batch_losses(model, batch).total.backward()
     with torch.no_grad():
@@ -237,32 +232,32 @@ def run(model: Any, batches: Sequence[Batch]) -> torch.Tensor:
 
 
 def distances(whole: Any, parts: Sequence[Any]) -> Iterator[float]:
-    """Distance of each parameter's gradient, summed over clusters, from the whole model's; relative to its norm."""
-    own = [dict(part.named_parameters()) for part in parts]
+    """Yield the relative error of each parameter's gradient, summed over clusters, against the unsharded model."""
+    local = [dict(part.named_parameters()) for part in parts]
     total = torch.stack([p.grad.norm() for p in whole.parameters() if p.grad is not None]).norm()
     for name, parameter in whole.named_parameters():
         if parameter.grad is None:
             continue
-        found = torch.zeros_like(parameter.grad)
-        for part, parameters in zip(parts, own, strict=True):
+        summed = torch.zeros_like(parameter.grad)
+        for part, parameters in zip(parts, local, strict=True):
             gradient = parameters[name].grad
             experts = part.fragmented.expert_ids(name)
             if gradient is not None:
-                found[slice(None) if experts is None else list(experts)] += gradient
-        # What is next to nothing is all rounding.
-        yield float((found - parameter.grad).norm() / parameter.grad.norm().clamp(min=1e-3 * total))
+                summed[slice(None) if experts is None else list(experts)] += gradient
+        # Near-zero gradients are dominated by rounding.
+        yield float((summed - parameter.grad).norm() / parameter.grad.norm().clamp(min=1e-3 * total))
 
 
 def render(results: Sequence[Result]) -> str:
-    """Two tables in Markdown: what can be trained, and what cannot."""
-    able = [result for result in results if not result.refused]
+    """Format the supported and the unsupported families as two Markdown tables."""
+    supported = [result for result in results if not result.refused]
     rows = [
         "| `model.architecture` | class | balanced by | logits | gradients | in stages |",
         "|---|---|---|---|---|---|",
         *(
             f"| `{one.family}` | {one.architecture} | {one.balance or 'nothing'} "
             f"| {one.logits:.0e} | {one.gradients:.0e} | {'no' if one.staged is None else f'{one.staged:.0e}'} |"
-            for one in able
+            for one in supported
         ),
         "",
         "| refused | why |",
@@ -273,14 +268,13 @@ def render(results: Sequence[Result]) -> str:
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "families",
         __doc__,
-        """  balanced by   what keeps experts equally busy: a loss, a selection bias that follows the load, or nothing
-  logits        largest difference between fragments and whole, relative to the largest logit
+        """  balanced by   load-balancing method: a loss, a selection bias that follows the load, or nothing
+  logits        largest difference between sharded and unsharded, relative to the largest logit
   gradients     largest difference of a parameter's gradient, relative to its norm
-  in stages     the same of logits where it is cut into the stages of a pipeline; no if it cannot be""",
+  in stages     logit difference under pipeline parallelism; "no" if unsupported""",
     )
     parser.add_argument(
         "family", nargs="*", help="model types of transformers; default all that have experts"

@@ -1,12 +1,12 @@
-"""Why `exchange: outputs` is not offered: it trains here beside what `launch` can run, on the links of real fleets.
+"""Compare all-reducing expert outputs with the supported exchanges, to show why `exchange: outputs` is not offered.
 
-With outputs all clusters run the same batch, each through its own experts, and add up what those give, and in backward
-the gradients of what they were given. Copies of the trunk then stay equal by themselves. It has every advantage: no
-DeepSpeed around it, and a batch so small that a sum of the trunk's gradient counts.
+With output exchange, all clusters run the same batch through their own experts and sum the outputs, and in backward
+the input gradients, so trunk replicas stay equal without a sync. The setup favors it: it runs without DeepSpeed,
+and the batch is small enough for the other methods' gradient all-reduce to matter.
 
-Fleets are the shipped topologies, with one rank a cluster, and the ends of two published measurements. Links are
-emulated as they are given; those between accelerators also 10,000 times slower (down to 10 Mbit/s), since a core is
-about so much slower for each byte than a site is. The ways take turns of a step.
+Fleets are the shipped topologies with one rank per cluster, and the extremes of two published measurements. Links
+between accelerators are also emulated 10,000 times slower (down to 10 Mbit/s), roughly the ratio between a site and
+one CPU core. The methods alternate step by step.
 """
 
 from __future__ import annotations
@@ -41,20 +41,20 @@ PUBLISHED = {
 nearest, the slowest. Three between machines with a T4 (Erben et al. 2023, arXiv 2306.03163): the fastest, the nearest,
 the farthest."""
 SLOWER, SLOWEST_MBIT = 1e4, 10.0
-RIVALS: dict[str, dict[str, Any]] = {
+BASELINES: dict[str, dict[str, Any]] = {
     "tokens": {},
     "deep": {"rows": "deep"},
     "replicated": {"replicated": True},
 }
-"""Arguments of `build_fragmented`; all sum their gradients exactly, in every step."""
+"""Arguments of `build_fragmented` for each baseline. All of them all-reduce exact gradients in every step."""
 
 Links = dict[tuple[int, int], tuple[float, float]]
-"""Mbit/s and ms one way, by source and target."""
+"""Bandwidth in Mbit/s and one-way latency in ms, by source and target cluster."""
 
 
 def fleets() -> Iterator[tuple[str, Links]]:
-    """Each by name, and where it has accelerators once more, slower."""
-    found = []
+    """Yield the name and links of each fleet, and a slowed-down copy of each fleet with accelerators."""
+    candidates = []
     for path in sorted((fleet.ROOT / "recipes" / "topologies").glob("*.yaml")):
         topology = Topology.load(path)
         links = {
@@ -64,28 +64,30 @@ def fleets() -> Iterator[tuple[str, Links]]:
             )
             for link in topology.links
         }
-        found.append((path.stem, links, any(cluster.accelerator != "cpu" for cluster in topology.clusters)))
+        candidates.append(
+            (path.stem, links, any(cluster.accelerator != "cpu" for cluster in topology.clusters))
+        )
     for name, (mbit, rtt_ms) in PUBLISHED.items():
-        found.append((name, dict.fromkeys(itertools.permutations(range(2)), (mbit, rtt_ms / 2)), True))
-    for name, links, accelerated in found:
+        candidates.append((name, dict.fromkeys(itertools.permutations(range(2)), (mbit, rtt_ms / 2)), True))
+    for name, links, accelerated in candidates:
         yield name, links
         if accelerated:
             slower = {pair: (max(mbit / SLOWER, SLOWEST_MBIT), ms) for pair, (mbit, ms) in links.items()}
             yield f"{name}, slower", slower
 
 
-def summed(fabric: Fabric, own: torch.Tensor) -> torch.Tensor:
-    """Over all clusters. Two swap what they have, which takes as many bytes as an all-reduce, and one way less."""
-    total = own.detach().flatten().clone()
+def summed(fabric: Fabric, local: torch.Tensor) -> torch.Tensor:
+    """Sum a tensor over all clusters. Two clusters swap tensors, which saves one hop over an all-reduce."""
+    total = local.detach().flatten().clone()
     if fabric.clusters == 2:
         _, parts = fabric.collective(all_gather, as_bytes(total), "combine", fabric.everybody).wait()
-        total = from_bytes(parts[0], own.dtype) + from_bytes(parts[1], own.dtype)
+        total = from_bytes(parts[0], local.dtype) + from_bytes(parts[1], local.dtype)
     else:
         fabric.collective(all_reduce, total, "combine", fabric.everybody).wait()
-    return total.view_as(own)
+    return total.view_as(local)
 
 
-def own_outputs(
+def exchange_outputs(
     fabric: Fabric,
     module: Any,
     slot_E: torch.Tensor,
@@ -93,16 +95,16 @@ def own_outputs(
     ids_TK: torch.Tensor,
     weights_TK: torch.Tensor,
 ) -> torch.Tensor:
-    """The forward of a layer's experts, of which `module` holds some."""
+    """Run the local experts of a layer, and sum outputs and input gradients over all clusters."""
     given = torch.cat([hidden_TD, weights_TK], dim=1)
     given.register_hook(functools.partial(summed, fabric))
     hidden_TD, weights_TK = given.split([hidden_TD.shape[1], weights_TK.shape[1]], dim=1)
-    own_TD = experts(module, hidden_TD, slot_E[ids_TK], weights_TK)
-    return summed(fabric, own_TD) + (own_TD - own_TD.detach())
+    local_TD = experts(module, hidden_TD, slot_E[ids_TK], weights_TK)
+    return summed(fabric, local_TD) + (local_TD - local_TD.detach())
 
 
 def build_outputs(rank: Rank, case: Case) -> None:
-    """The stock model with this cluster's experts, and its optimizer."""
+    """Build a transformers model with only this cluster's experts, and its optimizer."""
     model = training.stock_model(case)
     placement = place_experts(rank.topology, num_experts=case.experts, layers=case.layers)
     for index, layer in enumerate(model.model.layers):
@@ -112,12 +114,12 @@ def build_outputs(rank: Rank, case: Case) -> None:
         slot_E = torch.full((case.experts,), len(held))
         slot_E[held] = torch.arange(len(held))
         module.num_experts = len(held)
-        module.forward = functools.partial(own_outputs, rank.fabric, module, slot_E)
+        module.forward = functools.partial(exchange_outputs, rank.fabric, module, slot_E)
     rank.keep |= {"model": model.train(), "optimizer": training.plain_optimizer(model)}
 
 
-def turn_outputs(rank: Rank, case: Case, step: int, _steps: int) -> dict[str, Any]:
-    """A step on the sequences of all clusters, clipped by the norm of the whole model."""
+def step_outputs(rank: Rank, case: Case, step: int, _steps: int) -> dict[str, Any]:
+    """Train one step on the sequences of all clusters, clipping by the global gradient norm."""
     model, optimizer, clock = rank.keep["model"], rank.keep["optimizer"], training.Clock()
     parts = [training.batch_of(case, step, place) for place in range(case.ranks)]
     batch = Batch(torch.cat([part.input_ids for part in parts]), torch.cat([part.labels for part in parts]))
@@ -136,15 +138,15 @@ def turn_outputs(rank: Rank, case: Case, step: int, _steps: int) -> dict[str, An
     return clock.read(1) | {"losses": [float(losses.cross_entropy) / losses.tokens]}
 
 
-def _build(rank: Rank, case: Case, way: str) -> None:
-    if way == "outputs":
+def _build(rank: Rank, case: Case, method: str) -> None:
+    if method == "outputs":
         build_outputs(rank, case)
     else:
-        training.build_fragmented(rank, case, **RIVALS[way])
+        training.build_fragmented(rank, case, **BASELINES[method])
 
 
 def measure(links: Links, turns: int) -> dict[str, float]:
-    """Tokens per second of each rival over those of outputs, and how far the losses of exact tokens are from its."""
+    """Return each baseline's throughput relative to output exchange, and the largest loss difference."""
     sizes = (1,) * len({source for source, _ in links})
     case = Case(
         sizes=sizes, stage=1, hidden=64, experts=12, top_k=4, sequence=128, sequences=8, balanced=True
@@ -153,17 +155,19 @@ def measure(links: Links, turns: int) -> dict[str, float]:
         {"from": NAMES[source], "to": NAMES[target], "bandwidth": f"{mbit:f} Mbit/s", "one_way": f"{ms:f} ms"}
         for (source, target), (mbit, ms) in links.items()
     )
-    ways = ("outputs", *RIVALS)
-    wall: dict[str, list[float]] = {way: [] for way in ways}
-    losses: dict[str, list[float]] = {way: [] for way in ways}
-    with fleet.start(*[Wiring(sizes=sizes, links=written)] * len(ways)) as groups:
-        for way, group in zip(ways, groups, strict=True):
-            group.run(_build, case, way)
-        for step, (way, group) in itertools.product(range(turns + 1), zip(ways, groups, strict=True)):
-            answers = group.run(turn_outputs if way == "outputs" else training.turn_fragmented, case, step, 1)
-            wall[way].append(max(answer["wall_s"] for answer in answers))
-            losses[way] += answers[0]["losses"]
-    return {way: fleet.median_ratio(wall["outputs"][1:], wall[way][1:]) for way in RIVALS} | {
+    methods = ("outputs", *BASELINES)
+    wall: dict[str, list[float]] = {method: [] for method in methods}
+    losses: dict[str, list[float]] = {method: [] for method in methods}
+    with fleet.start(*[Wiring(sizes=sizes, links=written)] * len(methods)) as groups:
+        for method, group in zip(methods, groups, strict=True):
+            group.run(_build, case, method)
+        for step, (method, group) in itertools.product(range(turns + 1), zip(methods, groups, strict=True)):
+            answers = group.run(
+                step_outputs if method == "outputs" else training.turn_fragmented, case, step, 1
+            )
+            wall[method].append(max(answer["wall_s"] for answer in answers))
+            losses[method] += answers[0]["losses"]
+    return {method: fleet.median_ratio(wall["outputs"][1:], wall[method][1:]) for method in BASELINES} | {
         "loss_gap": max(abs(a - b) for a, b in zip(losses["outputs"], losses["tokens"], strict=True))
     }
 
@@ -178,15 +182,14 @@ COLUMNS = {
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "outputs",
         __doc__,
-        """  tokens ...   tokens per second over those with outputs: experts pinned, rows exact or deep; or everywhere
+        """  tokens ...   throughput relative to output exchange: exact or int4 dispatch, or replicated experts
   loss gap     largest difference of a step's loss between outputs and exact tokens: they do the same training""",
     )
-    parser.add_argument("--turns", type=int, default=3, help="steps of each way that count (3)")
-    parser.add_argument("--only", default="", metavar="TEXT", help="fleets with this in their name")
+    parser.add_argument("--turns", type=int, default=3, help="timed steps per method (3)")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run only fleets whose name contains TEXT")
     options = parser.parse_args()
     rows = []
     for name, links in fleets():

@@ -1,7 +1,7 @@
-"""The exchange that this package does not use: one row per (token, expert), from the same fabric primitives.
+"""Baseline dispatcher that sends one row per token and expert, built from the same fabric primitives.
 
 A row carries a hidden vector and one expert id; the expert's unweighted output comes back and the sender applies the
-routing weight. It overlaps as `moe_fragment.experts` does: local experts compute while rows fly, in both directions.
+routing weight. It overlaps as `moe_fragment.experts` does: local experts compute while rows are sent, in both directions.
 
 Legend: T tokens, K experts per token, D model width, P pairs for other clusters, M rows that arrived.
 """
@@ -22,16 +22,16 @@ from moe_fragment.fabric import Fabric, Transfer
 
 @dataclass
 class Leg:
-    """One way of the exchange: how rows start there, how their gradients start back, what is under way."""
+    """One direction of the exchange: how it sends rows and their gradients, and its pending transfer."""
 
     vectors: RowLayout
-    there: Callable[[torch.Tensor], Transfer[Any]]
-    back: Callable[[torch.Tensor], Transfer[Any]]
+    send: Callable[[torch.Tensor], Transfer[Any]]
+    send_gradient: Callable[[torch.Tensor], Transfer[Any]]
     arrived: Callable[[Any], torch.Tensor]
     pending: Transfer[Any] | None = None
 
     def wait(self) -> Any:
-        """Result of the transfer under way."""
+        """Wait for the pending transfer and return its result."""
         assert self.pending is not None
         return self.pending.wait()
 
@@ -40,7 +40,7 @@ class _Start(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, rows: torch.Tensor, leg: Leg) -> torch.Tensor:
         ctx.leg = leg
-        leg.pending = leg.there(rows)
+        leg.pending = leg.send(rows)
         return rows.new_empty(0)
 
     @staticmethod
@@ -57,7 +57,7 @@ class _Wait(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        ctx.leg.pending = ctx.leg.back(ctx.leg.vectors.pack(gradient))
+        ctx.leg.pending = ctx.leg.send_gradient(ctx.leg.vectors.pack(gradient))
         return gradient.new_empty(0), None
 
 
@@ -69,14 +69,7 @@ def experts_forward(
     ids_TK: torch.Tensor,
     weights_TK: torch.Tensor,
 ) -> torch.Tensor:
-    """Do what `cross_cluster_experts_forward` does, by pairs.
-
-    Args:
-        module: experts module with this cluster's experts.
-        fabric: of this rank.
-        tables: owner and local slot of each expert.
-        hidden_TD, ids_TK, weights_TK: as transformers hands them over.
-    """
+    """Compute the same result as `cross_cluster_experts_forward`, with one row per token-expert pair."""
     top_k = ids_TK.shape[1]
     owner_S = tables.owner_E[ids_TK.reshape(-1)]
     remote_P = (owner_S != fabric.cluster).nonzero().squeeze(1)
@@ -94,22 +87,22 @@ def experts_forward(
         rows_MD, held["ids_M1"] = dispatched.unpack(packed, hidden_TD.device)
         return rows_MD
 
-    out = Leg(
+    dispatch = Leg(
         vectors,
-        there=lambda rows: fabric.open_route(dispatched.pack(rows, ids_P1), sent_C),
-        back=lambda packed: fabric.reverse(held["route"], packed, "dispatch"),
+        send=lambda rows: fabric.open_route(dispatched.pack(rows, ids_P1), sent_C),
+        send_gradient=lambda packed: fabric.reverse(held["route"], packed, "dispatch"),
         arrived=arrived,
     )
-    home = Leg(
+    combine = Leg(
         vectors,
-        there=lambda rows: fabric.reverse(held["route"], vectors.pack(rows), "combine"),
-        back=lambda packed: fabric.forward(held["route"], packed, "combine"),
+        send=lambda rows: fabric.reverse(held["route"], vectors.pack(rows), "combine"),
+        send_gradient=lambda packed: fabric.forward(held["route"], packed, "combine"),
         arrived=lambda packed: vectors.unpack(packed, hidden_TD.device)[0],
     )
-    ticket = _Start.apply(hidden_TD.index_select(0, token_P), out)
+    ticket = _Start.apply(hidden_TD.index_select(0, token_P), dispatch)
     local_TD = experts(module, hidden_TD, tables.slot_E[ids_TK], weights_TK)
-    rows_MD = _Wait.apply(ticket, out)
+    rows_MD = _Wait.apply(ticket, dispatch)
     ones_M1 = torch.ones(len(rows_MD), 1, dtype=weights_TK.dtype)
     outputs_MD = experts(module, rows_MD, tables.slot_E[held["ids_M1"].long()], ones_M1)
-    back_PD = _Wait.apply(_Start.apply(outputs_MD, home), home)
+    back_PD = _Wait.apply(_Start.apply(outputs_MD, combine), combine)
     return local_TD.index_add(0, token_P, back_PD * weights_TK.reshape(-1, 1)[remote_P])

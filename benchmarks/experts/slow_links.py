@@ -1,14 +1,15 @@
-"""Tokens per second where experts are behind slow links: this package, and DeepSpeed's own expert parallelism.
+"""Compare training throughput over slow links with that of DeepSpeed's expert parallelism.
 
-Two clusters of one rank each train a stock Qwen3-MoE model, half of its experts on either. The ways to do it take turns
-of a step, on each link:
+Two clusters of one rank each train a stock Qwen3-MoE model, half of its experts on either. The methods alternate
+step by step on each link:
 
 * `DeepSpeed`: `expert_parallel` of its configuration (AutoEP) over the same two ranks, an all-to-all of a row for each
-  token and expert; really delayed links only, as it knows no emulated ones.
-* `one by one`: this package, a micro-batch at a time: where its tokens travel, nobody computes.
-* `turns`: the same with `experts.interleave`; `deferred` and `ahead` have that and `experts.defer` or `experts.ahead`.
+  token and expert; it needs `--real`, because it cannot use emulated links.
+* `one by one`: this package, one micro-batch at a time, without overlap options.
+* `turns`: the same with `experts.interleave`.
+* `deferred`, `ahead`: interleaving with `experts.delay_wgrad` or `experts.overlap_forward_backward`.
 * `late trunk`: these three options, and the trunk's sum in one exchange (`sync.strategy: butterfly`).
-* `all`: that, and `sync.early`.
+* `all`: the same with `sync.overlap_grad_reduce`.
 * `stay`: `exchange: local`, tokens use the experts of their own cluster.
 
 Links are emulated, or with `--real` delayed for each packet, between two network namespaces (needs root). Both ranks
@@ -45,11 +46,11 @@ WAYS: dict[str, dict[str, Any]] = {
     "all": {"interleave": 4, "ahead": True, "defer": 4, "strategy": "butterfly", "early": True},
     "stay": {"stays": True},
 }
-"""Arguments of `build_fragmented`."""
+"""Arguments of `build_fragmented` for each method."""
 DEEPSPEED = "DeepSpeed"
 USUAL = [DEEPSPEED, "one by one", "deferred", "all", "stay"]
 NEARLY_FULL = (0.8, 0.9, 0.95, 1.0, 1.05)
-"""Bounds of transfer / computing, by which single steps are sorted: the machine's speed drifts from one to the next."""
+"""Bin edges of the transfer-to-compute ratio. Steps are binned individually because machine speed drifts."""
 CASE = Case(
     sizes=(1, 1), stage=1, hidden=256, experts=32, top_k=8, layers=2, sequence=256, sequences=8, balanced=True
 )
@@ -58,11 +59,11 @@ CASE = Case(
 def measure(
     mbit_per_s: float, rtt_ms: float, turns: int, *, real: bool, ways: list[str], sequences: int
 ) -> list[dict[str, Any]]:
-    """A row for each way over one link."""
+    """Measure all methods over one link, and return a table row for each."""
     case = replace(CASE, sequences=sequences)
     if not real:
         wiring = Wiring(sizes=(1, 1), bandwidth=f"{mbit_per_s:g} Mbit/s", rtt=f"{rtt_ms:g} ms", side=True)
-        return take_turns(
+        return alternate_steps(
             [(way, wiring) for way in ways if way != DEEPSPEED], case, mbit_per_s, rtt_ms, turns
         )
     hops = dict.fromkeys(itertools.permutations(range(2), 2), Hop(mbit_per_s * 1e6 / 8, rtt_ms / 2e3))
@@ -70,25 +71,27 @@ def measure(
         wired = [
             (way, Wiring(sizes=(1, 1), fabric=way != DEEPSPEED, side=True, network=joined)) for way in ways
         ]
-        return take_turns(wired, case, mbit_per_s, rtt_ms, turns)
+        return alternate_steps(wired, case, mbit_per_s, rtt_ms, turns)
 
 
-def take_turns(
+def alternate_steps(
     ways: list[tuple[str, Wiring]], case: Case, mbit_per_s: float, rtt_ms: float, turns: int
 ) -> list[dict[str, Any]]:
-    """Steps of all ways one after the other; the first of each does not count."""
-    found: dict[str, list[list[dict[str, Any]]]] = {way: [] for way, _ in ways}
+    """Alternate training steps between the methods. The first step of each is a warm-up."""
+    measured: dict[str, list[list[dict[str, Any]]]] = {way: [] for way, _ in ways}
     with fleet.start(*(wiring for _, wiring in ways)) as groups:
         for (way, _), group in zip(ways, groups, strict=True):
             group.run(_build, case, way)
         for turn in range(turns + 1):
             for (way, _), group in zip(ways, groups, strict=True):
-                answer = group.run(_turn, case, way, turn)
+                answer = group.run(_run_step, case, way, turn)
                 if turn:
-                    found[way].append(answer)
-    wall = {way: [max(rank["wall_s"] for rank in turn) for turn in answers] for way, answers in found.items()}
+                    measured[way].append(answer)
+    wall = {
+        way: [max(rank["wall_s"] for rank in turn) for turn in answers] for way, answers in measured.items()
+    }
     rows = []
-    for way, answers in found.items():
+    for way, answers in measured.items():
         step_s = statistics.median(wall[way])
         steps = [_step(turn, mbit_per_s) for turn in answers]
         medians = {name: statistics.median(step[name] for step in steps) for name in steps[0]}
@@ -115,16 +118,20 @@ def take_turns(
 
 
 def _step(ranks: list[dict[str, Any]], mbit_per_s: float) -> dict[str, float]:
-    """Of one step; DeepSpeed tells neither bytes nor waits."""
-    found = {"computing_s": max(rank["wall_s"] - rank.get("wan_wait_s", 0.0) for rank in ranks)}
+    """Return one step's compute, transfer and waiting figures. DeepSpeed reports only compute."""
+    measured = {"computing_s": max(rank["wall_s"] - rank.get("wan_wait_s", 0.0) for rank in ranks)}
     if "sent_bytes" in ranks[0]:
-        found["transfer_s"] = max(sum(rank["sent_bytes"].values()) for rank in ranks) / (mbit_per_s * 1e6 / 8)
-        found["exposed"] = min(rank["wan_wait_s"] for rank in ranks) / max(rank["wall_s"] for rank in ranks)
-    return found
+        measured["transfer_s"] = max(sum(rank["sent_bytes"].values()) for rank in ranks) / (
+            mbit_per_s * 1e6 / 8
+        )
+        measured["exposed"] = min(rank["wan_wait_s"] for rank in ranks) / max(
+            rank["wall_s"] for rank in ranks
+        )
+    return measured
 
 
-def _turn(rank: fleet.Rank, case: Case, way: str, turn: int) -> dict[str, Any]:
-    if way == DEEPSPEED:  # whose layers are none that our router losses know
+def _run_step(rank: fleet.Rank, case: Case, way: str, turn: int) -> dict[str, Any]:
+    if way == DEEPSPEED:  # Our router losses do not support AutoEP's layers.
         return turn_plain(rank, case, turn, 1, auxiliary=False)
     return turn_fragmented(rank, case, turn, 1)
 
@@ -173,7 +180,7 @@ COLUMNS = {
 
 
 def render(rows: list[dict[str, Any]]) -> str:
-    """The table for people."""
+    """Format the results as tables."""
     shown = [
         row
         | {
@@ -203,12 +210,12 @@ FULL_COLUMNS = {
 
 
 def nearly_full(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """What the single steps of all rates waited, by `NEARLY_FULL`."""
-    found = defaultdict(list)
+    """Summarize the waiting time of steps that nearly saturate the link, binned by `NEARLY_FULL`."""
+    measured = defaultdict(list)
     for row, (low, high) in itertools.product(rows, itertools.pairwise(NEARLY_FULL)):
         for step in row["steps"]:
             if low <= step.get("transfer_s", 0.0) / step["computing_s"] < high:
-                found[row["rtt_ms"], row["sequences"], row["way"], low, high].append(step["exposed"])
+                measured[row["rtt_ms"], row["sequences"], row["way"], low, high].append(step["exposed"])
     return [
         dict(zip(("rtt_ms", "sequences", "way", "low", "high"), key, strict=True))
         | {
@@ -217,12 +224,11 @@ def nearly_full(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
             "most": max(waited),
             "misses": sum(part >= 0.1 for part in waited),
         }
-        for key, waited in sorted(found.items())
+        for key, waited in sorted(measured.items())
     ]
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "slow_links",
         __doc__,
@@ -235,14 +241,14 @@ def main() -> None:
         "--rate", type=float, nargs="+", default=[1000, 300, 100], metavar="MBIT", help="(1000 300 100)"
     )
     parser.add_argument("--rtt", type=float, nargs="+", default=[5, 50], metavar="MS", help="(5 50)")
-    parser.add_argument("--turns", type=int, default=3, help="steps of each way that count (3)")
+    parser.add_argument("--turns", type=int, default=3, help="timed steps per method (3)")
     parser.add_argument(
         "--sequences",
         type=int,
         nargs="+",
         choices=[8, 16, 32, 64],
         default=[8],
-        help="of a rank in a step, 8 to a micro-batch; `ahead` needs two at least, DeepSpeed has one (8)",
+        help="sequences per rank and step, 8 per micro-batch; `ahead` uses at least two, DeepSpeed one (8)",
     )
     parser.add_argument(
         "--ways",

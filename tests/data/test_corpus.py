@@ -1,4 +1,4 @@
-"""Where text comes from, and what is said when it does not."""
+"""The built-in corpus and content fingerprints."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from moe_fragment.data.corpus import (
 from moe_fragment.data.text_source import file_documents
 
 
-def test_builtin_domains_are_there_and_unlike() -> None:
+def test_builtin_domains_contain_prose_and_code() -> None:
     prose, code = prose_documents(), code_documents()
     assert set(BUILTIN) == {"prose", "code"}
     assert prose.column_names == code.column_names == [TEXT]
@@ -38,10 +38,10 @@ def test_fingerprint_sees_contents_and_boundaries_only() -> None:
     assert corpus_fingerprint(Dataset.from_dict({TEXT: ["ab", "c", "", "deg"]})) != whole
 
 
-def test_fingerprints_are_those_of_every_release(
+def test_fingerprints_are_stable_across_releases(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """A run resumes only if they are, so a file is read today as it always was."""
+    """A run resumes only if its data fingerprint is unchanged."""
     lines = b'{"text": "\\u00e9t\\u00e9 \\ud83d\\ude00", "n": 1}\r\n\n{"n": "x", "text": ""}\n{"text": "2020-01-01"}\n'
     (tmp_path / "a.txt").write_bytes("one\r\ntwo\rthree\n\u2028four <|eos|> \x0c\n".encode() * 20)
     (tmp_path / "b.txt").write_bytes(b"")
@@ -56,8 +56,8 @@ def test_fingerprints_are_those_of_every_release(
 
 
 @pytest.mark.parametrize("name", BUILTIN)
-def test_fingerprint_is_the_plain_formula(name: str) -> None:
-    """What Python brings differs between its versions; the hash of a text does not."""
+def test_fingerprint_matches_reference_formula(name: str) -> None:
+    """The corpus varies with the Python version, so the expected hash is computed here."""
     texts = [text.encode() for text in BUILTIN[name]()[TEXT]]
     lengths = hashlib.sha256(b"".join(len(text).to_bytes(8, "little") for text in texts))
     whole = hashlib.sha256(lengths.digest() + hashlib.sha256(b"".join(texts)).digest())

@@ -1,4 +1,4 @@
-"""Every table gives the same documents, and says what it lacks."""
+"""All table formats yield the same documents, and malformed files give precise errors."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ NAMES = st.text(st.sampled_from("text.Text_ é-0$,;"), min_size=1).filter(lambda
 )
 @settings(max_examples=25, derandomize=True)
 def test_every_format_gives_the_same_documents(texts: list[str], column: str, others: set[str]) -> None:
-    """Whatever the column is called, and nothing is taken for a number, a date or nothing."""
+    """Any column name works, and no text is parsed as a number, a date or null."""
     texts = [*texts, "last"]
     rows: Rows = [
         {**dict.fromkeys(sorted(others - {column}), index), column: text} for index, text in enumerate(texts)
@@ -126,7 +126,7 @@ def test_every_format_gives_the_same_documents(texts: list[str], column: str, ot
         ("a.md", b"", [""]),
     ],
 )
-def test_what_else_people_write(tmp_path: Path, name: str, data: bytes, texts: list[str | None]) -> None:
+def test_irregular_files_are_read(tmp_path: Path, name: str, data: bytes, texts: list[str | None]) -> None:
     (tmp_path / name).write_bytes(data)
     assert read(tmp_path / name) == texts
 
@@ -167,7 +167,9 @@ CHAT = b'{"id": 1, "messages": [{"role": "user", "content": "hi"}], "summary": "
         ("a.arrow", arrow(pa.ipc.new_file)([{"text": 1}]), r"only 'text' \(a number\)"),
     ],
 )
-def test_what_is_missing_is_named(tmp_path: Path, name: str, data: bytes, message: str) -> None:
+def test_errors_name_the_problem_and_its_location(
+    tmp_path: Path, name: str, data: bytes, message: str
+) -> None:
     (tmp_path / name).write_bytes(data)
     with pytest.raises(NotText, match=message):
         read(tmp_path / name)

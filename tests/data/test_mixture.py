@@ -1,4 +1,4 @@
-"""What clusters train and evaluate on: never the same text twice, and the same whoever asks."""
+"""Training and evaluation data are deterministic and disjoint between clusters."""
 
 from __future__ import annotations
 
@@ -71,8 +71,8 @@ def test_clusters_and_evaluation_share_nothing(corpus: Path) -> None:
     assert sum(map(len, seen)) == sum(p.train for p in packed), "together the clusters see all of it"
 
 
-def test_a_sample_does_not_depend_on_who_asks(corpus: Path) -> None:
-    """One rank, four ranks with batches of their own, a life that begins in the middle: the same samples."""
+def test_samples_do_not_depend_on_rank_layout(corpus: Path) -> None:
+    """One rank, four ranks and a resumed run read the same samples."""
     config = make_config(corpus, mixture={"oslo": {"up": 0.7, "down": 0.3}})
     one = ClusterData(config, CLUSTERS, 1).sequences(0, 96)
     four = ClusterData(config, CLUSTERS, 1)
@@ -133,7 +133,7 @@ def test_evaluation_is_the_same_everywhere(corpus: Path) -> None:
         fleet[0].evaluation("left")
 
 
-def test_fingerprint_says_whether_clusters_see_the_same(corpus: Path, tmp_path: Path) -> None:
+def test_fingerprint_changes_with_data_and_settings(corpus: Path, tmp_path: Path) -> None:
     base = make_config(corpus)
     prints = [data.fingerprint for data in make_all(base)]
     assert len(set(prints)) == 1
@@ -144,12 +144,10 @@ def test_fingerprint_says_whether_clusters_see_the_same(corpus: Path, tmp_path: 
     prints.append(ClusterData(make_config(tmp_path), CLUSTERS, 0).fingerprint)
     assert len(set(prints)) == 1 + len(changes) + 1
     moved = make_config(corpus, cache_dir=str(tmp_path / "cache"))
-    assert ClusterData(moved, CLUSTERS, 0).fingerprint == prints[0], (
-        "where the cache lies is nobody's business"
-    )
+    assert ClusterData(moved, CLUSTERS, 0).fingerprint == prints[0], "the cache location must not matter"
 
 
-def test_unigram_entropy_is_the_plain_formula(corpus: Path) -> None:
+def test_unigram_entropy_matches_reference_formula(corpus: Path) -> None:
     data = ClusterData(make_config(corpus, mixture={"pune": {"up": 1}}), CLUSTERS, 0)
     frequencies = np.zeros(259)
     for name, share in (("up", (0.5 + 0.5 + 1) / 3), ("down", (0.5 + 0.5) / 3)):
@@ -243,8 +241,8 @@ def test_bounds(corpus: Path) -> None:
 
 
 @pytest.mark.parametrize("how", DAMAGES)
-def test_damaged_caches_are_made_anew(corpus: Path, tmp_path: Path, how: str) -> None:
-    """Whatever becomes of them: nobody trains on other tokens than those of the text."""
+def test_damaged_caches_are_rebuilt(corpus: Path, tmp_path: Path, how: str) -> None:
+    """No kind of damage changes the tokens that are trained on."""
     config = make_config(corpus, cache_dir=str(tmp_path))
     whole = ClusterData(config, ["only"], 0)
     expected, fingerprint = rows(whole.sequences(0, 20)), whole.fingerprint
@@ -255,6 +253,6 @@ def test_damaged_caches_are_made_anew(corpus: Path, tmp_path: Path, how: str) ->
             with pytest.raises(ValueError, match=rf"data.cache_dir: {tmp_path} cannot be used \(.*{path}'"):
                 ClusterData(config, ["only"], 0)
             path.rmdir()
-        found = ClusterData(config, ["only"], 0)
-        assert (rows(found.sequences(0, 20)), found.fingerprint) == (expected, fingerprint)
+        rebuilt = ClusterData(config, ["only"], 0)
+        assert (rows(rebuilt.sequences(0, 20)), rebuilt.fingerprint) == (expected, fingerprint)
     assert not ran(tmp_path)

@@ -74,7 +74,7 @@ def test_any_encoding_compression_and_line_ending(
             assert read(path) == text
 
 
-def test_streams_that_were_appended_to_each_other(tmp_path: Path) -> None:
+def test_concatenated_compressed_streams(tmp_path: Path) -> None:
     for compression in (".gz", ".bz2", ".xz", ".zst"):
         path = tmp_path / f"log{compression}"
         path.write_bytes(COMPRESSIONS[compression](b"one ") + COMPRESSIONS[compression](b"two"))
@@ -113,18 +113,16 @@ def test_streams_that_were_appended_to_each_other(tmp_path: Path) -> None:
         ("a.txt", b"version https://git-lfs.github.com/spec/v1\noid sha256:1\n", "is a Git LFS pointer"),
         ("a", b"PAR1\x15\x04", "name has to end in .parquet"),
     ],
-    ids=lambda value: "data" if isinstance(value, bytes) else None,  # a compressed one has the time in it
+    ids=lambda value: "data" if isinstance(value, bytes) else None,  # Compressed data contains a timestamp.
 )
-def test_what_is_no_text_is_refused_with_the_way_out(
-    tmp_path: Path, name: str, data: bytes, message: str
-) -> None:
+def test_non_text_files_are_refused_with_advice(tmp_path: Path, name: str, data: bytes, message: str) -> None:
     (tmp_path / name).write_bytes(data)
     with pytest.raises(NotText, match=message):
         read(tmp_path / name)
 
 
 def test_archives(tmp_path: Path) -> None:
-    """Files in name order, without what macOS adds; a document that is a zip archive inside is no archive."""
+    """Members are read in name order without macOS metadata, and zip-based documents are refused."""
     with zipfile.ZipFile(tmp_path / "a.zip", "w") as archive:
         for name in ("b.txt", "a/c.csv", "__MACOSX/._b.txt", ".DS_Store"):
             archive.writestr(name, name)

@@ -1,4 +1,4 @@
-"""What ranks of a machine share is made by one of them, and whole."""
+"""Shared cache entries are written once and atomically."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from moe_fragment.data.shared_cache import cache_folder, made_once
 def test_a_cache_that_cannot_be_written_is_named(monkeypatch: pytest.MonkeyPatch, named: bool) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "/proc/none")
     with pytest.raises(
-        ValueError, match=r"^data\.cache_dir: /proc/none.* cannot be written \(.*\); name a folder"
+        ValueError, match=r"^data\.cache_dir: /proc/none.* cannot be written \(.*\); choose a writable"
     ):
         cache_folder("/proc/none" if named else None)
 
@@ -30,8 +30,8 @@ def test_a_user_without_a_home(monkeypatch: pytest.MonkeyPatch) -> None:
         cache_folder(None)
 
 
-def test_nothing_is_left_of_what_failed(tmp_path: Path) -> None:
-    """A full disk must not stay full, and the next to ask must not take a part for the whole."""
+def test_failed_write_leaves_no_partial_file(tmp_path: Path) -> None:
+    """A partial file would keep the disk full, or be mistaken for a complete entry."""
 
     def fail(partial: Path) -> None:
         partial.write_text("half")

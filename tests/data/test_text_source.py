@@ -1,4 +1,4 @@
-"""Files, folders and data sets as people have them, read once by whoever asks first."""
+"""Loading and caching of files, directories and datasets."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_bad_files_are_named_with_field_and_line(tmp_path: Path, cache: Path) ->
 
 
 def test_folders_with_splits(tmp_path: Path, cache: Path) -> None:
-    """What `load_dataset` does with a folder decides the splits, and our readers what is in the files."""
+    """Splits are detected as in `load_dataset`, but the files are parsed by our readers."""
     write(tmp_path / "texts", {"a.txt": "one\ntwo", "b.MD": "three", "c.JSONL": '{"text": "four"}'})
     Dataset.from_dict({"text": ["five"]}).to_parquet(tmp_path / "texts" / "d.parquet")
     assert read_hub(tmp_path / "texts", cache) == ["one\ntwo", "three", "four", "five"]
@@ -101,7 +101,7 @@ def test_folders_with_splits(tmp_path: Path, cache: Path) -> None:
 
 @pytest.mark.parametrize("column", ["text", "content", "label"])
 def test_saved_data_sets(tmp_path: Path, cache: Path, column: str) -> None:
-    """What `save_to_disk` wrote, whatever the column is called, also when another one is called `text`."""
+    """A saved dataset can use any text column, even if another column is named `text`."""
     rows: dict[str, Any] = {
         "text": [1, 2, 3],
         "content": [["a"]] * 3,
@@ -123,12 +123,12 @@ def test_saved_data_sets(tmp_path: Path, cache: Path, column: str) -> None:
         read_hub(tmp_path / "one", cache, "train", "body")
 
 
-def test_a_data_set_that_datasets_reads(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cache: Path) -> None:
-    """One from the hub, whose text is called `text`; its tables go to our cache if theirs cannot be written."""
-    asked: list[dict[str, str]] = []
+def test_hub_dataset(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cache: Path) -> None:
+    """A hub dataset is prepared in our cache if the cache of `datasets` is read-only."""
+    calls: list[dict[str, str]] = []
 
     def load(path: str, name: str | None, **options: str) -> Dataset:
-        asked.append(options)
+        calls.append(options)
         if path == "owner/gone":
             raise RuntimeError("An error occurred") from OSError("No space left on device\nat all")
         return Dataset.from_dict({"text": ["a"], "id": [1]})
@@ -138,7 +138,7 @@ def test_a_data_set_that_datasets_reads(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert hub_documents("owner/name", None, "train", "text", MINE, cache).to_dict() == {TEXT: ["a"]}
     monkeypatch.setattr(text_source.datasets_config, "HF_DATASETS_CACHE", "/proc/none")
     hub_documents("owner/name", None, "train", "text", MINE, cache)
-    assert asked == [{"split": "train"}, {"split": "train", "cache_dir": str(cache / "datasets")}]
+    assert calls == [{"split": "train"}, {"split": "train", "cache_dir": str(cache / "datasets")}]
     with pytest.raises(
         ValueError, match=r"mine: dataset 'owner/gone' .* \(No space left on device\); /proc/none .* HF_HOME"
     ):
@@ -146,14 +146,14 @@ def test_a_data_set_that_datasets_reads(monkeypatch: pytest.MonkeyPatch, tmp_pat
     with pytest.raises(ValueError, match=r"mine\.path: there is no folder './gone'"):
         hub_documents("./gone", None, "train", "text", MINE, cache)
     (tmp_path / "a.txt").write_text("a")
-    with pytest.raises(ValueError, match=r"mine\.path: '.*a\.txt' is a file: say 'source: files'"):
+    with pytest.raises(ValueError, match=r"mine\.path: '.*a\.txt' is a file: use 'source: files'"):
         hub_documents(str(tmp_path / "a.txt"), None, "train", "text", MINE, cache)
 
 
 def test_files_are_read_once_and_again_when_they_change(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cache: Path
 ) -> None:
-    """Eight ranks at a time share one reading; the same size and date do not hide that a text is another."""
+    """Eight concurrent ranks read a file once. A change is detected despite equal size and mtime."""
     reads: list[str] = []
 
     def counted(file: TextFile, column: str) -> Iterator[pa.Array]:
@@ -166,8 +166,8 @@ def test_files_are_read_once_and_again_when_they_change(
         path.write_text(text)
         os.utime(path, ns=(1, 1))
         with ThreadPoolExecutor(8) as ranks:
-            found = list(
+            texts = list(
                 ranks.map(lambda _: file_documents(str(path), "text", MINE, cache)[TEXT][0], range(8))
             )
-        assert found == [text] * 8
+        assert texts == [text] * 8
         assert len(reads) == count

@@ -1,4 +1,4 @@
-"""Tokens on disk are those of the tokenizer, whatever it takes to get them there."""
+"""Cached tokens equal the tokenizer's output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The byte tokenizer: every text survives it, and it opens without this package."""
+"""The byte tokenizer is lossless and loads without this package."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TOKENIZER = byte_tokenizer()
 @example(" \n\t  don't , .  merge !\r\n\u2028\x00")
 @example("naïve 漢字 🦜")
 @settings(deadline=None)
-def test_tokens_are_bytes_and_come_back(text: str) -> None:
+def test_byte_tokens_round_trip(text: str) -> None:
     tokens = TOKENIZER(text)["input_ids"]
     assert tokens == list(text.encode())
     assert TOKENIZER.decode(tokens) == text
@@ -40,7 +40,7 @@ def test_special_tokens_follow_the_bytes() -> None:
 
 
 def test_opens_in_plain_transformers_beside_a_model(tmp_path: Path) -> None:
-    """AutoTokenizer also looks at the model's config, which must not talk it into another class."""
+    """The model's config must not make AutoTokenizer select another class."""
     byte_tokenizer().save_pretrained(tmp_path / "saved")
     export_tokenizer(tmp_path / "saved", tmp_path)
     Qwen3MoeConfig(vocab_size=259, hidden_size=8, num_hidden_layers=1).save_pretrained(tmp_path)
@@ -59,8 +59,8 @@ assert "moe_fragment" not in sys.modules
     assert again("ab")["input_ids"] == [97, 98]
 
 
-def test_exported_in_words_that_transformers_4_knows(tmp_path: Path) -> None:
-    """It has no class `TokenizersBackend`, and takes `extra_special_tokens` for a mapping."""
+def test_export_is_compatible_with_transformers_4(tmp_path: Path) -> None:
+    """Version 4 has no `TokenizersBackend` class and expects `extra_special_tokens` to be a mapping."""
     tokenizer = byte_tokenizer()
     tokenizer.add_special_tokens({"additional_special_tokens": ["<|end of turn|>"]})
     tokenizer.chat_template = "{{ messages[0].content }}"

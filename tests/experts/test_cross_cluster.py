@@ -1,4 +1,4 @@
-"""The expert path between clusters that are threads: outputs and gradients of the whole model, and no token at all."""
+"""Cross-cluster dispatch matches the unsharded model. Clusters run as threads."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LAYOUTS: dict[str, list[list[int]]] = {
 def fragments(
     kind: str, layout: str, rows: RowFormats = ROW_LEVELS["exact"]
 ) -> tuple[list[Fabric], dict[int, Any]]:
-    """A fragmented copy of the same model on every cluster."""
+    """Return a fabric and a fragmented copy of the same model for each cluster."""
     held = LAYOUTS[layout]
     clusters = fabrics(len(held))
     models = {}
@@ -45,13 +45,13 @@ def fragments(
 
 
 def tokens_of(cluster: int, length: int = 6) -> torch.Tensor:
-    """[cluster + 1, length]: clusters have unequal batches."""
+    """Return token ids [cluster + 1, length], so that clusters have unequal batches."""
     generator = torch.Generator().manual_seed(cluster)
     return torch.randint(0, VOCABULARY, (cluster + 1, length), generator=generator)
 
 
 def loss_of(model: Any, tokens: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Logits and a loss that is a sum, so that clusters add up."""
+    """Return logits and a summed loss, which adds up over clusters."""
     logits = model(input_ids=tokens, use_cache=False).logits
     return logits, logits.log_softmax(-1)[..., :3].sum()
 
@@ -69,9 +69,9 @@ def test_outputs_and_gradients_are_the_whole_models(kind: str, layout: str) -> N
         assert fabric.verdict(OK, []).outcome == OK
         return logits
 
-    found = together(clusters, work)
+    actual = together(clusters, work)
     whole = build(kind)
-    for cluster, logits in enumerate(found):
+    for cluster, logits in enumerate(actual):
         expected, loss = loss_of(whole, tokens_of(cluster))
         loss.backward()
         torch.testing.assert_close(logits, expected, rtol=1e-5, atol=1e-6)
@@ -138,7 +138,7 @@ def test_a_failure_raises_nothing_in_a_recompute(kind: str, rows: RowLevel, cut:
 
 @pytest.mark.parametrize(("reentrant", "rows"), [(False, "exact"), (True, "exact"), (False, "deep")])
 def test_recompute_repeats_dispatch_only(reentrant: bool, rows: RowLevel) -> None:
-    """And its gradients are those without recomputation; several micro-batches take their own routes again.
+    """Gradients match those without recomputation, and each micro-batch reuses its own route.
 
     Reentrant checkpointing has no early stop: it repeats combine as well.
     """
@@ -162,16 +162,16 @@ def test_recompute_repeats_dispatch_only(reentrant: bool, rows: RowLevel) -> Non
 
         return together(clusters, work)
 
-    for (plain, expected), (counts, found) in zip(messages(False), messages(True), strict=True):
+    for (plain, expected), (counts, actual) in zip(messages(False), messages(True), strict=True):
         repeated = 2 * LAYERS
         assert counts["dispatch"] == plain["dispatch"] + repeated
         assert counts["combine"] == plain["combine"] + repeated * reentrant
-        for one, other in zip(found, expected, strict=True):
+        for one, other in zip(actual, expected, strict=True):
             assert torch.equal(one, other)
 
 
 def test_statistics_count_a_forward_once() -> None:
-    """Rows, pairs, load and choices; not again in a recompute, and not in evaluation."""
+    """Recomputation and evaluation do not add to the statistics."""
     clusters, models = fragments("qwen3", "even")
 
     def work(fabric: Fabric) -> Any:
@@ -195,7 +195,7 @@ def test_statistics_count_a_forward_once() -> None:
         assert rest.local_pairs == rest.remote_rows == int(rest.load_LE.sum()) == 0
         for load_E, chosen_SK in zip(counted.load_LE, counted.chosen_LSK, strict=True):
             seen_E = torch.bincount(chosen_SK.flatten(), minlength=9)[1:]
-            assert torch.equal(seen_E, load_E), "so few tokens are all looked at"
+            assert torch.equal(seen_E, load_E), "with so few tokens, all are sampled"
         assert not rest.chosen_LSK.any()
 
 
@@ -222,8 +222,9 @@ def test_paths_are_on_every_layer() -> None:
 
 
 @pytest.mark.parametrize("kind", ["qwen3", "fragment"])
-def test_fetched_experts_are_those_of_the_clusters_that_are_left(kind: str) -> None:
-    """Gradients are those of tokens that travel, before one of three is lost and after."""
+@pytest.mark.slow
+def test_weight_gather_matches_token_dispatch(kind: str) -> None:
+    """Gradients match both before and after one of three clusters is lost."""
     alone = SimpleNamespace(rank=lambda: 0, size=lambda: 1)
 
     def gradients(fetches: bool) -> list[torch.Tensor]:
@@ -239,7 +240,7 @@ def test_fetched_experts_are_those_of_the_clusters_that_are_left(kind: str) -> N
 
         assert together(clusters, partial(work, step=0)) == [OK] * 3
         clusters.pop().close()
-        for step in (1, 1):  # the first may find out that it is gone
+        for step in (1, 1):  # The first attempt may fail as it detects the loss.
             models[0].zero_grad()
             outcomes = together(clusters, partial(work, step=step))
         assert outcomes == [OK] * 2
@@ -250,8 +251,9 @@ def test_fetched_experts_are_those_of_the_clusters_that_are_left(kind: str) -> N
 
 
 @pytest.mark.parametrize("kind", ["qwen3", "fragment"])
-def test_nothing_of_a_recompute_outlives_the_step(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An exchange that is left holds the activations of its layer, and under ZeRO-3 the gathered experts."""
+@pytest.mark.slow
+def test_recomputation_leaks_no_exchange(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leaked exchange would hold its layer's activations, and under ZeRO-3 the gathered experts."""
     alive: weakref.WeakSet[Exchange] = weakref.WeakSet()
     dispatch = Exchange.token_dispatch
     monkeypatch.setattr(Exchange, "token_dispatch", lambda one, *rows: alive.add(one) or dispatch(one, *rows))

@@ -1,4 +1,4 @@
-"""Gradients of experts' weights that are put off: the same as autograd's, whenever they are computed."""
+"""Delayed weight gradients match autograd, whenever they are computed."""
 
 from __future__ import annotations
 
@@ -30,43 +30,43 @@ def loss_of(module: Any, seed: int, *, of_inputs: bool = True) -> torch.Tensor:
     return experts(module, hidden_TD, slots_TK, torch.rand(20, 2, generator=generator)).square().sum()
 
 
-def gradients(module: Any, room: int, *, of_inputs: bool = True) -> tuple[list[torch.Tensor], list[int]]:
-    """Of three backwards, and how many products waited after each."""
+def gradients(module: Any, capacity: int, *, of_inputs: bool = True) -> tuple[list[torch.Tensor], list[int]]:
+    """Run three backwards, and return the gradients and the queue length after each."""
     module.zero_grad()
     late = {parameter: torch.zeros_like(parameter) for parameter in module.parameters()}
-    deferred, waiting = Deferred(room, late.__getitem__), []
+    deferred, queued = Deferred(capacity, late.__getitem__), []
     for seed in range(3):
         with deferred.taking():
             loss = loss_of(module, seed, of_inputs=of_inputs)
         loss.backward()
-        waiting.append(len(deferred))
+        queued.append(len(deferred))
     deferred.do_all()
-    return [total if stack.grad is None else total + stack.grad for stack, total in late.items()], waiting
+    return [total if stack.grad is None else total + stack.grad for stack, total in late.items()], queued
 
 
 @pytest.mark.parametrize("of_inputs", [True, False], ids=["trained trunk", "frozen trunk"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_same_as_autograd(family: str, of_inputs: bool) -> None:
     module = experts_of(family)
-    found, waiting = gradients(module, 9, of_inputs=of_inputs)
-    assert waiting == ([2, 4, 6] if of_inputs else [1, 2, 3])
+    actual, queued = gradients(module, 9, of_inputs=of_inputs)
+    assert queued == ([2, 4, 6] if of_inputs else [1, 2, 3])
     plain = torch.autograd.grad(sum(loss_of(module, seed) for seed in range(3)), [*module.parameters()])
-    for ours, exact in zip(found, plain, strict=True):
+    for ours, exact in zip(actual, plain, strict=True):
         assert exact.any()
         assert (ours - exact).norm() <= 1e-6 * exact.norm()
 
 
-def test_no_more_wait_than_there_is_room_for_and_no_bit_depends_on_it() -> None:
+def test_capacity_bounds_the_queue_without_changing_results() -> None:
     module = experts_of("qwen3_moe")
     (early, few), (late, _) = gradients(module, 3), gradients(module, 9)
     assert few == [2, 3, 3]
     assert all(map(torch.equal, early, late))
 
 
-def test_a_frozen_stack_gets_nothing() -> None:
+def test_frozen_weights_get_no_gradient() -> None:
     module = experts_of("qwen3_moe")
     module.down_proj.requires_grad_(False)
-    (up, down), waiting = gradients(module, 9)
-    assert waiting == [1, 2, 3]
+    (up, down), queued = gradients(module, 9)
+    assert queued == [1, 2, 3]
     assert up.any()
     assert not down.any()

@@ -1,4 +1,4 @@
-"""Forwards that take turns with the backward before them."""
+"""The schedule of forward/backward overlap."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from moe_fragment.experts.forward_backward_overlap import Ahead
 from moe_fragment.experts.interleave import give_way
 
 
-def order_of(runs, fails=""):
-    """Three micro-batches that wait twice each way."""
+def order_of(overlap, fails=""):
+    """Return the execution order of three micro-batches that yield twice in forward and in backward."""
     done = []
 
     def work(name):
@@ -30,24 +30,24 @@ def order_of(runs, fails=""):
         return index
 
     @torch.no_grad()
-    def backward(index, found):
-        assert found == index
+    def backward(index, result):
+        assert result == index
         for part in "cba":
             give_way()  # as a recompute does
             work(f"B{index}{part}")
             if part != "a":
-                runs.let_forward_go_on()
+                overlap.yield_to_forward()
 
-    runs.run([partial(forward, index) for index in range(3)], backward)
+    overlap.run([partial(forward, index) for index in range(3)], backward)
     return " ".join(done)
 
 
 @pytest.mark.parametrize("fails", ["F0a", "F0b", "F1a", "F1b", "B0c", "B1b", "B2a"])
-def test_the_order_is_fixed_also_after_an_error_of_either(fails):
-    with closing(Ahead(torch.device("cpu"))) as runs:
+def test_order_is_deterministic_after_an_error(fails):
+    with closing(Ahead(torch.device("cpu"))) as overlap:
         with pytest.raises(MemoryError, match=fails):
-            order_of(runs, fails)
-        assert order_of(runs) == "F0a F0b F0c F1a B0c F1b B0b F1c B0a F2a B1c F2b B1b F2c B1a B2c B2b B2a"
+            order_of(overlap, fails)
+        assert order_of(overlap) == "F0a F0b F0c F1a B0c F1b B0b F1c B0a F2a B1c F2b B1b F2c B1a B2c B2b B2a"
 
 
 @pytest.mark.parametrize("fails", ["F0b", "F0c", "F1a", "F1b", "F1c", "F2a", "B0c", "B1a"])
@@ -59,9 +59,9 @@ def test_the_order_is_fixed_also_after_an_error_of_either(fails):
         (1, 9, "F0a F0b F0c F1a B0c F1b B0b F1c B0a F2a B1c F2b B1b F2c B1a B2c B2b B2a"),
     ],
 )
-def test_a_forward_begins_in_the_last_pause_of_the_one_before(lead, pauses, order, fails):
-    """But never inside a backward, which DeepSpeed would take for ended. Fetched experts make no pauses."""
-    with closing(Ahead(torch.device("cpu"), lead=lead, pauses=pauses)) as runs:
+def test_forward_starts_at_last_yield_of_previous_forward(lead, pauses, order, fails):
+    """It never starts inside a backward, which DeepSpeed would treat as finished. Weight gather never yields."""
+    with closing(Ahead(torch.device("cpu"), lead=lead, pauses=pauses)) as overlap:
         with pytest.raises(MemoryError, match=fails):
-            order_of(runs, fails)
-        assert order_of(runs) == order
+            order_of(overlap, fails)
+        assert order_of(overlap) == order

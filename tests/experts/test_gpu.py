@@ -1,4 +1,4 @@
-"""What `benchmarks.backends.gpu` compares, with clusters that are threads on the CPU."""
+"""The parity check of `benchmarks.backends.gpu`, run on CPU threads."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from moe_fragment.fabric.threads import in_threads
 
 
 @pytest.mark.parametrize("wrong", [False, True])
-def test_fragments_are_told_from_something_else(wrong: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if wrong:  # rows that arrive are not computed
+@pytest.mark.slow
+def test_parity_check_detects_wrong_outputs(wrong: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if wrong:  # Zero the outputs of received tokens.
         monkeypatch.setattr(
             "moe_fragment.experts.dispatcher.ExpertPath.token_combine",
             lambda path, exchange, sums: exchange.token_combine(0 * sums),
@@ -24,6 +25,6 @@ def test_fragments_are_told_from_something_else(wrong: bool, monkeypatch: pytest
         rank = Rank(fabric.cluster, 0, wiring, topology, fabric, {})
         return whole_and_fragments(rank, SIZES["cpu"].whole, "float32")
 
-    for found in in_threads(topology, act).values():
-        assert all((apart > 100 * ROUNDING) == wrong for apart, _ in found.values()), found
-        assert wrong or all(apart < ROUNDING for apart, _ in found.values())
+    for errors in in_threads(topology, act).values():
+        assert all((error > 100 * ROUNDING) == wrong for error, _ in errors.values()), errors
+        assert wrong or all(error < ROUNDING for error, _ in errors.values())

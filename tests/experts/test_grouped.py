@@ -1,4 +1,4 @@
-"""Experts without tokens in a grouped matmul, on every device there is: pytorch#172439, #193633."""
+"""Grouped matmul with experts that receive no tokens, on CPU and GPU: pytorch#172439, #193633."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ BUSY = {
     "one": (3,),
     "none": (),
 }
-"""Experts that have tokens. Some pairs have the slot `EXPERTS` as well: theirs is elsewhere."""
+"""The experts that receive tokens. Some pairs also use the sentinel slot `EXPERTS`."""
 
 
 def looped(module: Any, hidden_TD: torch.Tensor, slots_TK: torch.Tensor, weights_TK: torch.Tensor) -> Any:
-    """The same, an expert after the other."""
+    """Compute the reference output with a loop over the experts."""
     total_TD = 0 * hidden_TD
     for expert in range(EXPERTS):
         weight_T1 = (weights_TK * (slots_TK == expert)).sum(1, keepdim=True)
@@ -44,28 +44,28 @@ def test_experts_without_tokens(device: str, busy: str, dtype: torch.dtype, defe
     """Outputs and all gradients are those of a loop; without a token an expert's gradient is exactly zero."""
     module = expert_layers(build("qwen3"))[0].module.to(device, dtype)
     generator = torch.Generator().manual_seed(0)
-    able = torch.tensor([*BUSY[busy], EXPERTS])
-    slots_TK = able[torch.randint(len(able), (TOKENS, 2), generator=generator)].to(device)
+    eligible = torch.tensor([*BUSY[busy], EXPERTS])
+    slots_TK = eligible[torch.randint(len(eligible), (TOKENS, 2), generator=generator)].to(device)
     hidden_TD = torch.randn(TOKENS, HIDDEN, generator=generator).to(device, dtype)
     weights_TK = torch.rand(TOKENS, 2, generator=generator).to(device, dtype)
     gradient_TD = torch.randn(TOKENS, HIDDEN, generator=generator).to(device)
 
     def run(compute: Any, dtype: torch.dtype, defers: bool = False) -> list[torch.Tensor]:
-        own = copy.deepcopy(module).to(dtype)
+        replica = copy.deepcopy(module).to(dtype)
         inputs = [tensor.to(dtype, copy=True).requires_grad_() for tensor in (hidden_TD, weights_TK)]
-        late = {stack: torch.zeros_like(stack).float() for stack in (own.gate_up_proj, own.down_proj)}
+        late = {stack: torch.zeros_like(stack).float() for stack in (replica.gate_up_proj, replica.down_proj)}
         deferred = Deferred(2, late.__getitem__)
         with deferred.taking() if defers else nullcontext():
-            output = compute(own, inputs[0], slots_TK, inputs[1])
+            output = compute(replica, inputs[0], slots_TK, inputs[1])
         output.backward(gradient_TD.to(dtype))
         deferred.do_all()
         stacks = [total if stack.grad is None else stack.grad for stack, total in late.items()]
         return [output, *(tensor.grad for tensor in inputs), *stacks]
 
-    for _ in range(3):  # freed memory with numbers in it is what a kernel that writes nothing leaves
-        found = run(experts, dtype, defers)
+    for _ in range(3):  # Repeat, so that a kernel that skips a write exposes stale memory.
+        actual = run(experts, dtype, defers)
     idle = [expert for expert in range(EXPERTS) if not (slots_TK == expert).any()]
-    for ours, exact in zip(found, run(looped, torch.float64), strict=True):
+    for ours, exact in zip(actual, run(looped, torch.float64), strict=True):
         tolerance = 1e-5 if dtype == torch.float32 else 2e-2
         assert (ours.double() - exact).norm() <= tolerance * exact.norm()
-    assert not any(gradient[idle].count_nonzero() for gradient in found[3:])
+    assert not any(gradient[idle].count_nonzero() for gradient in actual[3:])

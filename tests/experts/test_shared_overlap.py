@@ -1,4 +1,4 @@
-"""Shared experts compute while tokens are away."""
+"""Shared experts compute during the expert exchange."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.fabric.pair import together
 
 
 def step(clusters: list[Fabric], models: dict[int, Any]) -> list[torch.Tensor]:
-    """Gradients of the first cluster."""
+    """Run one step and return the first cluster's gradients."""
 
     def work(fabric: Fabric) -> None:
         fabric.begin_step(0)
@@ -30,7 +30,7 @@ def step(clusters: list[Fabric], models: dict[int, Any]) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize("kind", ["fragment", "glm4"])
-def test_once_before_the_answers_are_waited_for_and_to_the_same_bits(
+def test_shared_experts_run_once_during_combine_with_identical_gradients(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clusters, models = fragments(kind, "even")
@@ -40,14 +40,14 @@ def test_once_before_the_answers_are_waited_for_and_to_the_same_bits(
         stage = getattr(path, name)
         setattr(path, name, lambda *given, name=name, stage=stage: order.append(name) or stage(*given))
     block.shared_experts.down_proj.register_forward_hook(lambda *_: order.append("shared"))
-    found = step(clusters, models)
+    actual = step(clusters, models)
     assert order == ["token_combine", "shared", "combine_postprocess"]
-    monkeypatch.setattr(interface, "use_the_wait", lambda: None)
-    assert all(map(torch.equal, found, step(*fragments(kind, "even"))))
+    monkeypatch.setattr(interface, "run_overlapped_work", lambda: None)
+    assert all(map(torch.equal, actual, step(*fragments(kind, "even"))))
 
 
 @pytest.mark.parametrize("kind", ["fragment", "glm4"])
-def test_a_recompute_sends_nothing_for_their_sake(kind: str) -> None:
+def test_recomputation_adds_no_traffic(kind: str) -> None:
     sent = []
     for recomputes in (False, True):
         clusters, models = fragments(kind, "even")

@@ -1,4 +1,4 @@
-"""Routers that choose other experts instead of trips that are not worth it."""
+"""Routers replace low-value remote experts with the next best ones."""
 
 from __future__ import annotations
 
@@ -23,40 +23,42 @@ def best(choice: Sequence[float], among: set[int], top_k: int) -> list[int]:
     return sorted(among, key=lambda expert: -choice[expert])[:top_k]
 
 
-def by_the_book(
+def reference_choice(
     choice: Sequence[float],
     scores: Sequence[float],
     owner: Sequence[int],
-    least: Sequence[float],
-    own: int,
+    thresholds: Sequence[float],
+    local: int,
     k: int,
 ) -> tuple[set[int], set[int]]:
-    """Experts of one token, and the clusters it would go to if trips cost nothing."""
+    """Return one token's experts after rerouting, and the remote clusters that it would use without it."""
     free = best(choice, {*range(len(owner))}, k)
-    trips = {owner[expert] for expert in free} - {own}
-    goes = {own} | trips
+    dispatches = {owner[expert] for expert in free} - {local}
+    used = {local} | dispatches
 
-    def score(goes: set[int]) -> float:
-        return sum(scores[e] for e in best(choice, {e for e, at in enumerate(owner) if at in goes}, k))
+    def score(used: set[int]) -> float:
+        return sum(scores[e] for e in best(choice, {e for e, at in enumerate(owner) if at in used}, k))
 
-    for cluster in sorted(trips, key=lambda at: -score(goes - {at})):
-        if max(0.0, 1 - score(goes - {cluster}) / score(goes)) < least[cluster]:
-            goes = goes - {cluster}
-    if goes == {own} | trips:
-        return {*free}, trips
-    return {*best(choice, {e for e, at in enumerate(owner) if at in goes}, k)}, trips
+    for cluster in sorted(dispatches, key=lambda at: -score(used - {at})):
+        if max(0.0, 1 - score(used - {cluster}) / score(used)) < thresholds[cluster]:
+            used = used - {cluster}
+    if used == {local} | dispatches:
+        return {*free}, dispatches
+    return {*best(choice, {e for e, at in enumerate(owner) if at in used}, k)}, dispatches
 
 
-def rule(least: Sequence[float], owner: Sequence[int], own: int) -> Callable[..., torch.Tensor]:
-    """The same for a router."""
+def reference_router(
+    thresholds: Sequence[float], owner: Sequence[int], local: int
+) -> Callable[..., torch.Tensor]:
+    """Return a router selection function that applies `reference_choice` to each token."""
 
-    def choose(freely: Any, choice_TE: torch.Tensor, scores_TE: torch.Tensor) -> torch.Tensor:
-        k = freely(choice_TE).shape[1]
-        found = [
-            sorted(by_the_book(choice, scores, owner, least, own, k)[0])
+    def choose(select: Any, choice_TE: torch.Tensor, scores_TE: torch.Tensor) -> torch.Tensor:
+        k = select(choice_TE).shape[1]
+        actual = [
+            sorted(reference_choice(choice, scores, owner, thresholds, local, k)[0])
             for choice, scores in zip(choice_TE.tolist(), scores_TE.tolist(), strict=True)
         ]
-        return torch.tensor(found)
+        return torch.tensor(actual)
 
     return choose
 
@@ -64,36 +66,36 @@ def rule(least: Sequence[float], owner: Sequence[int], own: int) -> Callable[...
 @given(st.integers(0, 2**16), st.integers(2, 5), st.integers(1, 3), st.booleans())
 def test_tokens_take_the_next_best_experts(seed: int, clusters: int, top_k: int, is_biased: bool) -> None:
     generator = torch.Generator().manual_seed(seed)
-    own = seed % clusters
-    owner = torch.cat([torch.randint(clusters, (9,), generator=generator), torch.full((3,), own)])
+    local = seed % clusters
+    owner = torch.cat([torch.randint(clusters, (9,), generator=generator), torch.full((3,), local)])
     scores = torch.rand(30, 12, generator=generator, dtype=torch.float64)
     choice = scores + is_biased * torch.randn(12, generator=generator)
-    least = (torch.rand(clusters, generator=generator) / 2).tolist()
-    least[own] = 0.0
-    thrift = Thrift(clusters, own)
+    thresholds = (torch.rand(clusters, generator=generator) / 2).tolist()
+    thresholds[local] = 0.0
+    dropper = Thrift(clusters, local)
 
-    def freely(one: torch.Tensor) -> torch.Tensor:
+    def select(one: torch.Tensor) -> torch.Tensor:
         return one.topk(top_k).indices
 
-    thrift.ask_for([0.0] * clusters)
-    assert torch.equal(thrift.choose(freely, choice, scores, owner, counts=False), freely(choice))
-    thrift.ask_for(least)
-    found = thrift.choose(freely, choice, scores, owner, counts=True)
-    trips = 0
+    dropper.ask_for([0.0] * clusters)
+    assert torch.equal(dropper.choose(select, choice, scores, owner, counts=False), select(choice))
+    dropper.ask_for(thresholds)
+    actual = dropper.choose(select, choice, scores, owner, counts=True)
+    dispatches = 0
     for token in range(30):
-        expected, free = by_the_book(
-            choice[token].tolist(), scores[token].tolist(), owner.tolist(), least, own, top_k
+        expected, free = reference_choice(
+            choice[token].tolist(), scores[token].tolist(), owner.tolist(), thresholds, local, top_k
         )
-        trips += len(free)
-        assert {*found[token].tolist()} == expected
+        dispatches += len(free)
+        assert {*actual[token].tolist()} == expected
         assert len(expected) == top_k
-    assert int(thrift.worths().sum()) == trips
+    assert int(dropper.worths().sum()) == dispatches
 
 
 def preferring(bias_E: torch.Tensor, preferred: Sequence[int]) -> Callable[..., torch.Tensor]:
-    """A sigmoid router's choice where some experts' logits are raised by 1."""
+    """Return the selection function of a sigmoid router that adds 1 to the preferred experts' logits."""
 
-    def choose(_freely: Any, _choice_TE: torch.Tensor, scores_TE: torch.Tensor) -> torch.Tensor:
+    def choose(_select: Any, _choice_TE: torch.Tensor, scores_TE: torch.Tensor) -> torch.Tensor:
         logits_TE = scores_TE.detach().logit()
         logits_TE[:, list(preferred)] += 1
         return (logits_TE.sigmoid() + bias_E).topk(2).indices
@@ -103,13 +105,14 @@ def preferring(bias_E: torch.Tensor, preferred: Sequence[int]) -> Callable[..., 
 
 @pytest.mark.parametrize("is_recomputed", [False, True])
 @pytest.mark.parametrize(
-    ("layout", "way"), [("scattered", "thrifty"), ("thirds", "thrifty"), ("thirds", "at home")]
+    ("layout", "way"), [("scattered", "rerouted"), ("thirds", "rerouted"), ("thirds", "locality bias")]
 )
-def test_same_as_one_process_that_chooses_so(layout: str, way: str, is_recomputed: bool) -> None:
-    """Losses and gradients; evaluation is free."""
+@pytest.mark.slow
+def test_matches_single_process_with_same_routing(layout: str, way: str, is_recomputed: bool) -> None:
+    """Losses and gradients match, and evaluation is not rerouted."""
     held = LAYOUTS[layout]
     clusters, models = fragments("fragment", layout)
-    least = [0.05, 0.1, 0.15][: len(held)]
+    thresholds = [0.05, 0.1, 0.15][: len(held)]
     owner = [next(at for at, experts in enumerate(held) if expert in experts) for expert in range(8)]
     bias = torch.randn(8, generator=torch.Generator().manual_seed(0)) / 10
 
@@ -122,10 +125,10 @@ def test_same_as_one_process_that_chooses_so(layout: str, way: str, is_recompute
 
     def work(fabric: Fabric) -> tuple[float, float, int]:
         model = prepare(models[fabric.cluster])
-        if way == "thrifty":
-            thrift = Thrift(len(held), fabric.cluster)
-            thrift.ask_for([0.0 if at == fabric.cluster else price for at, price in enumerate(least)])
-            model.fragmented.save_trips(thrift)
+        if way == "rerouted":
+            dropper = Thrift(len(held), fabric.cluster)
+            dropper.ask_for([0.0 if at == fabric.cluster else price for at, price in enumerate(thresholds)])
+            model.fragmented.save_trips(dropper)
         else:
             model.fragmented.prefer_home(1.0)
         fabric.begin_step(0)
@@ -139,14 +142,16 @@ def test_same_as_one_process_that_chooses_so(layout: str, way: str, is_recompute
         assert fabric.verdict(OK, []).outcome == OK
         return float(loss.detach()), float(free), statistics.remote_rows
 
-    found = together(clusters, work)
+    actual = together(clusters, work)
     whole = prepare(build("fragment"))
-    for cluster, (loss, free, rows) in enumerate(found):
-        own_least = [0.0 if at == cluster else price for at, price in enumerate(least)]
+    for cluster, (loss, free, rows) in enumerate(actual):
+        cluster_thresholds = [0.0 if at == cluster else price for at, price in enumerate(thresholds)]
         tokens = tokens_of(cluster)
         for router in routers(whole):
             router.thrifty = (
-                rule(own_least, owner, cluster) if way == "thrifty" else preferring(bias, held[cluster])
+                reference_router(cluster_thresholds, owner, cluster)
+                if way == "rerouted"
+                else preferring(bias, held[cluster])
             )
         expected = loss_of(whole.train(), tokens)[1]
         expected.backward()

@@ -1,4 +1,4 @@
-"""Trips that a token leaves out because they are not worth it."""
+"""Token dropping skips low-value dispatches."""
 
 from __future__ import annotations
 
@@ -10,70 +10,71 @@ from hypothesis import strategies as st
 from moe_fragment.experts.token_dropping import BINS, Thrift
 from moe_fragment.fabric import Fabric
 from tests.experts.test_cross_cluster import LAYOUTS, fragments
-from tests.experts.test_permutation import apart, batch_of
+from tests.experts.test_dispatch_quantization import relative_error, batch_of
 from tests.fabric.pair import together
 from tests.fleet.models import build
 
 
-def left_out(parts: dict[int, float], least: list[float], own: int) -> set[int]:
-    """The same of one token, by the book: parts of its weights by cluster."""
-    found: set[int] = set()
-    for cluster in sorted(parts.keys() - {own}, key=lambda at: parts[at]):
-        left = sum(part for at, part in parts.items() if at not in found)
-        if parts[cluster] / left < least[cluster]:
-            found.add(cluster)
-    return found
+def reference_drops(parts: dict[int, float], thresholds: list[float], local: int) -> set[int]:
+    """Return the clusters that one token drops, given its routing weight on each cluster."""
+    result: set[int] = set()
+    for cluster in sorted(parts.keys() - {local}, key=lambda at: parts[at]):
+        left = sum(part for at, part in parts.items() if at not in result)
+        if parts[cluster] / left < thresholds[cluster]:
+            result.add(cluster)
+    return result
 
 
 @given(st.integers(0, 2**16), st.integers(2, 5), st.integers(1, 6))
-def test_what_is_worth_least_is_left_out_first(seed: int, clusters: int, top_k: int) -> None:
+@pytest.mark.slow
+def test_least_valuable_dispatch_is_dropped_first(seed: int, clusters: int, top_k: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     owner = torch.randint(clusters, (40, top_k), generator=generator)
     weights = torch.rand(40, top_k, generator=generator) + 0.01
-    least = torch.rand(clusters, generator=generator).tolist()
-    own = seed % clusters
-    least[own] = 0.0
-    thrift = Thrift(clusters, own)
-    thrift.ask_for(least)
-    found = thrift.left_out(owner, weights, counts=True)
-    trips = 0
+    thresholds = torch.rand(clusters, generator=generator).tolist()
+    local = seed % clusters
+    thresholds[local] = 0.0
+    dropper = Thrift(clusters, local)
+    dropper.ask_for(thresholds)
+    result = dropper.drop_mask(owner, weights, counts=True)
+    dispatches = 0
     for token in range(40):
         parts: dict[int, float] = {}
         for cluster, weight in zip(owner[token].tolist(), weights[token].tolist(), strict=True):
             parts[cluster] = parts.get(cluster, 0.0) + weight
-        trips += len(parts.keys() - {own})
-        out = left_out(parts, least, own)
+        dispatches += len(parts.keys() - {local})
+        out = reference_drops(parts, thresholds, local)
         assert {
-            at for at, is_out in zip(owner[token].tolist(), found[token].tolist(), strict=True) if is_out
+            at for at, is_out in zip(owner[token].tolist(), result[token].tolist(), strict=True) if is_out
         } == out
-    assert thrift.worths().shape == (clusters, BINS)
-    assert int(thrift.worths().sum()) == trips
-    assert not thrift.worths()[own].any()
+    assert dropper.worths().shape == (clusters, BINS)
+    assert int(dropper.worths().sum()) == dispatches
+    assert not dropper.worths()[local].any()
 
 
-def test_tokens_travel_at_any_price_if_they_have_to() -> None:
-    thrift = Thrift(3, 0)
-    thrift.ask_for([0.0, 0.999, 0.999])
-    found = thrift.left_out(
+def test_last_remaining_cluster_is_never_dropped() -> None:
+    dropper = Thrift(3, 0)
+    dropper.ask_for([0.0, 0.999, 0.999])
+    result = dropper.drop_mask(
         torch.tensor([[1, 1], [1, 2], [0, 1]]), torch.tensor([[0.5, 0.5]] * 3), counts=False
     )
-    assert found.tolist() == [[False, False], [True, False], [False, True]]
-    assert not thrift.worths().any(), "it was not to count"
+    assert result.tolist() == [[False, False], [True, False], [False, True]]
+    assert not dropper.worths().any(), "counts=False must not update the histogram"
 
 
 @pytest.mark.parametrize("kind", ["qwen3", "mixtral"])
-def test_gradients_are_those_of_one_process_that_leaves_the_same_out(kind: str) -> None:
+def test_gradients_match_single_process_with_same_dropping(kind: str) -> None:
     clusters, models = fragments(kind, "scattered")
-    least = [0.35, 0.35]
+    thresholds = [0.35, 0.35]
 
-    def thrift_of(cluster: int) -> Thrift:
-        found = Thrift(2, cluster)
-        found.ask_for([0.0 if at == cluster else price for at, price in enumerate(least)])
-        return found
+    def make_dropper(cluster: int) -> Thrift:
+        result = Thrift(2, cluster)
+        result.ask_for([0.0 if at == cluster else price for at, price in enumerate(thresholds)])
+        return result
 
     def work(fabric: Fabric) -> list[torch.Tensor]:
         model = models[fabric.cluster]
-        model.fragmented.save_trips(thrift_of(fabric.cluster))
+        model.fragmented.save_trips(make_dropper(fabric.cluster))
         fabric.begin_step(0)
         hidden, ids, weights, gradient = batch_of(fabric.cluster)
         output = model.model.layers[0].mlp.experts(hidden, ids, weights)
@@ -81,20 +82,20 @@ def test_gradients_are_those_of_one_process_that_leaves_the_same_out(kind: str) 
         assert 0 < model.fragmented.statistics.dropped_pairs < ids.numel()
         return [output.detach(), hidden.grad, weights.grad]  # type: ignore[list-item]
 
-    found = together(clusters, work)
+    result = together(clusters, work)
     whole = build(kind).model.layers[0].mlp.experts
     owners = torch.tensor([0 if expert in LAYOUTS["scattered"][0] else 1 for expert in range(8)])
-    for cluster, results in enumerate(found):
+    for cluster, results in enumerate(result):
         hidden, ids, weights, gradient = batch_of(cluster)
-        stays = ~thrift_of(cluster).left_out(owners[ids], weights, counts=False)
-        kept = weights * stays
+        keep = ~make_dropper(cluster).drop_mask(owners[ids], weights, counts=False)
+        kept = weights * keep
         kept = kept * (weights.sum(1, keepdim=True) / kept.sum(1, keepdim=True))
         output = whole(hidden, ids, kept)
         output.backward(gradient)
         for one, other in zip(results, (output.detach(), hidden.grad, weights.grad), strict=True):
             assert other is not None
-            assert apart(one, other) < 1e-5
+            assert relative_error(one, other) < 1e-5
     for fabric in clusters:
-        for name, own in models[fabric.cluster].model.layers[0].mlp.experts.named_parameters():
+        for name, local in models[fabric.cluster].model.layers[0].mlp.experts.named_parameters():
             held = LAYOUTS["scattered"][fabric.cluster]
-            assert apart(own.grad, dict(whole.named_parameters())[name].grad[held]) < 1e-5
+            assert relative_error(local.grad, dict(whole.named_parameters())[name].grad[held]) < 1e-5

@@ -1,4 +1,4 @@
-"""A model that is written a layer at a time is the one that transformers writes, file for file."""
+"""Saving layer by layer writes the same files as `save_pretrained`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FAMILIES = {
 
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("largest", ["50GB", "20kB"])
-def test_files_are_those_of_save_pretrained(
+def test_files_match_save_pretrained(
     family: str, largest: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(model_files, "_SHARD_SIZE", largest)
@@ -34,7 +34,7 @@ def test_files_are_those_of_save_pretrained(
 
     def read(names: Sequence[str]) -> StateDict:
         asked.extend(names)
-        assert len(names) == 1, "the others would be in memory with it"
+        assert len(names) == 1, "only one layer may be in memory"
         return {name: tensor for layer in names for name, tensor in layers[layer].items()}
 
     with torch.device("meta"):

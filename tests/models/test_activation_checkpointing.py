@@ -1,4 +1,4 @@
-"""Recomputed layers: the same gradients, and every token goes where it went."""
+"""Activation checkpointing preserves gradients and routing."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from tests.fleet.models import VOCABULARY, build
 
 
 @pytest.mark.parametrize("kind", ["qwen3", "mixtral", "fragment"])
-def test_gradients_are_those_without_recomputation(kind: str) -> None:
-    found = []
+def test_gradients_match_without_recomputation(kind: str) -> None:
+    gradients = []
     tokens = torch.randint(0, VOCABULARY, (2, 9), generator=torch.Generator().manual_seed(0))
     for recompute in (False, True):
         model = build(kind)
         if recompute:
             recompute_layers(model)
         model(input_ids=tokens, labels=tokens, use_cache=False).loss.backward()
-        found.append({name: parameter.grad for name, parameter in model.named_parameters()})
-    for name, gradient in found[0].items():
-        torch.testing.assert_close(found[1][name], gradient, rtol=1e-5, atol=1e-6, msg=name)
+        gradients.append({name: parameter.grad for name, parameter in model.named_parameters()})
+    for name, gradient in gradients[0].items():
+        torch.testing.assert_close(gradients[1][name], gradient, rtol=1e-5, atol=1e-6, msg=name)
 
 
 @pytest.mark.parametrize("kind", ["qwen3", "mixtral", "fragment"])
 def test_routing_is_replayed(kind: str) -> None:
-    """Even if the routers would choose otherwise by then."""
+    """The recomputation keeps its routing even if the router weights have changed."""
     model = build(kind)
     recompute_layers(model)
     chosen: list[torch.Tensor] = []
@@ -50,7 +50,7 @@ def test_routing_is_replayed(kind: str) -> None:
         assert torch.equal(one, other)
 
 
-def test_operators_are_known_before_threads_meet_them() -> None:
-    """Two threads that use one for the first time at once, under a dispatch mode, crash in torch."""
+def test_operators_are_resolved_eagerly() -> None:
+    """Torch crashes if two threads first use an operator concurrently under a dispatch mode."""
     recompute_layers(build("qwen3"))
-    assert "grad_input" in vars(torch.ops.aten.adaptive_max_pool3d_backward), "which nobody uses here"
+    assert "grad_input" in vars(torch.ops.aten.adaptive_max_pool3d_backward), "even unused operators"

@@ -1,4 +1,4 @@
-"""Stock routers in a model that was cast to bf16 as a whole: they compute as transformers has them do."""
+"""Routers that transformers keeps in fp32 still compute in fp32 after the model is cast to bf16."""
 
 from __future__ import annotations
 

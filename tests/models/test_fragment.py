@@ -1,4 +1,4 @@
-"""`fragment` takes effect, and refuses what it could not do."""
+"""`fragment` shards the experts, and refuses unsupported models and placements."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HELD = [[6, 1, 3], [7, 5, 4, 2, 0]]
 
 @pytest.fixture
 def fabric() -> Fabric:
-    """Of cluster bob, which nobody answers; nothing is exchanged here."""
+    """Return the fabric of cluster bob. These tests never communicate."""
     return fabrics(2)[1]
 
 
@@ -51,7 +51,7 @@ def test_keeps_this_clusters_experts_in_packed_order(kind: str, fabric: Fabric) 
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_took_effect(kind: str, fabric: Fabric) -> None:
+def test_selects_cross_cluster_implementation(kind: str, fabric: Fabric) -> None:
     model = fragment(build(kind), placed(), fabric)
     for layer in model.fragmented.layers:
         assert layer.module.config._experts_implementation == IMPLEMENTATION
@@ -62,17 +62,17 @@ def test_took_effect(kind: str, fabric: Fabric) -> None:
 def test_a_model_that_does_not_take_the_implementation_is_refused(
     fabric: Fabric, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A class that transformers takes for one without experts silently stays with its own loop."""
+    """Transformers silently keeps the eager loop for a class in which it detects no experts."""
     model = build("qwen3")
     monkeypatch.setattr(type(model), "set_experts_implementation", lambda *_: None)
     with pytest.raises(
-        ValueError, match="Qwen3MoeForCausalLM did not take the cross_cluster experts implementation"
+        ValueError, match="Qwen3MoeForCausalLM did not switch to the cross_cluster experts implementation"
     ):
         fragment(model, placed(), fabric)
 
 
 def test_loads_are_compared_among_experts_that_the_same_tokens_can_choose(fabric: Fabric) -> None:
-    """Where tokens stay: those of each cluster alone, and those that both hold; of a lost cluster's nobody's."""
+    """Under local routing, experts are grouped by the present clusters that hold them."""
     layers = {0: [[0, 1, 2, 3], [4, 5, 6, 7]], 1: [[0, 1, 2, 3, 4, 5], [4, 5, 6, 7]]}
     fragmented = fragment(build("qwen3"), placed(layers=layers), fabric).fragmented
     assert fragmented.rivals() == [None]
@@ -107,7 +107,7 @@ def test_refuses_a_second_time(fabric: Fabric) -> None:
 
 
 def test_an_optimizer_that_was_built_before_cannot_step(fabric: Fabric) -> None:
-    """It would go on training the whole experts, which the model no longer uses."""
+    """It would keep training the unsharded experts, which the model no longer uses."""
     model = build("qwen3")
     optimizer = torch.optim.AdamW(model.parameters())
     fragment(model, placed(), fabric)
@@ -118,8 +118,8 @@ def test_an_optimizer_that_was_built_before_cannot_step(fabric: Fabric) -> None:
     torch.optim.AdamW(model.parameters()).step()
 
 
-def test_leaves_half_made_tuples_of_other_threads_alone(fabric: Fabric) -> None:
-    """Python cannot finish a tuple that anybody else has seen: another thread's would fail, in `copy.deepcopy` say."""
+def test_does_not_break_tuple_construction_in_other_threads(fabric: Fabric) -> None:
+    """Scanning all objects would reference partly built tuples, which CPython then cannot resize."""
     done, trouble = threading.Event(), []
 
     def make_tuples() -> None:
@@ -138,7 +138,7 @@ def test_leaves_half_made_tuples_of_other_threads_alone(fabric: Fabric) -> None:
 
 
 def test_experts_that_are_more_than_their_projections_are_refused(fabric: Fabric) -> None:
-    """Ergo normalises what each expert says, outside of what is dispatched."""
+    """Ergo normalizes each expert's output outside of the dispatched computation."""
     config = ErgoConfig(
         vocab_size=64,
         hidden_size=32,
@@ -159,13 +159,16 @@ def test_experts_that_are_more_than_their_projections_are_refused(fabric: Fabric
 @pytest.mark.parametrize(
     ("placement", "message"),
     [
-        (placed(clusters=("ada", "cyd")), r"for clusters \('ada', 'cyd'\), the fabric has \('ada', 'bob'\)"),
+        (
+            placed(clusters=("ada", "cyd")),
+            r"for clusters \('ada', 'cyd'\), but the fabric has \('ada', 'bob'\)",
+        ),
         (
             placed(num_experts=9, layers={layer: [[8, 6, 1, 3], HELD[1]] for layer in range(LAYERS)}),
-            "places 9 experts, .* has 8",
+            "has 9 experts, .* has 8",
         ),
-        (placed(layers={0: HELD}), "says nothing about layer 1, which has experts"),
-        (placed(layers=dict.fromkeys(range(LAYERS + 1), HELD)), r"layers \[2\], which have none"),
+        (placed(layers={0: HELD}), "has no entry for MoE layer 1"),
+        (placed(layers=dict.fromkeys(range(LAYERS + 1), HELD)), r"layers \[2\], which have no experts"),
     ],
     ids=["clusters", "experts", "missing layer", "extra layer"],
 )

@@ -1,4 +1,4 @@
-"""Groups of experts: a token goes to few, whoever is present, and a run says where clusters hold parts of them."""
+"""Group-limited routing with absent clusters, rerouting and placements that split a group."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def router_of(config: Any) -> tuple[FragmentMoeRouter, torch.Tensor]:
 
 
 @pytest.mark.parametrize("held", [None, (0, 1, 4, 5, 6, 7), (2, 3, 6, 7), (0, 2, 4, 6), (1, 2, 3)])
-def test_a_token_finds_its_experts_whoever_is_present(config: Any, held: tuple[int, ...] | None) -> None:
-    """Where whole groups are, in two of them at most."""
+def test_restricted_router_selects_top_k_available_experts(config: Any, held: tuple[int, ...] | None) -> None:
+    """If only whole groups are available, a token uses at most two of them."""
     router, hidden = router_of(config)
     router.restrict(held)
     _, weights, chosen = router(hidden)
@@ -36,14 +36,14 @@ def test_a_token_finds_its_experts_whoever_is_present(config: Any, held: tuple[i
     assert max(visited) == (3 if held == (0, 2, 4, 6) else 2)
 
 
-def test_groups_among_the_clusters_that_are_worth_a_trip(config: Any) -> None:
+def test_rerouting_respects_group_limit(config: Any) -> None:
     router, hidden = router_of(config)
     owner = torch.tensor([0, 0, 0, 0, 1, 1, 2, 2])
     free = router(hidden)[2]
-    thrift = Thrift(3, 0)
-    router.thrifty = lambda choose, choice, scores: thrift.choose(choose, choice, scores, owner, counts=True)
+    dropper = Thrift(3, 0)
+    router.thrifty = lambda choose, choice, scores: dropper.choose(choose, choice, scores, owner, counts=True)
     assert torch.equal(router(hidden)[2], free)
-    thrift.ask_for([0.0, 0.1, 1.1])
+    dropper.ask_for([0.0, 0.1, 1.1])
     chosen = router(hidden)[2]
     where = owner[chosen]
     assert not (where == 2).any()
@@ -52,12 +52,12 @@ def test_groups_among_the_clusters_that_are_worth_a_trip(config: Any) -> None:
 
 
 def test_clusters_that_hold_parts_of_groups_are_named(make_model: MakeModel) -> None:
-    def said(*held: list[int], **options: int) -> str | None:
+    def warning_for(*held: list[int], **options: int) -> str | None:
         placement = Placement(clusters=("ada", "bob"), num_experts=8, layers={0: held, 1: held})
         return split_groups(make_model(**{**GROUPS, **options}), placement)
 
-    assert said([0, 1, 4, 5], [2, 3, 6, 7]) is None
-    assert said([0, 1, 2], [3, 4, 5, 6, 7], topk_group=4) is None, "which limits nothing"
-    found = said([0, 1, 4, 5, 2, 3], [2, 6, 7])
-    assert found is not None
-    assert "cluster bob holds only a part of one" in found
+    assert warning_for([0, 1, 4, 5], [2, 3, 6, 7]) is None
+    assert warning_for([0, 1, 2], [3, 4, 5, 6, 7], topk_group=4) is None, "which limits nothing"
+    warning = warning_for([0, 1, 4, 5, 2, 3], [2, 6, 7])
+    assert warning is not None
+    assert "cluster bob holds only a part of one" in warning

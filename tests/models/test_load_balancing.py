@@ -1,4 +1,4 @@
-"""What keeps experts equally busy, and a rate for biases that a model does not have."""
+"""Detection of a model's load-balancing method, and validation of the bias update rate."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ def check(family: str, *overrides: str) -> None:
     check_balance(outline(small(family), "eager"), Recipe.load(shipped("recipe")["demo"], overrides))
 
 
-def test_what_keeps_experts_busy() -> None:
-    """What a run warns of when there is nothing."""
+def test_balancing_method_is_detected() -> None:
+    """A run warns if there is none."""
     configuration = small("mixtral")
     for weight, balance in ((0.01, "loss"), (0.0, None)):
         configuration.router_aux_loss_coef = weight
@@ -26,6 +26,8 @@ def test_what_keeps_experts_busy() -> None:
 
 
 def test_a_rate_needs_a_bias() -> None:
-    with pytest.raises(ConfigError, match="MixtralForCausalLM has no selection bias that it could move"):
+    with pytest.raises(
+        ConfigError, match="MixtralForCausalLM has no selection bias that this setting updates"
+    ):
         check("mixtral", "model.router_bias_update_rate=0.01")
     check("deepseek_v3", "model.router_bias_update_rate=0.01")

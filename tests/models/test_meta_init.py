@@ -1,4 +1,4 @@
-"""A model whose tensors are drawn when somebody wants them begins like one that is built whole, to the bit."""
+"""Deferred initialization is bit-identical to eager initialization."""
 
 from __future__ import annotations
 
@@ -9,39 +9,38 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import small
-from moe_fragment.models import meta_init as drawn
+from moe_fragment.models import meta_init
 from moe_fragment.models.meta_init import Drawing, DrawnWeights
 
-UNLIKE = {
+FAMILIES = {
     "deepseek_v4": "some routers have a table",
     "gpt_oss": "biases of experts",
     "kimi_linear": "logarithms of random numbers",
     "nemotron_h": "state-space layers",
     "qwen3_moe": "an embedding with a row of zeros",
 }
-"""Families that begin in different ways."""
+"""Model families with different initialization schemes."""
 
 
 def build(family: str) -> tuple[Any, torch.Tensor]:
-    """A model, and where it leaves the random stream."""
+    """Return a model and the generator state after building it."""
     torch.manual_seed(3)
     config = small(family, pad_token_id=5)
     model = AutoModelForCausalLM.from_config(config, dtype=torch.float32, attn_implementation="eager")
     return model, torch.get_rng_state()
 
 
-@pytest.mark.parametrize("family", UNLIKE)
-@pytest.mark.parametrize("chunk", [64, drawn.CHUNK_ELEMENTS])
-def test_weights_are_those_of_the_whole_model(
-    family: str, chunk: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(drawn, "CHUNK_ELEMENTS", chunk)
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("chunk", [64, meta_init.CHUNK_ELEMENTS])
+@pytest.mark.slow
+def test_weights_match_eager_initialization(family: str, chunk: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(meta_init, "CHUNK_ELEMENTS", chunk)
     whole, after = build(family)
-    with Drawing(least=17) as drawing:
-        outlined, stream = build(family)
-    assert torch.equal(stream, after), "who draws next gets other numbers"
-    weights, without_memory = DrawnWeights(outlined, drawing), 0
-    for name, held in (*outlined.named_parameters(), *outlined.named_buffers()):
+    with Drawing(min_elements=17) as deferred:
+        meta_model, stream = build(family)
+    assert torch.equal(stream, after), "the generator must end in the same state"
+    weights, meta_tensors = DrawnWeights(meta_model, deferred), 0
+    for name, held in (*meta_model.named_parameters(), *meta_model.named_buffers()):
         expected = whole.state_dict(keep_vars=True).get(name)
         expected = whole.get_buffer(name) if expected is None else expected
         values = weights.read(name)
@@ -50,27 +49,27 @@ def test_weights_are_those_of_the_whole_model(
         if values is not None and values.ndim > 1:
             some = [len(values) - 1, 0]
             assert torch.equal(weights.read(name, some), expected[some]), name  # type: ignore[arg-type]
-        without_memory += held.is_meta
-    assert without_memory > 10
+        meta_tensors += held.is_meta
+    assert meta_tensors > 10
 
 
 @pytest.mark.parametrize("elements", [16, 17, 31, 64, 65, 79, 80, 81, 200])
-def test_chunks_end_anywhere(elements: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An incomplete last block of normal numbers is made anew, with those before it."""
-    monkeypatch.setattr(drawn, "CHUNK_ELEMENTS", 64)
+def test_any_size_matches_across_chunk_boundaries(elements: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The normal sampler resamples the last 16 elements for an incomplete block."""
+    monkeypatch.setattr(meta_init, "CHUNK_ELEMENTS", 64)
     torch.manual_seed(1)
     expected, after = torch.empty(elements).normal_(1.0, 3.0), torch.rand(3)
     torch.manual_seed(1)
-    with Drawing(least=1) as drawing:
-        found = torch.empty(elements)
-        found.normal_(1.0, 3.0)
-    assert found.is_meta
+    with Drawing(min_elements=1) as deferred:
+        actual = torch.empty(elements)
+        actual.normal_(1.0, 3.0)
+    assert actual.is_meta
     assert torch.equal(torch.rand(3), after)
-    assert torch.equal(drawing.read(found), expected)
+    assert torch.equal(deferred.read(actual), expected)
 
 
-def test_what_is_done_to_parts_counts() -> None:
-    """Views, overwritten values, a copy, and what is made after, or of, something without memory."""
+def test_operations_on_views_are_replayed() -> None:
+    """Covers views, overwritten values, copies, `empty_like` and out-of-place operations."""
 
     def make() -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         torch.manual_seed(1)
@@ -82,11 +81,11 @@ def test_what_is_done_to_parts_counts() -> None:
         return one, torch.empty_like(one).fill_(3.0), torch.exp(one)
 
     one, alike, other = make()
-    with Drawing(least=9) as drawing:
-        found, like, function = make()
-    assert found.is_meta
+    with Drawing(min_elements=9) as deferred:
+        actual, like, function = make()
+    assert actual.is_meta
     assert like.is_meta
-    assert torch.equal(drawing.read(like), alike)
-    assert torch.equal(drawing.read(found), one)
-    assert torch.equal(drawing.read(found, [5, 2]), one[[5, 2]])
+    assert torch.equal(deferred.read(like), alike)
+    assert torch.equal(deferred.read(actual), one)
+    assert torch.equal(deferred.read(actual, [5, 2]), one[[5, 2]])
     assert torch.equal(function, other)

@@ -59,7 +59,7 @@ def test_collapsed_layers_are_not_averaged_away(make_model: MakeModel, tokens: T
 
 @pytest.mark.parametrize("scoring", ["softmax", "sigmoid"])
 def test_losses_by_definition(scoring: str) -> None:
-    """Of two sequences with 20 and 12 tokens: each by itself, averaged with their tokens as weights."""
+    """The loss of two sequences with 20 and 12 tokens is the token-weighted mean of their separate losses."""
     torch.manual_seed(0)
     router = FragmentMoeRouter(tiny_config(scoring=scoring))
     torch.nn.init.normal_(router.weight)

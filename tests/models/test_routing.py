@@ -1,4 +1,4 @@
-"""What `route_text` records is what the routers chose, and the model does not notice."""
+"""`route_text` records the routers' decisions without modifying the model."""
 
 from __future__ import annotations
 
@@ -37,21 +37,21 @@ def test_records_the_top_k_of_the_routers_own_logits(kind: str) -> None:
         bias_E = torch.linspace(-0.3, 0.3, EXPERTS)
         for layer in model.model.layers:
             layer.mlp.gate.e_score_correction_bias.copy_(bias_E)
-    found = route(model, TEXT)
+    routed = route(model, TEXT)
     with torch.no_grad():
         ids = torch.tensor([list(TEXT.encode())])
         logits = model(input_ids=ids, output_router_logits=True).router_logits
-    assert found.tokens == tuple(TEXT)
-    assert found.layers == tuple(range(LAYERS))
-    assert found.num_experts == EXPERTS
+    assert routed.tokens == tuple(TEXT)
+    assert routed.layers == tuple(range(LAYERS))
+    assert routed.num_experts == EXPERTS
     for layer, logits_TE in enumerate(logits):
         scores_TE = logits_TE.sigmoid() if kind == "fragment" else logits_TE.softmax(-1)
         ids_TK = (scores_TE + bias_E).topk(2).indices
         weights_TK = scores_TE.gather(1, ids_TK)
         weights_TK = weights_TK / weights_TK.sum(1, keepdim=True) * (1.5 if kind == "fragment" else 1.0)
         order = weights_TK.argsort(1, descending=True)
-        np.testing.assert_array_equal(found.ids_LTK[layer], ids_TK.gather(1, order))
-        np.testing.assert_allclose(found.weights_LTK[layer], weights_TK.gather(1, order), rtol=1e-5)
+        np.testing.assert_array_equal(routed.ids_LTK[layer], ids_TK.gather(1, order))
+        np.testing.assert_allclose(routed.weights_LTK[layer], weights_TK.gather(1, order), rtol=1e-5)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -79,22 +79,24 @@ def test_leaves_the_model_as_it_was(kind: str, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_character_of_several_tokens_is_numbered() -> None:
-    found = route(model_of(), "<é>\n你")
-    assert found.tokens == ("<", "é₁", "é₂", ">", "\n", "你₁", "你₂", "你₃")
+    routed = route(model_of(), "<é>\n你")
+    assert routed.tokens == ("<", "é₁", "é₂", ">", "\n", "你₁", "你₂", "你₃")
 
 
-def test_what_exceeds_the_context_is_left_out() -> None:
+def test_text_is_truncated_to_context_length() -> None:
     model = model_of(max_position_embeddings=6)
-    found = route(model, "longer than six")
-    assert (found.tokens, found.left_out) == (tuple("longer"), 9)
-    np.testing.assert_array_equal(found.ids_LTK, route(model, "longer").ids_LTK)
+    routed = route(model, "longer than six")
+    assert (routed.tokens, routed.left_out) == (tuple("longer"), 9)
+    np.testing.assert_array_equal(routed.ids_LTK, route(model, "longer").ids_LTK)
 
 
-def test_bad_input_is_told_in_a_sentence() -> None:
+def test_bad_input_gives_clear_errors() -> None:
     model = model_of()
     with pytest.raises(RoutingError, match="there is no text to route"):
         route(model, "")
-    with pytest.raises(RoutingError, match="token 122, but the model knows 64; is it the model's own"):
+    with pytest.raises(
+        RoutingError, match="token 122, but the model's vocabulary size is 64; use the model's own"
+    ):
         route(build("qwen3"), "z")
     names = ("ada", "bob")
     fragment(model, place_experts(names, num_experts=EXPERTS, layers=LAYERS), fabrics(2)[0])
@@ -111,7 +113,7 @@ def test_a_model_without_experts_is_refused() -> None:
         route(LlamaForCausalLM(config), TEXT)
 
 
-def test_numbers_of_other_shapes_are_refused() -> None:
+def test_mismatched_shapes_are_refused() -> None:
     ids, weights = np.zeros((1, 2, 2), np.int64), np.zeros((1, 1, 2))
     with pytest.raises(ValueError, match=r"weights_LTK: expected shape \(1, 2, 2\), got \(1, 1, 2\)"):
         RoutedText(tokens=("a", "b"), layers=(0,), num_experts=4, ids_LTK=ids, weights_LTK=weights)

@@ -1,4 +1,4 @@
-"""Selection biases of stock routers: found wherever a family keeps them, and moved towards balance."""
+"""Selection biases of transformers' routers are located and updated from the expert load."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from moe_fragment.train.model_builder import outline
 
 @pytest.mark.parametrize("family", ["ernie4_5_moe", "deepseek_v3"])
 def test_a_bias_is_a_buffer_that_follows_the_load(family: str) -> None:
-    """Ernie's is a parameter, which after loading a checkpoint claims to be trained."""
+    """Ernie registers its bias as a parameter, which requires grad after loading."""
     model = outline(small(family), "eager").to_empty(device="cpu").requires_grad_(True)
     names = set(model.state_dict())
     biases = selection_biases(model, expert_layers(model), 8)

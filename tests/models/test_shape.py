@@ -1,4 +1,4 @@
-"""What configurations describe, for plans: families that differ, each against the model that transformers builds."""
+"""The planner's model shapes match the models that transformers builds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from moe_fragment.planning.query import Question
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Topology
 
-# Type, and what makes it special: layers with experts, whole-context layers, experts per token.
+# Model type to (MoE layers, full-context layers, experts per token).
 FAMILIES = {
     "qwen3_5_moe": (40, 10, 8),  # a text model inside another, linear attention
     "ernie4_5_moe": (27, None, 6),  # fields with names of its own
@@ -40,7 +40,8 @@ SMALL = {
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_parameters_are_those_of_the_model(family: str) -> None:
+@pytest.mark.slow
+def test_parameter_count_matches_model(family: str) -> None:
     configuration = AutoConfig.for_model(family)
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(configuration)
@@ -54,20 +55,20 @@ def test_parameters_are_those_of_the_model(family: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "sentence"),
+    ("config", "message"),
     [
         ({"model_type": "llama4_text"}, "no experts module that dispatches"),
         ({"model_type": "mixtral", "num_attention_heads": 0}, "mixtral: "),
         ({"model_type": "deepseek_v2", "num_experts_per_tok": None}, "num_experts_per_tok: required"),
     ],
 )
-def test_what_cannot_be_described_is_refused(config: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence) as refused:
+def test_unsupported_configurations_are_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message) as refused:
         shape_of_dict(config)
     assert "\n" not in str(refused.value)
 
 
-def test_an_unknown_family_is_somebody_elses() -> None:
+def test_unknown_model_type_returns_none() -> None:
     assert shape_of_dict({"model_type": "nobody_knows"}) is None
     assert shape_of_dict({}) is None
 

@@ -136,7 +136,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("options", "message"), REFUSED)
-def test_what_no_stock_class_computes_is_refused_by_name(
+def test_options_without_equivalent_are_refused_by_name(
     config: Any, options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ValueError, match=f"no stock transformers class computes .*{message}"):

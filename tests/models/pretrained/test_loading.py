@@ -1,4 +1,4 @@
-"""What a run takes from a directory of weights: all of them or none."""
+"""Pretrained weights load completely or are refused."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from tests.fleet.models import build
 State = dict[str, torch.Tensor]
 EXPERT = "model.layers.1.mlp.experts.2."
 BOTH = pytest.mark.parametrize("load", [load_weights, open_weights], ids=["whole", "in parts"])
-"""What is loaded at once, and what is read as it is needed, is the same."""
+"""Runs a test with eager and with lazy loading."""
 
 
 def drop(*starts: str) -> Callable[[State], None]:
-    """Delete the tensors whose names begin like that."""
+    """Return an edit that deletes the tensors with these name prefixes."""
 
     def change(state: State) -> None:
         for name in [name for name in state if name.startswith(starts)]:
@@ -38,12 +38,12 @@ def drop(*starts: str) -> Callable[[State], None]:
 
 
 def put(name: str, *shape: int) -> Callable[[State], None]:
-    """Set a tensor."""
+    """Return an edit that sets a tensor."""
     return lambda state: state.update({name: torch.ones(shape)})
 
 
 def saved(path: Path, change: Callable[[State], None], **options: bool) -> str:
-    """A checkpoint with a change to its tensors."""
+    """Save a checkpoint with edited tensors and return its path."""
     build("qwen3", **options).save_pretrained(path)
     file = path / "model.safetensors"
     state = load_file(file)
@@ -53,7 +53,7 @@ def saved(path: Path, change: Callable[[State], None], **options: bool) -> str:
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
+    ("change", "message"),
     [
         (drop("lm_head"), r"lacks lm_head\.weight; is it a complete checkpoint of a Qwen3MoeForCausalLM\?"),
         (drop("model.layers.1."), r"lacks model\.layers\.1\.input_layernorm\.weight and \d+ more"),
@@ -66,14 +66,14 @@ def saved(path: Path, change: Callable[[State], None], **options: bool) -> str:
 )
 @BOTH
 def test_what_is_not_all_there_is_refused(
-    load: Callable[..., Any], change: Callable[[State], None], sentence: str, tmp_path: Path
+    load: Callable[..., Any], change: Callable[[State], None], message: str, tmp_path: Path
 ) -> None:
-    with pytest.raises(ConfigError, match=rf"^model\.pretrained: .* {sentence}"):
+    with pytest.raises(ConfigError, match=rf"^model\.pretrained: .* {message}"):
         load(saved(tmp_path, change), attention="sdpa")
 
 
 @pytest.mark.parametrize("tied", [False, True])
-def test_what_is_there_is_taken(tied: bool, tmp_path: Path) -> None:
+def test_complete_checkpoint_is_loaded(tied: bool, tmp_path: Path) -> None:
     """A tied head is not in the file; a buffer of older versions, and another model's tensor, may be."""
     path = saved(tmp_path, put("model.layers.0.self_attn.rotary_emb.inv_freq", 4), tie_word_embeddings=tied)
     expected = build("qwen3", tie_word_embeddings=tied).state_dict()
@@ -83,9 +83,9 @@ def test_what_is_there_is_taken(tied: bool, tmp_path: Path) -> None:
     assert weights is not None
     assert all(tensor.is_meta for tensor in model.state_dict().values())
     for name, _ in model.named_parameters():
-        found = weights.read(name)
-        assert found is not None
-        assert torch.equal(found, expected[name]), name
+        actual = weights.read(name)
+        assert actual is not None
+        assert torch.equal(actual, expected[name]), name
     stack = "model.layers.1.mlp.experts.gate_up_proj"
     some = weights.read(stack, [6, 0, 3])
     assert some is not None
@@ -101,9 +101,9 @@ def test_a_file_may_have_either_of_two_tied_weights(tmp_path: Path) -> None:
     _, weights = open_weights(path, attention="eager")
     assert weights is not None
     for name in ("lm_head.weight", "model.embed_tokens.weight"):
-        found = weights.read(name)
-        assert found is not None
-        assert torch.equal(found, expected), name
+        actual = weights.read(name)
+        assert actual is not None
+        assert torch.equal(actual, expected), name
 
 
 def test_shards_are_read_too(tmp_path: Path) -> None:
@@ -113,9 +113,9 @@ def test_shards_are_read_too(tmp_path: Path) -> None:
     _, weights = open_weights(str(tmp_path), attention="eager")
     assert weights is not None
     for name, tensor in whole.named_parameters():
-        found = weights.read(name)
-        assert found is not None
-        assert torch.equal(found, tensor), name
+        actual = weights.read(name)
+        assert actual is not None
+        assert torch.equal(actual, tensor), name
 
 
 def test_pytorch_files_are_read_lazily(tmp_path: Path) -> None:
@@ -140,7 +140,7 @@ def test_generation_settings_are_optional(tmp_path: Path) -> None:
 @pytest.mark.parametrize("how", DAMAGES)
 @BOTH
 def test_a_damaged_file_is_no_model(load: Callable[..., Any], how: str, tmp_path: Path) -> None:
-    """Whatever transformers' readers make of it; what is no safetensors is not opened as something else."""
+    """Every reader error becomes a ConfigError, and a damaged safetensors file is never read as another format."""
     byte_tokenizer().save_pretrained(tmp_path)
     saved(tmp_path, lambda _: None)
     damage(tmp_path / "model.safetensors", how)
@@ -149,7 +149,7 @@ def test_a_damaged_file_is_no_model(load: Callable[..., Any], how: str, tmp_path
     damage(tmp_path / "tokenizer.json", how)
     with pytest.raises(ConfigError, match=f"^data.tokenizer: '{tmp_path}' cannot be loaded "):
         load_tokenizer(str(tmp_path))
-    if how != "huge numbers":  # a model of as many layers
+    if how != "huge numbers":  # That would be a valid configuration with very many layers.
         damage(tmp_path / "config.json", how)
         with pytest.raises(ConfigError, match=f"^model.pretrained: '{tmp_path}' cannot be loaded "):
             load_configuration(str(tmp_path))

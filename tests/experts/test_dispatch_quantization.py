@@ -1,4 +1,4 @@
-"""Tokens that travel in fewer bits: gradients are those of one process that rounds as they are rounded on their way."""
+"""Quantized dispatch matches a single process that applies the same quantization."""
 
 from __future__ import annotations
 
@@ -26,21 +26,23 @@ CPU = torch.device("cpu")
 TOKENS, TOP_K = 24, 3
 
 
-class Carried(torch.autograd.Function):
-    """What becomes of vectors in one format, and of their gradient in another."""
+class Quantize(torch.autograd.Function):
+    """Quantizes activations in one wire format and their gradients in another."""
 
     @staticmethod
-    def forward(ctx: Any, rows: torch.Tensor, there: VectorLayout, back: VectorLayout) -> torch.Tensor:
-        ctx.back = back
-        return there.unpack(there.start(rows).wait(), CPU)[0]
+    def forward(
+        ctx: Any, rows: torch.Tensor, forward_layout: VectorLayout, backward_layout: VectorLayout
+    ) -> torch.Tensor:
+        ctx.backward_layout = backward_layout
+        return forward_layout.unpack(forward_layout.start(rows).wait(), CPU)[0]
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        return ctx.back.unpack(ctx.back.start(gradient).wait(), CPU)[0], None, None
+        return ctx.backward_layout.unpack(ctx.backward_layout.start(gradient).wait(), CPU)[0], None, None
 
 
 def batch_of(cluster: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Tokens, their experts, routing weights, and the gradient of what comes out."""
+    """Return tokens, expert ids, routing weights and an output gradient."""
     generator = torch.Generator().manual_seed(cluster)
     weights, ids = torch.rand(TOKENS, 8, generator=generator).topk(TOP_K)
     hidden = torch.randn(TOKENS, HIDDEN, generator=generator)
@@ -53,7 +55,7 @@ def batch_of(cluster: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, to
 
 
 def in_one_process(module: Any, cluster: int, formats: RowFormats) -> list[torch.Tensor]:
-    """Output and gradients of a cluster's tokens, where the whole layer is at hand."""
+    """Return the reference output and gradients of a cluster's tokens from an unsharded layer."""
     hidden, ids, weights, gradient = batch_of(cluster)
     copied, summed = (VectorLayout(form, HIDDEN, torch.float32) for form in (formats.copied, formats.summed))
     total = torch.zeros(TOKENS, HIDDEN)
@@ -62,8 +64,8 @@ def in_one_process(module: Any, cluster: int, formats: RowFormats) -> list[torch
         if owner == cluster:
             total = total + module(hidden, ids, held)
         else:
-            total = total + Carried.apply(
-                module(Carried.apply(hidden, copied, summed), ids, held), summed, copied
+            total = total + Quantize.apply(
+                module(Quantize.apply(hidden, copied, summed), ids, held), summed, copied
             )
     total.backward(gradient)
     assert hidden.grad is not None
@@ -71,12 +73,12 @@ def in_one_process(module: Any, cluster: int, formats: RowFormats) -> list[torch
     return [total.detach(), hidden.grad, weights.grad]
 
 
-def apart(one: torch.Tensor, other: torch.Tensor) -> float:
+def relative_error(one: torch.Tensor, other: torch.Tensor) -> float:
     return float((one - other).norm() / other.norm())
 
 
 @pytest.mark.parametrize("level", ROW_LEVELS)
-def test_gradients_are_those_of_one_process_that_rounds_too(level: RowLevel) -> None:
+def test_gradients_match_quantizing_single_process(level: RowLevel) -> None:
     clusters, models = fragments("qwen3", "scattered", rows=ROW_LEVELS[level])
 
     def work(fabric: Fabric) -> list[torch.Tensor]:
@@ -88,23 +90,27 @@ def test_gradients_are_those_of_one_process_that_rounds_too(level: RowLevel) -> 
         assert weights.grad is not None
         return [output.detach(), hidden.grad, weights.grad]
 
-    found = together(clusters, work)
+    actual = together(clusters, work)
     whole, exact = build("qwen3").model.layers[0].mlp.experts, build("qwen3").model.layers[0].mlp.experts
-    for cluster, results in enumerate(found):
+    for cluster, results in enumerate(actual):
         expected = in_one_process(whole, cluster, ROW_LEVELS[level])
         unrounded = in_one_process(exact, cluster, ROW_LEVELS["exact"])
         for one, other, plain in zip(results, expected, unrounded, strict=True):
-            assert apart(one, other) < 1e-5
-            assert apart(one, plain) < 1e-5 if level == "exact" else 1e-4 < apart(one, plain) < 0.2
+            assert relative_error(one, other) < 1e-5
+            assert (
+                relative_error(one, plain) < 1e-5
+                if level == "exact"
+                else 1e-4 < relative_error(one, plain) < 0.2
+            )
     for name, parameter in whole.named_parameters():
         for fabric in clusters:
-            own = dict(models[fabric.cluster].model.layers[0].mlp.experts.named_parameters())[name]
+            local = dict(models[fabric.cluster].model.layers[0].mlp.experts.named_parameters())[name]
             held = LAYOUTS["scattered"][fabric.cluster]
-            assert apart(own.grad, parameter.grad[held]) < 1e-5
+            assert relative_error(local.grad, parameter.grad[held]) < 1e-5
 
 
-def test_a_model_that_is_not_trained_gets_rows_as_they_are() -> None:
-    """What an evaluation tells is the loss of the model, not that of its links."""
+def test_evaluation_is_not_quantized() -> None:
+    """The evaluation loss should measure the model, not the quantization."""
     outputs = []
     for level in ("exact", "deep"):
         clusters, models = fragments("qwen3", "scattered", rows=ROW_LEVELS[level])
@@ -118,8 +124,8 @@ def test_a_model_that_is_not_trained_gets_rows_as_they_are() -> None:
     assert all(map(torch.equal, *outputs))
 
 
-def test_one_poisoned_token_reaches_the_other_clusters_gradients() -> None:
-    """Where the verdict sees it."""
+def test_non_finite_token_reaches_remote_gradients() -> None:
+    """The commit vote can then detect it."""
     clusters, models = fragments("qwen3", "even", rows=ROW_LEVELS["deep"])
 
     def work(fabric: Fabric) -> bool:
@@ -136,8 +142,8 @@ def test_one_poisoned_token_reaches_the_other_clusters_gradients() -> None:
     assert together(clusters, work)[1] is False
 
 
-def test_bytes_against_a_row_for_every_expert() -> None:
-    """Two clusters, 64 experts of which each token chooses 8 at random, 2,048 channels in bf16; all four ways together.
+def test_bytes_compared_with_per_expert_dispatch() -> None:
+    """Two clusters, 64 experts of which each token chooses 8 at random, 2,048 channels in bf16; all four transfers.
 
     A flat exchange sends a row for each of the 4 that are elsewhere, with one id and weight.
     """
@@ -169,8 +175,9 @@ def test_bytes_against_a_row_for_every_expert() -> None:
     assert fewer["deep"] >= 10
 
 
-def test_a_budget_on_top_sends_a_twelfth() -> None:
-    """Counted on the links, in a layer of that size whose `deep` rows may take 85 % of what they ask for."""
+@pytest.mark.slow
+def test_quantization_with_traffic_budget_sends_a_twelfth() -> None:
+    """Bytes are measured on the links, with int4 dispatch and a budget of 85 % of the unconstrained traffic."""
     tokens, width, clusters = 512, 2048, fabrics(2)
     placement = Placement(clusters=NAMES[:2], num_experts=64, layers={0: [[*range(32)], [*range(32, 64)]]})
     sizes = {"hidden_size": width, "num_hidden_layers": 1, "num_experts": 64, "num_experts_per_tok": 8}

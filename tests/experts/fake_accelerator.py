@@ -1,8 +1,7 @@
-"""An accelerator that is not there, to see what a program asks of one: `python -m tests.experts.pretended`.
+"""A fake accelerator that counts host-device synchronizations: `python -m tests.experts.fake_accelerator`.
 
-Its tensors keep their data in host memory and compute there, so that results can be compared. Whatever would make the
-calling thread wait for a real accelerator's queue is counted by phase. Prints what an MoE layer of two clusters did,
-and a trunk vector on its way out and back.
+Its tensors compute in host memory, so results can be compared. The script prints the synchronizations by phase, for
+an MoE layer on two clusters and for a round trip of a trunk vector.
 """
 
 from __future__ import annotations
@@ -37,30 +36,30 @@ from tests.experts.test_cross_cluster import fragments
 from tests.fabric.pair import together
 from tests.patience import patient
 
-KIND = "pretended"
-WAYS = (
+KIND = "fakedevice"
+MODES = (
     "plain",
     "recomputed",
     "rounded",
     "local",
-    "thrifty",
-    "thrifty, recomputed",
+    "rerouted",
+    "rerouted, recomputed",
     "fetched",
     "fetched, recomputed",
     "spread",
 )
-FINDS_OUT = ("_local_scalar_dense", "nonzero", "masked_select", "bincount", "_unique2", "unique_dim")
-"""Operators whose result, or its size, the host has to learn."""
+SYNCHRONIZING = ("_local_scalar_dense", "nonzero", "masked_select", "bincount", "_unique2", "unique_dim")
+"""Operators that synchronize because the host needs their result or its size."""
 waits: Counter[str] = Counter()
 phase = "forward"
 pinned: set[int] = set()
 
 
-class There(torch.Tensor):
-    """A tensor on it."""
+class DeviceTensor(torch.Tensor):
+    """A tensor on the fake accelerator."""
 
     @staticmethod
-    def __new__(cls, held: torch.Tensor) -> There:
+    def __new__(cls, held: torch.Tensor) -> DeviceTensor:
         return torch.Tensor._make_wrapper_subclass(
             cls, held.shape, strides=held.stride(), dtype=held.dtype, device=torch.device(KIND, 0)
         )
@@ -74,105 +73,108 @@ class There(torch.Tensor):
 
 
 class Backend(_DummyBackendModule):
-    """What torch asks of one."""
+    """The backend module that torch requires of an accelerator."""
 
     def get_amp_supported_dtype(self) -> list[torch.dtype]:
-        """For checkpointing."""
+        """Return the autocast dtypes, which activation checkpointing queries."""
         return [torch.bfloat16]
 
 
 class Accelerator(TorchDispatchMode):
-    """Makes the tensors that are asked for there."""
+    """Intercepts factory functions that create tensors on the fake accelerator."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return run(func, args, kwargs or {})
 
 
 def run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    """Compute it in host memory, and count what would have been waited for."""
+    """Run an operator in host memory, and count it if it would synchronize."""
     name = func._schema.name.removeprefix("aten::")
-    there = any(isinstance(leaf, There) for leaf in tree_leaves((args, kwargs)))
+    on_device = any(isinstance(leaf, DeviceTensor) for leaf in tree_leaves((args, kwargs)))
     device = kwargs.get("device")
     if device is not None:
         kwargs = {**kwargs, "device": "cpu"}
-    goes_there = there if device is None else torch.device(device).type == KIND
+    to_device = on_device if device is None else torch.device(device).type == KIND
     by_mask = name in ("index", "index_put_") and any(
         getattr(one, "dtype", None) == torch.bool for one in args[1]
     )
-    if there and (name in FINDS_OUT or by_mask):
-        note(name)
+    if on_device and (name in SYNCHRONIZING or by_mask):
+        count_sync(name)
     if name in ("copy_", "_to_copy"):
         source = args[1] if name == "copy_" else args[0]
-        comes, goes = isinstance(source, There), isinstance(args[0], There) if name == "copy_" else goes_there
+        comes, goes = (
+            isinstance(source, DeviceTensor),
+            isinstance(args[0], DeviceTensor) if name == "copy_" else to_device,
+        )
         if comes != goes:
             queued = kwargs.get("non_blocking") or (name == "copy_" and len(args) > 2 and args[2])
             host = source if goes else args[0]
             if not queued or host.untyped_storage().data_ptr() not in pinned:
-                note("copy from the host" if goes else "copy to the host")
-    own_args, own_kwargs = tree_map_only(There, lambda one: one.held, (args, kwargs))
-    if name == "histc" and not own_args[0].is_floating_point():  # which the host cannot
-        return There(func(own_args[0].float(), *own_args[1:], **own_kwargs).int())
+                count_sync("copy from the host" if goes else "copy to the host")
+    own_args, own_kwargs = tree_map_only(DeviceTensor, lambda one: one.held, (args, kwargs))
+    if name == "histc" and not own_args[0].is_floating_point():  # The CPU kernel has no integer support.
+        return DeviceTensor(func(own_args[0].float(), *own_args[1:], **own_kwargs).int())
     result = func(*own_args, **own_kwargs)
     if name.endswith("_") and not name.endswith("__"):  # in place; `__lshift__` is not
         return args[0]
-    return tree_map_only(torch.Tensor, There, result) if goes_there else result
+    return tree_map_only(torch.Tensor, DeviceTensor, result) if to_device else result
 
 
-def note(what: str) -> None:
-    """Threads of the fabric may wait."""
+def count_sync(what: str) -> None:
+    """Count a synchronization, unless it happens in one of the fabric's threads."""
     if not threading.current_thread().name.startswith("fabric"):
         waits[f"{phase}: {what}"] += 1
 
 
 def host_empty(shape: Any, dtype: torch.dtype, _device: torch.device) -> torch.Tensor:
-    """Instead of pinned memory, which only real accelerators have."""
-    found = torch.empty(shape, dtype=dtype)
-    kept.append(found)
-    pinned.add(found.untyped_storage().data_ptr())
-    return found
+    """Allocate host memory that counts as pinned."""
+    result = torch.empty(shape, dtype=dtype)
+    kept.append(result)
+    pinned.add(result.untyped_storage().data_ptr())
+    return result
 
 
 kept: list[torch.Tensor] = []
-"""So that no address is given out again."""
+"""Keeps pinned tensors alive, so that their addresses are not reused."""
 
 
 def wait(copy: Any, *, real: Any = staging.HostCopy.wait) -> torch.Tensor:
-    """The host waits for the queue."""
+    """Count the wait for an asynchronous copy."""
     if copy._ready is not None:
-        note("wait for a copy")
+        count_sync("wait for a copy")
     return real(copy)
 
 
-def layer(fabric: Fabric, model: Any, way: str, place: Any) -> list[torch.Tensor]:
-    """Output and gradients of a router and its experts, with all tensors where `place` puts them."""
+def layer(fabric: Fabric, model: Any, mode: str, place: Any) -> list[torch.Tensor]:
+    """Return the output and gradients of a router and its experts, with all tensors where `place` puts them."""
     global phase
     module = model.model.layers[0].mlp.experts
     path = getattr(module, ATTRIBUTE)
-    path.local_only = way == "local"
-    path.formats = ROW_LEVELS["deep" if way == "rounded" else "exact"]
-    if way == "spread" and path.local_path is None:
+    path.local_only = mode == "local"
+    path.formats = ROW_LEVELS["deep" if mode == "rounded" else "exact"]
+    if mode == "spread" and path.local_path is None:
         path.local_path = ParallelPath(ExpertParallel(0, [1]), path.placement.local, fabric.clock)
     names = [name for name, _ in module.named_parameters()]
     for name in names:
         held = getattr(module, name).detach()
-        held = held.held if isinstance(held, There) else held
+        held = held.held if isinstance(held, DeviceTensor) else held
         setattr(module, name, torch.nn.Parameter(place(held)))
     generator = torch.Generator().manual_seed(fabric.cluster)
     hidden = place(torch.randn(9, 32, generator=generator)).requires_grad_()
     gate = place(torch.randn(8, 32, generator=generator)).requires_grad_()
 
-    thrift = Thrift(2, fabric.cluster)
-    thrift.ask_for([0.2, 0.2])
+    dropper = Thrift(2, fabric.cluster)
+    dropper.ask_for([0.2, 0.2])
 
     def choose(scores: torch.Tensor) -> torch.Tensor:
         return scores.topk(2).indices
 
     def forward(hidden: torch.Tensor) -> torch.Tensor:
         scores = (hidden @ gate.t()).softmax(-1)
-        ids = path.choose_worthy(thrift, choose, scores, scores) if "thrifty" in way else choose(scores)
+        ids = path.choose_worthy(dropper, choose, scores, scores) if "rerouted" in mode else choose(scores)
         return module(hidden, ids, scores.gather(1, ids))
 
-    if way.endswith("recomputed"):
+    if mode.endswith("recomputed"):
         again = {"use_reentrant": False, "preserve_rng_state": False, "context_fn": _contexts}
         output = checkpoint(forward, hidden, **again)
     else:
@@ -183,16 +185,16 @@ def layer(fabric: Fabric, model: Any, way: str, place: Any) -> list[torch.Tensor
     return [output.detach(), hidden.grad, gate.grad, *(getattr(module, name).grad for name in names)]
 
 
-def fetch(model: Any, way: str) -> None:
-    """Have experts come to their tokens or not; a layer that does stays on its device."""
+def fetch(model: Any, mode: str) -> None:
+    """Enable or disable weight gathering anew, because its plan is cached for one device."""
     alone = SimpleNamespace(rank=lambda: 0, size=lambda: 1)
     model.fragmented.fetch_experts((alone, alone))
-    if "fetched" not in way:
+    if "fetched" not in mode:
         getattr(model.model.layers[0].mlp.experts, ATTRIBUTE).fetching = None
 
 
 def trunk(fabric: Fabric, place: Any) -> list[torch.Tensor]:
-    """A vector that goes to its gateway, and back into the buffers of an optimizer."""
+    """Send a trunk vector to its gateway and back into the optimizer's buffers."""
     both = vector.RailVector(fabric, CanonicalVector({"one": 40, "other": 60}), [FlatRun(0, 100, 0, 20)])
     flats = [place(torch.arange(120.0))]
     interval = both.collect(flats)
@@ -201,7 +203,7 @@ def trunk(fabric: Fabric, place: Any) -> list[torch.Tensor]:
 
 
 def main() -> None:
-    """Run the layer in each way, here and on the pretended accelerator; one process for each cluster."""
+    """Run the layer in each mode on the CPU and on the fake accelerator, with one process per cluster."""
     _setup_privateuseone_for_python_backend(KIND, backend_module=Backend())
     clusters, models = fragments("qwen3", "scattered")
     together(clusters, lambda fabric: fabric.begin_step(0))
@@ -215,36 +217,38 @@ def main() -> None:
         mock.patch.object(vector, "host_empty", host_empty),
         mock.patch.object(torch, "Event", mock.MagicMock()),
         # A cluster of one rank sends to itself; a dispatch mode gets in the way of the real one.
-        mock.patch.object(dist, "all_to_all_single", lambda there, here, *_, **_options: there.copy_(here)),
+        mock.patch.object(
+            dist, "all_to_all_single", lambda on_device, here, *_, **_options: on_device.copy_(here)
+        ),
         mock.patch.object(staging.HostCopy, "wait", wait),
         mock.patch.object(
             torch.Tensor, "is_pinned", lambda one, *_: one.untyped_storage().data_ptr() in pinned
         ),
     ]
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for patch in patches:
         patch.start()
     expected = trunk(fabric, lambda held: held)
     with Accelerator():
-        results = trunk(fabric, There)
+        results = trunk(fabric, DeviceTensor)
     assert all(torch.equal(one.held, other) for one, other in zip(results, expected, strict=True))
-    found["trunk"] = {"waits": dict(waits), "error": 0.0}
-    for way in WAYS:
-        fetch(model, way)
-        expected = layer(fabric, model, way, lambda held: held)
-        fetch(model, way)
+    result["trunk"] = {"waits": dict(waits), "error": 0.0}
+    for mode in MODES:
+        fetch(model, mode)
+        expected = layer(fabric, model, mode, lambda held: held)
+        fetch(model, mode)
         with Accelerator():
-            layer(fabric, model, way, There)  # tables go there once
+            layer(fabric, model, mode, DeviceTensor)  # Warm-up, which copies the lookup tables.
             waits.clear()
-            results = layer(fabric, model, way, There)
+            results = layer(fabric, model, mode, DeviceTensor)
         errors = [float((one.held - other).abs().max()) for one, other in zip(results, expected, strict=True)]
-        found[way] = {"waits": dict(waits), "error": max(errors)}
+        result[mode] = {"waits": dict(waits), "error": max(errors)}
     assert fabric.verdict(OK, []).outcome == OK
     if own:
-        os.write(writing, json.dumps(found).encode())
+        os.write(writing, json.dumps(result).encode())
         os._exit(0)
     os.close(writing)
-    sys.stdout.write(json.dumps([found, json.loads(os.read(reading, 1 << 16))]))
+    sys.stdout.write(json.dumps([result, json.loads(os.read(reading, 1 << 16))]))
 
 
 if __name__ == "__main__":
