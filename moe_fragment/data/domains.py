@@ -170,7 +170,7 @@ def open_domain(
         raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
     if domain.train < users:
         raise ConfigError(
-            f"{where}: {domain.shortage}; with {domain.held_out} held out, that is not enough for {users} clusters. "
+            f"{where}: {domain.shortage}; with {domain.held_out} held out, too few remain for {users} clusters. "
             "Add data."
         )
     if not domain.held_out:

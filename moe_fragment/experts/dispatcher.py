@@ -117,6 +117,8 @@ class ExpertPath:
             self.local_path = ParallelPath(parallel, placement.local, fabric.clock)
         self.present = fabric.everybody
         """Indices of the clusters whose experts `placement` routes to."""
+        self.force_backward = False
+        """Whether the input must require grad, because some rank may have no experts to start its backward."""
         self.local_only = False
         """Whether tokens use only this cluster's experts and are never dispatched (`exchange: local`)."""
         self.fetching: Fetching | None = None

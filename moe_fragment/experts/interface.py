@@ -42,6 +42,8 @@ def cross_cluster_experts_forward(
     tokens including zero. After a failed exchange, remote outputs are zero and the fleet discards the step.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
+    if path.force_backward and torch.is_grad_enabled() and not hidden_TD.requires_grad:
+        hidden_TD = hidden_TD.detach().requires_grad_()
     if path.local_only:
         slots_TK, kept_TK, work = path.keep_local(ids_TK, weights_TK, training=module.training)
         return cluster_experts(module, hidden_TD, slots_TK, kept_TK, work)

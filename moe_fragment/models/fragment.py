@@ -31,6 +31,7 @@ from moe_fragment.experts.weight_gather import Fetching, Groups
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fp32_router import use_routers_in_fp32
 from moe_fragment.models.optimizer_guard import mark_replaced
+from moe_fragment.models.peft_support import PEFT_PREFIX, check_not_adapted, guard_experts, unwrap_peft
 from moe_fragment.models.router import FragmentMoeRouter, routers
 from moe_fragment.models.selection_bias import SelectionBias, selection_biases
 from moe_fragment.observe.layout import SAMPLED
@@ -98,7 +99,7 @@ class Fragmented:
     def expert_ids(self, parameter_name: str) -> tuple[int, ...] | None:
         """Return the global expert ids along a parameter's first dimension, or None for a non-expert parameter."""
         for layer in self.layers:
-            prefix, _, attribute = parameter_name.rpartition(".")
+            prefix, _, attribute = parameter_name.removeprefix(PEFT_PREFIX).rpartition(".")
             if prefix == layer.name and attribute in _STACKED:
                 return self.held(layer)
         return None
@@ -284,6 +285,7 @@ def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLay
     """
     layers = expert_layers(model, may_have_none=part)
     for layer in layers:
+        check_not_adapted(model.get_submodule(layer.name.rpartition(".")[0]), layer.name)
         if others := layer.others():
             raise ValueError(
                 f"the experts of {type(model).__name__} cannot be sharded over clusters: besides their projections "
@@ -347,6 +349,7 @@ def fragment(
         ValueError: If the placement does not match the model or the fabric, the model is already fragmented or
             wrapped by DeepSpeed, or its experts cannot be sharded.
     """
+    wrapper, model = model, unwrap_peft(model)
     if hasattr(model, "fragmented"):
         raise ValueError("the model is fragmented already; call fragment() only once")
     layers = placeable_layers(model, part=part)
@@ -389,12 +392,14 @@ def fragment(
             parallel=parallel,
             formats=rows,
         )
+        path.force_backward = parallel is not None or not all(placement.layers[layer.index])
         setattr(layer.module, ATTRIBUTE, path)
+        guard_experts(model, layer.name)
         if model.config.model_type in SHARED_LAST:
             overlap_shared_experts(model.get_submodule(layer.name.rpartition(".")[0]))
     _use_cross_cluster(model, layers)
     model.fragmented = fragmented
-    return model
+    return wrapper
 
 
 def _check_placement(
