@@ -17,7 +17,7 @@ import torch
 
 from moe_fragment.codecs import to_device
 from moe_fragment.experts.all_to_all import Exchange
-from moe_fragment.experts.counts import counts_to_host, cache_exchange, cached_exchange
+from moe_fragment.experts.counts import cache_exchange, cached_exchange, counts_to_host
 from moe_fragment.experts.delayed_wgrad import Deferred
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.permutation import group_rows, wanted_rows

@@ -18,13 +18,15 @@ import torch
 from moe_fragment.checkpoint.consolidate import JoinedModel
 from moe_fragment.checkpoint.format import CheckpointError
 from moe_fragment.export.adapter import write_adapter
-from moe_fragment.export.base import find_base
+from moe_fragment.export.base import find_base, find_script_base
 from moe_fragment.export.card import write_model_card
 from moe_fragment.export.checkpoints import open_checkpoints, whole_state
 from moe_fragment.export.files import copy_base_files, copy_run_files
 from moe_fragment.export.finetuned import FineTunedModel, write_finetuned
 from moe_fragment.export.result import Exported
+from moe_fragment.export.script_runs import is_script_run, unsaved_parameters
 from moe_fragment.export.standalone import write_standalone
+from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.observe.expert_age import stale_expert_warnings
 
 __all__ = ["Exported", "export", "open_checkpoints", "summary", "whole_state"]
@@ -47,7 +49,8 @@ def export(
         step: the checkpoint; default the latest that all clusters have.
         dtype: of the written weights. "auto" keeps the base model's, and is fp32 without a base or for an adapter.
         adapter: write only the LoRA adapter, in peft's format.
-        base: directory or hub name of the base model, if it has moved since training.
+        base: directory or hub name of the base model, if it has moved since training. For a script with frozen
+            parameters, the default is the name that the script passed to `from_pretrained`.
 
     Raises:
         ConfigError: a checkpoint is missing or damaged, trunk replicas differ, the base model is unavailable or
@@ -62,9 +65,14 @@ def export(
         raise CheckpointError(f"{out}: is not empty; choose another directory")
     first, joined = next(iter(checkpoints.values())), JoinedModel(checkpoints)
     manifest, cluster_directory = first.manifest, first.path.parent.parent
-    if adapter and (manifest.base is None or manifest.base.lora is None):
+    if adapter and not manifest.peft and (manifest.base is None or manifest.base.lora is None):
         raise CheckpointError(f"{run}: was trained without model.lora and has no adapter; omit --adapter")
-    pretrained, left_out = find_base(manifest, base)
+    unsaved = [] if manifest.base else unsaved_parameters(manifest, joined.outline)
+    pretrained: Pretrained | None
+    if unsaved or (base and manifest.base is None and is_script_run(cluster_directory)):
+        pretrained, left_out = find_script_base(manifest, base, unsaved), list[str]()
+    else:
+        pretrained, left_out = find_base(manifest, base)
     with _remove_on_failure(out):
         copy_run_files(cluster_directory, out)
         if pretrained is None:
@@ -75,6 +83,15 @@ def export(
             left_out += copy_base_files(pretrained.source, out)
             exported = write_finetuned(FineTunedModel(pretrained, joined, first), out, cast)
         exported.left_out.extend(left_out)
+        if not (out / "tokenizer_config.json").exists():
+            exported.left_out.append(
+                "the tokenizer, which the run did not save; add it with tokenizer.save_pretrained()"
+            )
+        if unsaved:
+            exported.warnings.append(
+                f"{len(unsaved)} frozen parameters come from the base model; the run has no fingerprint of them, so "
+                "make sure that the script trained with these same weights"
+            )
         exported.warnings.extend(stale_expert_warnings(run, manifest.step))
         write_model_card(exported, manifest, pretrained, cluster_directory)
     return exported

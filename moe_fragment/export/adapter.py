@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForImageTextToText
 
+from moe_fragment.checkpoint.format import CheckpointError
 from moe_fragment.checkpoint.safetensors_writer import TensorFile
 from moe_fragment.export.finetuned import FineTunedModel
 from moe_fragment.export.model_files import StateDict
@@ -21,7 +22,11 @@ from moe_fragment.models.pretrained.loading import Pretrained
 def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -> Exported:
     """Write `adapter_model.safetensors` and `adapter_config.json`. The default dtype is fp32, as in peft."""
     assert model.adapters is not None
-    base, joined, adapters = model.base, model.joined, model.adapters.by_weight.values()
+    if others := sorted(model.trainable - model.adapters.shapes.keys()):
+        raise CheckpointError(
+            f"the run also trained parameters outside its adapter, such as {others[0]}; omit --adapter"
+        )
+    base, adapters = model.base, model.adapters.by_weight.values()
     config = deepcopy(model.adapters.peft_config)
     config.base_model_name_or_path, config.revision = base.source.name, base.source.revision
     config.inference_mode = True
@@ -37,11 +42,11 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
 
     outlines: StateDict = {}
     for adapter in adapters:
-        outlines |= convert(adapter.to_peft(joined.outline[adapter.a], joined.outline[adapter.b]))
+        outlines |= convert(adapter.to_peft(model.saved[adapter.a], model.saved[adapter.b]))
     with TensorFile(out / "adapter_model.safetensors", outlines, {"format": "pt"}) as file:
         for adapter in adapters:
             for key, value in convert(
-                adapter.to_peft(joined.read(adapter.a), joined.read(adapter.b))
+                adapter.to_peft(model.read_saved(adapter.a), model.read_saved(adapter.b))
             ).items():
                 file.write(key, value)
     config.save_pretrained(str(out))
@@ -50,7 +55,7 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
         exported.left_out.append(
             f"the model.config overrides {json.dumps(base.overrides)}; apply them when you load the base model"
         )
-    if buffers := sorted(filter(model.is_changed, joined.outline.keys() - model.adapters.shapes.keys())):
+    if buffers := sorted(filter(model.is_changed, model.saved.keys() - model.adapters.shapes.keys())):
         exported.left_out.append(
             f"{len(buffers)} buffers that training changed, such as {buffers[0]}; the merged model includes them"
         )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
 from moe_fragment.models.pretrained.loading import Pretrained
@@ -39,6 +41,35 @@ def find_base(manifest: Manifest, given: str | Path | None) -> tuple[Pretrained 
     return None, [f"any files, tensors and config keys that only the base has, because {problem}; {_REMEDY}"]
 
 
+def find_script_base(manifest: Manifest, given: str | Path | None, unsaved: Sequence[str]) -> Pretrained:
+    """Open the model that a script loaded, with the script's changes to its configuration applied.
+
+    Raises:
+        CheckpointError: If the model, which holds the `unsaved` frozen parameters, is unknown or does not match.
+    """
+    problem = "the model was not loaded with from_pretrained"
+    if name := str(given or manifest.model.get("_name_or_path") or ""):
+        try:
+            changed = _changed_fields(manifest, Pretrained(name).config)
+            return Pretrained(name, {key: manifest.model[key] for key in changed if key != "architectures"})
+        except ConfigError as error:
+            problem = f"the base model {name!r} is unavailable or differs from the trained model ({error})"
+    if unsaved:
+        problem = f"checkpoints omit frozen parameters such as {unsaved[0]}, and {problem}"
+    raise CheckpointError(
+        f"{problem}. Pass the model that training started from with --base; if the script builds or modifies that "
+        "model, save it with save_pretrained() before fragmenting it."
+    )
+
+
+def _changed_fields(manifest: Manifest, config: Any) -> list[str]:
+    """Return the fields that affect the model's outputs and differ between `config` and the checkpoint."""
+    fields = config.to_dict()
+    # Another version of transformers may have other fields.
+    common = fields.keys() & manifest.model.keys() - config.sub_configs.keys()
+    return [key for key in sorted(common) if other_model({key: manifest.model[key]}, {key: fields[key]})]
+
+
 def _open(manifest: Manifest, name: str) -> Pretrained:
     record = manifest.base
     revision = record.revision if record and record.name == name else None
@@ -48,13 +79,9 @@ def _open(manifest: Manifest, name: str) -> Pretrained:
         revision=revision,
         legacy_layout=manifest.has_legacy_layout,
     )
-    config = base.config.to_dict()
-    # Another version of transformers may have other fields.
-    for key in sorted(config.keys() & manifest.model.keys() - base.config.sub_configs.keys()):
-        if other_model({key: manifest.model[key]}, {key: config[key]}):
-            raise ConfigError(
-                f"{name!r} has {key} {config[key]!r}, but training used {manifest.model[key]!r}"
-            )
+    for key in _changed_fields(manifest, base.config):
+        value = base.config.to_dict()[key]
+        raise ConfigError(f"{name!r} has {key} {value!r}, but training used {manifest.model[key]!r}")
     if record and base.fingerprint != record.fingerprint:
         raise ConfigError(
             f"{name!r} has different weights (fingerprint {base.fingerprint}) than training used ({record.fingerprint})"

@@ -76,8 +76,9 @@ def _usage(exported: Exported, base: Pretrained | None) -> str:
         f"from transformers import {loader}, AutoTokenizer",
         "",
         'path = "."  # this directory, or its name on the hub',
-        "tokenizer = AutoTokenizer.from_pretrained(path)",
     ]
+    if (exported.path / "tokenizer_config.json").exists():
+        lines.append("tokenizer = AutoTokenizer.from_pretrained(path)")
     if exported.adapter:
         lines += [
             "config = PeftConfig.from_pretrained(path)",
@@ -103,6 +104,8 @@ def _training(manifest: Manifest, cluster_directory: Path) -> dict[str, Any]:
     with suppress(ConfigError):  # checkpoints can be exported without the recipe
         recipe = load_yaml(cluster_directory / "recipe.yaml")
         for section, fields in _RECIPE_FIELDS.items():
+            if section == "train" and "model" not in recipe:
+                continue  # A script has its own optimizer and batch size.
             settings |= {f"{section}.{field}": (recipe.get(section) or {}).get(field) for field in fields}
     return {name: value for name, value in settings.items() if value is not None}
 

@@ -17,7 +17,9 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.export.checkpoints import check_tensors
 from moe_fragment.export.model_files import StateDict, stays_in_fp32, write_config, write_weights
 from moe_fragment.export.result import Exported
+from moe_fragment.export.script_runs import canonical_name, restore_adapters
 from moe_fragment.models.configuration import FragmentMoeConfig
+from moe_fragment.models.lora import base_name
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.settings.model import ModelConfig
@@ -31,26 +33,36 @@ class FineTunedModel:
     """
 
     def __init__(self, base: Pretrained, joined: JoinedModel, checkpoint: Checkpoint) -> None:
-        self.base, self.joined, self._step = base, joined, checkpoint.manifest.step
+        manifest = checkpoint.manifest
+        self.base, self._joined, self._step = base, joined, manifest.step
         self.weights = base.open_weights()
-        record = checkpoint.manifest.base
-        settings = {"lora": record.lora, "freeze": record.freeze} if record else {}
+        self._saved_names = {canonical_name(name): name for name in joined.outline}
+        self.saved = {name: joined.outline[saved] for name, saved in self._saved_names.items()}
+        """Meta tensors with the shape of each checkpointed parameter and buffer."""
         with torch.device("meta"):
             model = AutoModelForCausalLM.from_config(deepcopy(base.config))
-        self.adapters = select_trainable(
-            model, ModelConfig.model_validate({"pretrained": base.name, **settings})
-        )
+        if record := manifest.base:
+            settings = {"pretrained": base.name, "lora": record.lora, "freeze": record.freeze}
+            self.adapters = select_trainable(model, ModelConfig.model_validate(settings))
+        else:
+            model.requires_grad_(False)  # A script may have frozen any parameter.
+            self.adapters = restore_adapters(model, manifest.peft) if manifest.peft else None
         self._adapted = self.adapters.by_weight if self.adapters else {}
-        trainable = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
-        check_tensors(model, joined.outline, trainable, checkpoint.path)
+        required = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
+        check_tensors(model, self.saved, required, checkpoint.path)
         self._trained = {
-            alias: name for name in joined.outline for alias in self.weights.tied.get(name, [name])
+            alias: name for name in self.saved for alias in self.weights.tied.get(name, [base_name(name)])
         }
-        for name in joined.outline.keys() - trainable:
+        self.trainable = required | {canonical_name(name.partition("#")[0]) for name in manifest.sizes}
+        for name in self.saved.keys() - self.trainable:
             # Buffers are always checkpointed. If training only rounded one, the base has the better values.
-            saved, original = joined.read(name), self.weights.read(name)
+            saved, original = self.read_saved(name), self.weights.read(name)
             if original is not None and torch.equal(saved, original.to(saved.dtype)):
                 del self._trained[name]
+
+    def read_saved(self, name: str) -> torch.Tensor:
+        """Read one of the tensors in `saved` from the checkpoints."""
+        return self._joined.read(self._saved_names[name])
 
     def is_changed(self, name: str) -> bool:
         """Return whether training changed this parameter or buffer of the base model."""
@@ -58,13 +70,11 @@ class FineTunedModel:
 
     def read(self, name: str) -> torch.Tensor:
         """Return a parameter or buffer after training, with its adapter merged."""
-        if name in self._trained:
-            return self.joined.read(self._trained[name])
-        weight = self.weights.read(name)
+        weight = self.read_saved(self._trained[name]) if name in self._trained else self.weights.read(name)
         assert weight is not None, name
         if (adapter := self._adapted.get(name)) is None:
             return weight
-        return adapter.merge(weight, self.joined.read(adapter.a), self.joined.read(adapter.b))
+        return adapter.merge(weight, self.read_saved(adapter.a), self.read_saved(adapter.b))
 
     def describe(self, out: Path, *, adapter: bool = False) -> Exported:
         """Return the `Exported` record for an export of this model to `out`."""

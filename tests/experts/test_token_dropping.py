@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from moe_fragment.experts.token_dropping import BINS, Thrift
 from moe_fragment.fabric import Fabric
 from tests.experts.test_cross_cluster import LAYOUTS, fragments
-from tests.experts.test_dispatch_quantization import relative_error, batch_of
+from tests.experts.test_dispatch_quantization import batch_of, relative_error
 from tests.fabric.pair import together
 from tests.fleet.models import build
 

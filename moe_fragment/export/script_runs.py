@@ -1,0 +1,80 @@
+"""Interpret the checkpoints of a user's script, which do not record a base model or which weights were frozen."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from moe_fragment.checkpoint.format import CheckpointError, Manifest
+from moe_fragment.models.lora import Adapter, Adapters
+from moe_fragment.models.peft_support import PEFT_PREFIX
+from moe_fragment.schema import ConfigError, load_yaml
+
+_BASE_PRESERVING_INITS = (True, False, "gaussian", "orthogonal", "eva")
+"""LoRA initializations that leave the base weights unchanged, unlike PiSSA, OLoRA or LoftQ."""
+
+
+def is_script_run(cluster_directory: Path) -> bool:
+    """Return whether the configuration that a run saved has no `model` section, because a script built the model."""
+    try:
+        return "model" not in load_yaml(cluster_directory / "recipe.yaml")
+    except ConfigError:
+        return False
+
+
+def canonical_name(name: str) -> str:
+    """Remove peft's prefix and `modules_to_save` wrapper from a saved name, and rename its adapter to `default`."""
+    name = re.sub(r"\.modules_to_save\.[^.]+", "", name.removeprefix(PEFT_PREFIX))
+    return re.sub(r"(\.lora_[AB])\.[^.]+", r"\1.default", name)
+
+
+def unsaved_parameters(manifest: Manifest, saved: Collection[str]) -> list[str]:
+    """Return the names of the model's parameters that the checkpoints lack because they were frozen."""
+    with torch.device("meta"):
+        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**manifest.model))
+    return [name for name, _ in model.named_parameters() if name not in saved]
+
+
+def restore_adapters(model: Any, configs: Mapping[str, Any]) -> Adapters:
+    """Add a script's LoRA adapter to a meta-device model, or raise `CheckpointError` if it cannot be merged."""
+    import peft
+    from peft.tuners import lora
+
+    fields, *others = configs.values()
+    if others or fields["peft_type"] != "LORA":
+        raise _unsupported("several adapters" if others else f"a {fields['peft_type']} adapter")
+    if fields["init_lora_weights"] not in _BASE_PRESERVING_INITS:
+        raise _unsupported(
+            f"init_lora_weights={fields['init_lora_weights']!r}, which changes the base weights"
+        )
+    for option in ("use_dora", "lora_bias", "layer_replication", "trainable_token_indices"):
+        if fields.get(option):
+            raise _unsupported(option)
+    # Fully trained modules replace the base's tensors by name, so they need no wrapper.
+    config = peft.LoraConfig.from_peft_type(**fields | {"modules_to_save": None, "init_lora_weights": True})
+    tied = {name.rpartition(".")[0] for pair in model.all_tied_weights_keys.items() for name in pair}
+    if any(name.endswith(tuple(fields["modules_to_save"] or ())) for name in tied):
+        raise _unsupported("modules_to_save on tied embeddings")
+    with torch.device("meta"):
+        peft.inject_adapter_in_model(config, model, low_cpu_mem_usage=True)
+    by_weight, shapes = {}, {}
+    for path, wrapper in model.named_modules():
+        if isinstance(wrapper, lora.LoraLayer):
+            if not isinstance(wrapper, lora.Linear) or wrapper.lora_variant or path in tied:
+                raise _unsupported(f"an adapter on {path} that is not plain LoRA on an untied linear layer")
+            a, b = (f"{path}.lora_{factor}.default.weight" for factor in "AB")
+            by_weight[f"{path}.weight"] = Adapter(a, b, wrapper.scaling["default"], path)
+            shapes |= {name: model.get_parameter(name).shape for name in (a, b)}
+    return Adapters(config, by_weight, shapes)
+
+
+def _unsupported(feature: str) -> CheckpointError:
+    return CheckpointError(
+        f"cannot export a peft model with {feature}. Call model.save_pretrained() after the training loop of your "
+        "script instead, and launch it again; it resumes from the last checkpoint."
+    )

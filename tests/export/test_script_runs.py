@@ -1,0 +1,129 @@
+"""Export of runs whose model was built by a user's script: fully trained, partly frozen or wrapped by peft."""
+
+from pathlib import Path
+
+import peft
+import pytest
+import torch
+from torch.testing import assert_close
+from transformers import AutoModelForCausalLM
+
+from benchmarks.experts.families import small
+from moe_fragment.checkpoint.format import Manifest, save
+from moe_fragment.export import export
+from moe_fragment.models.peft_support import peft_configs, unwrap_peft
+from moe_fragment.placement import Placement
+from moe_fragment.schema import ConfigError
+from tests.train.published import config_of, load_plain, logits, publish
+
+BASE, RUN, OUT = Path("base"), Path("run"), Path("out")
+
+
+@pytest.fixture(autouse=True)
+def _work_in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@torch.no_grad()
+def train(model):
+    """Perturb the trainable parameters, checkpoint them as a script's run does, and return the logits."""
+    inner = unwrap_peft(model)
+    trained = {
+        name: value.add_(0.05 * torch.randn_like(value))
+        for name, value in inner.named_parameters()
+        if value.requires_grad
+    }
+    manifest = Manifest(
+        step=1,
+        cluster="ada",
+        consumed=1,
+        data="",
+        placement=Placement(clusters=("ada",), num_experts=1, layers={0: ((0,),)}),
+        model=model.config.to_dict(),
+        sizes={name: value.numel() for name, value in trained.items()},
+        steps={},
+        shapes={name: list(value.shape) for name, value in trained.items()},
+        sync={"ended": False, "again": False},
+        peft=peft_configs(inner),
+    )
+    tensors = {f"weight|{name}|0": value.flatten() for name, value in trained.items()}
+    save(RUN / "ada", manifest, tensors, rank=0, gather=lambda value: [value], keep=1)
+    (RUN / "ada" / "recipe.yaml").write_text("script: train.py\ntrain: {learning_rate: 0.001}\n")
+    return logits(model.eval())
+
+
+def lora(**options):
+    return peft.LoraConfig(**{"r": 2, "target_modules": ["q_proj", "v_proj"], **options})
+
+
+def test_full_finetune_needs_neither_base_nor_tokenizer():
+    model = load_plain(publish(BASE))
+    model.config.pad_token_id = 3
+    expected = train(model)
+    assert export(RUN, OUT).left_out[-1].startswith("the tokenizer")
+    assert_close(logits(load_plain(OUT)), expected)
+    card = (OUT / "README.md").read_text()
+    assert "learning_rate" not in card
+    assert "AutoTokenizer.from_pretrained" not in card
+    assert export(RUN, "complete", base=BASE).left_out == []
+
+
+def test_frozen_parameters_come_from_the_loaded_model():
+    model = AutoModelForCausalLM.from_pretrained(publish(BASE), num_experts_per_tok=3, use_cache=False)
+    model.model.layers[0].requires_grad_(False)
+    expected = train(model)
+    exported = export(RUN, OUT)
+    assert "frozen parameters come from the base model" in exported.warnings[0]
+    assert exported.left_out == []
+    assert config_of(OUT)["use_cache"]
+    assert_close(logits(load_plain(OUT)), expected)
+    for wrong in ("./missing", publish(Path("wider"), hidden_size=64)):
+        with pytest.raises(ConfigError, match="unavailable or differs.*--base"):
+            export(RUN, "other", base=wrong)
+
+
+def test_frozen_random_weights_must_be_supplied():
+    model = AutoModelForCausalLM.from_config(small("mixtral", vocab_size=264))
+    model.save_pretrained(BASE)
+    model.lm_head.requires_grad_(False)
+    expected = train(model)
+    with pytest.raises(ConfigError, match="omit frozen parameters such as lm_head.weight.*--base"):
+        export(RUN, OUT)
+    export(RUN, OUT, base=BASE)
+    assert_close(logits(load_plain(OUT)), expected)
+
+
+@pytest.mark.parametrize("options", [{}, {"use_rslora": True, "rank_pattern": {"v_proj": 4}}])
+def test_merged_model_and_adapter_match_the_peft_model(options):
+    expected = train(peft.get_peft_model(load_plain(publish(BASE)), lora(**options), "custom"))
+    export(RUN, OUT)
+    assert_close(logits(load_plain(OUT)), expected)
+    export(RUN, "adapter", adapter=True)
+    assert_close(logits(peft.PeftModel.from_pretrained(load_plain(BASE), "adapter")), expected)
+
+
+@pytest.mark.parametrize("options", [{"modules_to_save": ["lm_head"]}, {"bias": "all"}])
+def test_parameters_trained_beside_the_adapter_are_merged(options):
+    expected = train(peft.get_peft_model(load_plain(publish(BASE, attention_bias=True)), lora(**options)))
+    with pytest.raises(ConfigError, match="outside its adapter"):
+        export(RUN, OUT, adapter=True)
+    export(RUN, OUT)
+    assert_close(logits(load_plain(OUT)), expected)
+
+
+@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+@pytest.mark.parametrize(
+    ("config", "cause"),
+    [
+        (lora(use_dora=True), "use_dora"),
+        (lora(init_lora_weights="pissa"), "changes the base weights"),
+        (lora(target_modules=["lm_head"]), "adapter on lm_head"),
+        (lora(modules_to_save=["lm_head"]), "tied embeddings"),
+        (peft.IA3Config(target_modules=["v_proj"], feedforward_modules=[]), "IA3"),
+    ],
+)
+def test_adapters_that_cannot_be_merged_are_refused(config, cause):
+    train(peft.get_peft_model(load_plain(publish(BASE, tie_word_embeddings=True)), config))
+    with pytest.raises(ConfigError, match=f"{cause}.*save_pretrained"):
+        export(RUN, OUT)
+    assert not OUT.exists()
