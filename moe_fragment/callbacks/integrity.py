@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -22,7 +22,9 @@ import torch
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
-from moe_fragment.runtime.optimizer_step import Stepper
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.optimizer_step import StepExecutor
 
 _BUCKETS = 65521
 """Of pairs of tokens; a prime."""
@@ -79,7 +81,7 @@ def flipped_bit(before: int, after: int, bits: int) -> int | None:
     return least.bit_length() - 1 if least.bit_count() == 1 else None
 
 
-class Witness:
+class IntegrityMonitor:
     """Watches one rank.
 
     Args:
@@ -87,7 +89,7 @@ class Witness:
         fabric: of this rank.
     """
 
-    def __init__(self, stepper: Stepper, fabric: Fabric) -> None:
+    def __init__(self, stepper: StepExecutor, fabric: Fabric) -> None:
         self._shards, self._engine, self._fabric = stepper.shards, stepper.engine, fabric
         self._parameters = dict(stepper.engine.module.named_parameters())
         self._kept_equal = stepper.sync.trunk_is_global
@@ -100,10 +102,11 @@ class Witness:
         self._recomputed = math.nan
         self._shards.before_step, self._shards.after_publish = self._before_update, self._unseal
 
-    def read(self, batches: Callable[[], list[Batch]]) -> list[Batch]:
+    def read(self, batches: Callable[[], list[Any]]) -> list[Any]:
         """What `batches` gives, timed."""
         began_s = time.monotonic()
-        self._batches = read = batches()
+        read = batches()
+        self._batches = [batch for batch in read if isinstance(batch, Batch)]
         self._read_s += time.monotonic() - began_s
         return read
 

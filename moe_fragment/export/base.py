@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.checkpoint.compatibility import other_model
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
-from moe_fragment.train.resume_checks import other_model
 
 _REMEDY = "pass the directory or hub name of the original base model with --base"
 

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Mapping
 
 from moe_fragment.callbacks.trackers.tensorboard import sent_bytes, tag
-from moe_fragment.callbacks.trackers.tracker import Story
+from moe_fragment.callbacks.trackers.tracker import TrackerContext
 from moe_fragment.observe.writer import WanBytes
 from moe_fragment.schema import parse_yaml
 
@@ -23,17 +23,17 @@ class WandbRun:
         story: the run; another life of it in the same directory writes on.
     """
 
-    def __init__(self, story: Story) -> None:
+    def __init__(self, story: TrackerContext) -> None:
         import wandb
 
-        recipe, directory = story.recipe, story.directory.absolute()
+        config, directory = story.config, story.directory.absolute()
         self._run = wandb.init(
-            project=recipe.train.trackers.wandb,
+            project=config.train.trackers.wandb,
             id=hashlib.blake2b(str(directory).encode(), digest_size=8).hexdigest(),
             resume="allow",
-            group=recipe.name,
-            name=f"{recipe.name} {story.cluster}",
-            config=parse_yaml(recipe.dump()),
+            group=config.name,
+            name=f"{config.name} {story.cluster}",
+            config=parse_yaml(config.dump()),
             dir=str(directory),
             settings=wandb.Settings(silent=True, console="off"),
         )
