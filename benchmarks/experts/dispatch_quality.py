@@ -18,7 +18,7 @@ from moe_fragment import Recipe, fragment, place_experts
 from moe_fragment.data.corpus import TEXT, prose_documents
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.experts.interface import ATTRIBUTE
-from moe_fragment.experts.token_dropping import EDGES, Thrift
+from moe_fragment.experts.token_dropping import EDGES, TokenDropper
 from moe_fragment.fabric import OK
 from moe_fragment.models.materialize import AdaptedWeights, materialize
 from moe_fragment.models.placement import experts_of
@@ -46,8 +46,8 @@ def load(rank: Rank, overrides: list[str], sequences: int, length: int) -> None:
     weights = AdaptedWeights(weights, select_trainable(model, recipe.model), seed=0)
     fragment(model, place_experts(rank.topology, **experts_of(model)), rank.fabric)
     materialize(model, weights, device=torch.device("cpu"), dtype=torch.float32)
-    dropping = Thrift(2, rank.cluster)
-    model.fragmented.save_trips(dropping)
+    dropping = TokenDropper(2, rank.cluster)
+    model.fragmented.enable_token_dropping(dropping)
     documents = [ids for ids in tokenizer(list(prose_documents()[TEXT])).input_ids if len(ids) > length]
     text = torch.tensor([ids[: length + 1] for ids in documents[rank.cluster :: 2][:sequences]])
     rank.keep.update(model=model.train(), dropping=dropping, text=text)
@@ -58,7 +58,7 @@ def measure(rank: Rank, step: int, rows: str, threshold: float) -> dict[str, Any
     model, dropping, text = (rank.keep[key] for key in ("model", "dropping", "text"))
     for layer in model.fragmented.layers:
         getattr(layer.module, ATTRIBUTE).formats = ROW_LEVELS[rows]
-    dropping.ask_for([threshold * (cluster != rank.cluster) for cluster in range(2)])
+    dropping.set_thresholds([threshold * (cluster != rank.cluster) for cluster in range(2)])
     model.zero_grad()
     rank.fabric.meter.drain()
     with rank.fabric.meeting(step) as meeting:
@@ -77,7 +77,7 @@ def measure(rank: Rank, step: int, rows: str, threshold: float) -> dict[str, Any
     return {
         "losses": losses.detach().numpy(),
         "bytes": sum(rank.fabric.meter.sent(("dispatch", "combine")).values()),
-        "histogram": dropping.worths().sum(0).numpy(),
+        "histogram": dropping.histogram().sum(0).numpy(),
         **{kind: torch.cat(parts).numpy() for kind, parts in gradients.items()},
     }
 

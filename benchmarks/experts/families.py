@@ -27,7 +27,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import run as run_stage
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.threads import in_threads
 from moe_fragment.models.fragment import placeable_layers
-from moe_fragment.models.load_balancing import balance_of
+from moe_fragment.models.load_balancing import balancing_method
 from moe_fragment.models.loss import Batch, micro_batch_losses
 from moe_fragment.topology import Topology
 from moe_fragment.train.model_builder import outline
@@ -188,7 +188,7 @@ def compare(family: str) -> Result:
     return Result(
         family,
         type(whole).__name__,
-        balance_of(whole) or "",
+        balancing_method(whole) or "",
         float((actual_BSV - expected_BSV).abs().max() / expected_BSV.abs().max()),
         float(torch.tensor(list(distances(whole, parts))).max()),  # Unlike Python's max, this propagates NaN.
         staged=in_stages(family),

@@ -1,7 +1,7 @@
 """Baseline dispatcher that sends one row per token and expert, built from the same fabric primitives.
 
 A row carries a hidden vector and one expert id; the expert's unweighted output comes back and the sender applies the
-routing weight. It overlaps as `moe_fragment.experts` does: local experts compute while rows are sent, in both directions.
+routing weight. As in `moe_fragment.experts`, local experts compute while rows are sent, in both directions.
 
 Legend: T tokens, K experts per token, D model width, P pairs for other clusters, M rows that arrived.
 """

@@ -22,7 +22,7 @@ from moe_fragment.data.batch import EXAMPLE_START, NO_LOSS
 from moe_fragment.data.chat import ExampleEncoder
 from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.rows import Conversation, RowError, parse_row, without_nulls
-from moe_fragment.data.shared_cache import made_once
+from moe_fragment.data.shared_cache import get_or_create
 from moe_fragment.data.text_source import ROW
 from moe_fragment.data.token_cache import storage_key
 from moe_fragment.data.tokenizer import tokenizer_fingerprint
@@ -68,7 +68,7 @@ class Examples:
 
         encoding = [transformers.__version__, tokenizer_fingerprint(tokenizer), tokenizer.chat_template]
         key = stable_hash(_CACHE_VERSION, storage_key(dataset), encoding, row_format, width)
-        table = made_once(cache / f"examples-{key}.arrow", write, _read)
+        table = get_or_create(cache / f"examples-{key}.arrow", write, _read)
         self._tokens = table["tokens"]
         self.lengths: npt.NDArray[np.int64] = table["length"].to_numpy()
         """Number of tokens in each example, or 0 if none of its tokens has a loss."""

@@ -190,7 +190,9 @@ def _text_of(row: Any, column: str, where: str) -> str | None:
         text = row.get(column)
         if isinstance(text, str) or (text is None and column in row):
             return text
-        raise NotText(f"{where}: {no_text(column, {name: _json_kind(value) for name, value in row.items()})}")
+        raise NotText(
+            f"{where}: {missing_text_message(column, {name: _json_kind(value) for name, value in row.items()})}"
+        )
     if isinstance(row, str):
         return row
     raise NotText(f"{where}: no text under {column!r}, because it is {_json_kind(row)}")

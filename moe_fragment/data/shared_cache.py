@@ -34,7 +34,7 @@ def cache_folder(cache_dir: str | None) -> Path:
     return cache
 
 
-def made_once(path: Path, make: Callable[[Path], None], read: Callable[[Path], T]) -> T:
+def get_or_create(path: Path, make: Callable[[Path], None], read: Callable[[Path], T]) -> T:
     """Return `read(path)`, first creating the file atomically with `make` while other processes wait.
 
     A file for which `read` raises `ValueError` or `EOFError` is treated as damaged and rebuilt.

@@ -30,7 +30,7 @@ from moe_fragment.data.corpus import TEXT, stable_hash
 from moe_fragment.data.formats import arrow_kinds, missing_text_message, read_columns, read_rows, read_texts
 from moe_fragment.data.plain_text import NotText, text_files
 from moe_fragment.data.rows import COLUMNS, column_name, is_supervised
-from moe_fragment.data.shared_cache import made_once
+from moe_fragment.data.shared_cache import get_or_create
 from moe_fragment.schema import ConfigError
 
 ROW = "located_row"
@@ -218,7 +218,7 @@ def _cached_dataset(paths: Sequence[Path], column: str, where: str, cache: Path,
                 raise
             raise ValueError(str(error)) from None  # Arrow reports corrupt sizes as OSError.
 
-    return made_once(copy, make, read)
+    return get_or_create(copy, make, read)
 
 
 def _batches(paths: Sequence[Path], column: str | None, where: str) -> Iterator[pa.Array]:

@@ -18,7 +18,7 @@ from tqdm import tqdm
 from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.corpus import TEXT, corpus_fingerprint, stable_hash
-from moe_fragment.data.shared_cache import made_once
+from moe_fragment.data.shared_cache import get_or_create
 from moe_fragment.data.tokenizer import working_copy
 from moe_fragment.settings.data import BYTES
 
@@ -47,7 +47,7 @@ def stored_fingerprint(documents: Dataset, cache: Path) -> str:
             return match[0]
         raise ValueError("the cache file does not contain a fingerprint")
 
-    return made_once(path, make, read)
+    return get_or_create(path, make, read)
 
 
 def stored_tokens(
@@ -73,7 +73,7 @@ def stored_tokens(
             raise ValueError("the cache file does not contain a token array")
         return tokens
 
-    return made_once(path, make, read)
+    return get_or_create(path, make, read)
 
 
 def _write(

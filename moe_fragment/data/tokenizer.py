@@ -21,7 +21,8 @@ from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedToken
 from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
 from moe_fragment.schema import ConfigError, read_text
 from moe_fragment.settings.data import BYTES, DataConfig
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.model import ModelConfig
 
 BOS, EOS, PAD = "<|bos|>", "<|eos|>", "<|pad|>"
 _SAMPLE = "The quick brown fox, 1 2 3."
@@ -54,12 +55,12 @@ def load_tokenizer(
     return tokenizer
 
 
-def recorded_revisions(recipe: Recipe) -> dict[str, str | None]:
+def recorded_revisions(config: FleetConfig, model: ModelConfig) -> dict[str, str | None]:
     """Return the base model's hub revision by its name, if a checkpoint on this host records it."""
-    if not recipe.model.pretrained:
+    if not model.pretrained:
         return {}
-    for cluster in recipe.fleet().names:
-        directory = recipe.run_directory / cluster
+    for cluster in config.fleet().names:
+        directory = config.run_directory / cluster
         for step in reversed(saved_steps(directory)):
             with suppress(CheckpointError):  # resuming reports damaged checkpoints
                 base = read_manifest(checkpoint_path(directory, step))[0].get("base")

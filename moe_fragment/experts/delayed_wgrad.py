@@ -20,11 +20,11 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-PRODUCTS = 4
+MATMULS_PER_LAYER = 4
 """Grouped matmuls per layer and interleaved part: the up and down projections of local and of received tokens."""
 
 
-class Deferred:
+class WgradQueue:
     """Queue of the expert weight gradients that a rank has yet to compute.
 
     Args:
@@ -41,7 +41,7 @@ class Deferred:
     def __len__(self) -> int:
         return len(self._queue)
 
-    def taking(self) -> TorchFunctionMode:
+    def intercept(self) -> TorchFunctionMode:
         """Return a context in which grouped matmuls queue their weight gradients here instead of computing them."""
         return _InterceptMode(self._enqueue)
 
@@ -57,12 +57,12 @@ class Deferred:
         for expert_grad, (first, end) in zip(total, pairwise([0, *ends_E.tolist()]), strict=True):
             expert_grad.addmm_(left[first:end].T, right[first:end])
 
-    def do_all(self) -> None:
+    def run_all(self) -> None:
         """Compute and accumulate all queued weight gradients."""
         while self._queue:
             self.do_one()
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard the queued weight gradients of an aborted step."""
         self._queue.clear()
 

@@ -18,12 +18,12 @@ import torch
 from moe_fragment.codecs import to_device
 from moe_fragment.experts.all_to_all import Exchange
 from moe_fragment.experts.counts import cache_exchange, cached_exchange, counts_to_host
-from moe_fragment.experts.delayed_wgrad import Deferred
+from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.permutation import group_rows, wanted_rows
 from moe_fragment.experts.statistics import ExpertStatistics, in_recompute
-from moe_fragment.experts.token_dropping import Thrift
-from moe_fragment.experts.weight_gather import Fetching
+from moe_fragment.experts.token_dropping import TokenDropper
+from moe_fragment.experts.weight_gather import WeightGather
 from moe_fragment.fabric import Fabric
 from moe_fragment.placement import Placement
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
@@ -83,6 +83,10 @@ class Dispatch:
     """Quantization of the hidden vectors on the wire."""
 
 
+def _alias(name: str) -> property:
+    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+
+
 class ExpertPath:
     """Dispatches the tokens of one MoE layer to the clusters that hold their experts, and combines the outputs.
 
@@ -121,13 +125,13 @@ class ExpertPath:
         """Whether the input must require grad, because some rank may have no experts to start its backward."""
         self.local_only = False
         """Whether tokens use only this cluster's experts and are never dispatched (`exchange: local`)."""
-        self.fetching: Fetching | None = None
+        self.weight_gather: WeightGather | None = None
         """Fetches remote experts' weights during training (`exchange: weights`). None if tokens are dispatched."""
-        self.thrift: Thrift | None = None
+        self.token_dropper: TokenDropper | None = None
         """Drops low-value remote experts during training. None if disabled, or if the router reroutes instead."""
-        self.deferred: Deferred | None = None
+        self.delayed_wgrad: WgradQueue | None = None
         """Queue for the experts' weight gradients. None if backward computes them immediately."""
-        self.own_last = False
+        self.local_last = False
         """Whether to compute local tokens after received ones, which keeps the link busier when interleaving."""
         self.after_last_rows: Callable[[], None] = lambda: None
         """Callback that runs once this layer's backward has started its last transfer."""
@@ -157,19 +161,19 @@ class ExpertPath:
         absent_E = self._tables(ids_TK.device).absent_E
         return weights_TK if absent_E is None else _renormalize(weights_TK, ~absent_E[ids_TK])
 
-    def keep_worthy(
+    def drop_low_value(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Apply token dropping, and return the rescaled routing weights and the dropped mask [T, K] or None."""
-        if self.thrift is None or not training:
+        if self.token_dropper is None or not training:
             return weights_TK, None
         owner_TK = self._tables(ids_TK.device).owner_E[ids_TK]
-        out_TK = self.thrift.drop_mask(owner_TK, weights_TK, counts=self.statistics.counts)
+        out_TK = self.token_dropper.drop_mask(owner_TK, weights_TK, counts=self.statistics.counts)
         return _renormalize(weights_TK, ~out_TK), out_TK
 
-    def choose_worthy(
+    def reroute_low_value(
         self,
-        thrift: Thrift,
+        thrift: TokenDropper,
         freely: Callable[[torch.Tensor], torch.Tensor],
         choice_TE: torch.Tensor,
         scores_TE: torch.Tensor,
@@ -299,6 +303,11 @@ class ExpertPath:
     ) -> torch.Tensor:
         """Wait for the outputs of remote experts and return their sum with the local outputs, [T, D]."""
         return exchange.combined(ticket, local_TD, dispatch.token_N, dispatch.sent_C)
+
+    # Names under which these members were released.
+    keep_worthy, choose_worthy = drop_low_value, reroute_low_value
+    thrift, fetching = _alias("token_dropper"), _alias("weight_gather")
+    deferred, own_last = _alias("delayed_wgrad"), _alias("local_last")
 
 
 def _renormalize(weights_TK: torch.Tensor, kept_TK: torch.Tensor) -> torch.Tensor:

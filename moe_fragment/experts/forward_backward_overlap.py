@@ -33,7 +33,7 @@ class _Forward(Generic[T]):
     """Number of times this forward has been scheduled. Each time it runs to its next yield point."""
 
 
-class Ahead(Generic[T]):
+class ForwardBackwardOverlap(Generic[T]):
     """Runs a rank's micro-batches, switching between a backward and the next forward whenever one would wait.
 
     Args:
@@ -122,7 +122,7 @@ class Ahead(Generic[T]):
 
 _resume: ContextVar[threading.Semaphore] = ContextVar("resume")
 """The semaphore on which the current forward blocks at its yield points."""
-current_overlap: ContextVar[Ahead | None] = ContextVar("current_overlap", default=None)
+current_overlap: ContextVar[ForwardBackwardOverlap | None] = ContextVar("current_overlap", default=None)
 """The scheduler that runs the current forward. None in backward, and without forward/backward overlap."""
 
 

@@ -10,7 +10,7 @@ import torch
 
 from moe_fragment.experts.dispatcher import ExpertPath
 from moe_fragment.experts.frozen import frozen_experts_forward, has_frozen_weights
-from moe_fragment.experts.interleave import give_way
+from moe_fragment.experts.interleave import yield_control
 from moe_fragment.experts.permutation import true_at
 from moe_fragment.experts.shared_overlap import run_overlapped_work
 
@@ -20,7 +20,7 @@ FP64_IMPLEMENTATION = "batched_mm"
 """Experts implementation for fp64 reference runs, because torch's grouped matmul does not support fp64."""
 ATTRIBUTE = "cross_cluster_path"
 """Name of the attribute in which an experts module stores its `ExpertPath`."""
-PAUSES = 2
+YIELDS_PER_LAYER = 2
 """Number of `yield_control` calls in the forward of an MoE layer that dispatches tokens."""
 
 
@@ -48,21 +48,21 @@ def cross_cluster_experts_forward(
         slots_TK, kept_TK, work = path.keep_local(ids_TK, weights_TK, training=module.training)
         return cluster_experts(module, hidden_TD, slots_TK, kept_TK, work)
     weights_TK = path.keep_present(ids_TK, weights_TK)
-    if path.fetching is not None and module.training:
+    if path.weight_gather is not None and module.training:
         return with_fetched_experts(module, hidden_TD, ids_TK, weights_TK)
-    weights_TK, dropped_TK = path.keep_worthy(ids_TK, weights_TK, training=module.training)
+    weights_TK, dropped_TK = path.drop_low_value(ids_TK, weights_TK, training=module.training)
     dispatch = path.dispatch_preprocess(ids_TK, training=module.training, out_TK=dropped_TK)
     exchange, ticket = path.token_dispatch(dispatch, hidden_TD, weights_TK)
     compute_local = functools.partial(
         cluster_experts, module, hidden_TD, dispatch.slots_TK, weights_TK, dispatch.work
     )
-    local_TD = None if path.own_last else compute_local()
-    give_way()
+    local_TD = None if path.local_last else compute_local()
+    yield_control()
     sums_MD = cluster_experts(module, *path.dispatch_postprocess(exchange, ticket))
     ticket = path.token_combine(exchange, sums_MD)
     local_TD = compute_local() if local_TD is None else local_TD
     run_overlapped_work()
-    give_way()
+    yield_control()
     return path.combine_postprocess(dispatch, exchange, ticket, local_TD)
 
 
@@ -71,13 +71,13 @@ def with_fetched_experts(
 ) -> torch.Tensor:
     """Compute the experts' output [T, D] by fetching remote weights instead of dispatching tokens."""
     path: ExpertPath = getattr(module, ATTRIBUTE)
-    assert path.fetching is not None
-    exchange, ticket = path.fetching.send(module, hidden_TD)
-    fetched_slots_TK, fetched = path.fetching.slots(ids_TK)
+    assert path.weight_gather is not None
+    exchange, ticket = path.weight_gather.send(module, hidden_TD)
+    fetched_slots_TK, fetched = path.weight_gather.slots(ids_TK)
     slots_TK, work, pairs = path.fetch_preprocess(ids_TK, fetched)
     local_TD = cluster_experts(module, hidden_TD, slots_TK, weights_TK, work)
     run_overlapped_work()
-    fetched_module, zero = path.fetching.receive(module, exchange, ticket)
+    fetched_module, zero = path.weight_gather.receive(module, exchange, ticket)
     return local_TD + experts(fetched_module, hidden_TD, fetched_slots_TK, weights_TK, pairs) + zero
 
 
@@ -86,7 +86,7 @@ def cluster_experts(
 ) -> torch.Tensor:
     """Run this cluster's experts, given the `ExpertPath.work` counts. Collective under expert parallelism."""
     path: ExpertPath = getattr(module, ATTRIBUTE)
-    with nullcontext() if path.deferred is None else path.deferred.taking():
+    with nullcontext() if path.delayed_wgrad is None else path.delayed_wgrad.intercept():
         if path.local_path is None:
             return experts(module, hidden_TD, slots_TK, weights_TK, *work)
         return path.local_path(hidden_TD, slots_TK, weights_TK, functools.partial(experts, module), work)

@@ -37,7 +37,7 @@ class _Scheduler:
 _scheduler: ContextVar[_Scheduler | None] = ContextVar("scheduler", default=None)
 
 
-def give_way() -> None:
+def yield_control() -> None:
     """Let an overlapped backward and the other interleaved parts, if any, run to their next yield points."""
     if (overlap := current_overlap.get()) is not None:
         overlap.yield_to_backward()
@@ -46,7 +46,7 @@ def give_way() -> None:
             scheduler.greenlet.switch()
 
 
-def in_turns(parts: Sequence[Callable[[], T]], on_switch: Callable[[int], None]) -> list[T]:
+def run_interleaved(parts: Sequence[Callable[[], T]], on_switch: Callable[[int], None]) -> list[T]:
     """Run the parts round-robin, switching at each `yield_control`, and return their results.
 
     `on_switch` receives the index of the part that runs next. Thread-local contexts that are active at a yield

@@ -26,7 +26,7 @@ EDGES = tuple((edge / BINS) ** 2 for edge in range(BINS + 1))
 """Bin edges from 0 to 1. They are finer near 0, because most dispatches have a nearly as good local alternative."""
 
 
-class Thrift:
+class TokenDropper:
     """Skips a rank's low-value cross-cluster dispatches in all layers. Local experts are never dropped."""
 
     def __init__(self, clusters: int, local_cluster: int) -> None:
@@ -34,14 +34,14 @@ class Thrift:
         self._threshold_C = torch.zeros(clusters)
         self._histogram: torch.Tensor | None = None
 
-    def ask_for(self, thresholds: Sequence[float]) -> None:
+    def set_thresholds(self, thresholds: Sequence[float]) -> None:
         """Set the minimum value of a dispatch to each cluster, and reset the histogram."""
         self._threshold_C = to_device(
             torch.tensor([*thresholds], dtype=torch.float32), self._threshold_C.device
         )
         self._histogram = None
 
-    def worths(self) -> torch.Tensor:
+    def histogram(self) -> torch.Tensor:
         """Return the number of dispatches, including skipped ones, by cluster and value bin: int64 [C, B]."""
         if self._histogram is None:
             return torch.zeros(self._clusters, BINS, dtype=torch.int64)

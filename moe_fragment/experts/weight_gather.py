@@ -51,7 +51,7 @@ class _TransferPlan:
     host_slot_E: torch.Tensor
 
 
-class Fetching:
+class WeightGather:
     """Exchanges one layer's expert weights with other clusters.
 
     `held` lists this rank's expert ids, and `shapes` maps each stacked parameter to the shape of one expert.

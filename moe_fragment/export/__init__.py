@@ -85,7 +85,7 @@ def export(
         exported.left_out.extend(left_out)
         if not (out / "tokenizer_config.json").exists():
             exported.left_out.append(
-                "the tokenizer, which the run did not save; add it with tokenizer.save_pretrained()"
+                "the tokenizer, which the run did not save; add it with save_pretrained()"
             )
         if unsaved:
             exported.warnings.append(

@@ -26,8 +26,8 @@ from moe_fragment.experts import (
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.shared_overlap import SHARED_LAST, overlap_shared_experts
-from moe_fragment.experts.token_dropping import Thrift
-from moe_fragment.experts.weight_gather import Fetching, Groups
+from moe_fragment.experts.token_dropping import TokenDropper
+from moe_fragment.experts.weight_gather import Groups, WeightGather
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fp32_router import use_routers_in_fp32
 from moe_fragment.models.optimizer_guard import mark_replaced
@@ -142,7 +142,7 @@ class Fragmented:
         for router in self.routers:
             router.is_counting = counts
 
-    def save_trips(self, dropper: Thrift) -> None:
+    def enable_token_dropping(self, dropper: TokenDropper) -> None:
         """Skip the cross-cluster dispatches that fall below the thresholds of `dropper` during training.
 
         FragmentMoe's routers reroute the token if this cluster has enough experts. Otherwise the experts are
@@ -157,18 +157,18 @@ class Fragmented:
                 or len(held[self.cluster]) < router.top_k
                 or any(splits_groups(experts, router.num_experts, router.n_group) for experts in held)
             ):
-                path.thrift = dropper
+                path.token_dropper = dropper
             else:
-                router.thrifty = partial(path.choose_worthy, dropper)
+                router.reroute = partial(path.reroute_low_value, dropper)
 
-    def fetch_experts(self, groups: Groups) -> None:
+    def enable_weight_gather(self, groups: Groups) -> None:
         """Fetch remote weights during training instead of dispatching tokens. Call before `deepspeed.initialize`."""
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
             shapes = {attribute: parameter.shape[1:] for attribute, parameter in layer.stacked()}
-            path.fetching = Fetching(path, self.placement, self.held(layer), shapes, groups)
+            path.weight_gather = WeightGather(path, self.placement, self.held(layer), shapes, groups)
 
-    def prefer_home(self, bias: float) -> None:
+    def set_locality_bias(self, bias: float) -> None:
         """Add `bias` to the logits of local experts when FragmentMoe's routers select experts during training."""
         for layer, router in zip(self.layers, self.routers, strict=True):
             router.preferred_E = torch.zeros(router.num_experts)
@@ -179,7 +179,7 @@ class Fragmented:
         indices = sorted(self.placement.layers)
         return [indices.index(layer.index) for layer in self.layers]
 
-    def reach(self, present: tuple[int, ...]) -> None:
+    def set_present_clusters(self, present: tuple[int, ...]) -> None:
         """Route tokens only to the experts of the `present` clusters.
 
         FragmentMoe's routers select among those experts if enough remain. Otherwise unavailable experts are
@@ -204,14 +204,14 @@ class Fragmented:
         every_E = torch.ones(self.placement.num_experts, dtype=torch.bool)
         return torch.stack([every_E if absent_E is None else ~absent_E.cpu() for absent_E in absent])
 
-    def rivals(self) -> list[torch.Tensor | None]:
+    def competing_groups(self) -> list[torch.Tensor | None]:
         """Return a mask [L, E] for each group of experts that compete for the same tokens. None means all experts.
 
         Under local routing, a group is the experts held by the same set of present clusters. Load can be balanced
         only within a group, because clusters may have different numbers of tokens per expert.
         """
         paths: list[ExpertPath] = [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
-        if not paths or not self.stays:
+        if not paths or not self.routes_locally:
             return [self.present_experts()]
         held_CLE = torch.zeros(
             len(paths[0].present), len(paths), self.placement.num_experts, dtype=torch.bool
@@ -227,7 +227,7 @@ class Fragmented:
         ]
 
     @property
-    def stays(self) -> bool:
+    def routes_locally(self) -> bool:
         """Whether routing is restricted to this cluster's experts."""
         return all(getattr(layer.module, ATTRIBUTE).local_only for layer in self.layers)
 

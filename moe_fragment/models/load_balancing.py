@@ -17,7 +17,7 @@ from moe_fragment.models.loss import stock_auxiliary_weight
 from moe_fragment.models.router import reset_router_load, router_load, routers, update_router_bias
 from moe_fragment.models.selection_bias import selection_biases
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.model import ModelConfig
 
 RATE = 0.001
 """Default bias update rate, which DeepSeek-V3 used for most of its training."""
@@ -38,13 +38,13 @@ class RouterBalance:
         fabric: Fabric,
         rate: float | None = None,
         *,
-        alone: bool = False,
-        apart: bool = False,
+        exclusive_layers: bool = False,
+        local_steps: bool = False,
     ) -> None:
         self._model = model
         self._fabric = fabric
         self._fragmented: Fragmented = model.fragmented
-        self._all_reduce = fabric.cluster_sum if alone or apart else fabric.fleet_sum
+        self._all_reduce = fabric.cluster_sum if exclusive_layers or local_steps else fabric.fleet_sum
         self._rate = RATE if rate is None else rate
         self._is_fragment_moe = model.config.model_type == "moe_fragment"
         if self._is_fragment_moe:
@@ -52,7 +52,7 @@ class RouterBalance:
         else:  # A stage without biases must still take part in summing the load.
             self._enabled = self._rate > 0 and any(fabric.cluster_gather(any(self._fragmented.biases)))
         self._before_LE = torch.zeros(0)
-        self.drifts = self._enabled and apart
+        self.drifts = self._enabled and local_steps
         """Whether the biases diverge between clusters and must be averaged with `merge`."""
 
     def begin_step(self) -> None:
@@ -75,18 +75,18 @@ class RouterBalance:
             reset_router_load(self._model)
         return self._all_reduce(load_LE)[positions]
 
-    def move(self, load_LE: torch.Tensor | None) -> None:
+    def update(self, load_LE: torch.Tensor | None) -> None:
         """Update the selection biases once from the load that `fleet_load` returned."""
         if load_LE is None or not len(load_LE):
             return
-        for group_LE in self._fragmented.rivals():
+        for group_LE in self._fragmented.competing_groups():
             if self._is_fragment_moe:
                 update_router_bias(self._model, load_LE, group_LE)
                 continue
             for layer, (bias, load_E) in enumerate(zip(self._fragmented.biases, load_LE, strict=True)):
                 group_E = None if group_LE is None else group_LE[layer]
                 if bias is not None and (group_E is None or group_E.any()):
-                    bias.move(load_E, self._rate, group_E)
+                    bias.update(load_E, self._rate, group_E)
 
     @torch.no_grad()
     def merge(self, step: int) -> bool:
@@ -119,7 +119,7 @@ class RouterBalance:
         return True
 
 
-def balance_of(model: Any) -> str | None:
+def balancing_method(model: Any) -> str | None:
     """Return how a model balances its expert load: "loss", "bias", "loss and bias" or None."""
     layers, native_routers = expert_layers(model), routers(model)
     if native_routers:
@@ -130,9 +130,9 @@ def balance_of(model: Any) -> str | None:
     return " and ".join(["loss"] * loss + ["bias"] * bias) or None
 
 
-def check_balance(model: Any, recipe: Recipe) -> None:
+def check_balance(model: Any, config: ModelConfig) -> None:
     """Raise `ConfigError` if `model.router_bias_update_rate` is set for a model to which it does not apply."""
-    rate, layers, native_routers = recipe.model.router_bias_update_rate, expert_layers(model), routers(model)
+    rate, layers, native_routers = config.router_bias_update_rate, expert_layers(model), routers(model)
     stock = not native_routers and any(selection_biases(model, layers, layers[0].module.num_experts))
     if rate is not None and not stock:
         raise ConfigError(

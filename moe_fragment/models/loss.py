@@ -17,7 +17,7 @@ import torch.nn.functional as F
 
 from moe_fragment.data.batch import IGNORED as IGNORED
 from moe_fragment.data.batch import Batch as Batch
-from moe_fragment.experts.interleave import in_turns
+from moe_fragment.experts.interleave import run_interleaved
 from moe_fragment.models.fragment import expert_layers
 from moe_fragment.models.peft_support import unwrap_peft
 
@@ -31,18 +31,18 @@ class Losses:
     tokens: int
 
 
-def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, turns: int = 1) -> Losses:
+def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, interleave: int = 1) -> Losses:
     """Run a causal LM, or an engine that wraps one, on a batch and return its summed losses.
 
     `auxiliary` adds the router losses. `interleave` splits the batch into that many interleaved parts, which
     requires `enable_interleaving`.
     """
     options = {"use_cache": False, **(router_options(model) if auxiliary else {})}
-    if turns == 1:
+    if interleave == 1:
         parts, part_outputs = [batch], [_outputs(model, model, batch, options)]
     else:
-        parts = batch.parts(turns)
-        part_outputs = model(turns=parts, **options)
+        parts = batch.parts(interleave)
+        part_outputs = model(interleave=parts, **options)
     totals, cross_entropies = [], []
     for part, outputs in zip(parts, part_outputs, strict=True):
         cross_entropy = token_losses(outputs.logits, part)
@@ -73,20 +73,20 @@ def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, A
     return options
 
 
-def let_parts_take_turns(model: Any) -> None:
+def enable_interleaving(model: Any) -> None:
     """Patch a fragmented model so that `model(interleave=batches)` interleaves them and returns each output.
 
     This happens inside the model's forward, so the thread-local contexts of a wrapping engine cover all parts.
     """
     original_forward = model.forward
 
-    def forward(*inputs: Any, turns: Sequence[Batch] | None = None, **options: Any) -> Any:
-        if turns is None:
+    def forward(*inputs: Any, interleave: Sequence[Batch] | None = None, **options: Any) -> Any:
+        if interleave is None:
             return original_forward(*inputs, **options)
         counts = model.fragmented.counts
-        return in_turns(
-            [functools.partial(_outputs, original_forward, model, batch, options) for batch in turns],
-            lambda index: model.fragmented.count(counts and not turns[index].filler),
+        return run_interleaved(
+            [functools.partial(_outputs, original_forward, model, batch, options) for batch in interleave],
+            lambda index: model.fragmented.count(counts and not interleave[index].filler),
         )
 
     model.forward = forward

@@ -133,7 +133,7 @@ class _History:
             part.copy_(out[low : low + len(part)])
 
 
-class Drawing(TorchDispatchMode):
+class DeferredInit(TorchDispatchMode):
     """Context that creates large tensors on the meta device and records their initialization for `read`.
 
     Tensors with at least `min_elements` elements are deferred. With `draws=False`, their random fills are skipped
@@ -224,10 +224,10 @@ class Drawing(TorchDispatchMode):
         return tuple(states)
 
 
-class DrawnWeights:
+class DeferredWeights:
     """Materializes, by name, the weights of a model that was built under `DeferredInit`."""
 
-    def __init__(self, model: nn.Module, deferred: Drawing) -> None:
+    def __init__(self, model: nn.Module, deferred: DeferredInit) -> None:
         self._deferred = deferred
         held = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
         self._tensors = {name: tensor.detach() for name, tensor in held if tensor.is_meta}

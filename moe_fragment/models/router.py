@@ -74,7 +74,7 @@ class FragmentMoeRouter(ExactBuffers):
         """Ids of the experts that may be selected, or None for all experts."""
         self.is_counting = True
         """Whether forwards update `tokens_per_expert`. False for placeholder micro-batches."""
-        self.thrifty: Callable[[Choose, Tensor, Tensor], Tensor] | None = None
+        self.reroute: Callable[[Choose, Tensor, Tensor], Tensor] | None = None
         """Optional replacement for `choose` in training. It takes `choose`, selection scores and unbiased scores."""
         self.preferred_E: Tensor | None = None
         """Optional locality bias, added to the logits in training. It affects selection but not routing weights."""
@@ -107,8 +107,8 @@ class FragmentMoeRouter(ExactBuffers):
                 choice_TE = choice_TE + bias_E
             if excluded_E is not None:
                 choice_TE = choice_TE.masked_fill(excluded_E, -torch.inf)
-            if self.thrifty is not None and self.training:
-                index_TK = self.thrifty(self.choose, choice_TE, scores_TE)
+            if self.reroute is not None and self.training:
+                index_TK = self.reroute(self.choose, choice_TE, scores_TE)
             else:
                 index_TK = self.choose(choice_TE)
             weights_TK = scores_TE.gather(-1, index_TK)

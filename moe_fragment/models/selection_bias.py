@@ -32,7 +32,7 @@ class SelectionBias:
         return self.owner.get_buffer(self.name)
 
     @torch.no_grad()
-    def move(self, load_E: torch.Tensor, rate: float, present_E: torch.Tensor | None = None) -> None:
+    def update(self, load_E: torch.Tensor, rate: float, present_E: torch.Tensor | None = None) -> None:
         """Raise the bias of underloaded experts by `rate` and lower that of overloaded experts.
 
         The mean bias is preserved, since a pretrained model's need not be zero. Only experts in `present_E` take

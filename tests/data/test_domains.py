@@ -14,12 +14,12 @@ from transformers import MixtralConfig, Qwen3MoeConfig
 
 from moe_fragment.data.batch import EXAMPLE_START, PADDING, TOKEN_BITS
 from moe_fragment.data.mixture import ClusterData
-from moe_fragment.data.preview import data_errors, preview, print_preview
 from moe_fragment.data.tokenizer import load_tokenizer, run_tokenizer
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig
 from moe_fragment.train.data_agreement import open_data
 from moe_fragment.train.evaluation import evaluation_batch_size
+from moe_fragment.train.preflight.data_preview import data_errors, preview, print_preview
 from tests.data.chats import TEMPLATE, conversations, make_tokenizer, turns, write_jsonl
 from tests.train.runs import load, recipe_for
 

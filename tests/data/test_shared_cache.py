@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from moe_fragment.data.shared_cache import cache_folder, made_once
+from moe_fragment.data.shared_cache import cache_folder, get_or_create
 
 
 @pytest.mark.parametrize("named", [True, False])
@@ -38,7 +38,7 @@ def test_failed_write_leaves_no_partial_file(tmp_path: Path) -> None:
         raise OSError(28, "No space left on device")
 
     with pytest.raises(OSError, match="No space left"):
-        made_once(tmp_path / "a.npy", fail, Path.exists)
+        get_or_create(tmp_path / "a.npy", fail, Path.exists)
     assert [path.name for path in tmp_path.iterdir() if path.suffix != ".lock"] == []
-    assert made_once(tmp_path / "a.npy", lambda partial: partial.touch(), Path.exists)
-    assert made_once(tmp_path / "a.npy", fail, Path.exists)
+    assert get_or_create(tmp_path / "a.npy", lambda partial: partial.touch(), Path.exists)
+    assert get_or_create(tmp_path / "a.npy", fail, Path.exists)

@@ -26,7 +26,7 @@ from torch.utils.checkpoint import checkpoint
 from moe_fragment.codecs import staging
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.interface import ATTRIBUTE
-from moe_fragment.experts.token_dropping import Thrift
+from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.fabric import OK, Fabric
 from moe_fragment.models.activation_checkpointing import _contexts
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
@@ -163,15 +163,17 @@ def layer(fabric: Fabric, model: Any, mode: str, place: Any) -> list[torch.Tenso
     hidden = place(torch.randn(9, 32, generator=generator)).requires_grad_()
     gate = place(torch.randn(8, 32, generator=generator)).requires_grad_()
 
-    dropper = Thrift(2, fabric.cluster)
-    dropper.ask_for([0.2, 0.2])
+    dropper = TokenDropper(2, fabric.cluster)
+    dropper.set_thresholds([0.2, 0.2])
 
     def choose(scores: torch.Tensor) -> torch.Tensor:
         return scores.topk(2).indices
 
     def forward(hidden: torch.Tensor) -> torch.Tensor:
         scores = (hidden @ gate.t()).softmax(-1)
-        ids = path.choose_worthy(dropper, choose, scores, scores) if "rerouted" in mode else choose(scores)
+        ids = (
+            path.reroute_low_value(dropper, choose, scores, scores) if "rerouted" in mode else choose(scores)
+        )
         return module(hidden, ids, scores.gather(1, ids))
 
     if mode.endswith("recomputed"):
@@ -188,9 +190,9 @@ def layer(fabric: Fabric, model: Any, mode: str, place: Any) -> list[torch.Tenso
 def fetch(model: Any, mode: str) -> None:
     """Enable or disable weight gathering anew, because its plan is cached for one device."""
     alone = SimpleNamespace(rank=lambda: 0, size=lambda: 1)
-    model.fragmented.fetch_experts((alone, alone))
+    model.fragmented.enable_weight_gather((alone, alone))
     if "fetched" not in mode:
-        getattr(model.model.layers[0].mlp.experts, ATTRIBUTE).fetching = None
+        getattr(model.model.layers[0].mlp.experts, ATTRIBUTE).weight_gather = None
 
 
 def trunk(fabric: Fabric, place: Any) -> list[torch.Tensor]:

@@ -230,11 +230,11 @@ def test_weight_gather_matches_token_dispatch(kind: str) -> None:
     def gradients(fetches: bool) -> list[torch.Tensor]:
         clusters, models = fragments(kind, "thirds")
         for model in models.values() if fetches else ():
-            model.fragmented.fetch_experts((alone, alone))
+            model.fragmented.enable_weight_gather((alone, alone))
 
         def work(fabric: Fabric, step: int) -> int:
             with fabric.meeting(step) as meeting:
-                models[fabric.cluster].fragmented.reach(meeting.present)
+                models[fabric.cluster].fragmented.set_present_clusters(meeting.present)
                 loss_of(models[fabric.cluster], tokens_of(fabric.cluster))[1].backward()
                 return meeting.decide().outcome
 

@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import small
-from moe_fragment.experts.delayed_wgrad import Deferred
+from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.interface import experts
 from moe_fragment.models.fragment import expert_layers
 
@@ -34,13 +34,13 @@ def gradients(module: Any, capacity: int, *, of_inputs: bool = True) -> tuple[li
     """Run three backwards, and return the gradients and the queue length after each."""
     module.zero_grad()
     late = {parameter: torch.zeros_like(parameter) for parameter in module.parameters()}
-    deferred, queued = Deferred(capacity, late.__getitem__), []
+    deferred, queued = WgradQueue(capacity, late.__getitem__), []
     for seed in range(3):
-        with deferred.taking():
+        with deferred.intercept():
             loss = loss_of(module, seed, of_inputs=of_inputs)
         loss.backward()
         queued.append(len(deferred))
-    deferred.do_all()
+    deferred.run_all()
     return [total if stack.grad is None else total + stack.grad for stack, total in late.items()], queued
 
 

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 import torch
 
-from moe_fragment.experts.forward_backward_overlap import Ahead
-from moe_fragment.experts.interleave import give_way
+from moe_fragment.experts.forward_backward_overlap import ForwardBackwardOverlap
+from moe_fragment.experts.interleave import yield_control
 
 
 def order_of(overlap, fails=""):
@@ -26,14 +26,14 @@ def order_of(overlap, fails=""):
             assert torch.is_grad_enabled()
             work(f"F{index}{part}")
             if part != "c":
-                give_way()
+                yield_control()
         return index
 
     @torch.no_grad()
     def backward(index, result):
         assert result == index
         for part in "cba":
-            give_way()  # as a recompute does
+            yield_control()  # as a recompute does
             work(f"B{index}{part}")
             if part != "a":
                 overlap.yield_to_forward()
@@ -44,7 +44,7 @@ def order_of(overlap, fails=""):
 
 @pytest.mark.parametrize("fails", ["F0a", "F0b", "F1a", "F1b", "B0c", "B1b", "B2a"])
 def test_order_is_deterministic_after_an_error(fails):
-    with closing(Ahead(torch.device("cpu"))) as overlap:
+    with closing(ForwardBackwardOverlap(torch.device("cpu"))) as overlap:
         with pytest.raises(MemoryError, match=fails):
             order_of(overlap, fails)
         assert order_of(overlap) == "F0a F0b F0c F1a B0c F1b B0b F1c B0a F2a B1c F2b B1b F2c B1a B2c B2b B2a"
@@ -61,7 +61,7 @@ def test_order_is_deterministic_after_an_error(fails):
 )
 def test_forward_starts_at_last_yield_of_previous_forward(lead, pauses, order, fails):
     """It never starts inside a backward, which DeepSpeed would treat as finished. Weight gather never yields."""
-    with closing(Ahead(torch.device("cpu"), lead=lead, pauses=pauses)) as overlap:
+    with closing(ForwardBackwardOverlap(torch.device("cpu"), lead=lead, pauses=pauses)) as overlap:
         with pytest.raises(MemoryError, match=fails):
             order_of(overlap, fails)
         assert order_of(overlap) == order

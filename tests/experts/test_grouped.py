@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.experts.delayed_wgrad import Deferred
+from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.interface import experts
 from moe_fragment.models.fragment import expert_layers
 from tests.fleet.models import EXPERTS, HIDDEN, build
@@ -54,11 +54,11 @@ def test_experts_without_tokens(device: str, busy: str, dtype: torch.dtype, defe
         replica = copy.deepcopy(module).to(dtype)
         inputs = [tensor.to(dtype, copy=True).requires_grad_() for tensor in (hidden_TD, weights_TK)]
         late = {stack: torch.zeros_like(stack).float() for stack in (replica.gate_up_proj, replica.down_proj)}
-        deferred = Deferred(2, late.__getitem__)
-        with deferred.taking() if defers else nullcontext():
+        deferred = WgradQueue(2, late.__getitem__)
+        with deferred.intercept() if defers else nullcontext():
             output = compute(replica, inputs[0], slots_TK, inputs[1])
         output.backward(gradient_TD.to(dtype))
-        deferred.do_all()
+        deferred.run_all()
         stacks = [total if stack.grad is None else stack.grad for stack, total in late.items()]
         return [output, *(tensor.grad for tensor in inputs), *stacks]
 

@@ -10,7 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.experts.token_dropping import Thrift
+from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.fabric import OK, Fabric
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.router import routers
@@ -72,14 +72,14 @@ def test_tokens_take_the_next_best_experts(seed: int, clusters: int, top_k: int,
     choice = scores + is_biased * torch.randn(12, generator=generator)
     thresholds = (torch.rand(clusters, generator=generator) / 2).tolist()
     thresholds[local] = 0.0
-    dropper = Thrift(clusters, local)
+    dropper = TokenDropper(clusters, local)
 
     def select(one: torch.Tensor) -> torch.Tensor:
         return one.topk(top_k).indices
 
-    dropper.ask_for([0.0] * clusters)
+    dropper.set_thresholds([0.0] * clusters)
     assert torch.equal(dropper.choose(select, choice, scores, owner, counts=False), select(choice))
-    dropper.ask_for(thresholds)
+    dropper.set_thresholds(thresholds)
     actual = dropper.choose(select, choice, scores, owner, counts=True)
     dispatches = 0
     for token in range(30):
@@ -89,7 +89,7 @@ def test_tokens_take_the_next_best_experts(seed: int, clusters: int, top_k: int,
         dispatches += len(free)
         assert {*actual[token].tolist()} == expected
         assert len(expected) == top_k
-    assert int(dropper.worths().sum()) == dispatches
+    assert int(dropper.histogram().sum()) == dispatches
 
 
 def preferring(bias_E: torch.Tensor, preferred: Sequence[int]) -> Callable[..., torch.Tensor]:
@@ -126,11 +126,13 @@ def test_matches_single_process_with_same_routing(layout: str, way: str, is_reco
     def work(fabric: Fabric) -> tuple[float, float, int]:
         model = prepare(models[fabric.cluster])
         if way == "rerouted":
-            dropper = Thrift(len(held), fabric.cluster)
-            dropper.ask_for([0.0 if at == fabric.cluster else price for at, price in enumerate(thresholds)])
-            model.fragmented.save_trips(dropper)
+            dropper = TokenDropper(len(held), fabric.cluster)
+            dropper.set_thresholds(
+                [0.0 if at == fabric.cluster else price for at, price in enumerate(thresholds)]
+            )
+            model.fragmented.enable_token_dropping(dropper)
         else:
-            model.fragmented.prefer_home(1.0)
+            model.fragmented.set_locality_bias(1.0)
         fabric.begin_step(0)
         _, loss = loss_of(model, tokens_of(fabric.cluster))
         loss.backward()
@@ -148,7 +150,7 @@ def test_matches_single_process_with_same_routing(layout: str, way: str, is_reco
         cluster_thresholds = [0.0 if at == cluster else price for at, price in enumerate(thresholds)]
         tokens = tokens_of(cluster)
         for router in routers(whole):
-            router.thrifty = (
+            router.reroute = (
                 reference_router(cluster_thresholds, owner, cluster)
                 if way == "rerouted"
                 else preferring(bias, held[cluster])

@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.experts.token_dropping import BINS, Thrift
+from moe_fragment.experts.token_dropping import BINS, TokenDropper
 from moe_fragment.fabric import Fabric
 from tests.experts.test_cross_cluster import LAYOUTS, fragments
 from tests.experts.test_dispatch_quantization import batch_of, relative_error
@@ -34,8 +34,8 @@ def test_least_valuable_dispatch_is_dropped_first(seed: int, clusters: int, top_
     thresholds = torch.rand(clusters, generator=generator).tolist()
     local = seed % clusters
     thresholds[local] = 0.0
-    dropper = Thrift(clusters, local)
-    dropper.ask_for(thresholds)
+    dropper = TokenDropper(clusters, local)
+    dropper.set_thresholds(thresholds)
     result = dropper.drop_mask(owner, weights, counts=True)
     dispatches = 0
     for token in range(40):
@@ -47,19 +47,19 @@ def test_least_valuable_dispatch_is_dropped_first(seed: int, clusters: int, top_
         assert {
             at for at, is_out in zip(owner[token].tolist(), result[token].tolist(), strict=True) if is_out
         } == out
-    assert dropper.worths().shape == (clusters, BINS)
-    assert int(dropper.worths().sum()) == dispatches
-    assert not dropper.worths()[local].any()
+    assert dropper.histogram().shape == (clusters, BINS)
+    assert int(dropper.histogram().sum()) == dispatches
+    assert not dropper.histogram()[local].any()
 
 
 def test_last_remaining_cluster_is_never_dropped() -> None:
-    dropper = Thrift(3, 0)
-    dropper.ask_for([0.0, 0.999, 0.999])
+    dropper = TokenDropper(3, 0)
+    dropper.set_thresholds([0.0, 0.999, 0.999])
     result = dropper.drop_mask(
         torch.tensor([[1, 1], [1, 2], [0, 1]]), torch.tensor([[0.5, 0.5]] * 3), counts=False
     )
     assert result.tolist() == [[False, False], [True, False], [False, True]]
-    assert not dropper.worths().any(), "counts=False must not update the histogram"
+    assert not dropper.histogram().any(), "counts=False must not update the histogram"
 
 
 @pytest.mark.parametrize("kind", ["qwen3", "mixtral"])
@@ -67,14 +67,14 @@ def test_gradients_match_single_process_with_same_dropping(kind: str) -> None:
     clusters, models = fragments(kind, "scattered")
     thresholds = [0.35, 0.35]
 
-    def make_dropper(cluster: int) -> Thrift:
-        result = Thrift(2, cluster)
-        result.ask_for([0.0 if at == cluster else price for at, price in enumerate(thresholds)])
+    def make_dropper(cluster: int) -> TokenDropper:
+        result = TokenDropper(2, cluster)
+        result.set_thresholds([0.0 if at == cluster else price for at, price in enumerate(thresholds)])
         return result
 
     def work(fabric: Fabric) -> list[torch.Tensor]:
         model = models[fabric.cluster]
-        model.fragmented.save_trips(make_dropper(fabric.cluster))
+        model.fragmented.enable_token_dropping(make_dropper(fabric.cluster))
         fabric.begin_step(0)
         hidden, ids, weights, gradient = batch_of(fabric.cluster)
         output = model.model.layers[0].mlp.experts(hidden, ids, weights)

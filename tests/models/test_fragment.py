@@ -75,20 +75,20 @@ def test_loads_are_compared_among_experts_that_the_same_tokens_can_choose(fabric
     """Under local routing, experts are grouped by the present clusters that hold them."""
     layers = {0: [[0, 1, 2, 3], [4, 5, 6, 7]], 1: [[0, 1, 2, 3, 4, 5], [4, 5, 6, 7]]}
     fragmented = fragment(build("qwen3"), placed(layers=layers), fabric).fragmented
-    assert fragmented.rivals() == [None]
+    assert fragmented.competing_groups() == [None]
     fragmented.route_locally(True)
 
     def groups() -> set[tuple[tuple[int, ...], ...]]:
         return {
             tuple(tuple(among_E.nonzero().flatten().tolist()) for among_E in among_LE)
-            for among_LE in fragmented.rivals()
+            for among_LE in fragmented.competing_groups()
         }
 
     assert groups() == {((0, 1, 2, 3), (0, 1, 2, 3)), ((), (4, 5)), ((4, 5, 6, 7), (6, 7))}
-    fragmented.reach((1,))
+    fragmented.set_present_clusters((1,))
     assert groups() == {((4, 5, 6, 7), (4, 5, 6, 7))}
     fragmented.route_locally(False)
-    (present_LE,) = fragmented.rivals()
+    (present_LE,) = fragmented.competing_groups()
     assert present_LE.sum(1).tolist() == [4, 4]
 
 

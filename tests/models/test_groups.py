@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.experts.token_dropping import Thrift
+from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.models.placement import split_groups
 from moe_fragment.models.router import FragmentMoeRouter
 from moe_fragment.placement import Placement
@@ -40,10 +40,10 @@ def test_rerouting_respects_group_limit(config: Any) -> None:
     router, hidden = router_of(config)
     owner = torch.tensor([0, 0, 0, 0, 1, 1, 2, 2])
     free = router(hidden)[2]
-    dropper = Thrift(3, 0)
-    router.thrifty = lambda choose, choice, scores: dropper.choose(choose, choice, scores, owner, counts=True)
+    dropper = TokenDropper(3, 0)
+    router.reroute = lambda choose, choice, scores: dropper.choose(choose, choice, scores, owner, counts=True)
     assert torch.equal(router(hidden)[2], free)
-    dropper.ask_for([0.0, 0.1, 1.1])
+    dropper.set_thresholds([0.0, 0.1, 1.1])
     chosen = router(hidden)[2]
     where = owner[chosen]
     assert not (where == 2).any()

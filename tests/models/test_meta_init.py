@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import small
 from moe_fragment.models import meta_init
-from moe_fragment.models.meta_init import Drawing, DrawnWeights
+from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
 
 FAMILIES = {
     "deepseek_v4": "some routers have a table",
@@ -36,10 +36,10 @@ def build(family: str) -> tuple[Any, torch.Tensor]:
 def test_weights_match_eager_initialization(family: str, chunk: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(meta_init, "CHUNK_ELEMENTS", chunk)
     whole, after = build(family)
-    with Drawing(min_elements=17) as deferred:
+    with DeferredInit(min_elements=17) as deferred:
         meta_model, stream = build(family)
     assert torch.equal(stream, after), "the generator must end in the same state"
-    weights, meta_tensors = DrawnWeights(meta_model, deferred), 0
+    weights, meta_tensors = DeferredWeights(meta_model, deferred), 0
     for name, held in (*meta_model.named_parameters(), *meta_model.named_buffers()):
         expected = whole.state_dict(keep_vars=True).get(name)
         expected = whole.get_buffer(name) if expected is None else expected
@@ -60,7 +60,7 @@ def test_any_size_matches_across_chunk_boundaries(elements: int, monkeypatch: py
     torch.manual_seed(1)
     expected, after = torch.empty(elements).normal_(1.0, 3.0), torch.rand(3)
     torch.manual_seed(1)
-    with Drawing(min_elements=1) as deferred:
+    with DeferredInit(min_elements=1) as deferred:
         actual = torch.empty(elements)
         actual.normal_(1.0, 3.0)
     assert actual.is_meta
@@ -81,7 +81,7 @@ def test_operations_on_views_are_replayed() -> None:
         return one, torch.empty_like(one).fill_(3.0), torch.exp(one)
 
     one, alike, other = make()
-    with Drawing(min_elements=9) as deferred:
+    with DeferredInit(min_elements=9) as deferred:
         actual, like, function = make()
     assert actual.is_meta
     assert like.is_meta

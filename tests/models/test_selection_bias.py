@@ -22,6 +22,6 @@ def test_a_bias_is_a_buffer_that_follows_the_load(family: str) -> None:
     bias = biases[-1]
     assert bias is not None
     bias.values.fill_(3.0)
-    bias.move(torch.tensor([9, 1, 1, 1, 1, 1, 1, 1]), rate=0.1)
+    bias.update(torch.tensor([9, 1, 1, 1, 1, 1, 1, 1]), rate=0.1)
     expected = torch.tensor([3 - 0.175] + [3 + 0.025] * 7)
     torch.testing.assert_close(bias.values.flatten(), expected)

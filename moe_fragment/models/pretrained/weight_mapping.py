@@ -28,7 +28,7 @@ from transformers.core_model_loading import (
 )
 from transformers.utils import logging
 
-from moe_fragment.models.meta_init import Drawing
+from moe_fragment.models.meta_init import DeferredInit
 from moe_fragment.models.pretrained.multimodal import text_key
 from moe_fragment.models.pretrained.tensors import FileTensor, LazyTensor
 
@@ -110,7 +110,10 @@ class StoredWeights:
                 and _are_copies(by_name[name], by_name[source])
             ):
                 del headers[name]
-        with Drawing(draws=False), _silence_transformers():  # missing tensors are reported, not initialized
+        with (
+            DeferredInit(draws=False),
+            _silence_transformers(),
+        ):  # missing tensors are reported, not initialized
             self.model, self.loading_info = type(meta).from_pretrained(
                 None,
                 config=configuration,

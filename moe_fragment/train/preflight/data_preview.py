@@ -43,7 +43,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
     """
     if clusters is None:
         clusters = [cluster.name for cluster in recipe.fleet().clusters if cluster.is_local]
-    tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe))
+    tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe, recipe.model))
     domains = []
     for name, readers in recipe.data_readers().items():
         local_readers = [reader for reader in readers if reader in clusters] or [
@@ -64,7 +64,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
 def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
     """Return the errors in the contents of these clusters' data. Inaccessible files are skipped."""
     try:
-        tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe))
+        tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe, recipe.model))
     except ConfigError as error:
         return [str(error)]
     errors = []
