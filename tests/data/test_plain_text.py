@@ -88,7 +88,7 @@ def test_concatenated_compressed_streams(tmp_path: Path) -> None:
         ("a.txt.gz", gzip.compress("café".encode("latin-1")), "line 1: byte 0xE9 is not UTF-8 text"),
         ("a.txt", b"x" * 100_000 + b"\n\xff", "line 2: byte 0xFF is not UTF-8 text"),
         *(
-            ("a.txt", text.encode(encoding), "control characters .* UTF-16 without a byte-order mark")
+            ("a.txt", text.encode(encoding), "control characters: .* UTF-16 without a byte-order mark")
             for text in (
                 "some text",
                 "какой-то текст",
