@@ -12,7 +12,6 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
 from moe_fragment.models.lora import Adapter, Adapters
-from moe_fragment.models.peft_support import PEFT_PREFIX
 from moe_fragment.schema import ConfigError, load_yaml
 
 _BASE_PRESERVING_INITS = (True, False, "gaussian", "orthogonal", "eva")
@@ -28,8 +27,8 @@ def is_script_run(cluster_directory: Path) -> bool:
 
 
 def canonical_name(name: str) -> str:
-    """Remove peft's prefix and `modules_to_save` wrapper from a saved name, and rename its adapter to `default`."""
-    name = re.sub(r"\.modules_to_save\.[^.]+", "", name.removeprefix(PEFT_PREFIX))
+    """Remove peft's `modules_to_save` wrapper from a saved name, and rename its adapter to `default`."""
+    name = re.sub(r"\.modules_to_save\.[^.]+", "", name)
     return re.sub(r"(\.lora_[AB])\.[^.]+", r"\1.default", name)
 
 
@@ -62,7 +61,7 @@ def restore_adapters(model: Any, configs: Mapping[str, Any]) -> Adapters:
         raise _unsupported("modules_to_save on tied embeddings")
     with torch.device("meta"):
         peft.inject_adapter_in_model(config, model, low_cpu_mem_usage=True)
-    by_weight, shapes = {}, {}
+    by_weight, shapes = {}, dict[str, torch.Size]()
     for path, wrapper in model.named_modules():
         if isinstance(wrapper, lora.LoraLayer):
             if not isinstance(wrapper, lora.Linear) or wrapper.lora_variant or path in tied:
