@@ -26,6 +26,7 @@ _MOVED = {
     "coordination.through.shared": "coordination.object_store.filesystem",
     "coordination.through.store": "coordination.object_store.store",
     "coordination.through.stream": "coordination.object_store.stream",
+    "data.preview": "train.preflight.data_preview",
     "diagnosis.delays": "diagnosis.stragglers",
     "diagnosis.replayed": "diagnosis.replay_comparison",
     "diagnosis.show": "diagnosis.render",

@@ -85,7 +85,7 @@ def test_bad_usage_ends_with_code_2(
         (["coordinator", "--clusters", "2", "--port", "99999"], "'--port': Input should be less"),
         (["export", str(tmp_path), "--out", "x", "--dtype", "fp8"], "'fp8' is not one of"),
         (["report", str(tmp_path / "none")], str(tmp_path / "none")),
-        (["export", str(tmp_path), "--out", str(tmp_path / "x")], "no checkpoints of any cluster there"),
+        (["export", str(tmp_path), "--out", str(tmp_path / "x")], "no checkpoints found"),
         (["launch", str(tmp_path / "none.yaml")], f"{tmp_path}/none.yaml: no such file"),
     ):
         code, out, err = main(words, monkeypatch, capsys)

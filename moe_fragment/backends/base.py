@@ -85,7 +85,7 @@ class Backend(ABC):
 
         def forward(index: int) -> Losses:
             with self.fragmented.micro_batch(index, counted=not batches[index].filler):
-                return micro_batch_losses(self.wrapped, batches[index].to(self.device), turns=self.turns)
+                return micro_batch_losses(self.wrapped, batches[index].to(self.device), interleave=self.turns)
 
         def backward(index: int, losses: Losses) -> None:
             nonlocal tokens

@@ -34,7 +34,7 @@ class Evaluator(Callback):
         for _ in range(attempts):
             fleet.wait_for_peers()
             with fabric.meeting(fleet.progress.step) as meeting:
-                fleet.backend.fragmented.reach(meeting.present)
+                fleet.backend.fragmented.set_present_clusters(meeting.present)
                 vote = meeting.decide(OK, fabric.cluster_sum(self._local_sums()).tolist())
             if vote.outcome != FAILED:
                 tokens, total = map(sum, zip(*vote.values_CV, strict=True))

@@ -10,6 +10,7 @@ from moe_fragment.checkpoint.progress import Position
 from moe_fragment.checkpoint.snapshot import rank_tensors
 from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.fabric import Fabric
+from moe_fragment.models.peft_support import peft_configs
 from moe_fragment.models.pretrained.loading import GENERATION
 from moe_fragment.run_directory import RunLock, saved_steps
 
@@ -72,6 +73,7 @@ class Saver:
             absent=[name for cluster, name in enumerate(self._fabric.names) if cluster not in needed],
             chain=self._state.info.pipeline_layers,
             base=self._state.info.base,
+            peft={} if state.info.base else peft_configs(state.model),
         )
         first = self._state.saves_buffers
         save(

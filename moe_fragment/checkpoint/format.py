@@ -110,6 +110,8 @@ class Manifest:
     """Decoder layers of each cluster that holds any, in order; empty where all have all."""
     base: BaseRecord | None = None
     """None for a model trained from scratch, and in checkpoints of release 0.1."""
+    peft: dict[str, Any] = field(default_factory=dict)
+    """Configuration of each peft adapter that a user's script added, by adapter name. Export needs it."""
 
     @property
     def has_legacy_layout(self) -> bool:

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from moe_fragment.data.preview import print_preview
+from moe_fragment.train.preflight.data_preview import print_preview
 from moe_fragment.units import format_duration, format_size
 
 

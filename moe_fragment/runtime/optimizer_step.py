@@ -172,8 +172,8 @@ class StepExecutor:
             engine.module,
             fabric,
             router_bias_update_rate,
-            alone=engine.shared is not None,
-            apart=not self.meets,
+            exclusive_layers=engine.shared is not None,
+            local_steps=not self.meets,
         )
 
     def step(self, number: int, batches: Sequence[Batch], *, learning_rate: float) -> StepReport:
@@ -248,7 +248,7 @@ class StepExecutor:
             self._scale(flats, trunk_scale * clip, expert_scale * clip)
             self.shards.set_gradients(flats)
             self.shards.step()
-            self.balance.move(load_LE)
+            self.balance.update(load_LE)
             if self.budget is not None:
                 self.budget.hear(verdict, first=4)
         else:
@@ -278,7 +278,7 @@ class StepExecutor:
         if self._present == self.fabric.present:
             return
         self._present = self.fabric.present
-        self.engine.fragmented.reach(self._present)
+        self.engine.fragmented.set_present_clusters(self._present)
         first = {
             name
             for name, among in self._holders.items()

@@ -80,7 +80,7 @@ def build_executor(
         router_bias_update_rate=info.router_bias_update_rate,
     )
     if config.experts.home_bias:
-        backend.fragmented.prefer_home(config.experts.home_bias)
+        backend.fragmented.set_locality_bias(config.experts.home_bias)
     if config.fabric.emulate or not fleet.topology.is_local:
         replicas = [(domain.among, sum(domain.sizes.values())) for domain in executor.sync.domains]
         if warning := slow_sync_warning(config.sync, fleet.topology, replicas):

@@ -1,6 +1,6 @@
 """What tokens may take of the links: `experts.link_bytes` and `experts.link_share`.
 
-Between two clusters there is one price: what a token's trip must be worth, at least (see `Thrift`). Each cluster tells
+Between two clusters there is one price: what a token's trip must be worth (see `TokenDropper`). Each cluster tells
 with every verdict what it has sent, and what all its trips were worth, taken or not. A verdict is the same everywhere,
 and so are the prices that follow: such that of the last step's trips the allowed part would have been taken. What
 steps have taken too much all the same, as the first does, is a debt that the next ones pay back.
@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from moe_fragment.checkpoint.progress import Position
-from moe_fragment.experts.token_dropping import BINS, EDGES, Thrift
+from moe_fragment.experts.token_dropping import BINS, EDGES, TokenDropper
 from moe_fragment.fabric import Fabric, Verdict
 from moe_fragment.models.fragment import Fragmented
 from moe_fragment.settings.sections import ExpertsConfig
@@ -56,8 +56,8 @@ class Budget:
     ) -> None:
         self._config, self._topology, self._fabric = config, topology, fabric
         self._position = position
-        self._thrift = Thrift(fabric.clusters, fabric.cluster)
-        fragmented.save_trips(self._thrift)
+        self._thrift = TokenDropper(fabric.clusters, fabric.cluster)
+        fragmented.enable_token_dropping(self._thrift)
         self._sent_before: dict[int, int] = {}
         self._began_s: deque[float] = deque(maxlen=config.exchange_every + 1)
         """Of the last steps; tokens have travelled in one of them, which takes longer than the others."""
@@ -77,7 +77,7 @@ class Budget:
         self._began_s.append(time.monotonic())
         self._sent_before = self._fabric.meter.sent(_CHANNELS)
         own = self._fabric.cluster
-        self._thrift.ask_for(
+        self._thrift.set_thresholds(
             [0.0 if other == own else self.price(other) for other in range(self._fabric.clusters)]
         )
 
@@ -89,7 +89,7 @@ class Budget:
         bytes_C = [
             sent.get(peer, 0) - self._sent_before.get(peer, 0) for peer in range(self._fabric.clusters)
         ]
-        worths: list[int] = self._thrift.worths().flatten().tolist()
+        worths: list[int] = self._thrift.histogram().flatten().tolist()
         mean_s = (self._began_s[-1] - self._began_s[0]) / max(1, len(self._began_s) - 1)
         return [mean_s / self._fabric.local_ranks, *bytes_C, *worths]
 

@@ -41,7 +41,7 @@ def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterD
         recipe.data,
         names,
         names.index(cluster),
-        tokenizer=run_tokenizer(recipe.data, recorded_revisions(recipe)),
+        tokenizer=run_tokenizer(recipe.data, recorded_revisions(recipe, recipe.model)),
         readers=recipe.data_readers(),
         rates=sampling_rates(recipe) if recipe.train.epochs else None,
         add_bos=add_bos and not _began_without_bos(recipe, cluster),

@@ -106,7 +106,7 @@ def evaluate(
                 continue
             sizes = [int(max(column)) for column in zip(*verdict.values_CV, strict=True)]
         with fabric.meeting(step) as meeting:
-            engine.fragmented.reach(meeting.present)
+            engine.fragmented.set_present_clusters(meeting.present)
             if shares is None:
                 own, most = _assign(groups, sizes, fabric, replicas, replica)
                 parts = [own[first : first + batch_size] for first in range(0, max(1, most), batch_size)]

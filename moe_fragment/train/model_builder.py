@@ -14,7 +14,7 @@ from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.load_balancing import check_balance
 from moe_fragment.models.materialize import Weights
-from moe_fragment.models.meta_init import Drawing, DrawnWeights
+from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
 from moe_fragment.models.packing import check_packing
 from moe_fragment.models.placement import experts_of, place_model
 from moe_fragment.models.pretrained.config import check_fields
@@ -98,9 +98,9 @@ def draft_model(
         model, weights = stored.model, stored
     else:
         torch.manual_seed(config.seed)
-        with Drawing() as drawing:
+        with DeferredInit() as drawing:
             model = _new_model(config, tokenizer)
-        weights = DrawnWeights(model, drawing)
+        weights = DeferredWeights(model, drawing)
     if config.activation_checkpointing:
         recompute_layers(model)
     return model, weights
@@ -149,7 +149,7 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
     """
     base = open_base(recipe)
     check_same_base(recipe, base)
-    revision = recorded_revisions(recipe).get(recipe.data.tokenizer)
+    revision = recorded_revisions(recipe, recipe.model).get(recipe.data.tokenizer)
     tokenizer = load_tokenizer(recipe.data.tokenizer, revision=revision)
     configuration = model_configuration(recipe.model, tokenizer) if base is None else base.config
     vocabulary = configuration.get_text_config(decoder=True).vocab_size
@@ -166,7 +166,7 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
         for name in topology.names:
             partition(model, recipe.deepspeed_config(name))
     place_model(model, recipe, topology)
-    check_balance(model, recipe)
+    check_balance(model, recipe.model)
     if recipe.data.packing:
         check_packing(configuration)
     if recipe.experts.home_bias and not routers(model):

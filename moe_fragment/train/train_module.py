@@ -9,7 +9,7 @@ from moe_fragment.backends.deepspeed.builder import build_engine
 from moe_fragment.checkpoint.rng_state import seed_everything
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric
-from moe_fragment.models.load_balancing import balance_of
+from moe_fragment.models.load_balancing import balancing_method
 from moe_fragment.models.materialize import AdaptedWeights
 from moe_fragment.models.placement import experts_of, place_model
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
@@ -36,7 +36,7 @@ def build_backend(
         if (adapters := select_trainable(model, recipe.model)) is not None:
             weights = AdaptedWeights(weights, adapters, recipe.model.seed)
         frozen_routers = recipe.model.is_partly_frozen and not has_trainable_routers(model)
-        if balance_of(model) is None and not frozen_routers:
+        if balancing_method(model) is None and not frozen_routers:
             log_event("unbalanced", f"{type(model).__name__} has no load balancing loss or router bias")
         partition = None
         if recipe.chain is None:

@@ -68,7 +68,7 @@ def test_a_share_is_of_the_mean_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("moe_fragment.runtime.traffic_budget.time", SimpleNamespace(monotonic=clock.__next__))
     config, model = (
         ExpertsConfig(link_share=0.5, exchange_every=3),
-        SimpleNamespace(save_trips=lambda _: None),
+        SimpleNamespace(enable_token_dropping=lambda _: None),
     )
     budget = Budget(config, topology_of((1, 1)), fabrics(2)[0], model, Position())
     told = []

@@ -26,7 +26,7 @@ ALIKE = {
 """What keeps their experts equally busy."""
 REFUSED = {
     "dbrx": "model.architecture: transformers cannot build dbrx as a causal language model: 'DbrxAttentionConfig'",
-    "ergo": "the experts of ErgoForCausalLM cannot live in different clusters: .* they have post_expert_norm.weight",
+    "ergo": "the experts of ErgoForCausalLM cannot be sharded over clusters: .* they have post_expert_norm.weight",
     "jetmoe": "JetMoeForCausalLM has no experts module that dispatches",
 }
 

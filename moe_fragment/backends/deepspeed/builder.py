@@ -27,7 +27,7 @@ from moe_fragment.experts import ExpertParallel
 from moe_fragment.fabric import Fabric
 from moe_fragment.models import selection_bias
 from moe_fragment.models.fragment import Fragmented, fragment
-from moe_fragment.models.loss import let_parts_take_turns
+from moe_fragment.models.loss import enable_interleaving
 from moe_fragment.models.materialize import Weights, materialize, trim_heap
 from moe_fragment.optim.adamw import AdamW
 from moe_fragment.optim.muon import MuonAdamW, parameter_group
@@ -134,7 +134,7 @@ def build_engine(
         part = StagePart(model, bounds, stage)
     fragment(model, placement, fabric, parallel, part=part is not None, rows=rows)
     if fetches:
-        model.fragmented.fetch_experts(groups[stage])
+        model.fragmented.enable_weight_gather(groups[stage])
     own: dict[str, Any] = {}
     if stages > 1 and not is_bf16(config):
         # DeepSpeed's own norm takes a collective over all stages for each parameter group, of which a stage may have
@@ -172,7 +172,7 @@ def build_engine(
             f"routed experts"
         )
     if turns > 1 and part is None:
-        let_parts_take_turns(model)
+        enable_interleaving(model)
     trained, stage_pass, ends = model, None, None
     if part is not None:
         if chain is not None:

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from moe_fragment.backends.deepspeed.engine import ClusterEngine
-from moe_fragment.experts.delayed_wgrad import PRODUCTS, Deferred
+from moe_fragment.experts.delayed_wgrad import MATMULS_PER_LAYER, WgradQueue
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.fabric import WaitClock
 from moe_fragment.sync.sharded_state import Shard, ShardedState
@@ -33,7 +33,7 @@ class LateGradients:
         assert isinstance(shards.engine, ClusterEngine)
         self._engine = engine = shards.engine
         self._clock = clock
-        self._deferred = Deferred(layers * engine.turns * PRODUCTS, self._total)
+        self._deferred = WgradQueue(layers * engine.turns * MATMULS_PER_LAYER, self._total)
         self._stacks = {
             name: (parameter, engine.fragmented.held(layer))
             for name, layer, parameter in engine.fragmented.stacked()
@@ -48,12 +48,12 @@ class LateGradients:
                 self._shards[name].append((self._stacks[name][1].index(int(expert)), shard))
         self._sums: dict[str, torch.Tensor] = {}
         for layer in engine.fragmented.layers:
-            getattr(layer.module, ATTRIBUTE).deferred = self._deferred
+            getattr(layer.module, ATTRIBUTE).delayed_wgrad = self._deferred
 
     @contextmanager
     def filling_waits(self) -> Iterator[None]:
         """Around a step's micro-batches."""
-        self._deferred.forget()
+        self._deferred.clear()
         self._sums.clear()
         self._clock.filler = self._deferred
         try:
@@ -71,7 +71,7 @@ class LateGradients:
 
     def add_to(self, flats: Sequence[torch.Tensor]) -> None:
         """Compute what is left, and complete gradients that are sums over the cluster; collective over it."""
-        self._deferred.do_all()
+        self._deferred.run_all()
         if self._engine.local_experts is not None:
             return
         for name, (parameter, held) in self._stacks.items():

@@ -12,8 +12,8 @@ from moe_fragment.backends.base import Backend
 from moe_fragment.backends.base import StageTimes as StageTimes
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.zero import ZeroShards, full_shape
-from moe_fragment.experts.forward_backward_overlap import Ahead
-from moe_fragment.experts.interface import ATTRIBUTE, PAUSES
+from moe_fragment.experts.forward_backward_overlap import ForwardBackwardOverlap
+from moe_fragment.experts.interface import ATTRIBUTE, YIELDS_PER_LAYER
 from moe_fragment.models.loss import Losses
 from moe_fragment.optim.muon_parameters import Matrices
 from moe_fragment.optim.state_layout import StateLayout
@@ -50,12 +50,12 @@ class ClusterEngine(Backend):
         self.deepspeed = engine
         self.local_experts = local_experts
         self.turns = turns
-        self._ahead: Ahead[Losses] | None = None
+        self._ahead: ForwardBackwardOverlap[Losses] | None = None
         if ahead:
             for layer in self.fragmented.layers:
-                getattr(layer.module, ATTRIBUTE).own_last = turns > 1
-            pauses = PAUSES * turns * len(self.fragmented.layers)
-            self._ahead = Ahead(self.device, lead=turns // 2, pauses=pauses)
+                getattr(layer.module, ATTRIBUTE).local_last = turns > 1
+            pauses = YIELDS_PER_LAYER * turns * len(self.fragmented.layers)
+            self._ahead = ForwardBackwardOverlap(self.device, lead=turns // 2, pauses=pauses)
         self.matrices = matrices
         self.optimizer_name = "adamw" if matrices is None else "muon"
         self.state_layouts: Sequence[StateLayout] = ()
@@ -71,7 +71,7 @@ class ClusterEngine(Backend):
         self, count: int, forward: Callable[[int], Losses], backward: Callable[..., None]
     ) -> None:
         # With local routing a forward never yields, so overlapping would only double the activation memory.
-        if self._ahead is not None and not self.fragmented.stays:
+        if self._ahead is not None and not self.fragmented.routes_locally:
             self._ahead.run([partial(forward, index) for index in range(count)], backward)
         else:
             super()._run_passes(count, forward, backward)

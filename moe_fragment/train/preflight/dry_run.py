@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.data.preview import preview
 from moe_fragment.launch.fleet import place_ranks
 from moe_fragment.launch.remote.ssh import host_of
 from moe_fragment.planning import fleet_of, predict
@@ -26,6 +25,7 @@ from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 from moe_fragment.topology.measurements import MeasuredCompute
+from moe_fragment.train.preflight.data_preview import preview
 from moe_fragment.train.preflight.planner_inputs import job_of
 from moe_fragment.train.preflight.validate import accept
 

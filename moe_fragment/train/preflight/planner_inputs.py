@@ -35,9 +35,9 @@ def job_of(recipe: Recipe, topology: Topology | None = None) -> Job:
     Raises:
         ConfigError: a model that cannot be, or whose layers the planner cannot describe.
     """
-    from moe_fragment.data.preview import preview
     from moe_fragment.models.shape import shape_of
     from moe_fragment.train.model_builder import configuration_of
+    from moe_fragment.train.preflight.data_preview import preview
 
     configuration = configuration_of(recipe)
     deepspeed = resolve_config(

@@ -54,9 +54,9 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
     try:
         with heavy_imports():
             from moe_fragment.checkpoint.compatibility import other_model
-            from moe_fragment.data.preview import data_errors
             from moe_fragment.data.shared_cache import cache_folder
             from moe_fragment.train.model_builder import check_model, configuration_of
+            from moe_fragment.train.preflight.data_preview import data_errors
             from moe_fragment.train.preflight.requirements import needs
     except Exception as error:  # doctor reports this line, and the model as not checked
         sys.exit(f"{type(error).__name__}: {_first_line(error)}")

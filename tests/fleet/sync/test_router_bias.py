@@ -39,7 +39,7 @@ def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any
         model, merge, move, verdict = (
             stepper.engine.module,
             stepper.balance.merge,
-            stepper.balance.move,
+            stepper.balance.update,
             rank.fabric.verdict,
         )
 

@@ -218,7 +218,7 @@ def test_what_cannot_be_exported(runs: Path, tmp_path: Path) -> None:
 
     shutil.copytree(runs / "qwen3", tmp_path / "run")
     refuse("run: is not empty; choose another directory", out="run")
-    refuse("nowhere: no checkpoints of any cluster there", run=tmp_path / "nowhere")
+    refuse("nowhere: no checkpoints found", run=tmp_path / "nowhere")
     shutil.move(tmp_path / "run" / "bob", tmp_path / "bob")
     refuse(
         "cluster ada shares its experts with bob, whose directory is not here; copy the run directories of all"
@@ -236,7 +236,7 @@ def train_and_predict(rank: Rank, recipe: dict[str, Any]) -> torch.Tensor:
         run.train()
         engine = run.fleet.backend
         with rank.fabric.meeting(run.fleet.progress.step) as meeting:
-            engine.fragmented.reach(meeting.present)
+            engine.fragmented.set_present_clusters(meeting.present)
             logits = published.logits(engine.module.eval())
             meeting.decide(OK, [0.0])
         return logits

@@ -17,7 +17,7 @@ import torch
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import Ends
 from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, run
 from moe_fragment.data.batch import Batch
-from moe_fragment.experts.interleave import in_turns
+from moe_fragment.experts.interleave import run_interleaved
 from moe_fragment.models.loss import auxiliary_loss, batch_options, router_options, token_losses
 
 
@@ -73,7 +73,7 @@ class StagePass:
         count = self._turns if model.training else 1
         parts, rows = batch.parts(count), batch.split(inputs, count)
         with model.fragmented.micro_batch(index, counted=not batch.filler):
-            found = in_turns(
+            found = run_interleaved(
                 [partial(self._run, *each, inputs[:1, :1]) for each in zip(parts, rows, strict=True)],
                 lambda at: model.fragmented.count(not parts[at].filler),
             )
