@@ -1,8 +1,8 @@
-"""The canonical state of a cluster: what its ranks hold, under names that no layout appears in.
+"""Saves and loads weights and optimizer state independently of how they are sharded.
 
-Every canonical parameter (a trunk parameter, or one expert of a stacked one) has an fp32 weight and the optimizer's
-moments (two of AdamW, one of Muon), all one-dimensional, and a step count. A rank stores the ranges it owns; whoever
-loads asks for ranges by name, so any rank count, ZeRO stage or placement reads what any other wrote.
+A canonical parameter is a trunk parameter or one expert's slice of a stacked parameter. Each has flat fp32 weights,
+optimizer moments (two for AdamW, one for Muon) and a step count. A rank saves the ranges that it owns and loads ranges
+by name, so the rank count, ZeRO stage and placement may change between saving and loading.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ WEIGHT = "weight"
 KINDS = (WEIGHT, *MOMENTS)
 
 
-def own_ranges(shards: ZeroShards) -> Iterator[tuple[str, Shard, torch.Tensor]]:
-    """(kind, shard, values fp32 [size]) of everything this rank owns; moments only after the first step."""
+def owned_ranges(shards: ZeroShards) -> Iterator[tuple[str, Shard, torch.Tensor]]:
+    """Yield (kind, shard, fp32 values) for this rank's weights and, after the first step, its optimizer moments."""
     masters = shards.masters()
     for shard in shards.shards:
         end = shard.position + shard.size
@@ -34,7 +34,7 @@ def own_ranges(shards: ZeroShards) -> Iterator[tuple[str, Shard, torch.Tensor]]:
 
 
 def step_counts(shards: ZeroShards) -> dict[str, float]:
-    """The optimizer's step count of each canonical parameter this rank owns a part of."""
+    """Return the optimizer's step count for each parameter of which this rank owns a shard."""
     return {
         shard.name: float(moments["step"])
         for shard in shards.shards
@@ -44,16 +44,9 @@ def step_counts(shards: ZeroShards) -> dict[str, float]:
 
 @torch.no_grad()
 def restore(shards: ZeroShards, read: Reader, steps: dict[str, float], *, moments: bool = True) -> None:
-    """Fill this rank's master weights and moments from a stored state.
+    """Load this rank's master weights and, if `moments`, its optimizer state with the step counts in `steps`.
 
-    No collective, so that it may raise on one rank alone: when all ranks are done, `shards.publish_masters()` hands
-    the weights to the model.
-
-    Args:
-        shards: of the new layout.
-        read: gives any range of what was stored.
-        steps: the optimizer's step count by canonical name.
-        moments: False to take weights only, and start the optimizer anew.
+    Not collective, so it may raise on a single rank. Call `shards.publish_masters()` once all ranks have succeeded.
     """
     fresh: dict[int, dict[str, Any]] = {}
     for shard in [*shards.shards, *shards.mirrors]:
@@ -78,10 +71,7 @@ def restore(shards: ZeroShards, read: Reader, steps: dict[str, float], *, moment
 
 
 def trunk_checksum(shards: ZeroShards, fabric: Fabric) -> int:
-    """A number that two clusters share only if their trunks are equal to the bit, whatever their layouts.
-
-    Collective over the cluster.
-    """
+    """Return a bitwise checksum of the trunk that is independent of sharding. Collective over the cluster."""
     vector = CanonicalVector(shards.sizes(experts=False))
     masters = shards.masters()
     total = torch.zeros(1, dtype=torch.int64)

@@ -1,4 +1,4 @@
-"""The one model that the checkpoints of all clusters hold together, read parameter by parameter."""
+"""Consolidates the checkpoints of all clusters into one model, one parameter at a time."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from moe_fragment.sync.state import OUTER, SERVED
 
 
 @dataclass(frozen=True)
-class _Copy:
-    """Of a canonical parameter, in the checkpoint of one cluster."""
+class _Replica:
+    """The location of a parameter's replica in one cluster's checkpoint."""
 
     cluster: str
     checkpoint: Checkpoint
     kind: str
-    """Of what is stored: weights, or a copy that several clusters have agreed on."""
+    """The tensor kind to read: local weights, DiLoCo's global weights or the parameter server's weights."""
 
     def read(self, name: str) -> torch.Tensor:
         manifest = self.checkpoint.manifest
@@ -29,22 +29,19 @@ class _Copy:
 
 
 class JoinedModel:
-    """The trunk, and every expert from a cluster that holds it.
+    """Reads the complete model from same-step checkpoints, given by cluster name.
 
-    Of what clusters that train apart hold several copies of, it is the global one of their last merge (Streaming DiLoCo
-    finds it better than any single copy), or the mean of copies that are only ever mixed.
-
-    Args:
-        checkpoints: by cluster, all of the same step.
+    Under DiLoCo it returns the global weights of the last outer step, which the Streaming DiLoCo paper finds better
+    than any single replica. Under gossip averaging it returns the mean of the replicas.
 
     Raises:
-        CheckpointError: the clusters' trunks are no one model, or an expert is nowhere.
+        CheckpointError: the replicas diverged and were not averaged, or an expert is in no checkpoint.
     """
 
     def __init__(self, checkpoints: Mapping[str, Checkpoint]) -> None:
         self._first_name, first = next(iter(checkpoints.items()))
         if first.manifest.sync["ended"] and any(
-            own["tokens"] for sync in first.manifest.sync["rounds"] for own in sync["own"]
+            fragment["tokens"] for sync in first.manifest.sync["rounds"] for fragment in sync["own"]
         ):
             raise CheckpointError(
                 f"{first.path}: the clusters' trunks were too far apart to be merged (sync.guard.refuse) and are no "
@@ -56,13 +53,15 @@ class JoinedModel:
             for name in checkpoint.manifest.sizes
             if checkpoint.holds(SERVED, name)
         }
-        self._mixed = bool(first.manifest.sync["again"])
-        self._copies: dict[str, list[_Copy]] = defaultdict(list)
+        self._is_gossip = bool(first.manifest.sync["again"])
+        self._replicas: dict[str, list[_Replica]] = defaultdict(list)
         for cluster, checkpoint in checkpoints.items():
             for name in checkpoint.manifest.sizes:
-                if served.get(name, checkpoint) is checkpoint:  # or the syncer's copy is the one that counts
+                if (
+                    served.get(name, checkpoint) is checkpoint
+                ):  # the parameter server's weights take precedence
                     kind = next((kind for kind in (SERVED, OUTER) if checkpoint.holds(kind, name)), WEIGHT)
-                    self._copies[name].append(_Copy(cluster, checkpoint, kind))
+                    self._replicas[name].append(_Replica(cluster, checkpoint, kind))
         self._experts = first.manifest.placement.num_experts
         self._buffers = {
             name: checkpoint.extra(f"buffer|{name}|0")
@@ -75,31 +74,33 @@ class JoinedModel:
     def _outline(self) -> dict[str, torch.Tensor]:
         held: dict[str, set[int]] = defaultdict(set)
         shapes: dict[str, list[int]] = {}
-        for name, copies in self._copies.items():
-            shape = copies[0].checkpoint.manifest.shapes[name]
+        for name, replicas in self._replicas.items():
+            shape = replicas[0].checkpoint.manifest.shapes[name]
             parameter, marker, expert = name.partition("#")
             if marker:
                 held[parameter].add(int(expert))
                 shape = [self._experts, *shape]
             shapes[parameter] = shape
         for parameter, experts in held.items():
-            if lost := set(range(self._experts)) - experts:
-                raise CheckpointError(f"{expert_name(parameter, min(lost))}: is in no cluster's checkpoint")
+            if missing := set(range(self._experts)) - experts:
+                raise CheckpointError(
+                    f"{expert_name(parameter, min(missing))}: is in no cluster's checkpoint"
+                )
         outline = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
         return outline | {
             name: buffer.to("meta") for name, buffer in self._buffers.items() if buffer is not None
         }
 
     def read(self, name: str) -> torch.Tensor:
-        """A parameter in fp32, with all its experts; or a buffer.
+        """Return a buffer, or a parameter in fp32 with all its experts stacked.
 
         Raises:
-            CheckpointError: copies that must be equal differ between clusters, or one is damaged.
+            CheckpointError: replicas that must be equal differ, or a file is corrupt.
         """
         buffer = self._buffers.get(name)
         if buffer is not None:
             return buffer
-        if name in self._copies:
+        if name in self._replicas:
             return self._read(name)
         stack = torch.empty(self.outline[name].shape)
         for expert in range(self._experts):
@@ -107,13 +108,13 @@ class JoinedModel:
         return stack
 
     def _read(self, name: str) -> torch.Tensor:
-        first, *others = self._copies[name]
+        first, *others = self._replicas[name]
         values = first.read(name)
-        if self._mixed and "#" not in name:
-            return torch.stack([values, *(copy.read(name) for copy in others)]).mean(0)
-        for copy in others:
-            if not self._mixed and not torch.equal(values, copy.read(name)):
+        if self._is_gossip and "#" not in name:
+            return torch.stack([values, *(replica.read(name) for replica in others)]).mean(0)
+        for replica in others:
+            if not self._is_gossip and not torch.equal(values, replica.read(name)):
                 raise CheckpointError(
-                    f"clusters {self._first_name} and {copy.cluster} hold different copies of {name}"
+                    f"clusters {self._first_name} and {replica.cluster} hold different copies of {name}"
                 )
         return values

@@ -1,12 +1,11 @@
-"""Checkpoints: each cluster writes its own, in its own run directory, and all or nothing of it.
+"""The on-disk checkpoint format. Each cluster writes its checkpoints atomically to its own run directory.
 
-A checkpoint is a directory `step-00000120` with one safetensors file per rank and a manifest. Files are written to a
-temporary directory, synced, and renamed into place by the first rank after every rank is done. Whenever a process dies,
-the checkpoints from before are there until the new one is (see `directory.py`). The manifest carries each file's size
-and hash: a truncated or altered file is refused by name.
+A checkpoint is a directory such as `step-00000120` with one safetensors file per rank and a manifest. Ranks write and
+fsync their files in a temporary directory, which rank 0 then renames. Older checkpoints are deleted only afterwards, so
+a process may die at any point. The manifest records each file's size and hash to detect corruption.
 
-A tensor `weight|model.norm.weight|0` holds the canonical parameter `model.norm.weight` from element 0 on. Ranks own
-disjoint ranges, so any layout can be put together from them; see `state.py`.
+Tensor keys are `kind|name|offset`: `weight|model.norm.weight|0` holds that parameter's weights from element 0 on. Ranks
+write disjoint ranges, from which any other sharding can be assembled.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 from safetensors import SafetensorError, safe_open
 
-from moe_fragment.checkpoint.retention import keep_only, sync_path, take_place
+from moe_fragment.checkpoint.retention import fsync_path, keep_only, take_place
 from moe_fragment.checkpoint.safetensors_writer import TensorFile
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.run_directory import (
@@ -49,90 +48,89 @@ class BaseRecord:
     """The pretrained model that a run started from, and which parts of it are trained."""
 
     name: str
-    """Hub name or absolute path."""
+    """The base model's Hugging Face Hub name or absolute path."""
     revision: str | None
     """Commit hash on the hub; None for a directory."""
     fingerprint: str
-    """Identifies the weights."""
+    """A hash that identifies the base model's weights."""
     dtype: str
     """Name of the weights' torch dtype, such as `bfloat16`."""
     overrides: dict[str, Any]
-    """The recipe's `model.config`."""
+    """Overrides of the model's transformers configuration (`model.config`)."""
     lora: dict[str, Any] | None
-    """The recipe's `model.lora`."""
+    """The LoRA settings (`model.lora`), or None without LoRA."""
     freeze: list[str]
-    """The recipe's `model.freeze`."""
+    """Patterns that select the frozen parameters (`model.freeze`)."""
     legacy_layout: bool = False
-    """Whether release 0.1 started the run; see `Pretrained`."""
+    """Whether release 0.1 started the run, which then keeps that release's parameter layout."""
 
     @property
     def is_required(self) -> bool:
-        """Whether some weights are only in the base model."""
+        """Whether the checkpoint omits frozen weights, which must then be loaded from the base model."""
         return self.lora is not None or bool(self.freeze)
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """What a checkpoint says about itself."""
+    """A checkpoint's metadata. The field names are the keys of its JSON file."""
 
     step: int
     cluster: str
     consumed: int
-    """Sequences this cluster had taken from its data."""
+    """This cluster's data position: the number of sequences that it had consumed."""
     data: str
-    """Fingerprint of that data."""
+    """A fingerprint of the training data, used to detect changes on resume."""
     placement: Placement
     model: dict[str, Any]
     """The model's transformers configuration."""
     sizes: dict[str, int]
-    """Elements of every canonical parameter this cluster holds."""
+    """The number of elements in each parameter that this cluster holds."""
     steps: dict[str, float]
-    """The optimizer's step counts by canonical parameter."""
+    """The optimizer's step count for each parameter."""
     shapes: dict[str, list[int]]
-    """Shape of each canonical parameter."""
     sync: dict[str, Any]
-    """What the sync strategy has to remember besides tensors."""
+    """The JSON-serializable state of the sync strategy."""
     consumed_by: dict[str, int] = field(default_factory=dict)
-    """Sequences that every cluster had taken from its data, by name, as far as this one knows."""
+    """The last known data position of every cluster, by name."""
     merged_by: dict[str, int] | None = None
-    """The same as of the last merge before; None if nobody has written it down."""
+    """Every cluster's data position at the last outer step; None if it was not recorded."""
     paces: dict[str, float] = field(default_factory=dict)
-    """See `Position.paces`."""
+    """Each cluster's measured compute time per sequence in seconds, used for batch balancing."""
     prices: dict[str, float] = field(default_factory=dict)
-    """See `Position.prices`."""
+    """The token-dropping threshold of each pair of clusters under a traffic budget."""
     debts: dict[str, float] = field(default_factory=dict)
-    """See `Position.debts`."""
+    """The accumulated excess traffic of each pair of clusters, in multiples of one step's budget."""
     optimizer: str = "adamw"
-    """Whose moments are in it."""
+    """The name of the optimizer whose state is stored."""
     absent: list[str] = field(default_factory=list)
-    """Clusters that took no part in the step; the others have gone on without them."""
+    """The clusters that did not take part in this step."""
     chain: dict[str, int] = field(default_factory=dict)
-    """Decoder layers of each cluster that holds any, in order; empty where all have all."""
+    """The number of decoder layers per cluster in a cross-cluster pipeline, in order; otherwise empty."""
     base: BaseRecord | None = None
-    """None for a model trained from scratch, and in checkpoints of release 0.1."""
+    """The pretrained base model; None when training from scratch and in checkpoints of release 0.1."""
 
     @property
     def has_legacy_layout(self) -> bool:
-        """See `BaseRecord.legacy_layout`."""
+        """Whether a pretrained model must be loaded with the parameter layout of release 0.1."""
         return self.base is None or self.base.legacy_layout
 
     def to_json(self) -> dict[str, Any]:
-        """What the manifest file holds."""
+        """Return the manifest as a JSON-serializable dictionary."""
         base = None if self.base is None else asdict(self.base)
         return {**self.__dict__, "placement": self.placement.to_dict(), "base": base}
 
     @staticmethod
     def from_json(data: dict[str, Any], where: str) -> Manifest:
-        """Inverse of `to_json`."""
+        """Parse and validate a manifest. `where` names its source in error messages."""
         try:
             placement = Placement.from_dict(data["placement"])
             fields = {name: data[name] for name in Manifest.__dataclass_fields__ if name in data}
             return _FIELDS.validate_python({**fields, "placement": placement})
         except ValidationError as error:
-            why = explain(error, "")
+            reason = explain(error, "")
         except (KeyError, TypeError, PlacementError) as error:
-            why = str(error)
-        raise CheckpointError(f"{where}: not a manifest of this version: {why}")
+            reason = str(error)
+        raise CheckpointError(f"{where}: not a manifest of this version: {reason}")
 
 
 _FIELDS = TypeAdapter(Manifest)
@@ -149,37 +147,34 @@ def save(
     protect: Collection[int] = (),
     beside: Callable[[], None] | None = None,
 ) -> Path:
-    """Write this rank's part; collective in the cluster, whose ranks share the file system of `run`.
+    """Write a checkpoint and return its path. Collective over the cluster, whose ranks must share a file system.
 
-    Checkpoints of later steps belong to a life that the run has left behind (another cluster did not have them); they
-    go, so that they never count among those to keep.
+    Checkpoints of later steps stem from an attempt that was rolled back. They are deleted and do not count for `keep`.
 
     Args:
         run: the cluster's run directory.
-        manifest: the same on all ranks.
-        tensors: this rank's, by key.
-        rank: local rank.
-        gather: collects one JSON-able object per rank of the cluster.
-        keep: how many checkpoints stay; None removes none.
-        protect: steps whose checkpoints stay in any case, because they may be the newest that all clusters have.
-        beside: writes what else there is to this rank's part.
-
-    Returns:
-        the finished checkpoint.
+        manifest: must be equal on all ranks.
+        tensors: this rank's tensors by key.
+        gather: all-gathers one JSON-serializable object per rank of the cluster.
+        keep: the number of checkpoints to retain; None deletes nothing.
+        protect: steps that are always retained, because they may be the newest that all clusters have.
+        beside: a callback that writes additional files before this rank's tensors.
 
     Raises:
-        CheckpointError: the disk is full or not writable for any rank (all raise); earlier ones are untouched.
+        CheckpointError: on all ranks, if any rank cannot write. Earlier checkpoints are untouched.
     """
     final = final_path(run, manifest.step)
     partial = partial_path(run, manifest.step)
     if rank == 0:
         keep_only(run, saved_steps(run))
     gather(None)
-    files = gather(_attempt(_write_part, partial, f"rank-{rank:05d}.safetensors", tensors, beside))
+    files = gather(_catch_io_error(_write_part, partial, f"rank-{rank:05d}.safetensors", tensors, beside))
     failed = next((file["error"] for file in files if "error" in file), None)
     if rank == 0:
         outcome = (
-            {"error": failed} if failed else _attempt(_finish, run, partial, manifest, files, keep, protect)
+            {"error": failed}
+            if failed
+            else _catch_io_error(_finish, run, partial, manifest, files, keep, protect)
         )
         if "error" in outcome:
             shutil.rmtree(partial, ignore_errors=True)
@@ -192,9 +187,7 @@ def save(
 
 
 def seal(run: Path, manifest: Manifest, parts: Sequence[Path]) -> None:
-    """Make a checkpoint of tensor files that somebody else has written into its `partial_path`.
-
-    It does not count before `take_place`.
+    """Hash the tensor files received in `partial_path` and write their manifest, ready for `promote_checkpoint`.
 
     Raises:
         CheckpointError: a file cannot be read, or the disk is full.
@@ -203,7 +196,7 @@ def seal(run: Path, manifest: Manifest, parts: Sequence[Path]) -> None:
     for path in parts:
         try:
             with safe_open(path, framework="pt") as opened:
-                files.append({"name": path.name, **_seal(path), "tensors": sorted(opened.keys())})
+                files.append({"name": path.name, **_fsync_and_hash(path), "tensors": sorted(opened.keys())})
         except (OSError, SafetensorError) as error:
             raise CheckpointError(f"{path}: {error}") from None
     try:
@@ -212,10 +205,10 @@ def seal(run: Path, manifest: Manifest, parts: Sequence[Path]) -> None:
         raise CheckpointError(f"{final_path(run, manifest.step)}: cannot be written ({error})") from None
 
 
-def _attempt(act: Callable[..., dict[str, Any]], *arguments: Any) -> dict[str, Any]:
-    """What `act` returns, or what went wrong: a rank that raised would leave the others waiting for it."""
+def _catch_io_error(function: Callable[..., dict[str, Any]], *arguments: Any) -> dict[str, Any]:
+    """Call `function` and return I/O errors as a value, because raising would leave the other ranks waiting."""
     try:
-        return act(*arguments)
+        return function(*arguments)
     except (OSError, SafetensorError) as error:
         return {"error": str(error)}
 
@@ -229,7 +222,7 @@ def _write_part(
     with TensorFile(partial / name, tensors) as file:
         for key, tensor in tensors.items():
             file.write(key, tensor)
-    return {"name": name, **_seal(partial / name), "tensors": sorted(tensors)}
+    return {"name": name, **_fsync_and_hash(partial / name), "tensors": sorted(tensors)}
 
 
 def _finish(
@@ -251,12 +244,12 @@ def _finish(
 
 
 def _write_manifest(partial: Path, manifest: Manifest, files: list[dict[str, Any]]) -> None:
-    sync_path(write_manifest(partial, {"files": files, **manifest.to_json()}))
-    sync_path(partial)
+    fsync_path(write_manifest(partial, {"files": files, **manifest.to_json()}))
+    fsync_path(partial)
 
 
 def absent_at(run: Path, step: int) -> list[str]:
-    """Names of the clusters that took no part in a step that was saved; empty if its manifest does not say."""
+    """Return the clusters that did not take part in a saved step; empty if its manifest is unreadable."""
     try:
         absent = read_manifest(checkpoint_path(run, step))[0].get("absent", [])
     except CheckpointError:
@@ -265,22 +258,17 @@ def absent_at(run: Path, step: int) -> list[str]:
 
 
 class Checkpoint:
-    """An open checkpoint of one cluster.
-
-    All files are checked for their size when it is opened, and for their hash when they are first read.
-
-    Args:
-        path: its directory.
+    """Reads one cluster's checkpoint directory. File sizes are checked on opening, and hashes on first access.
 
     Raises:
-        CheckpointError: not there, of another version, truncated or altered.
+        CheckpointError: the checkpoint is missing, corrupt or of an unsupported version.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         fields, digest = read_manifest(path)
         self.digest = digest
-        """Of the manifest, which has those of all files."""
+        """The manifest's hash. It identifies the whole checkpoint, because the manifest lists every file's hash."""
         self._pieces: dict[tuple[str, str], list[tuple[int, str, str]]] = {}
         self._files: dict[str, Any] = {}
         self._hashes: dict[str, str] = {}
@@ -311,15 +299,15 @@ class Checkpoint:
             raise DamagedError(f"{path}: {size} bytes, expected {expected}")
 
     def verify(self, rank: int = 0, ranks: int = 1) -> None:
-        """Check the hash of every file now, or this rank's part of them.
+        """Verify the hashes of all files, or of this rank's share of them.
 
         Raises:
-            DamagedError: one is not as it was written.
+            DamagedError: a file is corrupt.
         """
         for file in list(self._hashes)[rank::ranks]:
-            self._opened(file)
+            self._open_verified(file)
 
-    def _opened(self, file: str) -> Any:
+    def _open_verified(self, file: str) -> Any:
         if file not in self._files:
             path = self.path / file
             try:
@@ -332,19 +320,19 @@ class Checkpoint:
         return self._files[file]
 
     def _tensor(self, file: str, key: str) -> torch.Tensor:
-        tensor: torch.Tensor = self._opened(file).get_tensor(key)
+        tensor: torch.Tensor = self._open_verified(file).get_tensor(key)
         return tensor
 
     def read(self, kind: str, name: str, offset: int, size: int) -> torch.Tensor:
-        """Elements [offset, offset + size) of a canonical parameter's weight or moment.
+        """Return elements [offset, offset + size) of a parameter's weights, optimizer moment or sync state.
 
         Raises:
-            CheckpointError: the checkpoint does not hold them all.
+            CheckpointError: the checkpoint lacks part of that range.
         """
         result = torch.empty(size)
         filled = 0
         for start, file, key in self._pieces.get((kind, name), []):
-            piece = self._opened(file).get_slice(key)
+            piece = self._open_verified(file).get_slice(key)
             low, high = max(start, offset), min(start + math.prod(piece.get_shape()), offset + size)
             if low < high:
                 result[low - offset : high - offset] = piece[low - start : high - start]
@@ -354,7 +342,7 @@ class Checkpoint:
         return result
 
     def extra(self, key: str) -> torch.Tensor | None:
-        """A tensor stored under a key of its own, such as a rank's random state; None if it is not there."""
+        """Return an unsharded tensor, such as a rank's RNG state, by its full key; None if it is missing."""
         kind, name, _ = key.split("|")
         for _, file, stored in self._pieces.get((kind, name), []):
             if stored == key:
@@ -363,20 +351,20 @@ class Checkpoint:
 
     @property
     def kinds(self) -> set[str]:
-        """Kinds of everything that is stored."""
+        """The kinds of tensors in this checkpoint, such as `weight` and `buffer`."""
         return {kind for kind, _ in self._pieces}
 
     def holds(self, kind: str, name: str) -> bool:
-        """Whether there is anything of this kind of a parameter."""
+        """Return whether the checkpoint has a tensor of this kind for parameter `name`."""
         return (kind, name) in self._pieces
 
     def names(self, kind: str) -> list[str]:
-        """Names stored under `kind`."""
+        """Return the sorted names of all tensors of this kind."""
         return sorted(name for stored, name in self._pieces if stored == kind)
 
 
 def first_whole(paths: Iterable[Path]) -> Checkpoint | None:
-    """The first of these checkpoints that can be used; the log says what is wrong with those before it."""
+    """Return the first checkpoint that passes verification, and log a warning for each one that fails."""
     for path in paths:
         try:
             checkpoint = Checkpoint(path)
@@ -388,8 +376,8 @@ def first_whole(paths: Iterable[Path]) -> Checkpoint | None:
     return None
 
 
-def _seal(path: Path) -> dict[str, Any]:
-    sync_path(path)
+def _fsync_and_hash(path: Path) -> dict[str, Any]:
+    fsync_path(path)
     return {"bytes": path.stat().st_size, "blake2b": _hash(path)}
 
 

@@ -1,4 +1,4 @@
-"""How far a cluster is in its run and in its data."""
+"""The training progress that is saved with a checkpoint."""
 
 from __future__ import annotations
 
@@ -7,32 +7,27 @@ from dataclasses import dataclass, field
 
 @dataclass
 class Position:
-    """How far a cluster is."""
+    """A cluster's step count, data positions and load-balancing state."""
 
     step: int = 0
-    """Steps that are done."""
+    """The number of completed training steps."""
     consumed: int = 0
-    """Sequences that it has taken from its data."""
+    """This cluster's data position: the number of sequences that it has consumed."""
     consumed_by: dict[str, int] = field(default_factory=dict)
-    """The same of every cluster, as far as it is known here."""
+    """The last known data position of every cluster, by name."""
     merged_by: dict[str, int] = field(default_factory=dict)
-    """`consumed_by` as of the last time that all trunks came together: what is in them holds for good."""
-
+    """Every cluster's data position at the last sync. A lost cluster is rewound to this position."""
     paces: dict[str, float] = field(default_factory=dict)
-    """Seconds that each cluster computes for a sequence, from which shares of the batch follow; see `Pacing`."""
-
+    """Each cluster's measured compute time per sequence in seconds, used for batch balancing."""
     prices: dict[str, float] = field(default_factory=dict)
-    """What trips between two clusters have to be worth, by their names; see `Budget`."""
+    """The token-dropping threshold of each pair of clusters under a traffic budget."""
     debts: dict[str, float] = field(default_factory=dict)
-    """What their tokens have taken too much so far, in budgets of a step."""
+    """The accumulated excess traffic of each pair of clusters, in multiples of one step's budget."""
 
     def read_by(self, cluster: str, *, share: int, own_share: int) -> int:
-        """What another cluster has taken; if nobody has counted it, as far in its data as this one is in its own.
+        """Return another cluster's data position, or estimate it from this cluster's if it was not recorded.
 
-        Args:
-            cluster: its name.
-            share: of its sequences in a step.
-            own_share: the same of this cluster.
+        `share` and `own_share` are the sequences per step of that cluster and of this one.
         """
         if cluster in self.consumed_by:
             return self.consumed_by[cluster]

@@ -1,6 +1,6 @@
-"""Which checkpoints stand in a cluster's run directory: how one takes the place of another, and which are removed.
+"""Replaces and deletes checkpoints in a cluster's run directory.
 
-Renames only, so that a process may be killed at any moment; `directory.py` says which of several counts.
+Replacement uses only renames, so a process may be killed at any point. `checkpoint_path` finds the valid directory.
 """
 
 from __future__ import annotations
@@ -23,41 +23,33 @@ from moe_fragment.run_directory import (
 
 
 def take_place(run: Path, step: int) -> None:
-    """Have a sealed checkpoint count; another of the same step waits aside until `keep_only`.
-
-    Raises:
-        OSError: it cannot be renamed.
-    """
+    """Rename a finished checkpoint into place. An existing one of that step is set aside until `keep_only`."""
     final, aside = final_path(run, step), replaced_path(run, step)
     if final.exists():
         if checkpoint_path(run, step) == final:
             _remove(aside)
             final.rename(aside)
         else:
-            _remove(final)  # the one aside is the one that counts
+            _remove(final)  # the checkpoint that was set aside is the valid one
     partial_path(run, step).rename(final)
-    sync_path(final.parent)
+    fsync_path(final.parent)
 
 
 def put_back(run: Path, step: int) -> None:
-    """Undo `take_place`, if there has been no `keep_only`.
-
-    Raises:
-        OSError: it cannot be renamed.
-    """
+    """Undo `promote_checkpoint`. This is possible until `keep_only` deletes the replaced checkpoint."""
     final, aside = final_path(run, step), replaced_path(run, step)
     _remove(final)
     aside.rename(final)
-    sync_path(final.parent)
+    fsync_path(final.parent)
 
 
 def forget_later(run: Path, step: int) -> None:
-    """Remove the checkpoints of later steps: the run goes on from this one."""
+    """Delete the checkpoints of all steps after `step`."""
     keep_only(run, [saved for saved in saved_steps(run) if saved <= step])
 
 
 def keep_only(run: Path, steps: Sequence[int]) -> None:
-    """Remove all checkpoints but those of `steps`, and what interrupted lives have left of others."""
+    """Delete all checkpoints except those of `steps`, including leftovers from interrupted saves."""
     kept = {checkpoint_path(run, step) for step in steps}
     for path in (run / "checkpoints").glob("step-*"):
         if step_of(path) is not None and path not in kept:
@@ -65,14 +57,14 @@ def keep_only(run: Path, steps: Sequence[int]) -> None:
 
 
 def _remove(path: Path) -> None:
-    """Its manifest first: half a checkpoint must not count as one."""
+    """Delete a checkpoint, manifest first, so that a half-deleted one is never considered valid."""
     with contextlib.suppress(OSError):
         (path / MANIFEST).unlink(missing_ok=True)
         shutil.rmtree(path, ignore_errors=True)
 
 
-def sync_path(path: Path) -> None:
-    """Have the disk keep a file or directory as it is now."""
+def fsync_path(path: Path) -> None:
+    """Flush a file or directory to disk."""
     handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)

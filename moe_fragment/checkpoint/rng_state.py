@@ -1,4 +1,4 @@
-"""The random numbers of one rank: seeded apart from all others', saved and restored by rank."""
+"""Seeds, saves and restores each rank's random number generators."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import torch
 
 CPU, ACCELERATOR = "random", "random-accelerator"
 RANDOM_KINDS = (CPU, ACCELERATOR)
-"""What is stored: torch's generators, which dropout draws from. Nothing here draws from Python's or numpy's."""
+"""Checkpoint tensor kinds for torch's RNG states. Python's and NumPy's generators are not saved."""
 
 
 def seed_everything(seed: int, cluster: int, rank: int) -> None:
-    """Every rank of every cluster draws its own random numbers."""
+    """Seed Python, NumPy and torch with a seed that differs for every cluster and rank."""
     mixed = seed * 1_000_003 + cluster * 1_009 + rank
     random.seed(mixed)
     np.random.seed(mixed % 2**32)
@@ -22,7 +22,7 @@ def seed_everything(seed: int, cluster: int, rank: int) -> None:
 
 
 def random_state() -> dict[str, torch.Tensor]:
-    """States of this rank's generators, by kind."""
+    """Return the states of this rank's CPU and accelerator generators, by checkpoint tensor kind."""
     states = {CPU: torch.get_rng_state()}
     if torch.cuda.is_available():
         states[ACCELERATOR] = torch.cuda.get_rng_state()
@@ -30,7 +30,7 @@ def random_state() -> dict[str, torch.Tensor]:
 
 
 def restore_random_state(states: Mapping[str, torch.Tensor | None]) -> None:
-    """Inverse of `random_state`; a rank that was not there before keeps what it was seeded with."""
+    """Restore torch's RNG states. A generator without a saved state, as on a new rank, is left unchanged."""
     if (state := states.get(CPU)) is not None:
         torch.set_rng_state(state)
     if (state := states.get(ACCELERATOR)) is not None and torch.cuda.is_available():

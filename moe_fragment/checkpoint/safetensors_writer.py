@@ -1,7 +1,7 @@
-"""Writes a safetensors file one tensor at a time, in any order: what goes into it need never be in memory together.
+"""Streams tensors into a safetensors file in any order, so that they need not be in memory together.
 
-The format is eight bytes with the size of a header, the header in JSON, and the tensors' bytes without gaps. Files are
-equal to those of safetensors' own writer, which wants all tensors at once, on the CPU.
+A file holds the header's size in eight bytes, the JSON header, and the packed tensor data. The output is identical to
+that of the safetensors library, whose writer needs all tensors on the CPU at once.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from types import TracebackType
 
 import torch
 
-_NAMES = {
+_DTYPE_NAMES = {
     torch.int64: "I64",
     torch.float64: "F64",
     torch.float32: "F32",
@@ -25,37 +25,31 @@ _NAMES = {
     torch.uint8: "U8",
     torch.bool: "BOOL",
 }
-"""In the order in which a file holds them: the widest numbers first, so that all are aligned."""
+"""Safetensors dtype names in file order: widest first, so that every tensor is aligned."""
 
 
 class TensorFile:
-    """A file that is being written; a context that closes it.
+    """A context manager that writes a safetensors file one tensor at a time.
 
-    Args:
-        path: of the file.
-        outlines: every tensor that it will hold, by name; only shapes and types count, they may be on the meta device.
-        metadata: to be read by whoever opens it.
-
-    Raises:
-        OSError: it cannot be written.
+    `outlines` declares the name, shape and dtype of every tensor in advance; meta tensors are enough.
     """
 
     def __init__(
         self, path: Path, outlines: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None
     ) -> None:
         header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
-        self._places: dict[str, tuple[int, int]] = {}
-        at = 0
-        order = list(_NAMES)
+        self._offsets: dict[str, tuple[int, int]] = {}
+        offset = 0
+        order = list(_DTYPE_NAMES)
         for name, outline in sorted(outlines.items(), key=lambda item: (order.index(item[1].dtype), item[0])):
-            end = at + outline.numel() * outline.itemsize
+            end = offset + outline.numel() * outline.itemsize
             header[name] = {
-                "dtype": _NAMES[outline.dtype],
+                "dtype": _DTYPE_NAMES[outline.dtype],
                 "shape": list(outline.shape),
-                "data_offsets": [at, end],
+                "data_offsets": [offset, end],
             }
-            self._places[name] = at, end
-            at = end
+            self._offsets[name] = offset, end
+            offset = end
         text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
         text += b" " * (-len(text) % 8)
         self._begin = 8 + len(text)
@@ -63,8 +57,8 @@ class TensorFile:
         self._file.write(len(text).to_bytes(8, "little") + text)
 
     def write(self, name: str, tensor: torch.Tensor) -> None:
-        """Put down a tensor, each once."""
-        begin, end = self._places.pop(name)
+        """Write one of the declared tensors. Each must be written exactly once."""
+        begin, end = self._offsets.pop(name)
         data = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
         assert data.numel() == end - begin, name
         self._file.seek(self._begin + begin)
@@ -77,4 +71,4 @@ class TensorFile:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._file.close()
-        assert kind is not None or not self._places, f"{min(self._places)} was not written"
+        assert kind is not None or not self._offsets, f"{min(self._offsets)} was not written"

@@ -23,13 +23,7 @@ _MAX_OVERHEAD = 0.05
 
 
 class CheckpointSchedule:
-    """The step-based and time-based checkpoint schedule of one rank.
-
-    Args:
-        train: the recipe's `train` section.
-        fabric: carries the vote.
-        clock: returns monotonic seconds.
-    """
+    """The step-based and time-based checkpoint schedule of one rank."""
 
     def __init__(
         self, train: TrainConfig, fabric: Fabric, clock: Callable[[], float] = time.monotonic

@@ -1,7 +1,7 @@
-"""All that one rank puts into a checkpoint, and takes out of it, by the keys `kind|name|offset`.
+"""Collects and restores the tensors that one rank stores in a checkpoint.
 
-Its shards of weights and moments (`state.py`), its intervals of the sync's state, its random state, and on the first of
-the ranks with the same parameters the model's persistent buffers (router biases).
+These are its weight and optimizer shards, its sync state and its RNG state. The first data-parallel replica also stores
+the model's persistent buffers, such as router biases.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from moe_fragment.backends.deepspeed.zero import ZeroShards
-from moe_fragment.checkpoint.canonical_state import own_ranges, restore
+from moe_fragment.checkpoint.canonical_state import owned_ranges, restore
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS, random_state, restore_random_state
 from moe_fragment.sync.factory import FleetSync
@@ -20,8 +20,8 @@ from moe_fragment.sync.state import FEEDBACK, LOST, Reader
 def rank_tensors(
     shards: ZeroShards, sync: FleetSync, model: nn.Module, rank: int, *, first: bool
 ) -> dict[str, torch.Tensor]:
-    """Everything local rank `rank` stores; `first`: of those with the same parameters."""
-    tensors = {f"{kind}|{shard.name}|{shard.offset}": values for kind, shard, values in own_ranges(shards)}
+    """Return this rank's checkpoint tensors by key. `first` marks the first replica, which adds the buffers."""
+    tensors = {f"{kind}|{shard.name}|{shard.offset}": values for kind, shard, values in owned_ranges(shards)}
     tensors |= {f"{kind}|{name}|{offset}": values for kind, name, offset, values in sync.state()}
     for kind, values in random_state().items():
         tensors[_random_key(kind, rank)] = values
@@ -32,12 +32,12 @@ def rank_tensors(
 
 
 def restore_rank(checkpoint: Checkpoint, shards: ZeroShards, model: nn.Module, rank: int) -> None:
-    """Inverse of `rank_tensors`, whatever layout wrote the checkpoint; the caller then publishes the masters.
+    """Load this rank's weights, optimizer state, buffers and RNG state. Call `publish_masters` afterwards.
 
-    Moments of another optimizer are not read: this one begins anew.
+    The optimizer state is skipped if a different optimizer wrote it.
 
     Raises:
-        CheckpointError: it is damaged or does not hold what this rank needs.
+        CheckpointError: the checkpoint is corrupt or lacks a tensor that this rank needs.
     """
     manifest = checkpoint.manifest
     restore(shards, checkpoint.read, manifest.steps, moments=manifest.optimizer == shards.optimizer)
@@ -49,18 +49,15 @@ def restore_rank(checkpoint: Checkpoint, shards: ZeroShards, model: nn.Module, r
 
 
 def sync_reader(checkpoint: Checkpoint, *, owes: bool = True) -> Reader:
-    """Reads the sync's state; where nothing is stored about what codecs owe, they owe nothing.
+    """Return a reader for the sync state that gives zeros for missing error-feedback residuals.
 
-    That is so when a cluster got its checkpoint from another, and when error feedback was turned on since.
-
-    Args:
-        checkpoint: whose.
-        owes: False for nothing in any case.
+    Residuals are missing after a restore from peers, or if error feedback was enabled later. With `residuals=False`,
+    stored residuals are ignored too.
     """
-    owed = {FEEDBACK, LOST} - (checkpoint.kinds if owes else set())
+    zeroed = {FEEDBACK, LOST} - (checkpoint.kinds if owes else set())
 
     def read(kind: str, name: str, offset: int, size: int) -> torch.Tensor:
-        return torch.zeros(size) if kind in owed else checkpoint.read(kind, name, offset, size)
+        return torch.zeros(size) if kind in zeroed else checkpoint.read(kind, name, offset, size)
 
     return read
 
@@ -70,10 +67,10 @@ def _random_key(kind: str, rank: int) -> str:
 
 
 def saved_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Persistent buffers by name."""
-    found = {}
+    """Return the model's persistent buffers by name."""
+    buffers = {}
     for name, buffer in model.named_buffers():
         owner, _, attribute = name.rpartition(".")
         if attribute not in model.get_submodule(owner)._non_persistent_buffers_set:
-            found[name] = buffer
-    return found
+            buffers[name] = buffer
+    return buffers

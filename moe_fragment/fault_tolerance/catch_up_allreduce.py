@@ -1,13 +1,10 @@
-"""A cluster that comes back while the others train takes part at once, and gets the trunk on the way.
+"""Live catch-up under gradient all-reduce: a rejoining cluster receives the trunk while the fleet trains.
 
-Its experts serve everybody from its first step on: they do not need the trunk. It reads no data yet, so nothing comes
-of what it computes with an old trunk; but it takes every optimizer step like the others, with the gradients that all
-have summed. In each step another cluster sends it a window of the trunk, weights and moments as they were before that
-step; from then on its own steps keep the window equal to the others', to the bit. So nothing is sent twice, and a
-window is as large as a step has time for. It cuts no matrix that Muon moves, which takes all of it. Experts that
-several clusters hold copies of come the same way.
-
-This is for gradient strategies, where copies are always equal; see `arriving_apart.py` for the others.
+The newcomer serves its experts from its first step, because they do not depend on the trunk. It reads no data yet, so
+its stale trunk affects nothing, but it applies every optimizer step with the fleet's summed gradients. In each step a
+donor sends it one window of weights and moments from before that step. The newcomer's own updates then keep that window
+bitwise equal to the donor's, so nothing is sent twice. Windows are sized to fit in a step and never split a matrix that
+Muon updates as a whole. Replicated experts are transferred the same way.
 """
 
 from __future__ import annotations
@@ -30,154 +27,129 @@ from moe_fragment.sync.factory import FleetSync
 from moe_fragment.sync.rail_vector import RailVector
 
 _FIRST_PARTS, _FIRST_ELEMENTS = 4, 4 * 2**20
-"""The first window is a fourth of the whole, or so many elements."""
-_LEAST_ELEMENTS, _MOST_ELEMENTS = 2**16, 256 * 2**20
-"""Of a later window."""
-_SHARE = 0.5
-"""Of a step's time that the next window is to take."""
-_GROWTH = 4.0
-_NUMBERS = 4
-"""What a cluster says in each verdict: the domain, the first element that it lacks, how many it wants, a checksum."""
+"""The first window covers a quarter of the replica group, up to this many elements."""
+_MIN_WINDOW_ELEMENTS, _MAX_WINDOW_ELEMENTS = 2**16, 256 * 2**20
+_STEP_FRACTION = 0.5
+"""The fraction of a step's duration that transferring one window should take."""
+_MAX_GROWTH = 4.0
+_VOTE_VALUES = 4
+"""Number of values added to each commit vote: the next window's group, start and size, and a trunk checksum."""
 
 
 @dataclass(frozen=True)
 class _Window:
-    """Elements of one domain's canonical vector."""
+    """A range of one replica group's flattened parameters."""
 
-    domain: int
+    group: int
     start: int
     size: int
 
 
 class Arrivals:
-    """One rank's part in it; every method is collective over the fleet unless it says otherwise.
-
-    Args:
-        fabric: of this rank.
-        shards: of this rank's engine.
-        sync: knows which clusters hold copies of what; a gradient strategy.
-    """
+    """Streams weights and optimizer moments to rejoining clusters, one window per training step."""
 
     def __init__(self, fabric: Fabric, shards: ZeroShards, sync: FleetSync) -> None:
         self._fabric, self._shards, self._sync = fabric, shards, sync
-        self._sizes = [sum(domain.sizes.values()) for domain in sync.domains]
+        self._sizes = [sum(group.sizes.values()) for group in sync.domains]
         self._end = _Window(len(self._sizes), 0, 0)
-        """What comes next for a cluster that lacks nothing."""
-        self._lacking: dict[int, _Window] = {}
-        """What comes next for the others; the same on all."""
+        """The sentinel window of a cluster that is up to date."""
+        self._pending: dict[int, _Window] = {}
+        """The next window of each cluster that is catching up; equal on all clusters."""
         self._next = self._end
-        """The same for this cluster, if the step is committed."""
-        self._proving: tuple[int, ...] = ()
-        """Clusters that have just got all of it, so that all say what they have."""
-        self._proof = 0
-        self._coming: tuple[RailVector, torch.Tensor, Transfer[tuple[bool, float | None]] | None] | None
-        self._coming = None
+        """The window that this cluster requests next if the current step is committed."""
+        self._verifying: tuple[int, ...] = ()
+        """Clusters that just received their last window; the next vote compares trunk checksums."""
+        self._checksum = 0
+        self._incoming: tuple[RailVector, torch.Tensor, Transfer[tuple[bool, float | None]] | None] | None
+        self._incoming = None
         self._began_s = 0.0
 
     def expect(self, newcomers: Sequence[int], live: Live) -> None:
-        """They have just come, to clusters that are like this, and lack everything. No collective."""
-        first = self._first(0)
-        self._lacking = dict.fromkeys(newcomers, first)
-        self._tell()
+        first = self._first_window(0)
+        self._pending = dict.fromkeys(newcomers, first)
+        self._publish_pending()
         if self._fabric.cluster in newcomers:
             self._next = first
-            shared = {name for domain in self._sync.domains for name in domain.sizes}
+            shared = {name for group in self._sync.domains for name in group.sizes}
             shards = [*self._shards.shards, *self._shards.mirrors]
             for flat in sorted({shard.flat for shard in shards if shard.name in shared}):
                 step = torch.tensor(live.steps, dtype=torch.float32)
                 self._shards.set_moments(flat, {**self._moments(flat), "step": step})
 
     def begin(self, step: int) -> None:
-        """Start sending and receiving what is due in fleet step `step`, which has begun.
-
-        Raises:
-            FleetError: nobody who is left has the whole trunk.
-        """
-        self._began_s, self._coming = time.monotonic(), None
-        self._lacking = {
-            each: window for each, window in self._lacking.items() if each in self._fabric.present
+        self._began_s, self._incoming = time.monotonic(), None
+        self._pending = {
+            cluster: window for cluster, window in self._pending.items() if cluster in self._fabric.present
         }
-        self._tell()
-        if self._proving:
-            self._proof = trunk_checksum(self._shards, self._fabric) % 2**52
-        for cluster, window in sorted(self._lacking.items()):
-            donor = self._donor(cluster, window.domain)
-            if donor is None and not window.domain:
+        self._publish_pending()
+        if self._verifying:
+            self._checksum = trunk_checksum(self._shards, self._fabric) % 2**52
+        for cluster, window in sorted(self._pending.items()):
+            donor = self._donor(cluster, window.group)
+            if donor is None and not window.group:
                 raise FleetError("all clusters that had the whole trunk are gone")
             if donor is not None and self._fabric.cluster in (donor, cluster):
-                self._hand_over(donor, cluster, window, step)
+                self._start_transfer(donor, cluster, window, step)
 
-    def end(self, *, hurries: bool = False) -> bool:
-        """Take up what has come, before the step's verdict; whether it has.
+    def end(self, *, blocking: bool = False) -> bool:
+        """Wait for this step's window, copy it into the optimizer state and return whether it arrived.
 
-        Args:
-            hurries: nothing is computed meanwhile, so that a window may take any time.
+        With `blocking`, training is paused, so the next window grows regardless of the transfer time.
         """
-        window = self._lacking.get(self._fabric.cluster)
+        window = self._pending.get(self._fabric.cluster)
         if window is None:
             return True
-        if self._coming is None:  # nobody else who is here has these experts
-            self._next = self._first(window.domain + 1)
+        if self._incoming is None:  # no other present cluster holds these experts
+            self._next = self._first_window(window.group + 1)
             return True
-        vector, values, transfer = self._coming
+        vector, values, transfer = self._incoming
         computed_s = time.monotonic() - self._began_s
         arrived, took_s = transfer.wait() if transfer is not None else (True, None)
         if not self._fabric.cluster_min(int(arrived)):
             return False
         for flats, part in zip(self._flats(), values.view(1 + len(MOMENTS), vector.size), strict=True):
             vector.distribute(part, flats)
-        growth = _GROWTH
-        if not hurries and took_s:
-            growth = min(_GROWTH, max(1 / _GROWTH, _SHARE * computed_s / took_s))
-        wanted = self._fabric.share(max(_LEAST_ELEMENTS, round(window.size * growth)))
+        growth = _MAX_GROWTH
+        if not blocking and took_s:
+            growth = min(_MAX_GROWTH, max(1 / _MAX_GROWTH, _STEP_FRACTION * computed_s / took_s))
+        wanted = self._fabric.share(max(_MIN_WINDOW_ELEMENTS, round(window.size * growth)))
         start = window.start + window.size
-        left = self._sizes[window.domain] - start
+        left = self._sizes[window.group] - start
         if left:
-            self._next = self._window(window.domain, start, min(left, wanted, _MOST_ELEMENTS))
+            self._next = self._window(window.group, start, min(left, wanted, _MAX_WINDOW_ELEMENTS))
         else:
-            self._next = self._first(window.domain + 1)
+            self._next = self._first_window(window.group + 1)
         return True
 
     def numbers(self) -> list[float]:
         """What the others have to know, at the end of what this cluster says in a verdict. No collective."""
-        return [self._next.domain, self._next.start, self._next.size, self._proof]
+        return [self._next.group, self._next.start, self._next.size, self._checksum]
 
     def hear(self, verdict: Verdict) -> None:
-        """Learn what the others have said. No collective.
-
-        Raises:
-            FleetError: this cluster has got all of the trunk, and it is not what the others have.
-        """
+        """Update every cluster's catch-up progress from a commit vote, and verify checksums. Not collective."""
         if verdict.outcome == FAILED:
             return
-        said = {cluster: verdict.values_CV[cluster][-_NUMBERS:] for cluster in verdict.present}
-        before, proving, own = self._lacking, self._proving, self._fabric.cluster
-        windows = {cluster: _Window(*map(int, numbers[:3])) for cluster, numbers in said.items()}
-        self._lacking = {cluster: window for cluster, window in windows.items() if window != self._end}
-        self._proving = tuple(cluster for cluster in before if windows.get(cluster) == self._end)
-        self._proof = 0
-        sure = [cluster for cluster in said if cluster not in before and cluster not in proving]
-        if own in proving and sure and said[own][-1] != said[sure[0]][-1]:
-            self._lacking[own] = self._first(0)  # so that nobody saves it
-            self._tell()
-            raise FleetError(f"the trunk that came is not that of cluster {self._fabric.names[sure[0]]}")
-        self._tell()
+        votes = {cluster: verdict.values_CV[cluster][-_VOTE_VALUES:] for cluster in verdict.present}
+        before, verifying, this = self._pending, self._verifying, self._fabric.cluster
+        windows = {cluster: _Window(*map(int, numbers[:3])) for cluster, numbers in votes.items()}
+        self._pending = {cluster: window for cluster, window in windows.items() if window != self._end}
+        self._verifying = tuple(cluster for cluster in before if windows.get(cluster) == self._end)
+        self._checksum = 0
+        up_to_date = [cluster for cluster in votes if cluster not in before and cluster not in verifying]
+        if this in verifying and up_to_date and votes[this][-1] != votes[up_to_date[0]][-1]:
+            self._pending[this] = self._first_window(0)  # prevents the wrong trunk from being saved
+            self._publish_pending()
+            raise FleetError(
+                f"the trunk that came is not that of cluster {self._fabric.names[up_to_date[0]]}"
+            )
+        self._publish_pending()
 
     def finish(self, step: int, retries: int) -> None:
-        """Give everybody all that is lacking, before the fleet saves and ends.
-
-        Args:
-            step: after which this happens.
-            retries: how often a transfer that broke off is tried again.
-
-        Raises:
-            FleetError: it keeps breaking off.
-        """
-        came = bool(self._lacking) and self._fabric.cluster in self._lacking
-        while self._lacking or self._proving:
+        was_pending = bool(self._pending) and self._fabric.cluster in self._pending
+        while self._pending or self._verifying:
             with self._fabric.meeting(step) as meeting:
                 self.begin(step)
-                verdict = meeting.decide(OK if self.end(hurries=True) else FAILED, self.numbers())
+                verdict = meeting.decide(OK if self.end(blocking=True) else FAILED, self.numbers())
             self.hear(verdict)
             if verdict.outcome == FAILED:
                 retries -= 1
@@ -185,44 +157,44 @@ class Arrivals:
                     raise FleetError(
                         f"the trunk did not reach a cluster that came back: {self._fabric.cause()}"
                     )
-        if came:
+        if was_pending:
             self._shards.publish_masters()
 
-    def _first(self, domain: int) -> _Window:
-        """The first window of that domain, or of the next that this cluster has anything of."""
-        for at, size in enumerate(self._sizes[domain:], start=domain):
+    def _first_window(self, group: int) -> _Window:
+        """Return the first window of replica group `group`, skipping groups that are empty on this cluster."""
+        for index, size in enumerate(self._sizes[group:], start=group):
             if size:
-                return self._window(at, 0, min(math.ceil(size / _FIRST_PARTS), _FIRST_ELEMENTS))
+                return self._window(index, 0, min(math.ceil(size / _FIRST_PARTS), _FIRST_ELEMENTS))
         return self._end
 
-    def _window(self, domain: int, start: int, size: int) -> _Window:
-        """So many elements, and what is left of a matrix."""
-        vector, end = CanonicalVector(self._sync.domains[domain].sizes), start + size
+    def _window(self, group: int, start: int, size: int) -> _Window:
+        """Return a window of `size` elements, extended so that it does not split a matrix that Muon updates."""
+        vector, end = CanonicalVector(self._sync.domains[group].sizes), start + size
         for name, first in vector.starts.items():
             if first < end < first + vector.sizes[name] and self._shards.is_turned(name):
                 end = first + vector.sizes[name]
-        return _Window(domain, start, end - start)
+        return _Window(group, start, end - start)
 
-    def _donor(self, cluster: int, domain: int) -> int | None:
+    def _donor(self, cluster: int, group: int) -> int | None:
         """Who gives it: the first after the cluster, so that several that come spread over the others."""
-        holders = self._fabric.here(self._sync.domains[domain].among)
-        able = [holder for holder in holders if holder not in self._lacking]
+        holders = self._fabric.here(self._sync.domains[group].among)
+        able = [holder for holder in holders if holder not in self._pending]
         return min(able, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
 
-    def _hand_over(self, donor: int, cluster: int, window: _Window, step: int) -> None:
-        vector = self._sync.window(self._sync.domains[window.domain], window.start, window.size)
+    def _start_transfer(self, donor: int, cluster: int, window: _Window, step: int) -> None:
+        vector = self._sync.window(self._sync.domains[window.group], window.start, window.size)
         if self._fabric.cluster == donor:
             values = torch.cat([vector.collect(flats) for flats in self._flats()])
         else:
             values = torch.empty((1 + len(MOMENTS)) * vector.size)
         transfer = None
         if self._fabric.is_gateway:
-            transfer = self._fabric.collective(_timed, values, donor, cluster, side_step=step)
+            transfer = self._fabric.collective(_timed_transfer, values, donor, cluster, side_step=step)
         if self._fabric.cluster == cluster:
-            self._coming = vector, values, transfer
+            self._incoming = vector, values, transfer
 
     def _flats(self) -> list[list[torch.Tensor]]:
-        """Flat buffers of this rank: weights, and both moments; zeros for the second that Muon has of no matrix."""
+        """Return this rank's flat weights and moments, with zeros for moments that the optimizer does not keep."""
         masters = self._shards.masters()
         moments = [self._moments(flat) for flat in range(len(masters))]
         return [
@@ -237,18 +209,20 @@ class Arrivals:
         ]
 
     def _moments(self, flat: int) -> dict[str, torch.Tensor]:
-        """The optimizer's; zeros, as large as the weights, only where it has taken no step yet."""
+        """Return the optimizer's moments for a flat buffer, or zeros before its first step."""
         held, master = self._shards.moments(flat), self._shards.masters()[flat]
         return (
             {**held} if held else {kind: torch.zeros_like(master) for kind in self._shards.moment_kinds(flat)}
         )
 
-    def _tell(self) -> None:
-        self._fabric.arriving = tuple(sorted(self._lacking))
+    def _publish_pending(self) -> None:
+        self._fabric.arriving = tuple(sorted(self._pending))
 
 
-def _timed(rail: Rail, cluster: int, clusters: int, values: torch.Tensor, donor: int, receiver: int) -> float:
-    """Seconds that it took."""
+def _timed_transfer(
+    rail: Rail, cluster: int, clusters: int, values: torch.Tensor, donor: int, receiver: int
+) -> float:
+    """Send `values` from the donor to the receiver and return the duration in seconds."""
     began_s = time.monotonic()
     hand_over(rail, cluster, clusters, values, "heal", donor, receiver)
     return time.monotonic() - began_s

@@ -1,13 +1,11 @@
-"""A cluster that comes back where clusters train apart: it gets the global copies while the others train.
+"""Live catch-up under DiLoCo: a rejoining cluster receives the global weights while the fleet trains.
 
-Between two merges global copies and their momentum stand still. So another cluster sends them then, a piece whenever
-the newcomer asks for one. Before a merge both stop, and after it they go on where they were. The newcomer takes part in
-all merges, with nothing of its own: that keeps what it has already got equal to the others', to the bit. With all of it
-its own weights become the global copy, and it reads data from the next step on. Where that takes no time the others
-wait for it: it would do nothing until the next merge.
+Global weights and outer momentum are constant between outer steps, so a donor streams them in chunks from a background
+thread and pauses for each outer step. The newcomer applies every outer step without contributing, which keeps the
+received chunks bitwise equal to the donor's. Once it has everything, it adopts the global weights and starts reading
+data. The fleet waits briefly for a small model, because the newcomer would otherwise idle until the next outer step.
 
-Until then it serves its experts in every step. If tokens stay in their clusters nobody asks for them; then it takes no
-steps, and goes as far as the cluster that sends to it.
+Until then the newcomer serves its experts. With local routing it takes no steps and only tracks its donor's step.
 """
 
 from __future__ import annotations
@@ -24,90 +22,68 @@ from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.live_state import Live
-from moe_fragment.sync.diloco_state import RoundFragment
+from moe_fragment.sync.diloco_state import DiLoCoFragment
 from moe_fragment.sync.factory import FleetSync
 
-_FIRST_ELEMENTS, _MOST_ELEMENTS = 2**18, 2**24
-"""Of a piece."""
-_PIECE_S = 0.5
-"""What a piece is to take: the others wait so long at most before they merge."""
-_BEAT_S = 5.0
-"""Longest time without an answer for one who wants nothing any more."""
-_AT_ONCE_S = 1.0
-"""How long they wait for it, and again when a domain has come."""
-_ATTEMPTS = 4
-"""To agree on who has everything, before it is given up."""
+_FIRST_ELEMENTS, _MAX_ELEMENTS = 2**18, 2**24
+"""The initial and maximum number of elements in a chunk."""
+_CHUNK_S = 0.5
+"""The target transfer time of a chunk, which bounds how long catch-up delays an outer step."""
+_HEARTBEAT_S = 5.0
+"""The longest time for which a donor leaves an idle newcomer without a reply."""
+_INITIAL_WAIT_S = 1.0
+"""How long the fleet waits for each replica group to arrive before it resumes training."""
+_MAX_VOTE_TRIES = 4
 
 
 class ArrivalsApart:
-    """One rank's part in it; every method is collective over the fleet unless it says otherwise.
-
-    Args:
-        fabric: of this rank.
-        shards: of this rank's engine.
-        sync: of a strategy with rounds and global copies.
-    """
+    """Streams global weights and outer momentum to rejoining clusters between outer steps."""
 
     def __init__(self, fabric: Fabric, shards: ZeroShards, sync: FleetSync) -> None:
         self._fabric, self._shards, self._sync = fabric, shards, sync
-        self._lacking: dict[int, int] = {}
-        """The first domain of which a newcomer lacks something, by its index; the same on all."""
+        self._pending: dict[int, int] = {}
+        """The first incomplete replica group of each cluster that is catching up; equal on all clusters."""
         self._end = len(sync.rounds)
-        """That of a cluster that lacks nothing."""
+        """The sentinel group index of a cluster that is up to date."""
         self._threads: list[threading.Thread] = []
         self._changed = threading.Condition()
         self._step = 0
-        """That this cluster is at, or that the one which sends is at."""
-        self._stops = self._hurries = self._ended = self._broken = False
-        self._settled = True
-        """Whether this gateway's newcomers, or itself as one, want nothing more before the next merge."""
+        """The latest step reached by this cluster or reported by its donor."""
+        self._stopping = self._draining = self._ended = self._broken = False
+        self._idle = True
+        """Whether this gateway has nothing left to send or receive before the next outer step."""
         self._next = (self._end, 0, 0)
-        """The first element that this gateway lacks: domain, fragment, offset."""
-        for one in sync.rounds:
-            one.before_meeting = self._pause
+        """The first element that this gateway has not received: (replica group, fragment, offset)."""
+        for group_sync in sync.rounds:
+            group_sync.before_meeting = self._pause
 
     def expect(self, newcomers: Sequence[int], live: Live) -> None:
-        """They have just come, to clusters that are like this, and lack everything."""
         self._pause()
-        self._lacking = dict.fromkeys(newcomers, 0)
+        self._pending = dict.fromkeys(newcomers, 0)
         if self._fabric.cluster in newcomers:
-            self._next = self._place(0, 0, 0)
-            for one, numbers in zip(self._sync.rounds, live.rounds, strict=True):
-                one.follow(numbers)
+            self._next = self._normalize_cursor(0, 0, 0)
+            for group_sync, numbers in zip(self._sync.rounds, live.rounds, strict=True):
+                group_sync.follow(numbers)
         self._step = live.step
-        self._go_on()
+        self._start_transfers()
         before: dict[int, int] = {}
-        while self._lacking and self._lacking != before:
-            before = self._lacking
+        while self._pending and self._pending != before:
+            before = self._pending
             with self._changed:
-                self._changed.wait_for(lambda: self._settled, timeout=_AT_ONCE_S)
+                self._changed.wait_for(lambda: self._idle, timeout=_INITIAL_WAIT_S)
             self._pause()
-            self._agree(live.step)
-            self._go_on()
+            self._exchange_progress(live.step)
+            self._start_transfers()
 
     def after_step(self, step: int, *, merged: bool) -> None:
-        """Go on, or be done.
-
-        Args:
-            step: that has just been taken.
-            merged: whether the clusters have met to merge after it.
-
-        Raises:
-            FleetError: nobody has the global copies any more, or they came wrong.
-        """
-        self._tell(step)
-        if self._lacking and not self._fabric.reading:
+        self._advance_step(step)
+        if self._pending and not self._fabric.reading:
             raise FleetError("all clusters that had the whole trunk are gone")
-        if self._lacking and merged and not self._sync.is_under_way:
-            self._agree(step)
-            self._go_on()
+        if self._pending and merged and not self._sync.is_under_way:
+            self._exchange_progress(step)
+            self._start_transfers()
 
     def follow(self, step: int) -> None:
-        """Wait until the cluster that sends has come as far; collective over this cluster only.
-
-        Raises:
-            FleetError: it is gone, and the others cannot know yet that another one is to send.
-        """
         with self._changed:
             self._changed.wait_for(lambda: self._ended or self._step >= step)
             broken = self._broken
@@ -115,57 +91,46 @@ class ArrivalsApart:
             raise FleetError("the cluster that sent the trunk is gone")
 
     def finish(self, step: int, retries: int) -> None:
-        """Give everybody all that is lacking, before the fleet saves and ends.
-
-        Args:
-            step: after which this happens.
-            retries: how often it is tried again after it broke off.
-
-        Raises:
-            FleetError: it keeps breaking off.
-        """
-        while self._lacking:
-            self._pause(hurries=True)
+        while self._pending:
+            self._pause(drain=True)
             broken = self._broken
-            self._agree(step)
-            if not self._lacking:
+            self._exchange_progress(step)
+            if not self._pending:
                 break
             retries -= broken
             if retries < 0:
                 raise FleetError("the trunk did not reach a cluster that came back")
-            self._go_on()
+            self._start_transfers()
 
-    # -- between merges ----------------------------------------------------------------------------------------
-
-    def _go_on(self) -> None:
-        """Start sending and receiving."""
-        self._fabric.arriving = tuple(sorted(self._lacking))
-        self._stops = self._hurries = self._broken = False
-        self._settled = True
-        own, givers = self._fabric.cluster, {}
-        if self._next[0] < self._lacking.get(own, 0):  # nobody is here who had what comes between
-            self._next = self._place(self._lacking[own], 0, 0)
-        for cluster, domain in self._lacking.items():
-            giver = self._giver(cluster, domain)
-            if giver is None:
+    def _start_transfers(self) -> None:
+        """Assign donors and start the background threads that send and receive chunks."""
+        self._fabric.arriving = tuple(sorted(self._pending))
+        self._stopping = self._draining = self._broken = False
+        self._idle = True
+        this, donors = self._fabric.cluster, {}
+        if self._next[0] < self._pending.get(this, 0):  # no present cluster holds the groups in between
+            self._next = self._normalize_cursor(self._pending[this], 0, 0)
+        for cluster, group in self._pending.items():
+            donor = self._donor(cluster, group)
+            if donor is None:
                 raise FleetError("all clusters that had the whole trunk are gone")
-            givers[cluster] = giver
-        self._ended = not self._fabric.is_gateway or own not in givers
-        if not self._fabric.is_gateway or own not in {*givers, *givers.values()}:
+            donors[cluster] = donor
+        self._ended = not self._fabric.is_gateway or this not in donors
+        if not self._fabric.is_gateway or this not in {*donors, *donors.values()}:
             return
-        self._settled = False
+        self._idle = False
         mailbox = self._fabric.mailbox("heal", outlasts=True)
-        if own in givers:
-            self._start(self._take, mailbox, givers[own])
-        for cluster, giver in givers.items():
-            if own == giver:
-                self._start(self._give, mailbox, cluster)
+        if this in donors:
+            self._start_thread(self._receive_chunks, mailbox, donors[this])
+        for cluster, donor in donors.items():
+            if this == donor:
+                self._start_thread(self._give, mailbox, cluster)
 
-    def _start(self, act: Any, mailbox: Mailbox, peer: int) -> None:
+    def _start_thread(self, target: Any, mailbox: Mailbox, peer: int) -> None:
         def run() -> None:
             broken = False
             try:
-                act(mailbox, peer)
+                target(mailbox, peer)
             except ExchangeError:
                 broken = True
             with self._changed:
@@ -175,139 +140,150 @@ class ArrivalsApart:
         self._threads.append(threading.Thread(target=run, name=f"arriving-{peer}", daemon=True))
         self._threads[-1].start()
 
-    def _pause(self, *, hurries: bool = False) -> None:
-        """Stop that, at once or when all has come. No collective."""
+    def _pause(self, *, drain: bool = False) -> None:
+        """Stop the transfer threads after the current chunk or, with `drain`, after the last. Not collective."""
         with self._changed:
-            self._stops, self._hurries = True, hurries
+            self._stopping, self._draining = True, drain
             self._changed.notify_all()
         for thread in self._threads:
             thread.join()
         self._threads = []
 
-    def _tell(self, step: int) -> None:
+    def _advance_step(self, step: int) -> None:
         with self._changed:
             self._step = max(self._step, step)
             self._changed.notify_all()
 
-    def _agree(self, step: int) -> None:
-        """Learn what each newcomer lacks now. One that lacks nothing is like the others from here on."""
-        fabric, own = self._fabric, self._fabric.cluster_min(self._next[0])
-        for _ in range(_ATTEMPTS):
+    def _exchange_progress(self, step: int) -> None:
+        """Exchange catch-up progress, and activate each newcomer whose weights are complete and verified."""
+        fabric, next_group = self._fabric, self._fabric.cluster_min(self._next[0])
+        for _ in range(_MAX_VOTE_TRIES):
             with fabric.meeting(step) as meeting:
-                verdict = meeting.decide(OK, [float(own)])
-                said = {at: int(verdict.values_CV[at][0]) for at in fabric.here([*self._lacking])}
-                whole = [at for at, domain in said.items() if self._next_given(at, domain) == self._end]
-                if whole and verdict.outcome != FAILED:
+                verdict = meeting.decide(OK, [float(next_group)])
+                progress = {
+                    index: int(verdict.values_CV[index][0]) for index in fabric.here([*self._pending])
+                }
+                complete = [
+                    index
+                    for index, group in progress.items()
+                    if self._next_available(index, group) == self._end
+                ]
+                if complete and verdict.outcome != FAILED:
                     digest = self._sync.rounds[0].digest()
                     verdict = meeting.decide(OK, [float(digest >> 32), float(digest & 0xFFFFFFFF)])
             if verdict.outcome != FAILED:
                 break
         else:
             raise FleetError(f"the clusters could not agree on who has the trunk: {fabric.cause()}")
-        sure = next((cluster for cluster in verdict.present if cluster not in self._lacking), None)
-        equal = [
+        reference = next((cluster for cluster in verdict.present if cluster not in self._pending), None)
+        verified = [
             cluster
-            for cluster in whole
-            if sure is not None and verdict.values_CV[cluster] == verdict.values_CV[sure]
+            for cluster in complete
+            if reference is not None and verdict.values_CV[cluster] == verdict.values_CV[reference]
         ]
-        self._lacking = {  # one whose copies are wrong has none, and ends
-            cluster: 0 if cluster in whole else self._next_given(cluster, domain)
-            for cluster, domain in said.items()
-            if cluster not in equal
+        self._pending = {  # a cluster with a wrong checksum stays pending and raises below
+            cluster: 0 if cluster in complete else self._next_available(cluster, group)
+            for cluster, group in progress.items()
+            if cluster not in verified
         }
-        fabric.arriving = tuple(sorted(self._lacking))
-        if fabric.cluster in equal:
+        fabric.arriving = tuple(sorted(self._pending))
+        if fabric.cluster in verified:
             masters = self._shards.masters()
-            for fragment in (fragment for one in self._sync.rounds for fragment in one.fragments):
+            for fragment in (
+                fragment for group_sync in self._sync.rounds for fragment in group_sync.fragments
+            ):
                 fragment.vector.distribute(fragment.outer, masters)
             self._shards.publish_masters()
-        elif fabric.cluster in whole:
+        elif fabric.cluster in complete:
             raise FleetError("the trunk that came is not that of the other clusters")
 
-    def _next_given(self, cluster: int, domain: int) -> int:
-        """The first domain from this one on that anybody can send to the cluster."""
+    def _next_available(self, cluster: int, group: int) -> int:
+        """Return the first replica group from `group` on for which `cluster` has a donor."""
         return next(
-            (at for at in range(domain, self._end) if self._giver(cluster, at) is not None), self._end
+            (index for index in range(group, self._end) if self._donor(cluster, index) is not None), self._end
         )
 
-    def _giver(self, cluster: int, domain: int) -> int | None:
+    def _donor(self, cluster: int, group: int) -> int | None:
         """Who sends it to the cluster: the first after it, so that several that come spread over the others."""
         able = [
             holder
-            for holder in self._fabric.here(self._sync.rounds[domain].among)
-            if holder not in self._lacking
+            for holder in self._fabric.here(self._sync.rounds[group].among)
+            if holder not in self._pending
         ]
         return min(able, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
 
     def _give(self, mailbox: Mailbox, cluster: int) -> None:
-        """Answer one newcomer until there is to be a merge."""
-        said = -1
+        """Answer one newcomer's chunk requests until the next outer step."""
+        reported_step = -1
         while True:
-            domain, at, offset, size = mailbox.receive(cluster).view(torch.int64).tolist()
+            group, index, offset, size = mailbox.receive(cluster).view(torch.int64).tolist()
             with self._changed:
                 if not size:
-                    self._settle()
-                    self._changed.wait_for(lambda: self._stops or self._step > said, timeout=_BEAT_S)  # noqa: B023
-                stops, said = self._stops and not (size and self._hurries), self._step
-            answer = [torch.tensor([stops, said]).view(torch.float32)]
-            if size and not stops:
-                fragment = self._sync.rounds[domain].fragments[at]
+                    self._mark_idle()
+                    self._changed.wait_for(
+                        lambda: self._stopping or self._step > reported_step,  # noqa: B023
+                        timeout=_HEARTBEAT_S,
+                    )
+                stopping, reported_step = self._stopping and not (size and self._draining), self._step
+            answer = [torch.tensor([stopping, reported_step]).view(torch.float32)]
+            if size and not stopping:
+                fragment = self._sync.rounds[group].fragments[index]
                 answer += [part[offset : offset + size] for part in _parts(fragment)]
             mailbox.send(cluster, torch.cat(answer).view(torch.uint8))
-            if stops:
+            if stopping:
                 return
 
-    def _take(self, mailbox: Mailbox, giver: int) -> None:
-        """Ask for one piece after the other until there is to be a merge."""
+    def _receive_chunks(self, mailbox: Mailbox, donor: int) -> None:
+        """Request chunks from the donor until the next outer step."""
         cluster = self._fabric.cluster
-        domains = [at for at in range(self._end) if self._giver(cluster, at) == giver]
+        groups = [index for index in range(self._end) if self._donor(cluster, index) == donor]
         wanted = _FIRST_ELEMENTS
         while True:
-            domain, at, offset = self._next
+            group, index, offset = self._next
             size = 0
-            if domain in domains:
-                fragment = self._sync.rounds[domain].fragments[at]
+            if group in groups:
+                fragment = self._sync.rounds[group].fragments[index]
                 size = min(wanted, fragment.outer.numel() - offset)
             else:
                 with self._changed:
-                    self._settle()
+                    self._mark_idle()
             began_s = time.monotonic()
-            mailbox.send(giver, torch.tensor([domain, at, offset, size]).view(torch.uint8))
-            answer = mailbox.receive(giver).view(torch.float32)
-            stops, step = answer[:4].view(torch.int64).tolist()
-            self._tell(step)
-            if stops:
+            mailbox.send(donor, torch.tensor([group, index, offset, size]).view(torch.uint8))
+            answer = mailbox.receive(donor).view(torch.float32)
+            stopping, step = answer[:4].view(torch.int64).tolist()
+            self._advance_step(step)
+            if stopping:
                 return
-            if domain not in domains:
+            if group not in groups:
                 continue
             for part, values in zip(_parts(fragment), answer[4:].view(-1, size), strict=True):
                 part[offset : offset + size] = values
-            wanted = _size_for(wanted, time.monotonic() - began_s)
-            self._next = self._place(domain, at, offset + size)
+            wanted = _next_chunk_size(wanted, time.monotonic() - began_s)
+            self._next = self._normalize_cursor(group, index, offset + size)
 
-    def _settle(self) -> None:
-        """Of several newcomers the first one counts."""
-        self._settled = True
+    def _mark_idle(self) -> None:
+        """Signal that a transfer is complete. With several newcomers, the first to finish triggers this."""
+        self._idle = True
         self._changed.notify_all()
 
-    def _place(self, domain: int, at: int, offset: int) -> tuple[int, int, int]:
-        """The same place, where it is the end of something the beginning of what follows."""
-        while domain < self._end:
-            fragments = self._sync.rounds[domain].fragments
-            if at == len(fragments):
-                domain, at, offset = domain + 1, 0, 0
-            elif offset == fragments[at].outer.numel():
-                at, offset = at + 1, 0
+    def _normalize_cursor(self, group: int, index: int, offset: int) -> tuple[int, int, int]:
+        """Advance a (group, fragment, offset) cursor past the ends of fragments and replica groups."""
+        while group < self._end:
+            fragments = self._sync.rounds[group].fragments
+            if index == len(fragments):
+                group, index, offset = group + 1, 0, 0
+            elif offset == fragments[index].outer.numel():
+                index, offset = index + 1, 0
             else:
                 break
-        return domain, at, offset
+        return group, index, offset
 
 
-def _parts(fragment: RoundFragment) -> list[torch.Tensor]:
+def _parts(fragment: DiLoCoFragment) -> list[torch.Tensor]:
     return [fragment.outer] if fragment.velocity is None else [fragment.outer, fragment.velocity]
 
 
-def _size_for(size: int, took_s: float) -> int:
-    """Of the next piece, after one of this size."""
-    factor = min(2.0, max(0.5, _PIECE_S / max(took_s, 1e-3)))
-    return min(_MOST_ELEMENTS, max(_FIRST_ELEMENTS // 16, round(size * factor)))
+def _next_chunk_size(size: int, took_s: float) -> int:
+    """Return the next chunk's size, scaled towards the target transfer time."""
+    factor = min(2.0, max(0.5, _CHUNK_S / max(took_s, 1e-3)))
+    return min(_MAX_ELEMENTS, max(_FIRST_ELEMENTS // 16, round(size * factor)))

@@ -1,6 +1,6 @@
-"""Checkpoints on their way from one cluster to another: cut into files of a bearable size, and put down again.
+"""Serializes a checkpoint for transfer to another cluster, and writes it to disk there.
 
-A parcel is a manifest of what follows, in JSON, and safetensors files; each in pieces that end with an empty one.
+The stream is a JSON header followed by safetensors files. Each is sent in chunks and terminated by an empty chunk.
 """
 
 from __future__ import annotations
@@ -20,29 +20,27 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS
 from moe_fragment.sync.state import FEEDBACK, LOST, OUTER, PUSHED, SERVED, SERVED_VELOCITY
 
-_KEPT = {FEEDBACK, LOST, PUSHED, SERVED, SERVED_VELOCITY, *RANDOM_KINDS}
-"""Kinds that are a cluster's own."""
+_LOCAL_KINDS = {FEEDBACK, LOST, PUSHED, SERVED, SERVED_VELOCITY, *RANDOM_KINDS}
+"""Tensor kinds that are specific to one cluster and are never sent."""
 _BUFFER = "buffer"
 _PART_ELEMENTS = 64 * 2**20
 _CHUNK_BYTES = 4 * 2**20
 
 
-def files_of(
+def serialize_checkpoint(
     checkpoint: Checkpoint, names: Sequence[str], *, buffers: bool, half_moments: bool = False
 ) -> Iterator[bytes]:
-    """A manifest of what follows, and tensor files of about `_PART_ELEMENTS`.
+    """Yield a JSON header, then safetensors files of bounded size with the parameters `names`.
 
     Args:
-        checkpoint: where it comes from.
-        names: canonical, of what is wanted.
-        buffers: the model's buffers too. Of a chain those of the wanted layers come in any case, and no others.
-        half_moments: Adam's moments in bf16.
+        buffers: include the model's buffers. A cross-cluster pipeline always sends just those of the requested layers.
+        half_moments: send optimizer moments in bf16.
     """
     manifest, wanted = checkpoint.manifest, set(names)
     fields = manifest.to_json()
     for field in ("sizes", "steps", "shapes"):
         fields[field] = {name: value for name, value in fields[field].items() if name in wanted}
-    kinds = sorted(checkpoint.kinds - _KEPT - {_BUFFER})
+    kinds = sorted(checkpoint.kinds - _LOCAL_KINDS - {_BUFFER})
     held = [(kind, name) for kind in kinds for name in checkpoint.names(kind) if name in wanted]
     size = sum(4 * manifest.sizes[name] for _, name in held)
     yield json.dumps({"manifest": fields, "bytes": size, "source": checkpoint.digest}).encode()
@@ -50,18 +48,20 @@ def files_of(
     layers = {_layer_of(name) for name in wanted}
     for name in checkpoint.names(_BUFFER):
         key = f"{_BUFFER}|{name}|0"
-        goes = _layer_of(name) in layers if manifest.chain else buffers
-        if goes and (stored := checkpoint.extra(key)) is not None:
+        included = _layer_of(name) in layers if manifest.chain else buffers
+        if included and (stored := checkpoint.extra(key)) is not None:
             part[key] = stored
     room = _PART_ELEMENTS
     for kind, name in held:
         source = OUTER if kind == WEIGHT and checkpoint.holds(OUTER, name) else kind
-        at, size = 0, manifest.sizes[name]
-        while at < size:
-            count = min(room, size - at)
-            values = checkpoint.read(source, name, at, count)
-            part[f"{kind}|{name}|{at}"] = values.bfloat16() if half_moments and kind in MOMENTS else values
-            at, room = at + count, room - count
+        offset, size = 0, manifest.sizes[name]
+        while offset < size:
+            count = min(room, size - offset)
+            values = checkpoint.read(source, name, offset, count)
+            part[f"{kind}|{name}|{offset}"] = (
+                values.bfloat16() if half_moments and kind in MOMENTS else values
+            )
+            offset, room = offset + count, room - count
             if not room:
                 yield safetensors.torch.save(part)
                 part, room = {}, _PART_ELEMENTS
@@ -70,46 +70,50 @@ def files_of(
 
 
 def _layer_of(name: str) -> str | None:
-    """The number in the name of a decoder layer's parameter or buffer."""
+    """Return the decoder layer number in a parameter's or buffer's name, if it has one."""
     return next((part for part in name.split(".") if part.isdigit()), None)
 
 
-def pieces(data: bytes) -> Iterator[torch.Tensor]:
-    """Pieces of a file, uint8, and an empty one at its end."""
-    for at in range(0, len(data), _CHUNK_BYTES):
-        yield torch.frombuffer(bytearray(data[at : at + _CHUNK_BYTES]), dtype=torch.uint8)
+def split_chunks(data: bytes) -> Iterator[torch.Tensor]:
+    """Yield `data` as uint8 chunks, followed by an empty chunk that marks the end of the file."""
+    for offset in range(0, len(data), _CHUNK_BYTES):
+        yield torch.frombuffer(bytearray(data[offset : offset + _CHUNK_BYTES]), dtype=torch.uint8)
     yield torch.empty(0, dtype=torch.uint8)
 
 
 class Inbox:
-    """What arrives from one cluster: its manifest, and tensor files in a directory; `shows` a progress bar."""
+    """Receives a checkpoint stream from one cluster and writes its tensor files to a directory."""
 
-    def __init__(self, directory: Path, name: str, donor: int, *, shows: bool = True) -> None:
+    def __init__(self, directory: Path, name: str, donor: int, *, show_progress: bool = True) -> None:
         self._directory = directory
         self.name = name
         self.donor = donor
-        self._head = b""
+        self._header = b""
         self._file: BinaryIO | None = None
-        self._begun = False
+        self._has_header = False
         self.is_complete = False
-        """Whether the empty file has come that ends a parcel."""
+        """Whether the empty file that terminates the stream has arrived."""
         self.paths: list[Path] = []
         self._bar = tqdm(
-            desc=f"checkpoint from {name}", unit="B", unit_scale=True, dynamic_ncols=True, disable=not shows
+            desc=f"checkpoint from {name}",
+            unit="B",
+            unit_scale=True,
+            dynamic_ncols=True,
+            disable=not show_progress,
         )
 
     def take(self, chunk: torch.Tensor) -> None:
-        """The next piece; an empty one ends a file.
+        """Append the next chunk to the current file. An empty chunk ends the file.
 
         Raises:
-            OSError: it cannot be written; the message names the file.
+            OSError: the file cannot be written; the message includes its path.
         """
         data = chunk.numpy().tobytes()
-        if not self._begun:
-            self._head += data
+        if not self._has_header:
+            self._header += data
             if not data:
-                self._begun = True
-                self._bar.reset(total=self.head["bytes"])
+                self._has_header = True
+                self._bar.reset(total=self.header["bytes"])
             return
         self._bar.update(len(data))
         if not data:
@@ -126,10 +130,10 @@ class Inbox:
             raise OSError(f"{self.paths[-1] if self.paths else self._directory}: {error}") from None
 
     @property
-    def head(self) -> dict[str, Any]:
-        """What the first file says."""
-        found: dict[str, Any] = json.loads(self._head)
-        return found
+    def header(self) -> dict[str, Any]:
+        """The stream's JSON header: the manifest, the total size and the source checkpoint's hash."""
+        header: dict[str, Any] = json.loads(self._header)
+        return header
 
     def _close_file(self) -> None:
         if self._file is not None:
@@ -137,6 +141,6 @@ class Inbox:
             self._file = None
 
     def close(self) -> None:
-        """No more comes."""
+        """Close the current file and the progress bar."""
         self._close_file()
         self._bar.close()

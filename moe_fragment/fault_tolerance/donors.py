@@ -1,7 +1,6 @@
-"""Who gives what to clusters that do not have all that they are to hold; nothing is sent here.
+"""Plans which cluster sends which parameters to a cluster whose checkpoint is missing or incomplete.
 
-What a cluster has of the very step goes first, its own before that of others; then what is older: the last checkpoint
-of whoever has been lost for a while, or a copy that another cluster keeps.
+Checkpoints of the current step are preferred, the receiver's own first. Older checkpoints and expert backups follow.
 """
 
 from __future__ import annotations
@@ -14,23 +13,22 @@ from moe_fragment.fabric import FleetError
 
 
 @dataclass(frozen=True)
-class Parcel:
-    """What one cluster gives to another, or to itself."""
+class Donation:
+    """A set of parameters that a donor sends to a receiver. The two may be the same cluster."""
 
     receiver: int
     donor: int
     names: list[str]
-    """Canonical."""
     step: int
-    copy_of: str | None = None
-    """The cluster whose experts these are, if they come from a copy that the donor keeps."""
+    backup_of: str | None = None
+    """The cluster that owned these experts, if they come from a backup that the donor stores."""
     first: bool = False
-    """Whether it carries the manifest, the buffers and the trunk. With a frozen trunk, `names` may be empty."""
+    """Whether this transfer carries the manifest, buffers and trunk. With a frozen trunk, `names` may be empty."""
 
 
 @dataclass(frozen=True)
 class Contents:
-    """What is in a checkpoint."""
+    """The step of a checkpoint and the names of its parameters."""
 
     step: int
     names: frozenset[str]
@@ -38,17 +36,17 @@ class Contents:
 
 @dataclass(frozen=True)
 class Stock:
-    """What a cluster needs and has."""
+    """The parameters that a cluster needs and the checkpoints that it can offer."""
 
     needs: Sequence[str]
-    """Canonical names that it is to hold."""
+    """The names of all parameters that the placement assigns to this cluster."""
     has: Contents | None
-    """What it has saved itself."""
+    """The contents of this cluster's own checkpoint, if it has one."""
     keeps: Mapping[str, Contents]
-    """Copies of others' experts, by cluster."""
+    """The expert backups that this cluster stores, by the name of their owner."""
 
     def to_json(self) -> dict[str, Any]:
-        """For the other clusters."""
+        """Serialize the inventory for the other clusters."""
 
         def plain(contents: Contents | None) -> list[Any] | None:
             return [contents.step, sorted(contents.names)] if contents is not None else None
@@ -58,46 +56,41 @@ class Stock:
 
     @staticmethod
     def from_json(data: Mapping[str, Any]) -> Stock:
-        """Inverse of `to_json`."""
+        """Deserialize an inventory received from another cluster."""
 
-        def read(said: Any) -> Contents:
-            return Contents(said[0], frozenset(said[1]))
+        def read(entry: Any) -> Contents:
+            return Contents(entry[0], frozenset(entry[1]))
 
         has = read(data["has"]) if data["has"] is not None else None
-        return Stock(data["needs"], has, {name: read(said) for name, said in data["keeps"].items()})
+        return Stock(data["needs"], has, {name: read(entry) for name, entry in data["keeps"].items()})
 
 
 def parcels_for(
     receivers: Sequence[int],
-    stocks: Mapping[int, Stock],
+    inventories: Mapping[int, Stock],
     step: int,
     clusters: Sequence[str],
     *,
     chain: bool = False,
-) -> list[Parcel]:
-    """All that is to be given. The first cluster after a receiver gives all it has, so that receivers spread over
-    donors.
+) -> list[Donation]:
+    """Choose a donor for every parameter that the `receivers` need in order to continue from `step`.
 
-    Args:
-        receivers: indices of the clusters that lack something.
-        stocks: of the clusters that are here.
-        step: that all go on from.
-        clusters: names.
-        chain: whether the clusters form a chain, where the manifest comes with the layers.
+    Each receiver prefers the next cluster in ring order, which spreads the load over donors. `chain` marks a
+    cross-cluster pipeline, where the manifest comes with the layers.
 
     Raises:
-        FleetError: nobody has something that a receiver needs.
+        FleetError: no present cluster has a parameter that a receiver needs.
     """
-    parcels = []
+    donations = []
     for receiver in receivers:
-        missing = set(stocks[receiver].needs)
+        missing = set(inventories[receiver].needs)
         first = True
-        for donor, contents, copy_of in _sources(receiver, stocks, step, clusters):
-            given = sorted(missing & contents.names)
+        for donor, contents, backup_of in _sources(receiver, inventories, step, clusters):
+            available = sorted(missing & contents.names)
             # Data positions and sync state must be current, even if the donor has none of the parameters.
-            if given or (first and not chain and contents.step == step and copy_of is None):
-                parcels.append(Parcel(receiver, donor, given, contents.step, copy_of, first))
-                missing.difference_update(given)
+            if available or (first and not chain and contents.step == step and backup_of is None):
+                donations.append(Donation(receiver, donor, available, contents.step, backup_of, first))
+                missing.difference_update(available)
                 first = False
         if missing:
             raise FleetError(
@@ -106,21 +99,21 @@ def parcels_for(
                 f"choose another name for the run; experts survive the loss of a disk where another cluster has a copy "
                 f"(fabric.copy_share, placement.policy)"
             )
-    return parcels
+    return donations
 
 
 def _sources(
-    receiver: int, stocks: Mapping[int, Stock], step: int, clusters: Sequence[str]
+    receiver: int, inventories: Mapping[int, Stock], step: int, clusters: Sequence[str]
 ) -> Iterator[tuple[int, Contents, str | None]]:
-    """Donor, what it has, and whose copy it is; the best first."""
+    """Yield (donor, contents, owner if it is a backup) for every source, in order of preference."""
     older: list[tuple[int, Contents, str | None]] = []
     for donor in ((receiver + distance) % len(clusters) for distance in range(len(clusters))):
-        if donor not in stocks:
+        if donor not in inventories:
             continue
-        has = stocks[donor].has
+        has = inventories[donor].has
         if has is not None and has.step == step:
             yield donor, has, None
         elif has is not None:
             older.append((donor, has, None))
-        older += [(donor, contents, name) for name, contents in stocks[donor].keeps.items()]
-    yield from sorted(older, key=lambda source: -source[1].step)  # of two that are as old its own
+        older += [(donor, contents, name) for name, contents in inventories[donor].keeps.items()]
+    yield from sorted(older, key=lambda source: -source[1].step)  # ties go to the receiver's own checkpoint

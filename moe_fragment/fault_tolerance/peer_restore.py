@@ -1,19 +1,15 @@
-"""A cluster without a checkpoint gets one from the others before a run goes on: it lost its disk, or is another one.
+"""Rebuilds a cluster's checkpoint from its peers after a lost disk, an absence or a change of placement.
 
-What it receives has the canonical form of any checkpoint, so the layouts of donor and receiver do not matter: weights,
-moments and step counts of the trunk and of its experts, router biases, the sync's global copy, outer momentum and
-schedule, a mean pseudo-gradient under way. Where clusters train apart it starts from the global copy, not from what the
-donor has made of it since, with no tokens to its credit. It does not receive what the donor's codec still owes (error
-feedback): that is about the donor's data. It owes nothing, draws its own random numbers, and reads its data from where
-it would be. What no other cluster holds, such as a pinned expert, is of an earlier step: from its own last checkpoint,
-or from the copy that another cluster keeps (`copies.py`).
+The receiver gets an ordinary checkpoint, so the rank layouts of donor and receiver may differ. It holds weights,
+optimizer state, buffers and sync state. Under DiLoCo the receiver starts from the global weights with a token count of
+zero. Its error-feedback residual is reset, it keeps its own RNG seed, and its data loader skips to the expected
+position. Parameters that no peer holds, such as pinned experts, come from its own older checkpoint or an expert backup.
 
-A cluster whose checkpoint has other experts than it is to hold gets another one in the same way. What one of them
-gives away another may need. So no old checkpoint makes room before all new ones are there, and none is removed before
-all have accepted the start (`start_agreement.py`): whenever this is broken off, all clusters have either the old ones,
-to which `Beginning` goes back, or the new ones. Those that had none come last, since they have nothing to go back to.
+When experts move, one cluster may need what another gives up. No old checkpoint is therefore replaced before all new
+ones are complete, or deleted before all clusters accept the start (`start_agreement.py`). After an interruption, all
+clusters can use either the old checkpoints or the new ones. Clusters that had none commit last, as they cannot go back.
 
-On the wire are JSON and safetensors, over the first rail, on the channel `heal`.
+The transfer is JSON and safetensors on the first rail's `heal` channel.
 """
 
 from __future__ import annotations
@@ -41,30 +37,26 @@ from moe_fragment.checkpoint.progress import Position
 from moe_fragment.checkpoint.retention import take_place
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.fabric.rails import ExchangeError, Rail
-from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, files_of, pieces
-from moe_fragment.fault_tolerance.donors import Contents, Parcel, Stock, parcels_for
+from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
+from moe_fragment.fault_tolerance.donors import Contents, Donation, Stock, parcels_for
 from moe_fragment.fault_tolerance.expert_backup import kept_copy
 from moe_fragment.run_directory import step_of
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.factory import FleetSync
 
-_TROUBLE = (ConfigError, FleetError, OSError, ValueError, SafetensorError)
+_EXPECTED_ERRORS = (ConfigError, FleetError, OSError, ValueError, SafetensorError)
 
 
 class Healing:
-    """One rank's part in bringing clusters without a checkpoint to the step of the others.
+    """Builds a checkpoint of `step` on each of the `receivers` from the checkpoints of all present clusters.
 
     Args:
-        fabric: of this rank.
-        directory: run directory of this cluster.
-        step: that the others go on from.
-        receivers: indices of the clusters without a checkpoint, or whose checkpoint has other experts.
-        batches: sequences per step of each cluster.
-        first: whether this is the cluster's first rank, which reads, sends and writes.
-        earlier: this cluster's own checkpoint with other experts, or of an earlier step; the experts that nobody else
-            has come from there.
-        gives: whether this cluster has a checkpoint of the step, if it is no receiver; asynchronous ones may have none.
-        timeout_s: how long peers wait while this cluster verifies or assembles a checkpoint.
+        directory: this cluster's run directory.
+        batches: each cluster's number of sequences per step.
+        earlier: a receiver's own checkpoint of an earlier step or placement, which supplies the experts that peers
+            lack.
+        timeout_s: how long peers wait while this cluster verifies or assembles a checkpoint. Transfers have no limit.
+        gives: whether this cluster, if it is not a receiver, has saved `step`. An asynchronous cluster may not have.
     """
 
     def __init__(
@@ -91,15 +83,15 @@ class Healing:
         self._earlier_path = earlier
         self._gives = gives
         self._earlier: Checkpoint | None = None
-        self._copies: dict[str, Checkpoint] = {}
+        self._backups: dict[str, Checkpoint] = {}
         self._checkpoint: Checkpoint | None = None
         self._inboxes: list[Inbox] = []
         self.experts_step: int | None = None
-        """Of which step the cluster's own experts are, where they are older than the rest."""
+        """The step from which this cluster's experts were restored, if they are older than the trunk."""
 
     @property
     def receives(self) -> bool:
-        """Whether this cluster is one of those without a checkpoint."""
+        """Whether this cluster's checkpoint is being rebuilt."""
         return self._fabric.cluster in self._receivers
 
     def run(
@@ -109,98 +101,96 @@ class Healing:
         prepare: Callable[[], None],
         check: Callable[..., None],
     ) -> str:
-        """Bring them there; collective over the fleet.
-
-        Each file takes as long as it takes; reading what there is to give, and sealing what has arrived, at most
-        `fabric.load_timeout`.
+        """Rebuild the checkpoints and return a log message, which is empty on donors. Collective over the fleet.
 
         Args:
-            holds: canonical names of this cluster.
-            fields: of the manifest, that are this cluster's and not the donor's.
-            prepare: called on the first rank of a receiver before anything is written.
-            check: refuses a checkpoint that is not of this run; not `placed`, it may have other experts.
-
-        Returns:
-            a sentence for the log, empty on donors.
+            holds: the names of the parameters that this cluster needs.
+            fields: this cluster's manifest fields, which override the donor's.
+            prepare: called on a receiver's rank 0 before anything is written.
+            check: raises if a checkpoint belongs to another run; with `placed=False` it accepts another placement.
 
         Raises:
-            FleetError: nobody can give what is needed, or it did not arrive.
+            FleetError: no cluster has a required parameter, or a transfer failed.
         """
-        error = self._attempt(self._open, prepare, check)
-        stock = Stock(holds, _contents(self._earlier or self._checkpoint), self._keeps())
-        heard = self._hear("heal", [error, stock.to_json()])
-        self._raise_worst({cluster: said for cluster, (said, _) in heard.items()})
-        stocks = {cluster: Stock.from_json(said) for cluster, (_, said) in heard.items()}
+        error = self._try_on_rank_zero(self._open, prepare, check)
+        inventory = Stock(holds, _contents(self._earlier or self._checkpoint), self._backup_contents())
+        gathered = self._all_gather("heal", [error, inventory.to_json()])
+        self._raise_root_cause({cluster: message for cluster, (message, _) in gathered.items()})
+        inventories = {cluster: Stock.from_json(message) for cluster, (_, message) in gathered.items()}
         chain = bool(fields.get("chain"))
-        parcels = parcels_for(self._receivers, stocks, self._step, self._fabric.names, chain=chain)
+        donations = parcels_for(self._receivers, inventories, self._step, self._fabric.names, chain=chain)
         with self._fabric.meeting(self._step):
             error = None
-            for parcel in parcels:
-                if parcel.donor != parcel.receiver:
-                    error = error or self._transfer(parcel)
-            own = [parcel for parcel in parcels if parcel.receiver == self._fabric.cluster]
-            error = error or self._attempt(self._gather, fields, own)
-            errors = self._hear("received", error)
+            for donation in donations:
+                if donation.donor != donation.receiver:
+                    error = error or self._transfer(donation)
+            incoming = [donation for donation in donations if donation.receiver == self._fabric.cluster]
+            error = error or self._try_on_rank_zero(self._assemble, fields, incoming)
+            errors = self._all_gather("received", error)
             if any(errors.values()):
-                self._give_up()
-            self._raise_worst(errors)
-            self._make_room()
-        return self._note(own, "layers" if chain else "experts") if self.receives else ""
+                self._abort()
+            self._raise_root_cause(errors)
+            self._promote()
+        return self._describe(incoming, "layers" if chain else "experts") if self.receives else ""
 
-    def _make_room(self) -> None:
-        """Have what was received count, first on those that have another checkpoint of the step."""
-        has_one = self._earlier_path is not None and step_of(self._earlier_path) == self._step
-        for turn in (True, False):
+    def _promote(self) -> None:
+        """Move the new checkpoints into place, first on the clusters that can roll back to an old one."""
+        can_roll_back = self._earlier_path is not None and step_of(self._earlier_path) == self._step
+        for phase in (True, False):
             error = None
-            if self.receives and has_one is turn:
-                error = self._attempt(take_place, self._directory, self._step)
-            self._raise_worst(self._hear(f"healed {turn}", error))
+            if self.receives and can_roll_back is phase:
+                error = self._try_on_rank_zero(take_place, self._directory, self._step)
+            self._raise_root_cause(self._all_gather(f"healed {phase}", error))
 
-    def _note(self, parcels: Sequence[Parcel], what: str) -> str:
-        """A sentence on what this cluster has received; `what` it alone holds are experts, or layers."""
-        names, own = self._fabric.names, self._fabric.cluster
-        given = [parcel for parcel in parcels if parcel.step == self._step and parcel.copy_of is None]
-        donors = " and ".join(names[parcel.donor] for parcel in given if parcel.donor != own)
-        said = f"took step {self._step} from cluster {donors}" if given else f"goes on from step {self._step}"
-        if given and given[0].donor == own:
-            said = f"holds other {what} from step {self._step} on"
-            said += f", some of them from cluster {donors}" if donors else ""
-        late = [parcel for parcel in parcels if parcel not in given]
-        if late:
-            self.experts_step = min(parcel.step for parcel in late)
+    def _describe(self, donations: Sequence[Donation], unit: str) -> str:
+        """Describe where this cluster's new checkpoint came from. `unit` is "experts" or "layers"."""
+        names, this = self._fabric.names, self._fabric.cluster
+        current = [
+            donation for donation in donations if donation.step == self._step and donation.backup_of is None
+        ]
+        donors = " and ".join(names[donation.donor] for donation in current if donation.donor != this)
+        message = (
+            f"took step {self._step} from cluster {donors}" if current else f"goes on from step {self._step}"
+        )
+        if current and current[0].donor == this:
+            message = f"holds other {unit} from step {self._step} on"
+            message += f", some of them from cluster {donors}" if donors else ""
+        stale = [donation for donation in donations if donation not in current]
+        if stale:
+            self.experts_step = min(donation.step for donation in stale)
         elif self._earlier is None:
-            said = f"had no checkpoint and {said}"
-        for parcel in late:
-            owner = parcel.copy_of or names[parcel.donor]
-            whose = f"its own {what}" if owner == names[own] else f"those of {owner}"
-            said += f"; {whose} are of step {parcel.step}"
-            said += f", of which cluster {names[parcel.donor]} had a copy" if parcel.copy_of else ""
-        return said
+            message = f"had no checkpoint and {message}"
+        for donation in stale:
+            owner = donation.backup_of or names[donation.donor]
+            whose = f"its own {unit}" if owner == names[this] else f"those of {owner}"
+            message += f"; {whose} are of step {donation.step}"
+            message += f", of which cluster {names[donation.donor]} had a copy" if donation.backup_of else ""
+        return message
 
-    def _keeps(self) -> dict[str, Contents]:
-        """Copies of others' experts that are kept here and may be needed, by cluster."""
-        return {name: contents for name, copy in self._copies.items() if (contents := _contents(copy))}
+    def _backup_contents(self) -> dict[str, Contents]:
+        """Return the contents of the expert backups that this cluster can offer, by owner."""
+        return {name: contents for name, backup in self._backups.items() if (contents := _contents(backup))}
 
-    def _hear(self, key: str, value: Any) -> dict[int, Any]:
-        """What the clusters present say, by index."""
+    def _all_gather(self, key: str, value: Any) -> dict[int, Any]:
+        """All-gather `value` across the present clusters and return the results by cluster index."""
         return dict(zip(self._fabric.present, self._fabric.gather(key, value), strict=True))
 
-    def _attempt(self, act: Callable[..., None], *arguments: Any) -> str | None:
-        """What went wrong on the first rank; others would wait for one that raises."""
+    def _try_on_rank_zero(self, function: Callable[..., None], *arguments: Any) -> str | None:
+        """Call `function` on rank 0 and return its error message, because raising would leave the peers waiting."""
         if not self._first:
             return None
         try:
             with self._fabric.busy(self._timeout_s, loading=True):
-                act(*arguments)
-        except _TROUBLE as error:
+                function(*arguments)
+        except _EXPECTED_ERRORS as error:
             return str(error)
         return None
 
-    def _raise_worst(self, errors: Mapping[int, str | None]) -> None:
-        """The cause, if a cluster knows it; that a transfer broke off is what all others know."""
-        found = [(self._fabric.names[cluster], error) for cluster, error in errors.items() if error]
-        if found:
-            name, error = min(found, key=lambda row: row[1].startswith(_BROKEN))
+    def _raise_root_cause(self, errors: Mapping[int, str | None]) -> None:
+        """Raise if any cluster reported an error, preferring a root cause to the interrupted transfers it led to."""
+        failures = [(self._fabric.names[cluster], error) for cluster, error in errors.items() if error]
+        if failures:
+            name, error = min(failures, key=lambda row: row[1].startswith(_BROKEN))
             raise FleetError(f"cluster {name} cannot begin: {error}")
 
     def _open(self, prepare: Callable[[], None], check: Callable[..., None]) -> None:
@@ -208,7 +198,7 @@ class Healing:
             prepare()
             shutil.rmtree(self._partial, ignore_errors=True)
             if self._earlier_path is not None:
-                # Or, if that one is damaged, one before it.
+                # Fall back to an older checkpoint if this one is corrupt.
                 saved = [
                     checkpoint_path(self._directory, step) for step in reversed(saved_steps(self._directory))
                 ]
@@ -222,46 +212,47 @@ class Healing:
         for cluster, name in enumerate(self._fabric.names):
             gone = cluster not in self._fabric.present
             if cluster in self._receivers or gone:
-                copy = kept_copy(self._directory, name, gone=gone)
-                if copy is not None:
-                    self._copies[name] = copy
+                backup = kept_copy(self._directory, name, gone=gone)
+                if backup is not None:
+                    self._backups[name] = backup
 
-    def _transfer(self, parcel: Parcel) -> str | None:
-        """All files from one cluster to another; what went wrong. All ranks of a cluster count the files, as none can
-        wait for hours.
+    def _transfer(self, donation: Donation) -> str | None:
+        """Send all files of one donation and return an error message, if any.
+
+        The cluster's ranks synchronize after each file, so that none times out during a long transfer.
         """
-        receiver, donor = parcel.receiver, parcel.donor
+        receiver, donor = donation.receiver, donation.donor
         files: Iterator[bytes] | None = None
         inbox: Inbox | None = None
         if self._first and self._fabric.cluster == donor:
-            files = self._files_of(parcel)
+            files = self._serialize(donation)
         elif self._first and self._fabric.cluster == receiver:
-            self._inboxes.append(inbox := self._inbox(parcel))
+            self._inboxes.append(inbox := self._inbox(donation))
         more = True
         while more:
-            said: tuple[bool, str | None] = (False, None)
+            status: tuple[bool, str | None] = (False, None)
             if self._first:
-                said = self._hand_over(receiver, donor, files, inbox)
-            more, error = self._fabric.cluster_gather(said)[0]
+                status = self._transfer_file(receiver, donor, files, inbox)
+            more, error = self._fabric.cluster_gather(status)[0]
         if inbox is not None:
             inbox.close()
         return error
 
-    def _hand_over(
+    def _transfer_file(
         self, receiver: int, donor: int, files: Iterator[bytes] | None, inbox: Inbox | None
     ) -> tuple[bool, str | None]:
-        """One file: whether another may follow, and what went wrong."""
+        """Transfer one file and return (whether more files may follow, error message)."""
         cause: list[str] = []
 
-        def act(rail: Rail, cluster: int, clusters: int) -> bool:
+        def function(rail: Rail, cluster: int, clusters: int) -> bool:
             try:
-                chunks = pieces(next(files, b"")) if files is not None else None
-                return _pass_on(rail, clusters, receiver, donor, chunks, inbox)
-            except _TROUBLE as error:
+                chunks = split_chunks(next(files, b"")) if files is not None else None
+                return _stream_file(rail, clusters, receiver, donor, chunks, inbox)
+            except _EXPECTED_ERRORS as error:
                 cause.append(str(error))
-                raise ExchangeError(str(error)) from None  # closes the rail, so that nobody waits
+                raise ExchangeError(str(error)) from None  # closes the rail, which unblocks the peers
 
-        arrived, more = self._fabric.collective(act).wait()
+        arrived, more = self._fabric.collective(function).wait()
         if arrived:
             return bool(more), None
         if cause:
@@ -271,32 +262,38 @@ class Healing:
             f"{_BROKEN} {self._fabric.names[receiver]} broke off: {self._fabric.failure}; start again",
         )
 
-    def _files_of(self, parcel: Parcel) -> Iterator[bytes]:
-        source = self._copies[parcel.copy_of] if parcel.copy_of else self._checkpoint or self._earlier
+    def _serialize(self, donation: Donation) -> Iterator[bytes]:
+        source = (
+            self._backups[donation.backup_of] if donation.backup_of else self._checkpoint or self._earlier
+        )
         assert source is not None
-        return files_of(source, parcel.names, buffers=parcel.first)
+        return serialize_checkpoint(source, donation.names, buffers=donation.first)
 
-    def _inbox(self, parcel: Parcel) -> Inbox:
-        donor = self._fabric.names[parcel.donor]
-        return Inbox(self._partial, f"{donor}-{parcel.copy_of}" if parcel.copy_of else donor, parcel.donor)
+    def _inbox(self, donation: Donation) -> Inbox:
+        donor = self._fabric.names[donation.donor]
+        return Inbox(
+            self._partial, f"{donor}-{donation.backup_of}" if donation.backup_of else donor, donation.donor
+        )
 
-    def _gather(self, fields: Mapping[str, Any], parcels: Sequence[Parcel]) -> None:
+    def _assemble(self, fields: Mapping[str, Any], donations: Sequence[Donation]) -> None:
         if not self.receives:
             return
-        for parcel in parcels:
-            if parcel.donor == parcel.receiver:
-                inbox = self._inbox(parcel)
-                self._inboxes.insert(0 if parcel.first else len(self._inboxes), inbox)
-                for file in self._files_of(parcel):
-                    for chunk in pieces(file):
+        for donation in donations:
+            if donation.donor == donation.receiver:
+                inbox = self._inbox(donation)
+                self._inboxes.insert(0 if donation.first else len(self._inboxes), inbox)
+                for file in self._serialize(donation):
+                    for chunk in split_chunks(file):
                         inbox.take(chunk)
                 inbox.close()
         seal(
             self._directory,
-            *_together(self._inboxes, {**fields, "step": self._step}, self._batches, self._fabric.cluster),
+            *_merge_manifests(
+                self._inboxes, {**fields, "step": self._step}, self._batches, self._fabric.cluster
+            ),
         )
 
-    def _give_up(self) -> None:
+    def _abort(self) -> None:
         for inbox in self._inboxes:
             inbox.close()
         if self._first and self.receives:
@@ -312,7 +309,7 @@ def _contents(checkpoint: Checkpoint | None) -> Contents | None:
 _BROKEN = "the transfer to"
 
 
-def _pass_on(
+def _stream_file(
     rail: Rail,
     clusters: int,
     receiver: int,
@@ -320,49 +317,48 @@ def _pass_on(
     chunks: Iterator[torch.Tensor] | None,
     inbox: Inbox | None,
 ) -> bool:
-    """A file from one cluster to another; the others hear how far it is, so that all stay in step.
+    """Send one file from donor to receiver and return False for the empty file that ends the stream.
 
-    Returns:
-        whether there was one; after the last file comes an empty one.
+    The other clusters receive one byte per chunk, so that all stay in lockstep.
     """
-    nothing = torch.empty(0, dtype=torch.uint8)
-    any_of_it = False
+    empty = torch.empty(0, dtype=torch.uint8)
+    has_data = False
     while True:
         if chunks is not None:
             chunk = next(chunks)
             parts = [chunk if peer == receiver else chunk[:1] for peer in range(clusters)]
             rail.exchange("heal", parts, "heal", source=())
         else:
-            chunk = rail.exchange("heal", [nothing] * clusters, "heal", to=(), source=(donor,))[donor]
+            chunk = rail.exchange("heal", [empty] * clusters, "heal", to=(), source=(donor,))[donor]
         if inbox is not None:
             inbox.take(chunk)
         if not chunk.numel():
-            return any_of_it
-        any_of_it = True
+            return has_data
+        has_data = True
 
 
-def _together(
+def _merge_manifests(
     inboxes: Sequence[Inbox], fields: Mapping[str, Any], batches: Sequence[int], receiver: int
 ) -> tuple[Manifest, list[Path]]:
-    """One checkpoint of what several clusters gave; the first of them is the `Parcel.first`."""
-    manifests = [Manifest.from_json(inbox.head["manifest"], f"from {inbox.name}") for inbox in inboxes]
+    """Merge the donors' manifests and list their files. The first stream supplies progress and sync state."""
+    manifests = [Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}") for inbox in inboxes]
 
     def merged(field: str) -> dict[str, Any]:
-        return {name: value for one in manifests for name, value in getattr(one, field).items()}
+        return {name: value for part in manifests for name, value in getattr(part, field).items()}
 
     first, donor = manifests[0], inboxes[0].donor
     consumed = first.consumed
     if donor != receiver:
-        given = Position(first.step, first.consumed, first.consumed_by)
-        consumed = given.read_by(fields["cluster"], share=batches[receiver], own_share=batches[donor])
+        current = Position(first.step, first.consumed, first.consumed_by)
+        consumed = current.read_by(fields["cluster"], share=batches[receiver], own_share=batches[donor])
     manifest = replace(
         first,
         sizes=merged("sizes"),
-        steps={  # what has another optimizer's moments begins anew
+        steps={  # parameters saved by a different optimizer start with fresh moments
             name: value
-            for one in manifests
-            if one.optimizer == first.optimizer
-            for name, value in one.steps.items()
+            for part in manifests
+            if part.optimizer == first.optimizer
+            for name, value in part.steps.items()
         },
         shapes=merged("shapes"),
         consumed=consumed,

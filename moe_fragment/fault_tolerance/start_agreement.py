@@ -22,13 +22,9 @@ def try_on_cluster(fabric: Fabric, function: Callable[..., None], *arguments: An
 
 
 def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, Any]) -> Exception | None:
-    """Return the reason to refuse the start, on all clusters or on none; collective over the fleet.
+    """Return the reason to refuse the start, on all clusters or on none. Collective over the fleet.
 
-    Args:
-        fabric: of this rank.
-        key: the name of this vote.
-        error: this cluster's reason to refuse, if it has one.
-        state: values that must be equal on all clusters.
+    The start is refused if any cluster passes an `error`, or if `state` differs between clusters.
 
     Raises:
         FleetError: the vote did not complete. Other clusters may have accepted, so nothing may be rolled back.
@@ -49,13 +45,9 @@ def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, 
 
 
 class CheckpointTransaction:
-    """Tracks a checkpoint that is rebuilt during a start. Create it before anything is written.
+    """Commits or rolls back the checkpoints that are rebuilt from peers during a start.
 
-    Args:
-        fabric: of this rank.
-        directory: the cluster's run directory.
-        step: the step of the rebuilt checkpoint.
-        receives: whether this cluster's checkpoint is rebuilt.
+    Create it before anything is written. `receives` says whether this cluster's checkpoint is rebuilt.
     """
 
     def __init__(self, fabric: Fabric, directory: Path, step: int, *, receives: bool) -> None:
@@ -76,7 +68,7 @@ class CheckpointTransaction:
     def roll_back(self) -> None:
         """Restore the original checkpoints; collective over the fleet.
 
-        The order is the reverse of `Healing`'s, so that the next start can recover from an interruption.
+        The order is the reverse of `PeerRestore`'s, so that the next start can recover from an interruption.
         """
         replaced = self._step in self._original_steps
         if self._writes and not replaced:

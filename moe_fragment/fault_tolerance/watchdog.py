@@ -1,13 +1,12 @@
-"""Who died: names the ranks of this host that are gone when a rank has to end because of them.
+"""A watchdog thread that terminates this rank when necessary and reports which rank on the host died first.
 
-The deepspeed launcher ends all ranks when one dies and names a process id at best. Every rank knows the process ids of
-all, so the first one that is told to end can say which rank it was that died. A thread of its own acts on the signal
-(through Python's wake-up descriptor), which works while the main thread is inside a collective, and whichever thread of
-the process, native ones included, the signal is delivered to. The same thread ends the rank when the `moe-fragment
-launch` that wanted it is gone, killed before it could say so.
+When a rank dies, the launcher sends SIGTERM to the rest and reports at most a process id. The watchdog knows every
+rank's process id and names the dead rank. It receives signals through Python's wake-up descriptor, which works while
+the main thread is blocked in a collective and whichever thread gets the signal. It also exits if `moe-fragment launch`
+dies.
 
-Under `moe-fragment join` SIGTERM may also come from a scheduler that sends it to every process of a job. It is for
-`join` then, which has the cluster save and leave.
+Under `moe-fragment join`, a scheduler may send SIGTERM to every process of a job. Ranks ignore that preemption signal,
+and `join` makes the cluster save and leave.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ import psutil
 from moe_fragment.launch.parent_watch import LAUNCH_PID, is_alive
 from moe_fragment.launch.startup_phases import write_log
 
-_LOOK_S = 2.0
+_POLL_INTERVAL_S = 2.0
 
 
 @dataclass(frozen=True)
 class Peer:
-    """A rank of the fleet."""
+    """Identifies the process of one rank in the fleet."""
 
     cluster: str
     rank: int
@@ -42,23 +41,20 @@ class Peer:
 
     @staticmethod
     def this(cluster: str, rank: int) -> Peer:
-        """The calling process."""
+        """Describe the calling process."""
         return Peer(cluster, rank, socket.gethostname(), os.getpid(), _pid_namespace())
 
     def is_dead(self) -> bool:
-        """Whether it ran on this host and is gone; False for other hosts, whose processes cannot be seen."""
+        """Return whether the process has exited. Always False for processes on other hosts, which are not visible."""
         is_visible = self.host == socket.gethostname() and self.pid_namespace in ("", _pid_namespace())
-        return is_visible and not _runs(self.pid)
+        return is_visible and not _is_running(self.pid)
 
     def __str__(self) -> str:
         return f"rank {self.rank} of cluster {self.cluster} (pid {self.pid} on {self.host})"
 
 
 class PeerWatch:
-    """Ends this process on SIGTERM, with a word on who died, or when its launch is gone.
-
-    Create it in the main thread.
-    """
+    """Exits this process on SIGTERM, when its launcher dies, or when it hangs. Create it in the main thread."""
 
     def __init__(self, cluster: str, rank: int) -> None:
         self.this = Peer.this(cluster, rank)
@@ -70,25 +66,23 @@ class PeerWatch:
         signal.set_wakeup_fd(write_end, warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, lambda *_: None)
         before = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-        self._sheltered = signal.SIGTERM in before
-        """Whether `join` started this rank; see `sheltered`."""
+        self._started_by_join = signal.SIGTERM in before
+        """Whether `moe-fragment join` started this rank, which it signals by blocking SIGTERM."""
         threading.Thread(target=self._wait_for_signal, name="sigterm", daemon=True).start()
 
     def end_if_stuck(self, is_given_up: Callable[[], bool] | None, patience_s: float = 0.0) -> None:
-        """End this process when the other clusters have gone on without it and it does not notice.
+        """Exit once `is_given_up` has reported for `patience_s` seconds that the fleet evicted this cluster.
 
-        Args:
-            is_given_up: whether they have; None when it has noticed.
-            patience_s: how long it may take.
+        Pass None to disable the check.
         """
         self._is_given_up, self._patience_s = is_given_up or (lambda: False), patience_s
 
     def dead(self) -> list[Peer]:
-        """Ranks of this host that are gone."""
+        """Return the ranks on this host whose processes have exited."""
         return [peer for peer in self.peers if peer.is_dead()]
 
     def report(self, wait_s: float = 0.0) -> None:
-        """Say on standard error who is dead, if anybody is before so long."""
+        """Wait up to `wait_s` seconds for a rank on this host to die, and name the dead ranks on standard error."""
         deadline = time.monotonic() + wait_s
         while not (dead := self.dead()) and time.monotonic() < deadline:
             time.sleep(0.05)
@@ -100,13 +94,13 @@ class PeerWatch:
         launch = int(os.environ.get(LAUNCH_PID, "0"))
         given_up_at_s: float | None = None
         while True:
-            ready, _, _ = select.select([self._read_end], [], [], _LOOK_S)
+            ready, _, _ = select.select([self._read_end], [], [], _POLL_INTERVAL_S)
             if ready and signal.SIGTERM in os.read(self._read_end, 16):
-                if self._sheltered and _launcher_has_all():
+                if self._started_by_join and _all_local_ranks_alive():
                     continue
                 self.report()
                 os._exit(128 + signal.SIGTERM)
-            if launch and not _runs(launch):
+            if launch and not _is_running(launch):
                 self._end(f"the launch (pid {launch}) is gone; {self.this} ends")
             if not self._is_given_up():
                 given_up_at_s = None
@@ -116,13 +110,13 @@ class PeerWatch:
                 self._end(f"{self.this} is stuck, and the other clusters have gone on without it: it ends")
 
     @staticmethod
-    def _end(why: str) -> None:
-        write_log(f"moe-fragment: {why}")
+    def _end(reason: str) -> None:
+        write_log(f"moe-fragment: {reason}")
         os._exit(1)
 
 
-def _launcher_has_all() -> bool:
-    """Whether all ranks that this one's launcher started still run: it ends them as soon as one does not."""
+def _all_local_ranks_alive() -> bool:
+    """Return whether all ranks started by this rank's launcher are alive. If one dies, the launcher stops the rest."""
     try:
         ranks = psutil.Process(os.getppid()).children()
     except psutil.Error:
@@ -137,7 +131,7 @@ def _pid_namespace() -> str:
         return ""
 
 
-def _runs(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:
         return is_alive(psutil.Process(pid))
     except psutil.NoSuchProcess:

@@ -1,10 +1,11 @@
-"""Gradient strategies: the trunk's gradient is summed over all clusters in every step.
+"""Gradient all-reduce across clusters, in every step.
 
-DeepSpeed has already reduced the gradient inside each cluster and left every rank with the runs it owns. Each gateway
-takes its interval over its rail, and the sums go back. Without a codec the sum is exact: a hierarchical all-reduce (2
-(C - 1) / C of the vector leaves each cluster) or a butterfly (log2 C of it). With one, every cluster sends its encoded
-interval to all others, and all decode and add the same bytes in the same order; but bf16 among three or more is reduced
-like exact sums, as C - 1 encoded vectors would be more than that. Trunk copies stay equal to the bit.
+The backend first reduces gradients inside each cluster. Each gateway then sums its interval of the gradient over its
+rail and scatters the result to the cluster's ranks. Replicas stay bitwise identical.
+
+Without a codec the sum is exact. Each of C clusters sends 2 (C - 1) / C of the vector in a hierarchical all-reduce, or
+log2 C vectors in a butterfly. With a codec, the encoded intervals are all-gathered, and every cluster decodes and adds
+them in the same order. bf16 among three or more clusters is all-reduced instead, because that sends fewer bytes.
 """
 
 from __future__ import annotations
@@ -18,26 +19,25 @@ import torch
 from moe_fragment.codecs import Codec, ErrorFeedback, PoisonedError
 from moe_fragment.fabric import Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
-from moe_fragment.sync.error_feedback import loss_of, settle
+from moe_fragment.sync.error_feedback import compression_norms, settle_residual
 from moe_fragment.sync.merge import DivideBy, decoded_mean
 from moe_fragment.sync.norms import square_norm
 from moe_fragment.sync.rail_vector import RailVector
-from moe_fragment.sync.state import FEEDBACK, Reader, StoredPiece, pieces_of, read_interval
+from moe_fragment.sync.state import FEEDBACK, Reader, StoredPiece, read_interval, split_interval
 
-_Start = Callable[..., Transfer[Any]]
-"""Starts a collective."""
+_StartCollective = Callable[..., Transfer[Any]]
 
 
 class GradientSync:
-    """Sums a canonical vector over all clusters; every method is collective over the fleet.
+    """Sums gradients across clusters. All methods are collective over the fleet.
 
     Args:
-        vector: the trunk.
-        butterfly: by recursive doubling instead of reduce-scatter and all-gather; for exact sums.
-        codec: how contributions look on the wire; None or a lossless one for exact sums.
-        error_feedback: decay of what a codec lost last time, None for none.
-        divide_by: what a sparse sum stands for, see `decoded_mean`.
-        among: indices of the clusters that hold copies; None for all.
+        vector: the layout of the parameters whose gradients are summed.
+        butterfly: compute exact sums by recursive doubling instead of reduce-scatter and all-gather.
+        codec: compresses gradients; None or a lossless codec gives exact sums.
+        error_feedback: decay factor of the error-feedback residual; None disables error feedback.
+        divide_by: whether sparse gradients are normalized by all clusters or by each element's contributors.
+        among: indices of the clusters that hold a replica; None means all.
     """
 
     def __init__(
@@ -51,84 +51,91 @@ class GradientSync:
         among: tuple[int, ...] | None = None,
     ) -> None:
         self.vector = vector
-        self._arrive: Callable[[], torch.Tensor] | None = None
-        """Waits for what has been sent, and gives the interval of the sum."""
+        self._wait: Callable[[], torch.Tensor] | None = None
+        """Waits for the reduction in flight and returns this gateway's interval of the sum."""
         self._fabric = vector.fabric
         self.among = among if among is not None else self._fabric.everybody
         self._butterfly = butterfly
         self._codec = None if codec is None or codec.lossless else codec
-        self._wire: torch.dtype | None = None
+        self._wire_dtype: torch.dtype | None = None
         if self._codec is not None and error_feedback is None and len(self.among) > 2:
-            self._wire = self._codec.cast
+            self._wire_dtype = self._codec.cast
         self._divide_by: DivideBy = divide_by
         self._feedback: ErrorFeedback | None = None
         if self._codec is not None and error_feedback is not None and self._fabric.is_gateway:
             self._feedback = ErrorFeedback(vector.size, error_feedback, torch.device("cpu"))
         self.codec_loss = (0.0, 0.0, 0.0, 0.0)
-        """What the last step on this gateway lost: squared L2 norms of what the codec lost and of what it was given;
-        with error feedback also of what that adds to the next step, and of this step's gradient."""
+        """Squared L2 norms from this gateway's last step: the compression error, the codec's input and, with error
+        feedback, the residual carried to the next step and the raw gradient.
+        """
 
     def reduce(
         self, flats: Sequence[torch.Tensor], *, seed: int = 0, meanwhile: Callable[[], None] = lambda: None
     ) -> float:
-        """Sum this rank's runs over the clusters, in place.
+        """Sum this rank's gradient shards across clusters, in place.
 
         Args:
-            flats: 1-D buffers the runs point into, any device.
-            seed: of stochastic rounding.
-            meanwhile: called once on every rank while the vector travels; it leaves these runs alone.
+            flats: this rank's flat gradient buffers, on any device.
+            seed: the seed for stochastic rounding.
+            meanwhile: work to overlap with the transfer, called once on every rank. It must not touch these shards.
 
         Returns:
-            the squared L2 norm of the summed interval on gateways (in fp64, the same on every cluster), else 0; not a
-            number when a cluster's contribution was not finite. After a failed exchange it means nothing.
+            The squared L2 norm of the summed interval on gateways (fp64, equal on all clusters), and 0 on other ranks.
+            It is NaN if any cluster's gradient was not finite, and undefined after a failed exchange.
         """
         self.send(self.vector.collect(flats), seed=seed)
         meanwhile()
         return self.receive(flats)
 
     def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
-        """The first half of `reduce`, from this gateway's interval of the cluster's sum, which is lent until `receive`.
+        """Start reducing this gateway's `interval`, which the caller must not modify until `receive` returns.
 
-        `early`: beside whatever else the step sends; see `Fabric.beside`.
+        With `early`, the transfer runs concurrently with the step's other traffic.
         """
-        start: _Start = self._fabric.beside if early else self._fabric.collective
+        start: _StartCollective = self._fabric.beside if early else self._fabric.collective
         if not self._fabric.is_gateway:
-            self._arrive = lambda: interval
-        elif self._codec is None or self._wire is not None:
-            self._arrive = self._summed(interval, start)
+            self._wait = lambda: interval
+        elif self._codec is None or self._wire_dtype is not None:
+            self._wait = self._start_all_reduce(interval, start)
         else:
-            self._arrive = self._encoded(interval, seed, start)
+            self._wait = self._start_all_gather(interval, seed, start)
 
     def receive(self, flats: Sequence[torch.Tensor]) -> float:
-        """The second half."""
-        assert self._arrive is not None, "nothing has been sent"
-        interval, self._arrive = self._arrive(), None
+        """Wait for the reduction that `send` started, write the sum to `flats` and return its squared norm."""
+        assert self._wait is not None, "nothing has been sent"
+        interval, self._wait = self._wait(), None
         squared = square_norm(interval) if self._fabric.is_gateway else 0.0
         self.vector.distribute(interval, flats)
         return squared
 
-    def _summed(self, interval: torch.Tensor, start: _Start) -> Callable[[], torch.Tensor]:
+    def _start_all_reduce(
+        self, interval: torch.Tensor, start: _StartCollective
+    ) -> Callable[[], torch.Tensor]:
         among = self._fabric.here(self.among)
         if self._butterfly:
             transfer = start(butterfly, interval, "trunk", among)
         else:
-            if self._wire is not None:
-                lost = interval - interval.to(self._wire)
-                self.codec_loss = square_norm(lost), square_norm(interval), 0.0, 0.0
-            transfer = start(all_reduce, interval, "trunk", among, self._wire)
+            if self._wire_dtype is not None:
+                error = interval - interval.to(self._wire_dtype)
+                self.codec_loss = square_norm(error), square_norm(interval), 0.0, 0.0
+            transfer = start(all_reduce, interval, "trunk", among, self._wire_dtype)
 
-        def arrive() -> torch.Tensor:
+        def wait() -> torch.Tensor:
             transfer.wait()
             return interval
 
-        return arrive
+        return wait
 
-    def _encoded(self, interval: torch.Tensor, seed: int, start: _Start) -> Callable[[], torch.Tensor]:
+    def _start_all_gather(
+        self, interval: torch.Tensor, seed: int, start: _StartCollective
+    ) -> Callable[[], torch.Tensor]:
         codec, fabric = self._codec, self._fabric
         assert codec is not None
         seed = seed * fabric.clusters + fabric.cluster
         payload = None
-        with contextlib.suppress(PoisonedError):  # the others learn it from an empty payload
+        with contextlib.suppress(
+            PoisonedError
+        ):  # an empty payload tells the peers that the gradient is not finite
             if self._feedback is not None:
                 payload = self._feedback.encode(codec, interval, seed=seed)
             else:
@@ -137,9 +144,9 @@ class GradientSync:
         among = fabric.here(self.among)
         transfer = start(all_gather, sent, "trunk", among)
         if payload is not None:
-            self.codec_loss = self._lost(codec, payload, interval)  # while it travels
+            self.codec_loss = self._measure_error(codec, payload, interval)  # overlaps with the transfer
 
-        def arrive() -> torch.Tensor:
+        def wait() -> torch.Tensor:
             ok, payloads = transfer.wait()
             if not ok or not interval.numel() or fabric.cluster not in among:
                 return interval
@@ -149,26 +156,28 @@ class GradientSync:
             weights = dict.fromkeys(among, 1.0)
             return decoded_mean(codec, contributions, weights, interval.numel(), self._divide_by) * len(among)
 
-        return arrive
+        return wait
 
-    def _lost(
+    def _measure_error(
         self, codec: Codec, payload: torch.Tensor, interval: torch.Tensor
     ) -> tuple[float, float, float, float]:
-        lost, given, _ = loss_of(codec, payload, interval, self._feedback)
+        error, codec_input, _ = compression_norms(codec, payload, interval, self._feedback)
         if self._feedback is None:
-            return lost, given, 0.0, 0.0
-        return lost, given, self._feedback.decay**2 * lost, square_norm(interval)
+            return error, codec_input, 0.0, 0.0
+        return error, codec_input, self._feedback.decay**2 * error, square_norm(interval)
 
-    def settle(self, committed: bool) -> None:
-        """Keep what the codec lost for the next step if the step was committed, else forget it."""
-        settle(self._feedback, committed)
+    def finish_step(self, committed: bool) -> None:
+        """Keep this step's error-feedback residual if the step was committed, and discard it otherwise."""
+        settle_residual(self._feedback, committed)
+
+    settle = finish_step
 
     def state(self) -> Iterator[StoredPiece]:
-        """What a checkpoint must hold of this gateway."""
+        """Yield this gateway's error-feedback residual for a checkpoint."""
         if self._feedback is not None:
-            yield from pieces_of(self.vector, FEEDBACK, self._feedback.state)
+            yield from split_interval(self.vector, FEEDBACK, self._feedback.state)
 
     def restore(self, read: Reader) -> None:
-        """Inverse of `state`, from whatever layout wrote it."""
+        """Load the error-feedback residual from a checkpoint written with any rank layout."""
         if self._feedback is not None:
             self._feedback.load(read_interval(self.vector, FEEDBACK, read))

@@ -1,4 +1,4 @@
-"""The newest global copies that anybody has, brought to all clusters, when those that push and pull have met."""
+"""Broadcasts the newest global weights to all asynchronous clusters after a rendezvous."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from moe_fragment.fabric.collectives import all_reduce
 
 
 @dataclass(frozen=True)
-class Newest:
-    """What clusters go on from.
+class ReconciledState:
+    """The state from which all asynchronous clusters continue after a rendezvous.
 
     Attributes:
-        host: the cluster that is to host the syncer: the one that has if it is there, else one with the newest copies.
-        copies: fp32 per fragment, of this gateway's interval.
-        counts_FC: theirs, see `Served`.
-        steps: that each cluster is at, by index.
+        host: the cluster that runs the parameter server: the previous host if present, else the most up-to-date one.
+        copies: this gateway's interval of each fragment's global weights, fp32.
+        counts_FC: each cluster's data position included in each fragment's weights.
+        steps: the current step of each cluster, by index.
     """
 
     host: int
@@ -28,30 +28,27 @@ class Newest:
     steps: dict[int, int]
 
 
-def newest_copies(
+def reconcile(
     fabric: Fabric, held: Sequence[tuple[torch.Tensor, torch.Tensor]], *, step: int, serves: bool
-) -> Newest:
-    """Collective over the fleet. If an exchange fails, which the next verdict says, the result has no meaning.
+) -> ReconciledState:
+    """Find and broadcast the newest global weights of each fragment. Collective over the fleet.
 
-    Args:
-        fabric: of this rank.
-        held: a copy of each fragment, and its counts.
-        step: that this cluster is at.
-        serves: whether this gateway has hosted the syncer.
+    The result is undefined if an exchange fails, which the next commit vote detects. `held` lists this gateway's
+    weights and data positions per fragment, and `serves` says whether it ran the parameter server.
     """
-    told = torch.zeros(fabric.clusters, 2 + len(held) * fabric.clusters, dtype=torch.int64)
-    told[fabric.cluster] = torch.cat([torch.tensor([step, serves]), *(counts for _, counts in held)])
-    told = _sum(fabric, told.view(-1)).view(told.shape)[[*fabric.present]]
-    steps, served = told[:, 0].tolist(), told[:, 1].tolist()
-    counts_PFC = told[:, 2:].view(len(told), len(held), -1)
-    read_PF = counts_PFC.sum(2)
-    host = max(range(len(told)), key=lambda at: (served[at], int(read_PF[at].sum())))
-    newest_F = read_PF.argmax(0).tolist()
+    table = torch.zeros(fabric.clusters, 2 + len(held) * fabric.clusters, dtype=torch.int64)
+    table[fabric.cluster] = torch.cat([torch.tensor([step, serves]), *(counts for _, counts in held)])
+    table = _sum(fabric, table.view(-1)).view(table.shape)[[*fabric.present]]
+    steps, served = table[:, 0].tolist(), table[:, 1].tolist()
+    counts_PFC = table[:, 2:].view(len(table), len(held), -1)
+    consumed_PF = counts_PFC.sum(2)
+    host = max(range(len(table)), key=lambda index: (served[index], int(consumed_PF[index].sum())))
+    newest_F = consumed_PF.argmax(0).tolist()
     copies = []
-    for at, (copy, _) in zip(newest_F, held, strict=True):
-        gives = fabric.present[at] == fabric.cluster
-        copies.append(_sum(fabric, copy.clone() if gives else torch.zeros_like(copy)))
-    return Newest(
+    for index, (copy, _) in zip(newest_F, held, strict=True):
+        is_source = fabric.present[index] == fabric.cluster
+        copies.append(_sum(fabric, copy.clone() if is_source else torch.zeros_like(copy)))
+    return ReconciledState(
         fabric.share(fabric.present[host]),
         copies,
         counts_PFC[newest_F, range(len(held))],
@@ -60,7 +57,7 @@ def newest_copies(
 
 
 def _sum(fabric: Fabric, values: torch.Tensor) -> torch.Tensor:
-    """Sum over the clusters' gateways of a rail, [n], in place; as it is on other ranks."""
+    """All-reduce `values` in place across the gateways of this rail. Other ranks return them unchanged."""
     if fabric.is_gateway:
         fabric.collective(all_reduce, values, "trunk", fabric.present).wait()
     return values

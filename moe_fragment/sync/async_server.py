@@ -1,4 +1,4 @@
-"""Runs a `Syncer` on the gateway that hosts it: a thread per peer that takes pushes, and one that merges in time."""
+"""The threads and wire format of the parameter server, which runs on the gateways of one cluster."""
 
 from __future__ import annotations
 
@@ -13,62 +13,58 @@ import torch
 from moe_fragment.codecs import Codec
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
-from moe_fragment.sync.async_server_state import Served
+from moe_fragment.sync.async_server_state import ServerState
 from moe_fragment.sync.async_syncer import Push, Syncer
 
 log = logging.getLogger(__name__)
 
-_HEADER = 6
-"""Numbers before a push's payload: fragment, version, tokens, steps, seconds per step, data position."""
-_ENDED = "the syncer has ended"
+_HEADER_FIELDS = 6
+"""Number of fp64 header fields in a push: fragment, version, tokens, steps, seconds per step, data position."""
+_ENDED = "the parameter server has stopped"
 
 
 @dataclass(frozen=True)
 class SyncerAnswer:
-    """The global copy of a fragment after a merge.
+    """The parameter server's reply to a push: the fragment's global weights after the outer step.
 
     Attributes:
-        version: how many merges of this life it has seen.
-        quickest_s: see `Syncer`.
-        counts: int64 [C], see `Served`.
-        weights: fp32, of the rail's interval.
+        version: the number of outer steps that this server has applied to the fragment.
+        fastest_step_s: the step time of the fastest cluster.
+        counts: each cluster's data position included in the weights, int64 [C].
+        weights: this rail's interval of the weights, fp32.
     """
 
     version: int
-    quickest_s: float
+    fastest_step_s: float
     counts: torch.Tensor
     weights: torch.Tensor
 
 
 def pack_push(push: Push, payload: torch.Tensor) -> torch.Tensor:
-    """A push whose delta is encoded as `payload`, as a message."""
-    numbers = [push.fragment, push.version, push.tokens, push.steps, push.step_s, push.read]
-    return torch.cat([torch.tensor(numbers, dtype=torch.float64).view(torch.uint8), payload])
+    """Serialize a push's header and its encoded pseudo-gradient `payload` to bytes."""
+    header = [push.fragment, push.version, push.tokens, push.steps, push.step_s, push.read]
+    return torch.cat([torch.tensor(header, dtype=torch.float64).view(torch.uint8), payload])
 
 
 def pack_answer(answer: SyncerAnswer) -> torch.Tensor:
-    """The answer as a message."""
-    numbers = torch.cat([torch.tensor([answer.version, round(1e9 * answer.quickest_s)]), answer.counts])
-    return torch.cat([numbers.view(torch.uint8), answer.weights.view(torch.uint8)])
+    """Serialize the server's reply to bytes."""
+    header = torch.cat([torch.tensor([answer.version, round(1e9 * answer.fastest_step_s)]), answer.counts])
+    return torch.cat([header.view(torch.uint8), answer.weights.view(torch.uint8)])
 
 
 def unpack_answer(body: torch.Tensor, clusters: int) -> SyncerAnswer:
-    """Inverse of `pack_answer`, in a fleet of so many."""
+    """Deserialize the server's reply in a fleet of `clusters` clusters."""
     head = 8 * (2 + clusters)
-    version, quickest_ns, *_ = numbers = body[:head].clone().view(torch.int64)
+    version, fastest_ns, *_ = header = body[:head].clone().view(torch.int64)
     return SyncerAnswer(
-        int(version), float(quickest_ns) / 1e9, numbers[2:], body[head:].clone().view(torch.float32)
+        int(version), float(fastest_ns) / 1e9, header[2:], body[head:].clone().view(torch.float32)
     )
 
 
 class SyncerHost:
-    """A syncer and its threads, which live until the clusters meet; thread-safe.
+    """Runs a `Syncer` until the next rendezvous, with one thread per peer and one for outer steps. Thread-safe.
 
-    Args:
-        syncer: not used by anybody else while this lives.
-        mailbox: to the other clusters' gateways of the same rail.
-        codec: of pushes.
-        peers: indices of the other clusters.
+    The host has exclusive use of `syncer`. `mailbox` connects it to the same rail's gateways in the clusters `peers`.
     """
 
     def __init__(self, syncer: Syncer, mailbox: Mailbox, codec: Codec, peers: list[int]) -> None:
@@ -89,7 +85,7 @@ class SyncerHost:
             thread.start()
 
     def offer(self, push: Push) -> Future[SyncerAnswer]:
-        """Hand in a push; the future ends with the fragment's next global copy."""
+        """Submit a push and return a future for the fragment's next global weights."""
         future: Future[SyncerAnswer] = Future()
         with self._changed:
             if self._ended:
@@ -101,22 +97,18 @@ class SyncerHost:
         return future
 
     def leave(self, cluster: int) -> None:
-        """A cluster pushes no more."""
+        """Stop waiting for pushes from `cluster`."""
         with self._changed:
             self._syncer.leave(cluster, time.monotonic())
             self._changed.notify_all()
 
-    def snapshot(self) -> Served:
-        """What is served now."""
+    def snapshot(self) -> ServerState:
+        """Return the server's current global weights, momentum and data positions."""
         with self._changed:
             return self._syncer.served()
 
-    def end(self) -> Served:
-        """Merge no more; whoever waits for an answer gets none. The mailbox has been hung up.
-
-        Returns:
-            what was served last.
-        """
+    def end(self) -> ServerState:
+        """Stop the server, fail all pending replies and return its final state. Disconnect the mailbox first."""
         with self._changed:
             self._ended = True
             for future in self._waiting.values():
@@ -134,7 +126,7 @@ class SyncerHost:
                     syncer = self._syncer
                     answer = SyncerAnswer(
                         syncer.versions[fragment],
-                        syncer.quickest_s,
+                        syncer.fastest_step_s,
                         syncer.counts[fragment],
                         syncer.weights[fragment],
                     )
@@ -146,12 +138,12 @@ class SyncerHost:
         try:
             while (body := self._mailbox.receive(peer)).numel():
                 fragment, version, tokens, steps, step_s, read = (
-                    body[: 8 * _HEADER].clone().view(torch.float64).tolist()
+                    body[: 8 * _HEADER_FIELDS].clone().view(torch.float64).tolist()
                 )
                 size = self._syncer.weights[int(fragment)].numel()
-                delta = self._codec.decode(body[8 * _HEADER :].clone(), size)
+                delta = self._codec.decode(body[8 * _HEADER_FIELDS :].clone(), size)
                 push = Push(peer, int(fragment), int(version), tokens, int(steps), step_s, int(read), delta)
                 self._mailbox.send(peer, pack_answer(self.offer(push).result()))
-        except ExchangeError as error:  # the clusters meet soon, and begin again with those who are there
-            log.info("the syncer hears no more of a cluster: %s", error)
+        except ExchangeError as error:  # the next rendezvous restarts the server with the remaining clusters
+            log.info("the parameter server lost its connection to a cluster: %s", error)
         self.leave(peer)

@@ -8,17 +8,24 @@ from dataclasses import dataclass
 import torch
 
 from moe_fragment.sync.rail_vector import RailVector
-from moe_fragment.sync.state import SERVED, SERVED_VELOCITY, Reader, StoredPiece, pieces_of, read_interval
+from moe_fragment.sync.state import (
+    SERVED,
+    SERVED_VELOCITY,
+    Reader,
+    StoredPiece,
+    read_interval,
+    split_interval,
+)
 
 
 @dataclass(frozen=True)
-class Served:
-    """Global copies of one rail's interval of every fragment.
+class ServerState:
+    """The parameter server's state for one rail's interval of every fragment; saved in its host's checkpoints.
 
     Attributes:
-        weights, velocities: fp32; merges replace these tensors and never change them. No velocity before the first
-            merge, or without momentum.
-        counts: int64 [C], how many sequences each cluster had read when it pushed what the copy has of it.
+        weights, velocities: global weights and outer momentum, fp32. Outer steps replace these tensors and never modify
+            them. A velocity is None before the first outer step or without momentum.
+        counts: each cluster's data position at its latest push included in the weights, int64 [C].
     """
 
     weights: list[torch.Tensor]
@@ -26,10 +33,10 @@ class Served:
     counts: list[torch.Tensor]
 
     def state(self, index: int, vector: RailVector) -> Iterator[StoredPiece]:
-        """What a checkpoint must hold of a fragment, besides the counts."""
-        yield from pieces_of(vector, SERVED, self.weights[index])
+        """Yield the global weights and momentum of fragment `index` for a checkpoint."""
+        yield from split_interval(vector, SERVED, self.weights[index])
         if (velocity := self.velocities[index]) is not None:
-            yield from pieces_of(vector, SERVED_VELOCITY, velocity)
+            yield from split_interval(vector, SERVED_VELOCITY, velocity)
 
     @staticmethod
     def restore(
@@ -37,15 +44,8 @@ class Served:
         read: Reader,
         holds: Callable[[str, str], bool],
         counts: Callable[[], torch.Tensor],
-    ) -> Served | None:
-        """Inverse of `state`; None if the checkpoint is of a cluster that served nothing.
-
-        Args:
-            vectors: the fragments.
-            read: of the checkpoint.
-            holds: whether it has anything of a kind of a parameter.
-            counts: gives them, int64 [F, C].
-        """
+    ) -> ServerState | None:
+        """Load the server's state from a checkpoint, or return None if that cluster did not host the server."""
 
         def stored(kind: str, vector: RailVector) -> torch.Tensor | None:
             held = any(holds(kind, name) for name in vector.vector.starts)
@@ -54,4 +54,4 @@ class Served:
         weights = [served for vector in vectors if (served := stored(SERVED, vector)) is not None]
         if not weights:
             return None
-        return Served(weights, [stored(SERVED_VELOCITY, vector) for vector in vectors], list(counts()))
+        return ServerState(weights, [stored(SERVED_VELOCITY, vector) for vector in vectors], list(counts()))

@@ -1,17 +1,13 @@
-"""The syncer of asynchronous strategies: merges what clusters push when enough of it is there, and waits for nobody
-else.
+"""The parameter server ("syncer") of the asynchronous strategies. One runs per rail, on one cluster's gateway.
 
-One per rail, on the gateway of one cluster. Decoupled DiLoCo (arXiv 2604.21428): a fragment is merged once K clusters
-have pushed it (the quorum) and a grace window is over, which is a part of what is left of the time that pushes may
-take anyway; late ones go into the next merge. A contribution weighs tokens times tokens per step, less the more rounds
-its base is behind. A parameter server is the case of K = 1 without grace, with a bound on how far ahead a cluster may
-run.
+As in Decoupled DiLoCo (arXiv 2604.21428), a fragment takes an outer step once a quorum of K clusters has pushed it and
+a grace period has passed. Late pushes go into the next outer step. A push is weighted by tokens times tokens per step,
+discounted by its staleness. A classic parameter server is the case K = 1 with no grace period and bounded staleness.
 
-Clusters that are missing from a merge count as if they had found no reason to move (the paper divides by those that are
-there): so the pushes of a round move the global copy as far in merges of one as in one merge of all. With K = 1, four
-clusters would otherwise move it four times as far.
+Unlike in the paper, a cluster that misses an outer step counts as a zero update. A round of pushes therefore moves the
+global weights equally far whether they are applied one by one or together, instead of C times as far with K = 1.
 
-No thread, no clock and no transport in here: `Syncer` is told the time, so that its decisions can be tested.
+`Syncer` has no threads, clock or transport. The caller passes in the time, so that its decisions can be tested.
 """
 
 from __future__ import annotations
@@ -22,25 +18,25 @@ from typing import Literal
 
 import torch
 
-from moe_fragment.sync.async_server_state import Served
+from moe_fragment.sync.async_server_state import ServerState
 from moe_fragment.sync.merge import average, radial_directional_average
 from moe_fragment.sync.outer_optimizer import OuterSGD
 
 IntervalPiece = tuple[str, int, int]
-"""(parameter, first element in the interval, elements)"""
+"""A parameter's location in a gateway's interval: (name, offset, number of elements)."""
 
 
 @dataclass(frozen=True)
 class Policy:
-    """How pushes become merges.
+    """Configures when and how the parameter server applies pushed pseudo-gradients.
 
     Attributes:
-        outer: moves the global copy.
-        quorum: how many clusters must have pushed a fragment.
-        grace: part of the remaining slack that others get on top, 0 for none.
-        overlap: steps that a push may take; with the clusters' step time it gives the slack.
-        merge: `rda` per tensor (embeddings and head averaged), or `average`.
-        staleness: how many pushes a cluster may be ahead of the slowest before its answers are held back; None for any.
+        outer: the outer optimizer.
+        quorum: the number of clusters that must push a fragment before its outer step.
+        grace: the fraction of the remaining overlap time to wait for more pushes after reaching the quorum.
+        overlap: the number of training steps that a push may take.
+        merge: `average`, or `rda` for radial-directional averaging of each tensor except embeddings and the head.
+        staleness: how many pushes a cluster may lead the slowest by before its replies are delayed; None for no limit.
     """
 
     outer: OuterSGD
@@ -53,16 +49,14 @@ class Policy:
 
 @dataclass(frozen=True)
 class Push:
-    """A cluster's contribution to one fragment.
+    """One cluster's pseudo-gradient for one fragment.
 
     Attributes:
-        cluster: index.
-        fragment: index.
-        version: merges of this fragment that the cluster's base had seen.
-        tokens, steps: trained on since its last push of this fragment.
-        step_s: seconds per step there.
-        read: sequences that the cluster has taken from its data.
-        delta: fp32, base minus own weights, of the syncer's interval.
+        version: the number of outer steps included in the weights that the cluster started from.
+        tokens, steps: the amount of training since the cluster's previous push of this fragment.
+        step_s: the cluster's step time.
+        read: the cluster's data position, in sequences.
+        delta: the starting weights minus the local weights over this rail's interval, fp32.
     """
 
     cluster: int
@@ -76,8 +70,8 @@ class Push:
 
 
 @dataclass
-class _Open:
-    """A fragment that somebody has pushed."""
+class _PendingRound:
+    """The pushes collected for a fragment's next outer step."""
 
     since_s: float
     pushes: dict[int, Push] = field(default_factory=dict)
@@ -85,18 +79,17 @@ class _Open:
 
 
 class Syncer:
-    """Global copies of one rail's interval of every fragment.
+    """Holds one rail's interval of the global weights and applies pushes to it.
 
     Args:
-        served: what it goes on from.
-        pieces: per fragment, which parameters lie where in it.
-        policy: see `Policy`.
-        pushed: how often each cluster has been to push by the step that it is at.
+        served: the initial state.
+        pieces: the location of each parameter, per fragment.
+        pushed: the number of pushes that each cluster's current step corresponds to.
     """
 
     def __init__(
         self,
-        served: Served,
+        served: ServerState,
         pieces: Sequence[Sequence[IntervalPiece]],
         policy: Policy,
         pushed: Mapping[int, int],
@@ -107,76 +100,78 @@ class Syncer:
             list(served.counts),
         )
         self.versions = [0] * len(served.weights)
-        """How often each fragment has been merged here."""
-        self.stalest = 0
-        """Largest number of merges a contribution's base was behind."""
+        """Number of outer steps that this server has applied to each fragment."""
+        self.max_staleness = 0
+        """The largest staleness of any push so far, in outer steps."""
         self._pieces = pieces
         self._policy = policy
         self._active = set(pushed)
         self._pushed = dict(pushed)
-        self._open: dict[int, _Open] = {}
-        self._held: list[tuple[int, int]] = []
+        self._pending: dict[int, _PendingRound] = {}
+        self._unanswered: list[tuple[int, int]] = []
         self._steps_s: dict[int, float] = {}
-        """Seconds per step of clusters that have pushed."""
+        """The latest step time reported by each cluster."""
         self._weights: dict[int, float] = {}
-        """What each cluster's last contribution would have weighed, had it not been late."""
+        """The averaging weight of each cluster's latest push, before the staleness discount."""
 
-    def served(self) -> Served:
-        """What there is now."""
-        return Served(list(self.weights), list(self.velocities), list(self.counts))
+    def served(self) -> ServerState:
+        """Return a snapshot of the global weights, momentum and data positions."""
+        return ServerState(list(self.weights), list(self.velocities), list(self.counts))
 
     def offer(self, push: Push, now_s: float) -> None:
-        """Take a contribution. A cluster has at most one in here at a time."""
-        opened = self._open.setdefault(push.fragment, _Open(now_s))
-        opened.pushes[push.cluster] = push
+        """Queue a push for the next outer step. Each cluster may have at most one push queued."""
+        pending = self._pending.setdefault(push.fragment, _PendingRound(now_s))
+        pending.pushes[push.cluster] = push
         self._pushed[push.cluster] += 1
         self._steps_s[push.cluster] = push.step_s
-        self._look(opened, now_s)
+        self._update_deadline(pending, now_s)
 
     def leave(self, cluster: int, now_s: float) -> None:
-        """A cluster has nothing more to push: nobody waits for it any longer."""
+        """Stop waiting for pushes from `cluster`."""
         self._active.discard(cluster)
-        for opened in self._open.values():
-            self._look(opened, now_s)
+        for pending in self._pending.values():
+            self._update_deadline(pending, now_s)
 
-    def _look(self, opened: _Open, now_s: float) -> None:
+    def _update_deadline(self, pending: _PendingRound, now_s: float) -> None:
         """Set the deadline of a fragment that has reached its quorum."""
-        if len(opened.pushes) < min(self._policy.quorum, max(1, len(self._active))):
+        if len(pending.pushes) < min(self._policy.quorum, max(1, len(self._active))):
             return
-        if self._active <= opened.pushes.keys():
-            opened.deadline_s = now_s
-        elif opened.deadline_s is None:
-            step_s = sorted(push.step_s for push in opened.pushes.values())[len(opened.pushes) // 2]
-            slack_s = self._policy.overlap * step_s - (now_s - opened.since_s)
-            opened.deadline_s = now_s + self._policy.grace * max(0.0, slack_s)
+        if self._active <= pending.pushes.keys():
+            pending.deadline_s = now_s
+        elif pending.deadline_s is None:
+            step_s = sorted(push.step_s for push in pending.pushes.values())[len(pending.pushes) // 2]
+            slack_s = self._policy.overlap * step_s - (now_s - pending.since_s)
+            pending.deadline_s = now_s + self._policy.grace * max(0.0, slack_s)
 
     @property
-    def quickest_s(self) -> float:
-        """Those of the fastest."""
+    def fastest_step_s(self) -> float:
+        """The step time of the fastest cluster."""
         return min(self._steps_s.values())
 
     @property
     def next_deadline_s(self) -> float | None:
-        """When there will be something to merge if nothing more comes; None if there will not."""
-        deadlines = [opened.deadline_s for opened in self._open.values() if opened.deadline_s is not None]
+        """The time of the next outer step if no more pushes arrive, or None if no fragment has a quorum."""
+        deadlines = [
+            pending.deadline_s for pending in self._pending.values() if pending.deadline_s is not None
+        ]
         return min(deadlines, default=None)
 
     def merge(self, now_s: float) -> list[tuple[int, int]]:
-        """Merge what is due; (cluster, fragment) of every push that is answered with the fragment's global copy now."""
+        """Apply the outer steps that are due and return (cluster, fragment) for each push to answer now."""
         due = [
             fragment
-            for fragment, opened in self._open.items()
-            if opened.deadline_s is not None and opened.deadline_s <= now_s
+            for fragment, pending in self._pending.items()
+            if pending.deadline_s is not None and pending.deadline_s <= now_s
         ]
         for fragment in sorted(due):
-            pushes = self._open.pop(fragment).pushes
+            pushes = self._pending.pop(fragment).pushes
             self._apply(fragment, [pushes[cluster] for cluster in sorted(pushes)])
-            self._held += [(cluster, fragment) for cluster in sorted(pushes)]
-        answered = [held for held in self._held if self._may_go_on(held[0])]
-        self._held = [held for held in self._held if held not in answered]
+            self._unanswered += [(cluster, fragment) for cluster in sorted(pushes)]
+        answered = [entry for entry in self._unanswered if self._within_staleness_bound(entry[0])]
+        self._unanswered = [entry for entry in self._unanswered if entry not in answered]
         return answered
 
-    def _may_go_on(self, cluster: int) -> bool:
+    def _within_staleness_bound(self, cluster: int) -> bool:
         if self._policy.staleness is None:
             return True
         slowest = min((self._pushed[other] for other in self._active), default=0)
@@ -187,19 +182,19 @@ class Syncer:
         for push in pushes:
             counts[push.cluster] = push.read
         behind = [self.versions[fragment] - push.version for push in pushes]
-        self.stalest = max(self.stalest, *behind)
-        fresh = [push.tokens * push.tokens / max(push.steps, 1) for push in pushes]
-        if not sum(fresh):
+        self.max_staleness = max(self.max_staleness, *behind)
+        undiscounted = [push.tokens * push.tokens / max(push.steps, 1) for push in pushes]
+        if not sum(undiscounted):
             return
         rounds = [late // max(1, len(self._active)) for late in behind]
-        weights = [weight / (1 + late) for weight, late in zip(fresh, rounds, strict=True)]
-        self._weights |= {push.cluster: weight for push, weight in zip(pushes, fresh, strict=True)}
-        usual = sum(fresh) / len(fresh)
+        weights = [weight / (1 + late) for weight, late in zip(undiscounted, rounds, strict=True)]
+        self._weights |= {push.cluster: weight for push, weight in zip(pushes, undiscounted, strict=True)}
+        mean_weight = sum(undiscounted) / len(undiscounted)
         missing = sum(
-            self._weights.get(cluster, usual) for cluster in self._active - {p.cluster for p in pushes}
+            self._weights.get(cluster, mean_weight) for cluster in self._active - {p.cluster for p in pushes}
         )
         mean = self._mean(fragment, [push.delta for push in pushes], weights)
-        mean *= sum(weights) / (sum(fresh) + missing)
+        mean *= sum(weights) / (sum(undiscounted) + missing)
         self.weights[fragment], self.velocities[fragment] = self._policy.outer.step(
             self.weights[fragment], self.velocities[fragment], mean
         )

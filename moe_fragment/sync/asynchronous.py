@@ -1,25 +1,21 @@
-"""Asynchronous strategies: clusters push when they are ready, and train on whatever the others do.
+"""Asynchronous sync through a parameter server: clusters train at their own speed.
 
-A cluster pushes a fragment every H of its own steps, and goes on; when the answer comes, its base becomes the new
-global copy, and its weights that copy plus what it has trained since the push. Nothing waits for the slowest: a
-cluster whose last push is not answered yet keeps training, and pushes as soon as it is (a parameter server with a
-bound on staleness makes it wait then). See `Syncer` for what is merged when.
+A cluster pushes each fragment every H local steps and keeps training. When the reply arrives, its weights become the
+new global weights plus its local update since the push. One push is outstanding at a time, and a cluster blocks on it
+only under bounded staleness. H may be proportional to a cluster's speed (Liu et al., arXiv 2401.09135), so that all
+pushes are equally fresh. That option excludes bounded staleness, which counts pushes: a fast cluster waiting at an
+evaluation would block the slow cluster that it waits for.
 
-H may be in proportion to a cluster's pace (Liu et al., arXiv 2401.09135), which it compares with the fastest's, told by
-the syncer: what a slow one pushes is then as fresh as the others'. Not with a bound on staleness, which counts pushes:
-a fast cluster that waits at an evaluation would hold the slow one back that it waits for.
+Clusters wait for each other only at the start, at evaluations, and for a final exact average. When a cluster is lost or
+asks to join, they rendezvous at whatever steps they have reached. This cannot deadlock:
 
-Clusters wait for each other at the beginning, for evaluations, and at the end, where what has not been pushed is
-averaged exactly and all copies are equal again. They meet when one is lost or waits to be let in, whatever steps they
-are at:
+1. The cluster that notices finishes its step, closes all its links and enters the rendezvous.
+2. The closed links wake every cluster that waits for a reply or at an evaluation, and those enter too.
+3. All restart (`begin`) from the newest global weights plus the local updates that those weights lack. A push is
+   therefore applied exactly once, or never if its cluster is lost first.
+4. The server stays on its cluster. If that cluster is lost, another takes over without the outer momentum.
 
-1. Whoever notices it ends its step, closes its links, those for mail too, and comes to the meeting.
-2. By that all notice it who wait for an answer, or for the others at an evaluation, and come as well.
-3. All begin anew (`begin`) from the newest global copy that anybody has. Own weights become that copy plus what has
-   been trained since the last push that it has in it. So a push counts once or, if its cluster is lost before, never.
-4. Whoever has served the copies goes on; if it is gone another cluster does, without the momentum that they had there.
-
-The same follows a start from checkpoints, each of which is of a moment of its own.
+The same procedure follows a resume, because each cluster saves its checkpoint at a different moment.
 """
 
 from __future__ import annotations
@@ -36,34 +32,33 @@ from moe_fragment.codecs import Codec, ErrorFeedback
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.collectives import all_reduce
-from moe_fragment.sync.async_push import Pushed, PushedFragment
-from moe_fragment.sync.async_reconcile import Newest, newest_copies
+from moe_fragment.sync.async_push import AsyncFragment, PendingPush
+from moe_fragment.sync.async_reconcile import ReconciledState, reconcile
 from moe_fragment.sync.async_server import SyncerAnswer, SyncerHost, pack_push, unpack_answer
-from moe_fragment.sync.async_server_state import Served
+from moe_fragment.sync.async_server_state import ServerState
 from moe_fragment.sync.async_syncer import Policy, Push, Syncer
-from moe_fragment.sync.error_feedback import norm_owed, settle
+from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
 from moe_fragment.sync.norms import square_norm
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.state import Reader, StoredPiece
 
-_ATTEMPTS = 4
-"""To begin together, before it is given up."""
+_MAX_RENDEZVOUS_TRIES = 4
 
 
 class AsynchronousSync:
-    """Merges copies without waiting; every method is collective over the cluster, `begin` and the last step over the
-    fleet.
+    """Synchronizes weights through a parameter server without blocking training.
+
+    Methods are collective over the cluster; `begin`, `barrier` and the last step are collective over the fleet.
 
     Args:
-        vectors: the fragments; together the trunk, and the experts that all clusters hold.
-        policy: what is merged when.
-        every: H, own steps between two pushes of a fragment.
-        by_pace: that is the fastest cluster's; the others' is less, so that all push equally often.
-        masters: gives this rank's flat fp32 master weights.
-        publish: hands changed master weights to the model.
-        codec: of pushes; answers are fp32.
-        error_feedback: decay of what the codec lost, None for none.
+        vectors: the fragments, which together cover the trunk and the fully replicated experts.
+        every: H, the number of local steps between pushes of a fragment.
+        by_pace: apply `every` to the fastest cluster and shorten it on slower ones, so that all push equally often.
+        masters: returns this rank's flat fp32 master weights.
+        publish: copies updated master weights into the model.
+        codec: compresses pushes; replies are fp32.
+        error_feedback: decay factor of the error-feedback residual; None disables error feedback.
     """
 
     def __init__(
@@ -80,81 +75,79 @@ class AsynchronousSync:
     ) -> None:
         self._fabric: Fabric = vectors[0].fabric
         self._policy = policy
-        self._every = self._own_every = every
+        self._every = self._local_every = every
         self._by_pace = by_pace
         self._masters = masters
         self._publish = publish
         self._codec = codec
-        self._fragments = [PushedFragment(vector, masters(), error_feedback) for vector in vectors]
+        self._fragments = [AsyncFragment(vector, masters(), error_feedback) for vector in vectors]
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="push")
         self._mailbox: Mailbox | None = None
         self._server = 0
-        """The cluster whose gateways host the syncer."""
+        """Index of the cluster whose gateways run the parameter server."""
         self._host: SyncerHost | None = None
-        self._served: Served | None = None
-        """What this gateway serves, where it has no `_host` that has it; None if another cluster does."""
-        self._pushed: Pushed | None = None
+        self._served: ServerState | None = None
+        """The server's state while it is stopped or being saved; None on clusters that do not host it."""
+        self._pushed: PendingPush | None = None
         self._due: list[int] = []
-        self._next = [0] * len(vectors)
+        self._next_due = [0] * len(vectors)
         """The step after which each fragment is due next."""
         self._left = False
         self.ended = False
-        """Whether the last merge of the run is done."""
+        """Whether the final average of the run has completed."""
         self._pushes = 0
         self._step_s, self._last_s = 0.0, time.monotonic()
 
-    # -- meetings ----------------------------------------------------------------------------------------------
-
     def begin(self, step: int, *, last: bool = False) -> None:
-        """Meet the other clusters, wherever they are, and go on from the same copies as they.
-
-        Args:
-            step: that this cluster is at.
-            last: nobody is to push any more.
+        """Rendezvous with the other clusters, adopt the newest global weights and, unless `last`, restart the server.
 
         Raises:
-            FleetError: the clusters could not meet.
+            FleetError: the rendezvous failed.
         """
         fabric = self._fabric
-        for _ in range(_ATTEMPTS):
+        for _ in range(_MAX_RENDEZVOUS_TRIES):
             with fabric.meeting(step, apart=True) as meeting:
-                self._end_mail()
-                newest = newest_copies(fabric, self._held(), step=step, serves=self._served is not None)
+                self._stop_messaging()
+                newest = reconcile(
+                    fabric, self._latest_global_weights(), step=step, serves=self._served is not None
+                )
                 verdict = meeting.decide()
             if verdict.outcome != FAILED:
-                self._go_on_from(newest)
-                if not fabric.has_met:  # else one has heard that at a meeting, after which all begin again
+                self._rebase(newest)
+                if (
+                    not fabric.has_met
+                ):  # a vote that was resolved by a new rendezvous makes all clusters repeat this
                     break
         else:
             raise FleetError(f"the clusters could not begin together: {fabric.failure}")
         if not last:
-            self._begin_mail(newest.steps)
-        every, parts = self._own_every, len(self._fragments)
-        self._next = [step + 1 + ((at + 1) * every // parts - step - 1) % every for at in range(parts)]
+            self._start_messaging(newest.steps)
+        every, parts = self._local_every, len(self._fragments)
+        self._next_due = [step + 1 + ((i + 1) * every // parts - step - 1) % every for i in range(parts)]
         self._last_s = time.monotonic()
 
-    def _end_mail(self) -> None:
-        """Let all end that used the links of the last meeting, which are closed."""
+    def _stop_messaging(self) -> None:
+        """Wait for the threads that used the previous rendezvous's links, which are already closed."""
         if self._host is not None:
             self._served, self._host = self._host.end(), None
         self._thread.submit(int).result()
 
-    def _begin_mail(self, steps: Mapping[int, int]) -> None:
-        """Serve clusters that are at these steps, or be served."""
+    def _start_messaging(self, steps: Mapping[int, int]) -> None:
+        """Open the mailbox and, on the hosting cluster, start the server for clusters at the given `steps`."""
         fabric = self._fabric
         self._left = False
         if fabric.is_gateway:
             self._mailbox = fabric.mailbox()
         if self._served is not None:
             assert self._mailbox is not None
-            pieces = [[(name, at, size) for name, _, size, at in f.vector.pieces()] for f in self._fragments]
+            pieces = [[(name, i, size) for name, _, size, i in f.vector.pieces()] for f in self._fragments]
             pushed = {cluster: step * len(pieces) // self._every for cluster, step in steps.items()}
             syncer = Syncer(self._served, pieces, self._policy, pushed)
             peers = [cluster for cluster in fabric.present if cluster != fabric.cluster]
             self._host, self._served = SyncerHost(syncer, self._mailbox, self._codec, peers), None
 
-    def _held(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """The newest copy of each fragment on this gateway, and its counts."""
+    def _latest_global_weights(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return the newest global weights that this gateway has of each fragment, with their data positions."""
         if self._served is not None:
             return list(zip(self._served.weights, self._served.counts, strict=True))
         held = [(fragment.base, fragment.counts) for fragment in self._fragments]
@@ -164,14 +157,14 @@ class AsynchronousSync:
             held[pushed.fragment] = answer.weights, answer.counts
         return held
 
-    def _go_on_from(self, newest: Newest) -> None:
-        """Take copies that all clusters have now, and take back a push that is not in them."""
+    def _rebase(self, newest: ReconciledState) -> None:
+        """Rebase the local weights on the reconciled global weights, keeping local updates that they lack."""
         masters, copies, counts_FC = self._masters(), newest.copies, newest.counts_FC
         for index, fragment in enumerate(self._fragments):
-            own = fragment.vector.collect(masters)
+            local = fragment.vector.collect(masters)
             pushed = self._pushed if self._pushed and self._pushed.fragment == index else None
-            since = fragment.trained_since(own, pushed, counts_FC[index])
-            fragment.vector.distribute(copies[index] + since, masters)
+            update = fragment.unmerged_update(local, pushed, counts_FC[index])
+            fragment.vector.distribute(copies[index] + update, masters)
             fragment.base, fragment.counts, fragment.version = copies[index], counts_FC[index], 0
         self._publish()
         self._pushed = None
@@ -180,19 +173,15 @@ class AsynchronousSync:
             velocities: list[torch.Tensor | None] = [None] * len(copies)
             if self._served is not None:
                 velocities = self._served.velocities
-            self._served = Served(copies, velocities, list(counts_FC))
+            self._served = ServerState(copies, velocities, list(counts_FC))
         else:
             self._served = None
 
-    def come_together(self, step: int, *, last: bool = False) -> bool:
-        """Wait until all clusters are at the same step.
-
-        Args:
-            step: that this cluster is at.
-            last: it pushes no more, and the syncer is not to wait for it.
+    def barrier(self, step: int, *, last: bool = False) -> bool:
+        """Wait until all clusters reach `step`. With `last`, also tell the server to expect no more pushes.
 
         Returns:
-            whether they are; else somebody has come or gone, and all begin again before they can be.
+            False if the membership changed. All clusters must then call `begin` and try again.
         """
         if self._fabric.must_meet:
             return False
@@ -211,35 +200,34 @@ class AsynchronousSync:
         self._last_s += time.monotonic() - started_s
         return True
 
-    def read_by(self) -> list[int]:
-        """How many sequences each cluster had read for what is in this one's copies; collective over the cluster."""
+    def merged_positions(self) -> list[int]:
+        """Return each cluster's data position included in the global weights. Collective over the cluster."""
         counts_FC = torch.stack([fragment.counts for fragment in self._fragments])
         return self._fabric.share([int(read) for read in counts_FC.amax(0)])
 
-    def forget(self) -> None:
-        """Come back to clusters that have gone on. What was trained here since the own copies never reached them; it is
-        trained again. Whoever serves copies has newer ones. `begin` follows.
+    def discard_local_updates(self) -> None:
+        """Reset to the last known global weights before a rejoin. Call `begin` next.
+
+        The discarded updates never reached the other clusters, so their data is trained on again.
         """
         self._pushed = self._served = None
         for fragment in self._fragments:
             fragment.tokens, fragment.steps = 0.0, 0
             fragment.vector.distribute(fragment.base, self._masters())
 
-    # -- steps -------------------------------------------------------------------------------------------------
-
     def after_step(
         self, step: int, tokens: float, *, read: int | None = None, last: bool = False
     ) -> list[SyncReport]:
-        """Do what is due after this cluster's step `step`, counted from 1.
+        """Apply a reply that has arrived and push the next fragment that is due.
 
         Args:
-            step: of this cluster; others may be elsewhere.
-            tokens: loss-bearing tokens it trained on; the same on all its ranks.
-            read: sequences that it has taken from its data so far; default one a step.
-            last: the run ends here, and all are at the same step.
+            step: the local step that just finished, counted from 1.
+            tokens: the cluster's number of loss tokens in that step, equal on all its ranks.
+            read: the cluster's data position in sequences; defaults to `step`.
+            last: all clusters have finished training, so compute the final average.
 
         Raises:
-            FleetError: at the end the clusters could not meet.
+            FleetError: the final rendezvous failed.
         """
         now_s = time.monotonic()
         self._step_s += 0.2 * (now_s - self._last_s - self._step_s) if self._step_s else now_s - self._last_s
@@ -248,17 +236,17 @@ class AsynchronousSync:
             fragment.tokens += tokens
             fragment.steps += 1
             self.ended = self.ended and last
-            if step >= self._next[index]:
-                self._next[index] = step + self._own_every
+            if step >= self._next_due[index]:
+                self._next_due[index] = step + self._local_every
                 if index not in self._due:
                     self._due.append(index)
         if last:
             return self._finish(step)
         reports = []
         if self._pushed is not None:
-            must = self._policy.staleness is not None and bool(self._due)
-            if must or self._is_answered():
-                reports += self._take(step)
+            must_wait = self._policy.staleness is not None and bool(self._due)
+            if must_wait or self._is_answered():
+                reports += self._apply_reply(step)
         if self._pushed is None and self._due:
             self._push(self._due.pop(0), step if read is None else read)
         return reports
@@ -282,7 +270,7 @@ class AsynchronousSync:
                 fabric.cluster, index, fragment.version, tokens, fragment.steps, self._step_s, read, delta
             )
             answer = self._submit(push, fragment.feedback if healthy else None)
-        self._pushed = Pushed(index, healthy, tokens, fragment.steps, captured, answer)
+        self._pushed = PendingPush(index, healthy, tokens, fragment.steps, captured, answer)
         self._pushes += 1
         fragment.tokens, fragment.steps = 0.0, 0
 
@@ -302,8 +290,8 @@ class AsynchronousSync:
         self._mailbox.send(self._server, message)
         return unpack_answer(self._mailbox.receive(self._server), self._fabric.clusters)
 
-    def _take(self, step: int) -> list[SyncReport]:
-        """Wait for the answer, and go on from it. If none comes, all clusters meet after this step."""
+    def _apply_reply(self, step: int) -> list[SyncReport]:
+        """Wait for the server's reply and apply it. If it fails, request a rendezvous after this step."""
         pushed = self._pushed
         assert pushed is not None
         fragment, fabric = self._fragments[pushed.fragment], self._fabric
@@ -314,11 +302,11 @@ class AsynchronousSync:
             return []
         self._pushed = None
         masters = self._masters()
-        own = fragment.vector.collect(masters)
+        local = fragment.vector.collect(masters)
         square = torch.zeros(6, dtype=torch.float64)
         if pushed.answer is not None:
             answer = pushed.answer.result()
-            since = own - pushed.captured if pushed.healthy else torch.zeros_like(own)
+            update = local - pushed.captured if pushed.healthy else torch.zeros_like(local)
             square[0] = (answer.weights - pushed.captured).double().nan_to_num().square().sum()
             square[1] = square_norm(answer.weights)
             if fragment.feedback is not None and fragment.feedback.pending is not None:
@@ -327,29 +315,29 @@ class AsynchronousSync:
             if fabric.local_rank == 0:
                 square[5] = max(0, answer.version - fragment.version - 1)
             fragment.base, fragment.version, fragment.counts = answer.weights, answer.version, answer.counts
-            own = answer.weights + since
+            local = answer.weights + update
             if fabric.local_rank == 0:
-                square[4] = min(1.0, answer.quickest_s / self._step_s)
-        settle(fragment.feedback, pushed.healthy)
-        fragment.vector.distribute(own, masters)
+                square[4] = min(1.0, answer.fastest_step_s / self._step_s)
+        settle_residual(fragment.feedback, pushed.healthy)
+        fragment.vector.distribute(local, masters)
         self._publish()
         distance, norm, lost, changed, pace, behind = fabric.cluster_sum(square).tolist()
         if self._by_pace and pace:
-            self._own_every = max(1, round(self._every * pace))
+            self._local_every = max(1, round(self._every * pace))
         poisoned = [] if pushed.healthy else [fabric.cluster]
         report = SyncReport(
             step,
             pushed.fragment,
             "merged",
             distance=math.sqrt(distance / norm) if norm else 0.0,
-            error_feedback_norm=norm_owed(fragment.feedback, lost, changed),
+            error_feedback_norm=relative_residual_norm(fragment.feedback, lost, changed),
             poisoned=poisoned,
             behind=int(behind),
         )
         return [report]
 
     def _finish(self, step: int) -> list[SyncReport]:
-        """Merge exactly what nobody has pushed, or not in time."""
+        """Average all updates that the server has not applied, without compression."""
         self.begin(step, last=True)
         reports = [self._finish_fragment(index, step) for index in range(len(self._fragments))]
         self.ended = all(report.outcome != "failed" for report in reports)
@@ -380,10 +368,8 @@ class AsynchronousSync:
         poisoned = [cluster for cluster in fabric.present if not rows[cluster][1]]
         return SyncReport(step, index, "merged", poisoned=poisoned)
 
-    # -- state -------------------------------------------------------------------------------------------------
-
     def state(self) -> Iterator[StoredPiece]:
-        """What a checkpoint must hold of this gateway; `numbers` is called just before."""
+        """Yield this gateway's checkpoint tensors. Call `metadata` first, which snapshots the server."""
         for index, fragment in enumerate(self._fragments):
             yield from fragment.state(
                 self._pushed if self._pushed and self._pushed.fragment == index else None
@@ -393,11 +379,11 @@ class AsynchronousSync:
         if self._host is not None:
             self._served = None
 
-    def numbers(self) -> dict[str, Any]:
-        """The rest of the state, for JSON; collective over the cluster, and the same on all its ranks.
+    def metadata(self) -> dict[str, Any]:
+        """Return the JSON-serializable state, equal on all ranks. Collective over the cluster.
 
-        `counts` has, by local rank (None where that is no gateway), int [F, C] of its bases and, on the syncer's host,
-        of the served copies. (The first packages counted pushes, not sequences.)
+        `counts` lists, per local rank, the [F, C] data positions included in its base weights and in the server's
+        weights; it is None for non-gateway ranks. Early releases counted pushes there instead of sequences.
         """
         counts: dict[str, Any] | None = None
         if self._fabric.is_gateway:
@@ -412,35 +398,34 @@ class AsynchronousSync:
             "fragments": [
                 {"tokens": fragment.tokens, "steps": fragment.steps} for fragment in self._fragments
             ],
-            "outstanding": None if self._pushed is None else self._pushed.numbers(),
+            "outstanding": None if self._pushed is None else self._pushed.metadata(),
             "counts": self._fabric.cluster_gather(counts),
         }
 
     def restore(self, read: Reader, numbers: Mapping[str, Any], *, holds: Callable[[str, str], bool]) -> None:
-        """Inverse of `state` and `numbers`, from whatever layout wrote them; `begin` follows. No collective.
+        """Load `state` and `metadata` saved with any rank layout. Not collective; call `begin` next.
 
-        Args:
-            read: of this cluster's checkpoint.
-            numbers: of it.
-            holds: whether the checkpoint has anything of a kind of a parameter.
+        `holds(kind, name)` says whether the checkpoint contains that tensor.
         """
         self._pushes, self.ended = numbers["pushes"], numbers["ended"]
-        own_FC = self._stored(numbers["counts"], "own")
+        local_FC = self._saved_counts(numbers["counts"], "own")
         for index, fragment in enumerate(self._fragments):
             outstanding = numbers["outstanding"]
             if outstanding is not None and outstanding["fragment"] != index:
                 outstanding = None
-            pushed = fragment.restore(read, numbers["fragments"][index], own_FC[index], outstanding)
+            pushed = fragment.restore(read, numbers["fragments"][index], local_FC[index], outstanding)
             self._pushed = pushed or self._pushed
         if self._fabric.is_gateway:
             vectors = [fragment.vector for fragment in self._fragments]
-            self._served = Served.restore(
-                vectors, read, holds, lambda: self._stored(numbers["counts"], "served")
+            self._served = ServerState.restore(
+                vectors, read, holds, lambda: self._saved_counts(numbers["counts"], "served")
             )
 
-    def _stored(self, ranks: Sequence[Mapping[str, Any] | None], what: str) -> torch.Tensor:
-        """This rank's counts, int64 [F, C]; from another layout, what all gateways have."""
+    def _saved_counts(self, ranks: Sequence[Mapping[str, Any] | None], key: str) -> torch.Tensor:
+        """Return this rank's saved [F, C] data positions, or the minimum over gateways if the layout changed."""
         fabric = self._fabric
-        own = ranks[fabric.local_rank] if len(ranks) == fabric.local_ranks else None
-        held = [own] if own is not None else [rank for rank in ranks if rank is not None]
-        return torch.tensor([rank[what] for rank in held]).amin(0)
+        local = ranks[fabric.local_rank] if len(ranks) == fabric.local_ranks else None
+        held = [local] if local is not None else [rank for rank in ranks if rank is not None]
+        return torch.tensor([rank[key] for rank in held]).amin(0)
+
+    come_together, read_by, forget, numbers = barrier, merged_positions, discard_local_updates, metadata

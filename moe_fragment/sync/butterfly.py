@@ -1,8 +1,7 @@
-"""Butterfly mixing: every H steps each cluster averages its trunk with that of one other cluster, another one each
-time.
+"""Gossip averaging: every H steps, each cluster averages its trunk with a different partner.
 
-One round of a butterfly per sync costs one vector per cluster, whatever their number, and spreads what a cluster has
-learnt to all others in log2 C syncs (see `mixing_round`). Copies come close but not together: there is no global copy.
+Each sync is one round of a butterfly. It costs one vector per cluster regardless of the fleet's size, and an update
+reaches all C clusters after log2 C syncs. Replicas stay close but not equal, and there are no global weights.
 """
 
 from __future__ import annotations
@@ -20,15 +19,10 @@ from moe_fragment.sync.report import SyncReport
 
 
 class MixingSync:
-    """Averages trunk copies pair by pair. While one of them is not finite nobody mixes: it would spread.
+    """Averages trunk replicas pairwise every `every` steps. All methods are collective over the fleet.
 
-    Every method is collective over the fleet.
-
-    Args:
-        vector: the trunk.
-        every: H, steps between two syncs.
-        masters: gives this rank's flat fp32 master weights.
-        publish: hands changed master weights to the model.
+    Averaging is skipped while any replica is not finite, so that NaNs do not spread. `masters` returns this rank's flat
+    fp32 master weights, and `publish` copies them into the model.
     """
 
     def __init__(
@@ -45,13 +39,13 @@ class MixingSync:
         self._masters = masters
         self._publish = publish
         self.again = False
-        """Whether the last sync failed, so that it is due at once."""
+        """Whether the last sync failed and must be retried after the next step."""
 
     def after_step(self, step: int) -> list[SyncReport]:
-        """Mix if it is due after fleet step `step`, counted from 1.
+        """Average with the next partner if a sync is due after `step`, counted from 1.
 
         Raises:
-            FleetError: the clusters could not meet.
+            FleetError: the rendezvous failed.
         """
         if step % self._every and not self.again:
             return []

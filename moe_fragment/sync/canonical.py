@@ -1,7 +1,7 @@
-"""One canonical vector: parameters in name order, end to end, fp32.
+"""The canonical vector: all parameters flattened to fp32 and concatenated in name order.
 
-Clusters of different size and ZeRO stage lay the same parameters out differently. They meet on this vector: each rank
-says which runs of it lie where in its flat buffers, and every transfer is about ranges of the vector.
+Clusters of different sizes and ZeRO stages shard the same parameters differently. Each rank maps its flat buffers to
+ranges ("runs") of this vector, and transfers between clusters refer only to those ranges.
 """
 
 from __future__ import annotations
@@ -15,21 +15,16 @@ class FlatRun:
     """A contiguous range of the canonical vector held in one flat buffer of this rank."""
 
     start: int
-    """First element in the canonical vector."""
+    """Offset of the range in the canonical vector."""
     size: int
-    """Number of elements."""
     flat: int
-    """Index of the flat buffer."""
+    """Index of the flat buffer that holds the range."""
     position: int
-    """First element in the flat buffer."""
+    """Offset of the range in that flat buffer."""
 
 
 class CanonicalVector:
-    """Where each parameter lies in the vector.
-
-    Args:
-        sizes: number of elements by name; the order given does not matter.
-    """
+    """The offset of each parameter when the parameters in `sizes` are concatenated in name order."""
 
     def __init__(self, sizes: Mapping[str, int]) -> None:
         self.starts: dict[str, int] = {}
@@ -41,7 +36,7 @@ class CanonicalVector:
 
 
 def merge(runs: Iterable[FlatRun]) -> list[FlatRun]:
-    """Runs in canonical order, those that continue each other in vector and buffer made one."""
+    """Sort ranges and coalesce those that are adjacent in both the vector and the flat buffer."""
     merged: list[FlatRun] = []
     for run in sorted(runs, key=lambda run: run.start):
         last = merged[-1] if merged else None
@@ -58,15 +53,15 @@ def merge(runs: Iterable[FlatRun]) -> list[FlatRun]:
 
 
 def clip(runs: Iterable[FlatRun], start: int, size: int) -> list[FlatRun]:
-    """What runs have in a window of the vector, as runs of the window."""
-    found = []
+    """Intersect ranges with the window [start, start + size) and make their offsets relative to the window."""
+    clipped = []
     for run in runs:
         first, end = max(run.start, start), min(run.start + run.size, start + size)
         if first < end:
-            found.append(FlatRun(first - start, end - first, run.flat, run.position + first - run.start))
-    return found
+            clipped.append(FlatRun(first - start, end - first, run.flat, run.position + first - run.start))
+    return clipped
 
 
 def interval(total: int, part: int, parts: int) -> tuple[int, int]:
-    """Elements [low, high) of part `part` when a vector of `total` elements is cut into `parts`."""
+    """Return the bounds [low, high) of part `part` when `total` elements are split evenly into `parts`."""
     return total * part // parts, total * (part + 1) // parts

@@ -1,15 +1,15 @@
-"""Parameter strategies: clusters train apart for a round of H steps, then their trunks are merged.
+"""DiLoCo, Streaming DiLoCo and local SGD: clusters take H local steps, then an outer step combines their weights.
 
-Each gateway keeps the global copy of its interval. When a fragment is due, a cluster's pseudo-gradient (global copy
-minus own fp32 weights) goes through the codec, the weighted mean comes back, and the outer optimizer moves the global
-copy; the own weights become a mix of the two (`OuterSGD`; Streaming DiLoCo, arXiv 2501.18512, algorithm 2). Local SGD,
-teleportation, DiLoCo and its streaming form differ in H, fragments, overlap, mix and the outer step only.
+Each gateway stores its interval of the global weights. When a fragment is due, the clusters average their compressed
+pseudo-gradients (global minus local fp32 weights), the outer optimizer updates the global weights, and the local
+weights are interpolated towards them (arXiv 2501.18512, algorithm 2). The variants differ only in `Rounds` and fragment
+count.
 
-A sync is two meetings of the fleet. At the first, tokens, health and squared norms of all contributions are exchanged,
-and everybody is known to be there; at the second, whether the transfer arrived everywhere, so that all merge or none.
-With overlap, `overlap` steps lie between them and the transfer has a rail of its own. A failed sync keeps the own
-trunk, leaves outer state and error feedback as they were, and is tried again after the next step. Which fragment is due
-follows from the fleet's shared step alone; one that is due while another is under way is owed, and comes next.
+An outer step has two votes. The first confirms who is present and exchanges token counts, health and norms. The second
+confirms that the transfer arrived everywhere, so that all clusters apply it or none does. With overlap, training steps
+lie between the votes and the transfer uses a separate rail. A failed outer step changes no weights, momentum or
+residual and is retried after the next step. The schedule depends only on the fleet's step; a fragment that falls due
+while another is in flight is queued.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ import torch
 from moe_fragment.codecs import Codec, PoisonedError
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError, Together, Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
-from moe_fragment.sync.diloco_state import InFlight, RoundFragment, Rounds
+from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Divergence, Guard
-from moe_fragment.sync.error_feedback import loss_of, norm_owed, settle
+from moe_fragment.sync.error_feedback import compression_norms, relative_residual_norm, settle_residual
 from moe_fragment.sync.merge import decoded_mean
 from moe_fragment.sync.norms import square_norm
 from moe_fragment.sync.rail_vector import RailVector
@@ -38,19 +38,17 @@ log = logging.getLogger(__name__)
 
 
 class ParameterSync:
-    """Merges copies; every method is collective over the fleet.
+    """Runs the outer steps of one replica group. All methods are collective over the fleet.
 
     Args:
-        vectors: the fragments; together they are the trunk, or the experts of one replica set. Empty on clusters
-            outside of it, which still meet with the others.
-        rounds: when and how.
-        masters: gives this rank's flat fp32 master weights.
-        publish: hands changed master weights to the model.
-        codec: how pseudo-gradients look on the wire; None for exact means.
-        error_feedback: decay of what the codec lost, None for none.
-        guard: watches how far copies are apart; None for no watch.
-        among: indices of the clusters that hold copies; None for all.
-        gradients: gives running means of gradients, laid out as `masters`, for a codec that weighs; None for none.
+        vectors: the group's fragments. They are empty on clusters outside the group, which still vote.
+        masters: returns this rank's flat fp32 master weights.
+        publish: copies updated master weights into the model.
+        codec: compresses pseudo-gradients; None gives exact means.
+        error_feedback: decay factor of the error-feedback residual; None disables error feedback.
+        guard: optional limits on the divergence between replicas.
+        among: indices of the clusters that hold a replica; None means all.
+        gradients: returns running gradient means in the layout of `masters`, for gradient-weighted codecs.
     """
 
     def __init__(
@@ -80,38 +78,34 @@ class ParameterSync:
         self._guard = guard
         self.among = among if among is not None else self._fabric.everybody
         self.every = rounds.every
-        """H as it is now: a guard may have shortened it."""
+        """The current sync interval H in steps, which the divergence guard may have shortened."""
         self._shortened_at = 0
         decay = error_feedback if self._codec is not None else None
-        self.fragments = [RoundFragment(vector, masters(), decay) for vector in vectors]
+        self.fragments = [DiLoCoFragment(vector, masters(), decay) for vector in vectors]
         self.before_meeting: Callable[[], None] = lambda: None
-        """Called before global copies change."""
-        self._flying: InFlight | None = None
-        self._moved = False
-
-    # -- steps -------------------------------------------------------------------------------------------------
+        """Hook that runs before an outer step can change the global weights."""
+        self._pending: InFlight | None = None
+        self._masters_changed = False
 
     @property
     def ended(self) -> bool:
-        """Whether every fragment has had its last sync."""
+        """Whether every fragment has completed the final outer step of the run."""
         return all(fragment.ended for fragment in self.fragments)
 
     @property
-    def is_under_way(self) -> bool:
-        """Whether a sync is between its two meetings; the same on all clusters."""
-        return self._flying is not None
+    def in_flight(self) -> bool:
+        """Whether an overlapped outer step has started but not finished. Equal on all clusters."""
+        return self._pending is not None
 
     def after_step(self, step: int, tokens: float, *, last: bool = False) -> list[SyncReport]:
-        """Do what is due after fleet step `step`, counted from 1.
+        """Start and finish the outer steps that are due after `step`, counted from 1.
 
         Args:
-            step: shared by all clusters.
-            tokens: loss-bearing tokens this cluster trained on in this step; the same on all its ranks.
-            last: the run ends here: merge whatever has been trained on since its last sync, without mixing. Called
-                again, it does what has failed.
+            tokens: the cluster's number of loss tokens in this step, equal on all its ranks.
+            last: training has ended, so sync every fragment and adopt the global weights. Call again to retry failures.
 
         Raises:
-            FleetError: the clusters could not meet, or their global copies differ.
+            FleetError: the rendezvous failed, or the clusters' global weights differ.
         """
         for index, fragment in enumerate(self.fragments):
             fragment.tokens += tokens
@@ -120,30 +114,30 @@ class ParameterSync:
             if (step - offset) % self.every == 0 and not fragment.owed_since:
                 fragment.owed_since = step
         reports = []
-        if self._flying is not None and (step >= self._flying.due or last):
+        if self._pending is not None and (step >= self._pending.due or last):
             reports.append(self._finish(step))
-        while self._flying is None and not last and (owed := self._next(step)) is not None:
-            reports += self._start(owed, step)
+        while self._pending is None and not last and (due := self._next_due(step)) is not None:
+            reports += self._start(due, step)
         if last:
             for index, fragment in enumerate(self.fragments):
                 if not fragment.ended:
                     reports += self._start(index, step, last=True)
-        if self._moved:
+        if self._masters_changed:
             self._publish()
-            self._moved = False
+            self._masters_changed = False
         return reports
 
-    def _next(self, step: int) -> int | None:
-        """The fragment that has been owed for longest."""
-        owed = [
+    def _next_due(self, step: int) -> int | None:
+        """Return the index of the fragment whose outer step is most overdue, if any."""
+        due = [
             (fragment.owed_since, index)
             for index, fragment in enumerate(self.fragments)
             if fragment.owed_since and fragment.not_before <= step
         ]
-        return min(owed)[1] if owed else None
+        return min(due)[1] if due else None
 
     def _start(self, index: int, step: int, *, last: bool = False) -> list[SyncReport]:
-        """First meeting: capture the pseudo-gradient and send it off; finishes at once without overlap."""
+        """Hold the first vote and start sending the pseudo-gradient. Without overlap, finish the outer step too."""
         fragment, fabric = self.fragments[index], self._fabric
         self.before_meeting()
         with fabric.meeting(step) as meeting:
@@ -170,7 +164,7 @@ class ParameterSync:
             if not any(weights.values()):
                 fragment.owed_since, fragment.ended = 0, last
                 return [SyncReport(step, index, "empty", poisoned=poisoned)]
-            flying = InFlight(
+            pending = InFlight(
                 index,
                 captured=step,
                 due=step + (0 if last else self._rounds.overlap),
@@ -186,203 +180,206 @@ class ParameterSync:
             lost = [0.0, 0.0, 0.0]
             gradient = None if self._gradients is None else fragment.vector.collect(self._gradients())
             if fabric.is_gateway:
-                flying.transfer, lost = self._send(fragment, delta, gradient, flying)
-            flying.lost = tuple(fabric.cluster_sum(torch.tensor(lost, dtype=torch.float64)).tolist())
-            self._flying = flying
-            if flying.due <= step:
-                return [self._end(step, meeting, arrived=self._arrive(fragment, flying))]
+                pending.transfer, lost = self._send(fragment, delta, gradient, pending)
+            pending.lost = tuple(fabric.cluster_sum(torch.tensor(lost, dtype=torch.float64)).tolist())
+            self._pending = pending
+            if pending.due <= step:
+                return [self._vote_and_apply(step, meeting, arrived=self._wait_for_mean(fragment, pending))]
         return []
 
     def _send(
-        self, fragment: RoundFragment, delta: torch.Tensor, gradient: torch.Tensor | None, flying: InFlight
+        self, fragment: DiLoCoFragment, delta: torch.Tensor, gradient: torch.Tensor | None, pending: InFlight
     ) -> tuple[Transfer[Any], list[float]]:
         fabric = self._fabric
-        side_step = flying.captured if flying.due > flying.captured else None
-        weight = flying.weights.get(fabric.cluster, 0.0)
+        side_step = pending.captured if pending.due > pending.captured else None
+        weight = pending.weights.get(fabric.cluster, 0.0)
         if self._codec is None:
-            share = weight / sum(flying.weights.values())
-            flying.mean = delta * share if weight else torch.zeros_like(delta)
-            act = butterfly if self._rounds.butterfly else all_reduce
-            arguments: tuple[Any, ...] = (act, flying.mean, "trunk", tuple(flying.weights))
+            share = weight / sum(pending.weights.values())
+            pending.mean = delta * share if weight else torch.zeros_like(delta)
+            collective = butterfly if self._rounds.butterfly else all_reduce
+            arguments: tuple[Any, ...] = (collective, pending.mean, "trunk", tuple(pending.weights))
             return fabric.collective(*arguments, side_step=side_step), [0.0, 0.0, 0.0]
         payload = None
         if weight:
-            # If the residual overflows, nothing decodes an empty payload.
+            # If the residual overflows, the empty payload fails to decode and the outer step fails.
             with contextlib.suppress(PoisonedError):
-                payload = self._encode(fragment, delta, gradient, flying)
+                payload = self._encode(fragment, delta, gradient, pending)
         sent = torch.empty(0, dtype=torch.uint8) if payload is None else payload
-        transfer = fabric.collective(all_gather, sent, "trunk", tuple(flying.weights), side_step=side_step)
+        transfer = fabric.collective(all_gather, sent, "trunk", tuple(pending.weights), side_step=side_step)
         if payload is None:
             return transfer, [0.0, 0.0, 0.0]
-        return transfer, list(loss_of(self._codec, payload, delta, fragment.feedback))  # while it travels
+        return transfer, list(compression_norms(self._codec, payload, delta, fragment.feedback))
 
     def _encode(
-        self, fragment: RoundFragment, delta: torch.Tensor, gradient: torch.Tensor | None, flying: InFlight
+        self, fragment: DiLoCoFragment, delta: torch.Tensor, gradient: torch.Tensor | None, pending: InFlight
     ) -> torch.Tensor:
         codec, clusters = self._codec, self._fabric.clusters
         assert codec is not None
-        seed = (flying.captured * len(self.fragments) + flying.fragment) * clusters + self._fabric.cluster
+        seed = (pending.captured * len(self.fragments) + pending.fragment) * clusters + self._fabric.cluster
         if fragment.feedback is None:
             return codec.encode(delta, seed=seed, gradient=gradient)
         return fragment.feedback.encode(codec, delta, seed=seed, gradient=gradient)
 
     def _finish(self, step: int) -> SyncReport:
-        """Second meeting, for what has been under way for some steps."""
-        flying = self._flying
-        assert flying is not None
+        """Wait for the overlapped transfer and complete its outer step."""
+        pending = self._pending
+        assert pending is not None
         self.before_meeting()
-        arrived = self._arrive(self.fragments[flying.fragment], flying)
+        arrived = self._wait_for_mean(self.fragments[pending.fragment], pending)
         with self._fabric.meeting(step) as meeting:
-            return self._end(step, meeting, arrived=arrived)
+            return self._vote_and_apply(step, meeting, arrived=arrived)
 
-    def _end(self, step: int, meeting: Together, *, arrived: bool) -> SyncReport:
-        """Merge if the transfer arrived everywhere."""
-        flying, fabric = self._flying, self._fabric
-        assert flying is not None
-        fragment = self.fragments[flying.fragment]
-        self._flying = None
-        mean = flying.mean if arrived and flying.mean is not None else torch.zeros_like(fragment.outer)
+    def _vote_and_apply(self, step: int, meeting: Together, *, arrived: bool) -> SyncReport:
+        """Hold the commit vote and apply the outer step if the transfer arrived on all clusters."""
+        pending, fabric = self._pending, self._fabric
+        assert pending is not None
+        fragment = self.fragments[pending.fragment]
+        self._pending = None
+        mean = pending.mean if arrived and pending.mean is not None else torch.zeros_like(fragment.outer)
         outer, velocity = fragment.outer - mean, fragment.velocity
-        if not flying.partial:
+        if not pending.partial:
             outer, velocity = self._rounds.outer.step(fragment.outer, fragment.velocity, mean)
         check_every = self._rounds.check_every
         checked = bool(check_every) and (fragment.merges + 1) % check_every == 0
         digest = torch.tensor([checksum(outer, fragment.vector.low) if checked else 0])
         square = torch.tensor([square_norm(mean)], dtype=torch.float64)
-        whole = int(fabric.cluster_sum(digest))
-        numbers = [*fabric.cluster_sum(square).tolist(), *flying.lost, whole >> 32, whole & 0xFFFFFFFF]
+        total = int(fabric.cluster_sum(digest))
+        numbers = [*fabric.cluster_sum(square).tolist(), *pending.lost, total >> 32, total & 0xFFFFFFFF]
         verdict = meeting.decide(OK if arrived else FAILED, [float(number) for number in numbers])
         if verdict.outcome == FAILED:
-            fragment.tokens += flying.tokens
-            if not flying.partial:
-                fragment.owed_since = flying.captured
-            return self._failed(flying.fragment, step)
+            fragment.tokens += pending.tokens
+            if not pending.partial:
+                fragment.owed_since = pending.captured
+            return self._failed(pending.fragment, step)
         rows = verdict.values_CV
         self._check_equal(
             {cluster: rows[cluster][4:] for cluster in self.among if cluster in verdict.present}, step
         )
-        return self._conclude(fragment, flying, rows, step, outer, velocity)
+        return self._apply(fragment, pending, rows, step, outer, velocity)
 
-    def _conclude(
+    def _apply(
         self,
-        fragment: RoundFragment,
-        flying: InFlight,
+        fragment: DiLoCoFragment,
+        pending: InFlight,
         rows: list[list[float]],
         step: int,
         outer: torch.Tensor,
         velocity: torch.Tensor | None,
     ) -> SyncReport:
-        """What the clusters have agreed on happens; unless the guard finds them too far apart."""
-        fragment.ended = flying.last
-        squares = flying.squares if self._codec is None else [row[3] for row in rows]
-        here = self._fabric.here(self.among)
+        """Apply a committed outer step, unless the divergence guard rejects it."""
+        fragment.ended = pending.last
+        squares = pending.squares if self._codec is None else [row[3] for row in rows]
+        present = self._fabric.here(self.among)
         divergence = Divergence.of(
-            flying.weights, squares, rows[here[0]][0] if here else 0.0, flying.outer_square
+            pending.weights, squares, rows[present[0]][0] if present else 0.0, pending.outer_square
         )
-        lost, given = sum(row[1] for row in rows), sum(row[2] for row in rows)
-        changed = sum(flying.squares[cluster] for cluster, weight in flying.weights.items() if weight)
+        lost, codec_input = sum(row[1] for row in rows), sum(row[2] for row in rows)
+        changed = sum(pending.squares[cluster] for cluster, weight in pending.weights.items() if weight)
         report = SyncReport(
             step,
-            flying.fragment,
+            pending.fragment,
             "merged",
             distance=divergence.distance,
             cosine=divergence.cosine,
-            codec_error=math.sqrt(lost / given) if given else None,
-            error_feedback_norm=norm_owed(fragment.feedback, lost, changed),
-            poisoned=flying.poisoned,
-            change=math.sqrt(flying.squares[self._fabric.cluster] / (flying.outer_square or math.inf)),
+            codec_error=math.sqrt(lost / codec_input) if codec_input else None,
+            error_feedback_norm=relative_residual_norm(fragment.feedback, lost, changed),
+            poisoned=pending.poisoned,
+            change=math.sqrt(pending.squares[self._fabric.cluster] / (pending.outer_square or math.inf)),
         )
         if self._guard is not None:
             floor = self._rounds.overlap * len(self.fragments) + 1
-            judged = self._guard.judge(divergence, self.every, floor)
-            if judged.every < self.every and step - self._shortened_at >= self.every:
-                self.every, self._shortened_at = judged.every, step
-            report = report.judged(judged)
-            if judged.refuses:
-                fragment.tokens += flying.tokens
-                settle(fragment.feedback, False)
+            decision = self._guard.judge(divergence, self.every, floor)
+            if decision.every < self.every and step - self._shortened_at >= self.every:
+                self.every, self._shortened_at = decision.every, step
+            report = report.judged(decision)
+            if decision.refuses:
+                fragment.tokens += pending.tokens
+                settle_residual(fragment.feedback, False)
                 return report
         fragment.outer, fragment.velocity = outer, velocity
         fragment.merges += 1
-        settle(fragment.feedback, True)
+        settle_residual(fragment.feedback, True)
         if self._fabric.cluster in self.among:
-            own = self._fabric.cluster not in flying.poisoned and not flying.last
-            self._merge(fragment, self._rounds.mix if own else 0.0)
+            keep_local = self._fabric.cluster not in pending.poisoned and not pending.last
+            self._update_local_weights(fragment, self._rounds.mix if keep_local else 0.0)
         return report
 
-    def _arrive(self, fragment: RoundFragment, flying: InFlight) -> bool:
-        """Wait for the transfer and take the mean from it; whether it is there, True on ranks without one.
+    def _wait_for_mean(self, fragment: DiLoCoFragment, pending: InFlight) -> bool:
+        """Wait for the transfer, decode the mean pseudo-gradient and return whether that succeeded.
 
-        What did not arrive is kept as NaN, in a checkpoint too.
+        Ranks without a transfer return True. A failed transfer is stored as NaN, in checkpoints too.
         """
-        if flying.transfer is not None:
-            arrived, payloads = flying.transfer.wait()
-            flying.transfer = None
+        if pending.transfer is not None:
+            arrived, payloads = pending.transfer.wait()
+            pending.transfer = None
             if arrived and self._codec is not None and self._fabric.cluster in self.among:
-                sent = {cluster: payloads[cluster] for cluster, weight in flying.weights.items() if weight}
+                sent = {cluster: payloads[cluster] for cluster, weight in pending.weights.items() if weight}
                 try:
-                    flying.mean = decoded_mean(
-                        self._codec, sent, flying.weights, fragment.vector.size, self._rounds.divide_by
+                    pending.mean = decoded_mean(
+                        self._codec, sent, pending.weights, fragment.vector.size, self._rounds.divide_by
                     )
                 except ValueError as error:
-                    log.warning("a contribution to the merge of step %s: %s", flying.captured, error)
+                    log.warning(
+                        "could not decode a pseudo-gradient from step %s: %s", pending.captured, error
+                    )
                     arrived = False
             if not arrived:
-                flying.mean = torch.full_like(fragment.outer, torch.nan)
-        return flying.mean is None or bool(flying.mean.isfinite().all())
+                pending.mean = torch.full_like(fragment.outer, torch.nan)
+        return pending.mean is None or bool(pending.mean.isfinite().all())
 
-    def _merge(self, fragment: RoundFragment, mix: float) -> None:
+    def _update_local_weights(self, fragment: DiLoCoFragment, mix: float) -> None:
         masters = self._masters()
         merged = fragment.outer
         if mix:
             merged = torch.lerp(fragment.outer, fragment.vector.collect(masters), mix)
         fragment.vector.distribute(merged, masters)
-        self._moved = True
+        self._masters_changed = True
 
     def _failed(self, index: int, step: int) -> SyncReport:
         fragment = self.fragments[index]
         reason = str(self._fabric.failure or "a transfer did not arrive everywhere")
-        settle(fragment.feedback, False)
+        settle_residual(fragment.feedback, False)
         fragment.not_before = step + 1
         return SyncReport(step, index, "failed", reason=reason)
 
     def _check_equal(self, digests: Mapping[int, list[float]], step: int) -> None:
-        """Those of clusters that come back are not whole yet."""
-        names, whole = self._fabric.names, [cluster for cluster in digests if cluster in self._fabric.reading]
-        first = min(whole, default=0)
-        for cluster in whole:
+        """Raise if the checksums of the global weights differ, ignoring clusters that are still catching up."""
+        names, up_to_date = (
+            self._fabric.names,
+            [cluster for cluster in digests if cluster in self._fabric.reading],
+        )
+        first = min(up_to_date, default=0)
+        for cluster in up_to_date:
             if digests[cluster] != digests[first]:
                 raise FleetError(
                     f"after step {step} clusters {names[first]} and {names[cluster]} hold different global copies; "
                     f"restart all clusters from their last common checkpoint"
                 )
 
-    # -- state -------------------------------------------------------------------------------------------------
-
     def state(self) -> Iterator[StoredPiece]:
-        """What a checkpoint must hold of this gateway; waits for a transfer under way."""
+        """Yield this gateway's checkpoint tensors, after waiting for any transfer in flight."""
         for index, fragment in enumerate(self.fragments):
-            flying = self._flying if self._flying is not None and self._flying.fragment == index else None
-            if flying is not None:
-                self._arrive(fragment, flying)
-            yield from fragment.state(flying)
+            pending = self._pending if self._pending is not None and self._pending.fragment == index else None
+            if pending is not None:
+                self._wait_for_mean(fragment, pending)
+            yield from fragment.state(pending)
 
     def schedule(self) -> dict[str, Any]:
-        """What decides when clusters meet; the same on all of them, or they must not go on together."""
-        flying = self._flying
+        """Return the state that determines when outer steps happen. It must be equal on all clusters."""
+        pending = self._pending
         return {
             "every": self.every,
             "shortened_at": self._shortened_at,
             "fragments": [fragment.schedule() for fragment in self.fragments],
-            "in_flight": None if flying is None else [flying.fragment, flying.captured, flying.due],
+            "in_flight": None if pending is None else [pending.fragment, pending.captured, pending.due],
         }
 
-    def numbers(self) -> dict[str, Any]:
-        """The rest of the state, for JSON; the same on all ranks of a cluster."""
-        flying = None
-        if self._flying is not None:
-            flying = {
-                key: value for key, value in vars(self._flying).items() if key not in ("transfer", "mean")
+    def metadata(self) -> dict[str, Any]:
+        """Return the JSON-serializable state, which is equal on all ranks of a cluster."""
+        pending = None
+        if self._pending is not None:
+            pending = {
+                key: value for key, value in vars(self._pending).items() if key not in ("transfer", "mean")
             }
         return {
             **self.schedule(),
@@ -391,46 +388,52 @@ class ParameterSync:
                 {"tokens": fragment.tokens, "moved": fragment.velocity is not None}
                 for fragment in self.fragments
             ],
-            "in_flight": flying,
+            "in_flight": pending,
         }
 
-    def follow(self, numbers: Mapping[str, Any]) -> None:
-        """Merge when other clusters do, from their `numbers`; their global copies come later. No collective."""
-        self._take_rounds(numbers)
-        self._flying = None
-        for fragment, schedule, own in zip(self.fragments, numbers["fragments"], numbers["own"], strict=True):
-            fragment.follow(schedule, moved=own["moved"])
+    def adopt_schedule(self, numbers: Mapping[str, Any]) -> None:
+        """Adopt the outer-step schedule from a peer's `metadata`, before its weights arrive. Not collective."""
+        self._restore_interval(numbers)
+        self._pending = None
+        for fragment, schedule, local in zip(
+            self.fragments, numbers["fragments"], numbers["own"], strict=True
+        ):
+            fragment.adopt_schedule(schedule, moved=local["moved"])
 
-    def _take_rounds(self, numbers: Mapping[str, Any]) -> None:
+    def _restore_interval(self, numbers: Mapping[str, Any]) -> None:
         if numbers["configured"] == self._rounds.every:
             self.every, self._shortened_at = numbers["every"], numbers["shortened_at"]
 
     def restore(self, read: Reader, numbers: Mapping[str, Any]) -> None:
-        """Inverse of `state` and `numbers`, from whatever layout wrote them. No collective.
+        """Load `state` and `metadata` saved with any rank layout. Not collective.
 
-        Another `every` than the one the checkpoint was written under holds from here on.
+        If the configured sync interval has changed, the new interval applies.
 
         Raises:
-            ValueError: it was written with another number of fragments.
+            ValueError: the checkpoint has a different number of fragments.
         """
         if len(numbers["fragments"]) != len(self.fragments):
             raise ValueError(
                 f"sync.fragments: the checkpoint has {len(numbers['fragments'])}, the recipe says "
                 f"{len(self.fragments)}"
             )
-        self._take_rounds(numbers)
+        self._restore_interval(numbers)
         stored = numbers["in_flight"]
         if stored is not None:
             weights = {int(cluster): weight for cluster, weight in stored["weights"].items()}
-            self._flying = InFlight(**{**stored, "weights": weights, "lost": tuple(stored["lost"])})
+            self._pending = InFlight(**{**stored, "weights": weights, "lost": tuple(stored["lost"])})
         for index, fragment in enumerate(self.fragments):
-            flying = self._flying if self._flying is not None and self._flying.fragment == index else None
-            owes = flying is not None and bool(flying.weights.get(self._fabric.cluster))
-            fragment.restore(read, numbers["fragments"][index], numbers["own"][index], flying, owes=owes)
+            pending = self._pending if self._pending is not None and self._pending.fragment == index else None
+            contributed = pending is not None and bool(pending.weights.get(self._fabric.cluster))
+            fragment.restore(
+                read, numbers["fragments"][index], numbers["own"][index], pending, contributed=contributed
+            )
 
     def digest(self) -> int:
-        """Checksum of this cluster's global copy; equal on clusters that agree."""
-        total = torch.zeros(1, dtype=torch.int64)  # wraps, as checksums do
+        """Return a checksum of this cluster's global weights, for comparison with other clusters."""
+        total = torch.zeros(1, dtype=torch.int64)  # overflow wraps around, as in `checksum`
         for index, fragment in enumerate(self.fragments):
             total += torch.tensor(checksum(fragment.outer, fragment.vector.low)) * (index + 1)
         return int(self._fabric.cluster_sum(total))
+
+    is_under_way, numbers, follow = in_flight, metadata, adopt_schedule

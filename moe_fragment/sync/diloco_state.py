@@ -1,4 +1,4 @@
-"""What a parameter strategy keeps: when it syncs, a fragment's global copy, and a sync between its two meetings."""
+"""DiLoCo's settings and state: the schedule, each fragment's global weights, and the outer step in flight."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from moe_fragment.sync.state import (
     VELOCITY,
     Reader,
     StoredPiece,
-    pieces_of,
     read_interval,
+    split_interval,
 )
 
 
 @dataclass(frozen=True)
 class Rounds:
-    """When a parameter strategy syncs what, and how it merges.
+    """The schedule and averaging rule of DiLoCo's outer steps.
 
     Attributes:
-        every: H, steps between two syncs of the same fragment.
-        overlap: steps (tau) between capture and merge; smaller than H / fragments.
-        mix: weight (alpha) of the own weights in the merge; 0 takes the global copy, 1 keeps the own.
-        outer: moves the global copy.
-        butterfly: exact means by recursive doubling.
-        weights: `tokens` weighs clusters by the tokens they trained on since the last sync, `equal` does not.
-        divide_by: what a sparse mean is over.
-        check_every: compare the global copies of all clusters at every n-th merge of a fragment; 0 never.
+        every: H, the number of steps between two syncs of the same fragment.
+        outer: the outer optimizer.
+        overlap: tau, the number of steps between sending a pseudo-gradient and applying it; less than H / fragments.
+        mix: alpha, the share of the local weights kept in an outer step; 0 adopts the global weights.
+        butterfly: compute exact means by recursive doubling.
+        weights: `tokens` weights clusters by their tokens since the last sync; `equal` weights them equally.
+        divide_by: whether sparse updates are averaged over all clusters or over each element's contributors.
+        check_every: compare all clusters' global weights at every n-th outer step of a fragment; 0 disables it.
     """
 
     every: int
@@ -51,8 +51,8 @@ class Rounds:
     check_every: int = 10
 
 
-class RoundFragment:
-    """A part of the trunk that is synced at once; tensors are this gateway's interval, empty on other ranks."""
+class DiLoCoFragment:
+    """The outer state of one model fragment. Tensors cover this gateway's interval and are empty on other ranks."""
 
     def __init__(self, vector: RailVector, masters: Sequence[torch.Tensor], decay: float | None) -> None:
         self.vector = vector
@@ -61,32 +61,32 @@ class RoundFragment:
         self.feedback = ErrorFeedback(vector.size, decay, torch.device("cpu")) if decay is not None else None
         self.tokens = 0.0
         self.owed_since = 0
-        """Step at which it was due and has not been captured since; 0 if it is not owed."""
+        """The step at which the fragment's outer step fell due but has not yet started; 0 if none is due."""
         self.not_before = 0
-        """Step at which a failed sync may be tried again."""
+        """The earliest step at which a failed outer step may be retried."""
         self.merges = 0
         self.ended = False
-        """Whether it has had the last sync of the run."""
+        """Whether the fragment has completed the final outer step of the run."""
 
-    def state(self, flying: InFlight | None) -> Iterator[StoredPiece]:
-        """What a checkpoint must hold of this gateway, with a sync of it that is under way."""
-        yield from pieces_of(self.vector, OUTER, self.outer)
+    def state(self, pending: InFlight | None) -> Iterator[StoredPiece]:
+        """Yield this gateway's checkpoint tensors for the fragment and for its outer step in flight, if any."""
+        yield from split_interval(self.vector, OUTER, self.outer)
         if self.velocity is not None:
-            yield from pieces_of(self.vector, VELOCITY, self.velocity)
+            yield from split_interval(self.vector, VELOCITY, self.velocity)
         if self.feedback is not None:
-            yield from pieces_of(self.vector, FEEDBACK, self.feedback.state)
-        if flying is not None and flying.mean is not None:
-            yield from pieces_of(self.vector, IN_FLIGHT, flying.mean)
-        if flying is not None and self.feedback is not None and self.feedback.pending is not None:
-            yield from pieces_of(self.vector, LOST, self.feedback.pending)
+            yield from split_interval(self.vector, FEEDBACK, self.feedback.state)
+        if pending is not None and pending.mean is not None:
+            yield from split_interval(self.vector, IN_FLIGHT, pending.mean)
+        if pending is not None and self.feedback is not None and self.feedback.pending is not None:
+            yield from split_interval(self.vector, LOST, self.feedback.pending)
 
     def schedule(self) -> dict[str, Any]:
-        """What decides when it is synced; the same on all clusters."""
+        """Return the fields that determine when this fragment is synced. They are equal on all clusters."""
         names = ("owed_since", "not_before", "merges", "ended")
         return {name: getattr(self, name) for name in names}
 
-    def follow(self, schedule: Mapping[str, Any], *, moved: bool) -> None:
-        """Be due when other clusters' are, whose copy comes later; see `restore`."""
+    def adopt_schedule(self, schedule: Mapping[str, Any], *, moved: bool) -> None:
+        """Adopt a peer's schedule for catch-up, and allocate outer momentum if the peer has any (`moved`)."""
         for name, value in schedule.items():
             setattr(self, name, value)
         self.tokens = 0.0
@@ -96,36 +96,31 @@ class RoundFragment:
         self,
         read: Reader,
         schedule: Mapping[str, Any],
-        own: Mapping[str, Any],
-        flying: InFlight | None,
+        local: Mapping[str, Any],
+        pending: InFlight | None,
         *,
-        owes: bool,
+        contributed: bool,
     ) -> None:
-        """Inverse of `state` and `schedule`.
+        """Load the fragment, and the mean pseudo-gradient of its `pending` outer step, from a checkpoint.
 
-        Args:
-            read: of a checkpoint.
-            schedule: as stored.
-            own: `tokens`, and whether it has `moved`, so that there is a velocity.
-            flying: the sync of it that was under way; its mean is read.
-            owes: whether this cluster contributed to that, so that the codec lost something.
+        `contributed` says whether this cluster sent a pseudo-gradient for that step and so has a pending residual.
         """
         for name, value in schedule.items():
             setattr(self, name, value)
-        self.tokens = own["tokens"]
+        self.tokens = local["tokens"]
         self.outer = read_interval(self.vector, OUTER, read)
-        self.velocity = read_interval(self.vector, VELOCITY, read) if own["moved"] else None
-        if flying is not None:
-            flying.mean = read_interval(self.vector, IN_FLIGHT, read)
+        self.velocity = read_interval(self.vector, VELOCITY, read) if local["moved"] else None
+        if pending is not None:
+            pending.mean = read_interval(self.vector, IN_FLIGHT, read)
         if self.feedback is not None:
             self.feedback.load(read_interval(self.vector, FEEDBACK, read))
-            if owes:
+            if contributed:
                 self.feedback.pending = read_interval(self.vector, LOST, read)
 
 
 @dataclass
 class InFlight:
-    """A sync between its two meetings; the same on all ranks of a cluster but for transfer and mean."""
+    """An outer step between its two votes. Fields other than `transfer` and `mean` are checkpoint keys."""
 
     fragment: int
     captured: int
@@ -135,12 +130,12 @@ class InFlight:
     squares: list[float]
     outer_square: float
     poisoned: list[int]
-    """Clusters whose contribution was refused."""
+    """Clusters whose pseudo-gradient was rejected because it was not finite."""
     last: bool
-    """Whether it is the fragment's last sync: merged without mixing."""
+    """Whether this is the fragment's final outer step, which replaces the local weights entirely."""
     partial: bool
-    """Whether its round was cut short by the end of the run: averaged, without an outer step."""
+    """Whether the run ended mid-interval, so that weights are averaged without the outer optimizer."""
     lost: tuple[float, ...] = (0.0, 0.0, 0.0)
-    """Squared norms over this cluster: what the codec lost, was given, and sent."""
+    """This cluster's squared norms of the compression error, the codec's input and its decoded output."""
     transfer: Transfer[Any] | None = None
     mean: torch.Tensor | None = None

@@ -1,8 +1,8 @@
-"""How far trunk copies have come apart, and what to do about it.
+"""Measures the divergence between replicas before each outer step, and limits it.
 
-Copies that trained apart for long enough end in different basins, and their mean is worse than either. The guard
-measures them before each merge, warns and shortens the round when they come too far apart, and refuses to merge past a
-bound: the own trunk stays, and the run goes on.
+Replicas that train independently for too long reach different loss basins, and their average is worse than either.
+Above one threshold the guard warns and shortens the sync interval. Above a second it skips the outer step, and training
+continues from the local weights.
 """
 
 from __future__ import annotations
@@ -14,12 +14,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Divergence:
-    """How far trunk copies are apart at the end of a round.
+    """The divergence between replicas at the end of a sync interval.
 
     Attributes:
-        distance: RMS distance of the copies from their mean, relative to the norm of the global copy.
-        cosine: mean cosine between the pseudo-gradients of two clusters, weighted with their norms; 1 for equal ones, 0
-            for unrelated ones.
+        distance: the RMS distance of the replicas from their mean, relative to the norm of the global weights.
+        cosine: the norm-weighted mean cosine similarity between the pseudo-gradients of two clusters.
     """
 
     distance: float
@@ -29,28 +28,28 @@ class Divergence:
     def of(
         weights: Mapping[int, float], squares: Sequence[float], mean_square: float, outer_square: float
     ) -> Divergence:
-        """The divergence, from squared norms alone.
+        """Compute the divergence from squared norms alone.
 
         Args:
-            weights: by cluster; clusters of weight 0 do not count.
-            squares: squared norm of each cluster's pseudo-gradient.
-            mean_square: of their weighted mean.
-            outer_square: of the global copy.
+            weights: each cluster's averaging weight; clusters with weight 0 are ignored.
+            squares: the squared norm of each cluster's pseudo-gradient.
+            mean_square: the squared norm of the weighted mean pseudo-gradient.
+            outer_square: the squared norm of the global weights.
         """
         total = sum(weights.values())
         shares = {cluster: weight / total for cluster, weight in weights.items() if weight}
         spread = sum(share * squares[cluster] for cluster, share in shares.items()) - mean_square
         distance = math.sqrt(max(spread, 0.0) / outer_square) if outer_square else 0.0
         norms = [share * math.sqrt(squares[cluster]) for cluster, share in shares.items()]
-        own = sum(norm**2 for norm in norms)
-        pairs = sum(norms) ** 2 - own
-        cosine = (mean_square - own) / pairs if pairs > 0 else 1.0
+        diagonal = sum(norm**2 for norm in norms)
+        pairs = sum(norms) ** 2 - diagonal
+        cosine = (mean_square - diagonal) / pairs if pairs > 0 else 1.0
         return Divergence(distance, max(-1.0, min(1.0, cosine)))
 
 
 @dataclass(frozen=True)
-class Judgement:
-    """What follows: the round length from now on, whether to merge, and a sentence if there is something to say."""
+class GuardDecision:
+    """The guard's decision: the new sync interval, whether to skip the outer step, and an optional warning."""
 
     every: int
     refuses: bool
@@ -59,30 +58,30 @@ class Judgement:
 
 @dataclass(frozen=True)
 class Guard:
-    """Bounds on `Divergence.distance`.
+    """Thresholds on the relative distance between replicas.
 
     Attributes:
-        warn: above it, say so and halve the round.
-        refuse: above it, do not merge.
-        allowance: times both, for copies that come further apart without harm: those of experts.
+        warn: above this distance, warn and halve the sync interval.
+        refuse: above this distance, skip the outer step.
+        allowance: a multiplier for both thresholds, used for experts, which tolerate more divergence.
     """
 
     warn: float
     refuse: float
     allowance: float = 1.0
 
-    def judge(self, divergence: Divergence, every: int, shortest: int = 1) -> Judgement:
-        """What to do about copies that are `divergence` apart after a round of `every` steps, `shortest` at least."""
+    def judge(self, divergence: Divergence, every: int, shortest: int = 1) -> GuardDecision:
+        """Compare `divergence` with the thresholds. The sync interval `every` is never cut below `shortest`."""
         distance, cosine = divergence.distance, divergence.cosine
         if distance <= self.warn * self.allowance:
-            return Judgement(every, False)
+            return GuardDecision(every, False)
         shorter = min(every, max(shortest, every // 2))
-        said = f"copies are {distance:.3g} of their norm apart (cosine of their updates {cosine:.2f})"
+        message = f"copies are {distance:.3g} of their norm apart (cosine of their updates {cosine:.2f})"
         rounds = f"rounds are {shorter} steps from now on"
         if distance > self.refuse * self.allowance:
             bound = f"more than {self._bound('refuse')}"
-            return Judgement(shorter, True, f"{said}, {bound}: each cluster keeps its own; {rounds}")
-        return Judgement(shorter, False, f"{said}, more than {self._bound('warn')}; {rounds}")
+            return GuardDecision(shorter, True, f"{message}, {bound}: each cluster keeps its own; {rounds}")
+        return GuardDecision(shorter, False, f"{message}, more than {self._bound('warn')}; {rounds}")
 
     def _bound(self, name: str) -> str:
         bound = getattr(self, name)

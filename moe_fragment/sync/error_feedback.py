@@ -1,4 +1,4 @@
-"""What a codec lost in a round, and when error feedback learns of it."""
+"""Measures compression error and commits or discards error-feedback residuals."""
 
 from __future__ import annotations
 
@@ -10,36 +10,36 @@ from moe_fragment.codecs import Codec, ErrorFeedback
 from moe_fragment.sync.norms import square_norm
 
 
-def loss_of(
+def compression_norms(
     codec: Codec, payload: torch.Tensor, delta: torch.Tensor, feedback: ErrorFeedback | None
 ) -> tuple[float, float, float]:
-    """Squared L2 norms of what `codec` lost, was given (with what it owed from before), and sent."""
+    """Return the squared L2 norms of the compression error, the codec's input (with residual) and its output."""
     sent = codec.decode(payload, delta.numel())
-    lost = delta - sent if feedback is None or feedback.pending is None else feedback.pending
-    return square_norm(lost), square_norm(lost + sent), square_norm(sent)
+    error = delta - sent if feedback is None or feedback.pending is None else feedback.pending
+    return square_norm(error), square_norm(error + sent), square_norm(sent)
 
 
-def norm_owed(feedback: ErrorFeedback | None, lost: float, changed: float) -> float | None:
-    """L2 norm of what error feedback adds to the next contributions, relative to what was to be contributed now.
+def relative_residual_norm(
+    feedback: ErrorFeedback | None, error_square: float, update_square: float
+) -> float | None:
+    """Return the residual's L2 norm relative to the update's, or None without error feedback.
 
-    At 1 as much is owed as a round changes; if it keeps growing, the codec sends less than is trained.
-
-    Args:
-        feedback: of the contributions; None for none, and so is the answer.
-        lost: squared norm of what the codec lost, over all contributions.
-        changed: squared norm of the contributions before anything owed was added.
+    A ratio that keeps growing means that the codec cannot keep up with training. `error_square` and `update_square` are
+    squared norms, summed over clusters, of the compression error and of the updates before adding the residual.
     """
-    return feedback.decay * math.sqrt(lost / changed) if feedback is not None and changed else None
+    if feedback is None or not update_square:
+        return None
+    return feedback.decay * math.sqrt(error_square / update_square)
 
 
-def settle(feedback: ErrorFeedback | None, merged: bool) -> None:
-    """End a round: what was lost is owed from now on if the round was merged, and forgotten if it was not.
+def settle_residual(feedback: ErrorFeedback | None, applied: bool) -> None:
+    """Commit the pending residual if the update was applied, and discard it otherwise.
 
-    A cluster that contributed nothing to the round owes what it owed before.
+    A cluster that sent no update keeps its previous residual.
     """
     if feedback is None:
         return
-    if merged and feedback.pending is not None:
+    if applied and feedback.pending is not None:
         feedback.commit()
     else:
         feedback.discard()

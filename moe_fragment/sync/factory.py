@@ -35,7 +35,7 @@ from moe_fragment.sync import (
     SyncReport,
 )
 from moe_fragment.sync.canonical import clip
-from moe_fragment.sync.fragments import split, units
+from moe_fragment.sync.fragments import max_fragments, split
 from moe_fragment.sync.state import Reader, StoredPiece
 
 _MOST_FRAGMENTS = 8
@@ -203,7 +203,9 @@ class FleetSync:
         """Fragments; as many on clusters that hold nothing of it. Of experts in few layers, some are empty."""
         config = self.config
         wanted = config.fragments or (min(layers, _MOST_FRAGMENTS) if config.traits.in_parts else 1)
-        filled = min(wanted, units(domain.sizes)) if domain.experts or not config.fragments else wanted
+        filled = (
+            min(wanted, max_fragments(domain.sizes)) if domain.experts or not config.fragments else wanted
+        )
         parts = split(domain.sizes, filled) if filled else []
         return [*parts, *({} for _ in range(wanted - filled))]
 

@@ -1,8 +1,7 @@
-"""Which parameters are synced together: fragments of the trunk, strided over the layers and balanced by bytes.
+"""Partitions parameters into the fragments that Streaming DiLoCo syncs one at a time (arXiv 2501.18512, section 2.3).
 
-Streaming DiLoCo (arXiv 2501.18512, section 2.3) syncs one fragment at a time. Strided fragments take every P-th layer,
-so that each holds shallow and deep ones; what belongs to no layer (embeddings, the last norm, the head) goes where the
-least is, largest first.
+Each of P fragments takes every P-th layer, so that it holds both shallow and deep layers. Parameters outside the layers
+(embeddings, final norm, head) go to the smallest fragment, largest first.
 """
 
 from __future__ import annotations
@@ -15,17 +14,12 @@ _LAYER = re.compile(r"\.(\d+)\.")
 
 
 def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
-    """Deal parameters into `count` fragments; each parameter is in exactly one, whole.
+    """Partition parameters, given as element counts by name, into `count` fragments without splitting any.
 
-    Args:
-        sizes: elements by parameter name.
-        count: number of fragments.
-
-    Returns:
-        elements by name, per fragment; the same for the same sizes, whatever their order.
+    The result does not depend on the order of `sizes`.
 
     Raises:
-        ValueError: there are fewer units (layers and parameters outside of layers) than fragments.
+        ValueError: `count` exceeds `max_fragments(sizes)`.
     """
     layers: dict[int, list[str]] = defaultdict(list)
     outside = []
@@ -35,9 +29,9 @@ def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
             layers[int(number.group(1))].append(name)
         else:
             outside.append(name)
-    if units(sizes) < count:
+    if max_fragments(sizes) < count:
         raise ValueError(
-            f"expected at most {units(sizes)} fragments (layers, and parameters outside of them), got {count}"
+            f"expected at most {max_fragments(sizes)} fragments (layers, and parameters outside of them), got {count}"
         )
     fragments: list[dict[str, int]] = [{} for _ in range(count)]
     for position, layer in enumerate(sorted(layers)):
@@ -48,7 +42,7 @@ def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
     return fragments
 
 
-def units(sizes: Mapping[str, int]) -> int:
-    """What `split` can deal: layers, and parameters outside of layers."""
+def max_fragments(sizes: Mapping[str, int]) -> int:
+    """Return the largest possible number of fragments: one per layer and one per parameter outside the layers."""
     numbers = [_LAYER.search(name) for name in sizes]
     return len({number.group(1) for number in numbers if number}) + numbers.count(None)

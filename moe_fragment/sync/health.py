@@ -16,7 +16,7 @@ _SLOW_PER_STEP_S, _SLOW_PER_SYNC_S = 10.0, 600.0
 
 
 class MergeFailures:
-    """Counts the consecutive failed merges of each fragment, up to `max_retries` retries."""
+    """Counts each fragment's consecutive failed outer steps and allows up to `max_retries` retries."""
 
     def __init__(self, max_retries: int) -> None:
         self._max_retries = max_retries
@@ -27,7 +27,7 @@ class MergeFailures:
         self._counts.clear()
 
     def check(self, reports: Sequence[SyncReport]) -> None:
-        """Count the merges of one step.
+        """Record the outcomes of the outer steps after one training step.
 
         Raises:
             FleetError: a fragment has used up its retries.
@@ -52,10 +52,7 @@ def slow_sync_warning(
 ) -> str | None:
     """Return a warning if the topology's bandwidths make synchronization very slow.
 
-    Args:
-        sync: the recipe's `sync` section.
-        topology: the fleet.
-        replicas: the cluster indices and the number of trainable parameters of each replica set.
+    `replicas` lists the cluster indices and the number of trainable parameters of each replica group.
     """
     bits = sync.build_codec().bits
     sent_bytes: dict[tuple[str, ...], float] = defaultdict(float)

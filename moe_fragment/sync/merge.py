@@ -1,7 +1,6 @@
-"""How contributions of several clusters become one: weighted means over clusters or contributors, and RDA.
+"""Averages the updates of several clusters: weighted means and radial-directional averaging (RDA).
 
-Everything is computed in ascending order of cluster, in fp32, so that clusters that hold the same contributions get the
-same result to the bit.
+Sums run in fp32 in ascending cluster order, so that all clusters compute bitwise identical results.
 """
 
 from __future__ import annotations
@@ -23,53 +22,39 @@ def decoded_mean(
     size: int,
     divide_by: DivideBy = "clusters",
 ) -> torch.Tensor:
-    """Weighted mean of encoded vectors.
+    """Decode each cluster's payload and return the weighted mean, fp32 [size].
 
-    A sparse contribution says nothing about most elements. `clusters` takes that as zero, so that the mean is over all
-    clusters (SparseLoCo, arXiv 2508.15706, eq. 3); `contributors` takes the mean of those that sent the element, which
-    is up to C times as much (DeMo's and templar's code).
-
-    Args:
-        codec: that encoded all of them.
-        payloads: uint8 by cluster.
-        weights: of the same clusters; only their ratios count, 0 leaves a cluster out.
-        size: elements of each vector.
-        divide_by: what a sparse mean is over.
-
-    Returns:
-        fp32 [size]; zeros where nobody contributes.
+    For sparse payloads, `divide_by="clusters"` treats unsent elements as zero (SparseLoCo, arXiv 2508.15706, eq. 3).
+    `"contributors"` averages each element over the clusters that sent it, which gives up to C times as much (as in the
+    code of DeMo and templar). Only the ratios of `weights` matter. Elements that no cluster sent are zero.
     """
     total = torch.zeros(size, dtype=torch.float32)
     counts = torch.zeros(size, dtype=torch.float32) if codec.sparse and divide_by == "contributors" else None
-    everything = sum(weights[cluster] for cluster in payloads)
+    total_weight = sum(weights[cluster] for cluster in payloads)
     for cluster in sorted(payloads):
         if weights[cluster]:
-            codec.add(payloads[cluster], total, weight=weights[cluster] / everything, counts=counts)
+            codec.add(payloads[cluster], total, weight=weights[cluster] / total_weight, counts=counts)
     if counts is None:
         return total
     return torch.where(counts > 0, total / counts.clamp(min=torch.finfo(torch.float32).tiny), total)
 
 
 def average(contributions: Sequence[torch.Tensor], weights: Sequence[float]) -> torch.Tensor:
-    """Weighted mean of equally shaped tensors."""
-    everything = sum(weights)
+    """Return the weighted mean of tensors of the same shape."""
+    total_weight = sum(weights)
     total = torch.zeros_like(contributions[0], dtype=torch.float32)
     for contribution, weight in zip(contributions, weights, strict=True):
-        total += (weight / everything) * contribution
+        total += (weight / total_weight) * contribution
     return total
 
 
 def radial_directional_average(
     contributions: Sequence[torch.Tensor], weights: Sequence[float]
 ) -> torch.Tensor:
-    """Mean length times mean direction (Decoupled DiLoCo, arXiv 2604.21428).
+    """Return the mean norm times the mean direction of the tensors (Decoupled DiLoCo, arXiv 2604.21428).
 
-    `(sum w |v| / sum w) * phi(sum w phi(v) / sum w)` with `phi(x) = x / |x|`, `phi(0) = 0`. Averaging vectors that
-    point apart makes them shorter, the more so the more clusters there are; this keeps their length.
-
-    Args:
-        contributions: one tensor's contributions, equally shaped.
-        weights: of each.
+    The result is `(sum w |v| / sum w) * phi(sum w phi(v) / sum w)` with `phi(x) = x / |x|` and `phi(0) = 0`. A plain
+    average of vectors that point in different directions shrinks as clusters are added; this one keeps their length.
     """
     lengths = [float(contribution.double().norm()) for contribution in contributions]
     direction = average([_unit(contribution) for contribution in contributions], weights)

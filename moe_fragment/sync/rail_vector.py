@@ -1,11 +1,11 @@
-"""One canonical vector between the ranks of a cluster, which own runs of it, and the gateways, which own intervals.
+"""Gathers a sharded vector from a cluster's ranks onto its gateways, and scatters it back.
 
-The vector is cut into one interval per rail. `collect` brings each gateway its interval, whatever ranks hold it under
-whatever ZeRO stage; `distribute` takes it back, also to ranks that hold a second copy of something, such as a tied
-embedding on the last stage of a pipeline. All that crosses between clusters is about intervals.
+The canonical vector is split into one interval per rail, and only these intervals are sent between clusters. `collect`
+gathers each gateway's interval under any sharding. `distribute` scatters it back, including to ranks that hold a
+duplicate ("mirror"), such as a tied embedding on the last pipeline stage.
 
-How it does not deadlock: inside a cluster every rank sends to the gateways in rail order and gateways receive in rank
-order, with all receives posted before any send is waited for.
+This cannot deadlock: ranks send in rail order, gateways receive in rank order, and all receives are posted before any
+send is awaited.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from moe_fragment.sync.canonical import CanonicalVector, FlatRun, interval, merg
 
 @dataclass(frozen=True)
 class _Slice:
-    """A piece of a run that falls into one rail's interval: where in the flat buffer, where in the interval."""
+    """A range that lies at `position` in flat buffer `flat` and at `offset` in a gateway's interval."""
 
     flat: int
     position: int
@@ -32,36 +32,33 @@ class _Slice:
 
 
 @dataclass(frozen=True)
-class _Way:
-    """What travels between this rank and each rank of the cluster, by local rank."""
+class _ExchangePlan:
+    """The slices that this rank exchanges with each rank of its cluster, indexed by local rank."""
 
-    own: list[list[_Slice]]
-    """Slices of this rank's buffers, to and from the other as a gateway."""
-    theirs: list[list[_Slice]]
-    """Slices of the other's buffers, to and from this one as a gateway."""
+    local: list[list[_Slice]]
+    """Slices of this rank's buffers that belong to each gateway's interval."""
+    remote: list[list[_Slice]]
+    """Slices of each rank's buffers that belong to this gateway's interval."""
 
 
 def _slices(runs: Sequence[FlatRun], low: int, high: int) -> list[_Slice]:
-    found = []
+    slices = []
     for run in runs:
         start, end = max(run.start, low), min(run.start + run.size, high)
         if start < end:
-            found.append(_Slice(run.flat, run.position + start - run.start, start - low, end - start))
-    return found
+            slices.append(_Slice(run.flat, run.position + start - run.start, start - low, end - start))
+    return slices
 
 
 class RailVector:
-    """A canonical vector over this cluster's ranks; every method is collective over the cluster.
+    """Moves a vector between rank shards and gateway intervals. All methods are collective over the cluster.
 
     Args:
-        fabric: of this rank.
-        vector: which parameters, and where in the vector.
-        runs: which ranges of the vector this rank owns; over the ranks of a cluster they cover it exactly once.
-        mirrors: ranges that this rank has copies of besides.
-        dtype: of the flat buffers and of the intervals.
+        runs: the ranges that this rank owns. The cluster's ranks must cover the vector exactly once.
+        mirrors: ranges that another rank owns and this rank holds a duplicate of.
 
     Raises:
-        ValueError: the runs of the cluster leave a gap or overlap.
+        ValueError: the ranks' ranges overlap or leave a gap.
     """
 
     def __init__(
@@ -81,29 +78,29 @@ class RailVector:
         )
         _check_cover([run for owned, _ in layouts for run in owned], vector.size)
         self.low = self.high = 0
-        """This gateway's interval; empty on other ranks."""
+        """Bounds of this gateway's interval of the vector; empty on other ranks."""
         if fabric.is_gateway:
             self.low, self.high = interval(vector.size, fabric.lane.layout.rail, len(fabric.gateways))
-        self._owned = self._way([owned for owned, _ in layouts])
-        self._held = self._way([[*owned, *copied] for owned, copied in layouts])
+        self._owned = self._plan([owned for owned, _ in layouts])
+        self._held = self._plan([[*owned, *copied] for owned, copied in layouts])
 
-    def _way(self, layouts: Sequence[Sequence[FlatRun]]) -> _Way:
-        """The way between ranks with these runs, by local rank, and the gateways."""
+    def _plan(self, layouts: Sequence[Sequence[FlatRun]]) -> _ExchangePlan:
+        """Plan the exchange between the gateways and the ranks, given each rank's ranges."""
         rails = {gateway: rail for rail, gateway in enumerate(self.fabric.gateways)}
-        mine = layouts[self.fabric.local_rank]
-        own = [
-            _slices(mine, *interval(self.vector.size, rails[rank], len(rails))) if rank in rails else []
+        local_runs = layouts[self.fabric.local_rank]
+        local = [
+            _slices(local_runs, *interval(self.vector.size, rails[rank], len(rails))) if rank in rails else []
             for rank in range(len(layouts))
         ]
-        return _Way(own, [_slices(layout, self.low, self.high) for layout in layouts])
+        return _ExchangePlan(local, [_slices(layout, self.low, self.high) for layout in layouts])
 
     @property
     def size(self) -> int:
-        """Elements of this gateway's interval; 0 on other ranks."""
+        """Number of elements in this gateway's interval; 0 on other ranks."""
         return self.high - self.low
 
     def pieces(self) -> Iterator[tuple[str, int, int, int]]:
-        """(parameter, offset in it, elements, offset in the interval) of everything in this gateway's interval."""
+        """Yield (name, offset in parameter, size, offset in interval) for each parameter in this gateway's interval."""
         for name, start in self.vector.starts.items():
             first, last = max(start, self.low), min(start + self.vector.sizes[name], self.high)
             if first < last:
@@ -111,16 +108,12 @@ class RailVector:
 
     @torch.no_grad()
     def collect(self, flats: Sequence[torch.Tensor]) -> torch.Tensor:
-        """This gateway's interval of what the cluster's ranks hold in `flats`: 1-D in host memory, a fresh copy.
-
-        Args:
-            flats: 1-D buffers the runs point into, any device.
-        """
+        """Gather this gateway's interval from all ranks' flat buffers (on any device) into a new CPU tensor."""
         buffer = torch.empty(self.size, dtype=self.dtype)
-        sent = [HostCopy.of(_cat(flats, slices, self.dtype)) for slices in self._owned.own]
-        expected = [torch.empty(_length(slices), dtype=self.dtype) for slices in self._owned.theirs]
+        sent = [HostCopy.of(_cat(flats, slices, self.dtype)) for slices in self._owned.local]
+        expected = [torch.empty(_length(slices), dtype=self.dtype) for slices in self._owned.remote]
         arrived = self._exchange([copy.wait() for copy in sent], expected)
-        for slices, data in zip(self._owned.theirs, arrived, strict=True):
+        for slices, data in zip(self._owned.remote, arrived, strict=True):
             start = 0
             for piece in slices:
                 buffer[piece.offset : piece.offset + piece.size] = data[start : start + piece.size]
@@ -129,33 +122,28 @@ class RailVector:
 
     @torch.no_grad()
     def distribute(self, interval: torch.Tensor, flats: Sequence[torch.Tensor]) -> None:
-        """Inverse of `collect`, into `flats`.
-
-        Args:
-            interval: what `collect` returned here, changed.
-            flats: written where the runs and mirrors of this rank are.
-        """
+        """Scatter each gateway's `interval` into the owned and mirrored ranges of the ranks' flat buffers."""
         device = next((flat.device for flat in flats), interval.device)
 
         def empty(slices: list[_Slice]) -> torch.Tensor:
             return host_empty((_length(slices),), self.dtype, device)
 
-        sent = [empty(slices) for slices in self._held.theirs]
-        for slices, data in zip(self._held.theirs, sent, strict=True):
+        sent = [empty(slices) for slices in self._held.remote]
+        for slices, data in zip(self._held.remote, sent, strict=True):
             start = 0
             for piece in slices:
                 data[start : start + piece.size] = interval[piece.offset : piece.offset + piece.size]
                 start += piece.size
-        arrived = self._exchange(sent, [empty(slices) for slices in self._held.own])
-        for slices, data in zip(self._held.own, arrived, strict=True):
+        arrived = self._exchange(sent, [empty(slices) for slices in self._held.local])
+        for slices, data in zip(self._held.local, arrived, strict=True):
             start = 0
             for piece in slices:
-                own = flats[piece.flat][piece.position : piece.position + piece.size]
-                own.copy_(data[start : start + piece.size], non_blocking=True)
+                local = flats[piece.flat][piece.position : piece.position + piece.size]
+                local.copy_(data[start : start + piece.size], non_blocking=True)
                 start += piece.size
 
     def _exchange(self, send: list[torch.Tensor], arrived: list[torch.Tensor]) -> list[torch.Tensor]:
-        """Send tensor i to local rank i, and fill `arrived[i]` from there; what stays here is not copied."""
+        """Send `send[i]` to local rank i and receive `arrived[i]` from it. This rank's own entry is not copied."""
         works = []
         for peer, data in enumerate(arrived):
             if peer == self.fabric.local_rank:

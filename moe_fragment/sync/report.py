@@ -1,31 +1,29 @@
-"""What a sync did."""
+"""The outcome and statistics of an outer step."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from moe_fragment.sync.divergence_guard import Judgement
+from moe_fragment.sync.divergence_guard import GuardDecision
 
 
 @dataclass(frozen=True)
 class SyncReport:
-    """One sync of one fragment; the same on every rank of the fleet, but for `change` and `behind`.
+    """The result of syncing one fragment. Equal on all ranks of the fleet, except for `change` and `behind`.
 
     Attributes:
-        step: fleet step after which it ended.
-        fragment: which one.
-        outcome: `merged`; `failed` and tried again; `refused` by the guard; `empty`, as nobody had anything to merge.
-        distance: between trunk copies before the merge, see `Divergence`.
-        cosine: mean cosine between clusters' pseudo-gradients.
-        codec_error: relative L2 error of what was sent against what was to be sent, over all clusters; None without a
-            codec.
-        error_feedback_norm: see `norm_owed`; None without error feedback, and where nothing was merged.
-        experts: whether it is of replicated experts, not of the trunk.
-        poisoned: clusters whose contribution was not finite and was refused.
-        reason: a sentence for people; empty if there is nothing to say.
-        change: L2 norm of what this cluster brought, relative to the global copy; None where clusters do not meet.
-        behind: where they do not, merges of the others that this cluster's push had missed; else None.
+        step: the training step after which the sync finished.
+        outcome: `merged`, `failed` (will be retried), `refused` (by the divergence guard) or `empty` (no updates).
+        distance: the RMS distance of the replicas from their mean, relative to the norm of the global weights.
+        cosine: the mean cosine similarity between the clusters' pseudo-gradients.
+        codec_error: the relative L2 compression error over all clusters; None without a codec.
+        error_feedback_norm: the residual's norm relative to the update's; None without error feedback or if not merged.
+        experts: whether the fragment holds replicated experts instead of trunk parameters.
+        poisoned: clusters whose update was rejected because it was not finite.
+        reason: a human-readable warning or cause of failure, if any.
+        change: the L2 norm of this cluster's update relative to the global weights; None under asynchronous sync.
+        behind: the staleness of this cluster's push in outer steps; None unless sync is asynchronous.
     """
 
     step: int
@@ -41,8 +39,8 @@ class SyncReport:
     change: float | None = None
     behind: int | None = None
 
-    def judged(self, judgement: Judgement) -> SyncReport:
-        """The report with what the guard said."""
+    def judged(self, judgement: GuardDecision) -> SyncReport:
+        """Return a copy of this report that includes the divergence guard's decision."""
         if not judgement.refuses:
             return replace(self, reason=judgement.reason)
         return replace(self, outcome="refused", reason=judgement.reason, error_feedback_norm=None)

@@ -1,4 +1,4 @@
-"""Sync state in canonical pieces, so that any number of ranks and rails reads what any other wrote."""
+"""Stores sync state per parameter, so that a checkpoint loads with any number of ranks and rails."""
 
 from __future__ import annotations
 
@@ -9,45 +9,41 @@ import torch
 from moe_fragment.sync.rail_vector import RailVector
 
 OUTER, VELOCITY = "outer_weight", "outer_velocity"
-"""Global copy of the trunk, and outer momentum."""
+"""Checkpoint tensor kinds for the global weights and the outer momentum."""
 FEEDBACK, LOST = "error_feedback", "error_pending"
-"""What a codec has lost so far, and what it will have lost when the sync under way is merged."""
+"""Checkpoint tensor kinds for the error-feedback residual and its pending value during a sync in flight."""
 SERVED, SERVED_VELOCITY = "served_weight", "served_velocity"
-"""Global copy and outer momentum of the syncer of an asynchronous strategy, on the cluster that hosts it."""
+"""Checkpoint tensor kinds for the parameter server's global weights and outer momentum."""
 PUSHED = "pushed_weight"
-"""Own weights at a push that was not answered yet."""
+"""Checkpoint tensor kind for the local weights at the time of an unanswered push."""
 IN_FLIGHT = "in_flight"
-"""A mean pseudo-gradient that is to be applied at a later step."""
+"""Checkpoint tensor kind for a mean pseudo-gradient that will be applied at a later step."""
 
 StoredPiece = tuple[str, str, int, torch.Tensor]
-"""(kind, parameter, offset in it, values)"""
+"""A slice of a checkpoint tensor: (kind, parameter name, offset in the parameter, values)."""
 
 Reader = Callable[[str, str, int, int], torch.Tensor]
-"""(kind, parameter, offset, size) -> fp32 [size]"""
+"""Reads a slice of a checkpoint tensor: (kind, parameter name, offset, size) -> fp32 [size]."""
 
 
-def pieces_of(vector: RailVector, kind: str, interval: torch.Tensor) -> Iterator[StoredPiece]:
-    """A gateway's interval by parameter."""
-    for name, offset, size, at in vector.pieces():
-        yield kind, name, offset, interval[at : at + size]
+def split_interval(vector: RailVector, kind: str, interval: torch.Tensor) -> Iterator[StoredPiece]:
+    """Split a gateway's interval into one checkpoint slice per parameter."""
+    for name, offset, size, start in vector.pieces():
+        yield kind, name, offset, interval[start : start + size]
 
 
 def read_interval(vector: RailVector, kind: str, read: Reader) -> torch.Tensor:
-    """This gateway's interval, put together from stored pieces."""
+    """Assemble this gateway's interval from a checkpoint's tensors of the given kind."""
     interval = torch.empty(vector.size, dtype=torch.float32)
-    for name, offset, size, at in vector.pieces():
-        interval[at : at + size] = read(kind, name, offset, size)
+    for name, offset, size, start in vector.pieces():
+        interval[start : start + size] = read(kind, name, offset, size)
     return interval
 
 
 def checksum(values: torch.Tensor, first: int) -> int:
-    """A number that two fp32 vectors share only if they are equal to the bit; parts of a vector add up.
+    """Return a bitwise checksum of the 1-D fp32 slice that starts at offset `first` of a longer vector.
 
-    Each element's bits are multiplied by its place and summed in 64-bit integers, which wrap.
-
-    Args:
-        values: fp32 1-D, any device.
-        first: place of its first element in the whole vector.
+    Each element's bits are multiplied by its position and summed modulo 2**64, so the checksums of slices add up.
     """
-    places = torch.arange(first + 1, first + 1 + values.numel(), device=values.device)
-    return int((values.detach().view(torch.int32).long() * places).sum())
+    positions = torch.arange(first + 1, first + 1 + values.numel(), device=values.device)
+    return int((values.detach().view(torch.int32).long() * positions).sum())
