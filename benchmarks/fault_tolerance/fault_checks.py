@@ -1,4 +1,4 @@
-"""What `benchmarks.fault_tolerance.faults` finds in logs and checkpoints after a fleet has stopped."""
+"""Invariants that the fault-injection benchmark checks in logs and checkpoints after a run."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from moe_fragment.run_directory import checkpoint_path, saved_steps
 
 
 def examine(run: Run) -> list[str]:
-    """Sentences about what must not be; after the run has stopped."""
+    """Return a message for each invariant that the stopped run violates."""
     return [*_steps(run), *_checkpoints(run)]
 
 
 def _steps(run: Run) -> Iterator[str]:
-    """Every step was taken once, by all who were there."""
+    """Check that all present clusters took every step exactly once."""
     names = run.setting.names
     taken: dict[int, dict[str, set[str]]] = {}
     for name in names:
@@ -32,20 +32,21 @@ def _steps(run: Run) -> Iterator[str]:
     if not taken:
         yield "nobody has taken a step"
         return
-    lacking = sorted(set(range(1, max(taken) + 1)) - taken.keys())
-    if lacking:
-        yield f"nobody has taken steps {lacking}"
+    missing = sorted(set(range(1, max(taken) + 1)) - taken.keys())
+    if missing:
+        yield f"nobody has taken steps {missing}"
     if run.setting.is_asynchronous:
         return
     for step, present in taken.items():
         lone = [name for name, who in present.items() if len(who) < len(names) and who != {*present}]
-        # Who is killed may have written a step that the others then took without it, or not have written its last.
+        # A killed cluster may have logged a step that the survivors then repeated, or may not have logged its last
+        # step.
         if len(lone) > 1 and len({frozenset(present[name]) for name in lone}) > 1:
             yield f"step {step}: {present} were there"
 
 
 def _checkpoints(run: Run) -> Iterator[str]:
-    """Trunks are the same, and everybody's data has been read once, and all of it."""
+    """Check that the trunks are equal and that each cluster read its data exactly once."""
     import torch
 
     from moe_fragment.checkpoint.format import Checkpoint
@@ -62,8 +63,10 @@ def _checkpoints(run: Run) -> Iterator[str]:
         yield f"clusters do not agree on who has read what: {read}"
     for name, checkpoint in zip(run.setting.names, saved, strict=True):
         yield from _data(run, name, step, checkpoint.manifest.consumed)
-    apart = run.setting.merges_every and not run.setting.is_asynchronous  # those have come to their end
-    kind = "outer_weight" if apart else "weight"
+    has_global_weights = (
+        run.setting.merges_every and not run.setting.is_asynchronous
+    )  # asynchronous runs were finished
+    kind = "outer_weight" if has_global_weights else "weight"
     for name in saved[0].names(kind):
         if "#" in name:
             continue  # an expert
@@ -77,16 +80,16 @@ def _checkpoints(run: Run) -> Iterator[str]:
 
 
 def _data(run: Run, cluster: str, last: int, consumed: int) -> Iterator[str]:
-    """In the steps that count a cluster has read its sequences one after the other, as far as its checkpoint says."""
+    """Check that a cluster's effective steps read consecutive sequences up to its checkpoint's data position."""
     read = reads(run.home, cluster)
     if run.setting.is_asynchronous:
-        # What counts is known to whoever has merged it; but nothing may be left out.
+        # Only the parameter server knows which steps took effect, so just check that nothing was skipped.
         if set().union(*read.values()) != set(range(consumed)):
             yield f"{cluster} has not read all of its first {consumed} sequences, or more"
         return
     due = 0
-    for step in counting(run, cluster, last):
-        numbers = read.get(step, set())  # none while its trunk is on the way
+    for step in effective_steps(run, cluster, last):
+        numbers = read.get(step, set())  # empty during catch-up
         if numbers != set(range(due, due + len(numbers))):
             yield f"{cluster} has read {sorted(numbers)} in step {step}, where {due} was next"
             return
@@ -95,27 +98,27 @@ def _data(run: Run, cluster: str, last: int, consumed: int) -> Iterator[str]:
         yield f"{cluster} has read {due} sequences for what counts up to step {last}, and says {consumed}"
 
 
-def counting(run: Run, cluster: str, last: int) -> list[int]:
-    """Steps up to `last` whose gradient is in the trunk of all, or on its way there.
+def effective_steps(run: Run, cluster: str, last: int) -> list[int]:
+    """Return the steps up to `last` in which the cluster's updates reached, or will reach, the shared weights.
 
-    Where trunks train apart, what a cluster has learnt since a merge is lost with it if it does not live to the next.
+    Under DiLoCo, a cluster's updates since the last outer step are lost if it fails before the next one.
     """
     others = [name for name in run.setting.names if name != cluster]
     absent: dict[int, bool] = {row["step"]: False for row in run.steps(cluster)}
     for name in others:
         absent |= {row["step"]: cluster in row.get("absent", ()) for row in run.steps(name)}
     events = [event for name in others for event in run.rows(name, "events")]
-    own = run.rows(cluster, "events")  # whoever was alone then knows of the merge
+    own = run.rows(cluster, "events")  # a cluster that was alone is the only one that logged the outer step
     failed = {event["step"] for event in [*events, *own] if event["kind"] == "sync_failed"}
     back = {
         event["step"] + 1 for event in events if event["kind"] == "joined" and cluster in event["message"]
     }
-    every, found, pending = run.setting.merges_every or 1, list[int](), list[int]()
+    every, result, pending = run.setting.merges_every or 1, list[int](), list[int]()
     for step in range(1, last + 1):
         if absent.get(step, True) or step in back:
             pending = []
         if not absent.get(step, True):
             pending.append(step)
         if (step % every == 0 or step - 1 in failed) and step not in failed:
-            found, pending = found + pending, []
-    return found + pending
+            result, pending = result + pending, []
+    return result + pending

@@ -1,4 +1,4 @@
-"""Fleets that `benchmarks.fault_tolerance.faults` lets things happen to: started by one launch, or cluster by cluster in networks."""
+"""Fleets for fault injection, started by one `launch` or by one `join` per network namespace."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ import psutil
 import yaml
 
 from benchmarks import fleet
-from benchmarks.fault_tolerance.fault_rank import HOME, MODULE, Moments
+from benchmarks.fault_tolerance.fault_rank import HOME, MODULE, InjectionPoints
 from benchmarks.relay import Hop, Network, inside, network
 from moe_fragment.run_directory import saved_steps
 
 SAVE_EVERY, MERGE_EVERY = 10, 5
 BATCH = 12
-"""Sequences, which the ranks share evenly."""
+"""The global batch size in sequences, divisible by every rank count used here."""
 ACCUMULATION = 2
 LAYERS = 2
 DISK = "96m"
 _TAIL_BYTES = 1 << 16
 _LAUNCHER = "deepspeed.launcher.launch"
-APART = {"strategy": "diloco", "every": MERGE_EVERY}
-EVERYWHERE = {"experts": {"exchange": "local"}, "placement": {"policy": "replicated"}}
+DILOCO = {"strategy": "diloco", "every": MERGE_EVERY}
+REPLICATED = {"experts": {"exchange": "local"}, "placement": {"policy": "replicated"}}
 LINK = Hop(bytes_per_s=125e6, one_way_s=0.005)
 PORT = 29400
 
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """A fleet: ranks of its clusters, DeepSpeed's configuration, and what its recipe says besides."""
+    """A fleet under test: the ranks per cluster, the DeepSpeed config and additional recipe sections."""
 
     sizes: tuple[int, ...]
     deepspeed: str = "zero1-fp32"
@@ -47,72 +47,63 @@ class Setting:
     joined: bool = False
     """Whether each cluster is in a network of its own, started by `moe-fragment join`."""
     disks: bool = True
-    """Whether each has a small disk of its own; needs root."""
+    """Whether each cluster gets its own small tmpfs, which requires root."""
     steps: int = 10**6
     seed: int = 0
     heartbeat_s: float = 5.0
     patience_s: float = 180.0
-    """Longest wait for a fleet to be whole again."""
+    """The timeout for the fleet to recover from a fault."""
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Of its clusters."""
         return fleet.NAMES[: len(self.sizes)]
 
     @property
     def merges_every(self) -> int:
-        """Steps from one merge to the next; 0 where trunks do not train apart."""
+        """The number of steps between outer steps; 0 under all-reduce."""
         return self.sections.get("sync", {}).get("every", 0)
 
     @property
     def is_asynchronous(self) -> bool:
-        """Whether clusters are at steps of their own."""
         return self.sections.get("sync", {}).get("strategy") == "decoupled"
 
     @property
-    def keeps_tokens(self) -> bool:
-        """Whether each cluster has all experts."""
+    def routes_locally(self) -> bool:
+        """Whether routing is local, so that no tokens are dispatched between clusters."""
         return self.sections.get("experts", {}).get("exchange") == "local"
 
     @property
     def exchanges(self) -> int:
-        """Of tokens, by a gateway in a step: there and back, forward and backward."""
+        """The number of all-to-alls per gateway and step: dispatch and combine, in forward and backward."""
         stages = 2 if self.deepspeed.startswith("pipeline2") else 1
         return 4 * LAYERS * ACCUMULATION // stages
 
 
 SETTINGS = {
     "three clusters, all-reduce": Setting(sizes=(1, 1, 1)),
-    "four clusters, DiLoCo": Setting(sizes=(1, 1, 1, 1), sections={"sync": APART}),
+    "four clusters, DiLoCo": Setting(sizes=(1, 1, 1, 1), sections={"sync": DILOCO}),
     "three clusters that are joined": Setting(sizes=(1, 1, 1), joined=True),
     "2 + 2 ranks that are joined, two rails": Setting(sizes=(2, 2), joined=True),
     "2 + 1 ranks, ZeRO-3": Setting(sizes=(2, 1), deepspeed="zero3-fp32"),
-    "2 + 1 ranks, DiLoCo": Setting(sizes=(2, 1), sections={"sync": APART}),
+    "2 + 1 ranks, DiLoCo": Setting(sizes=(2, 1), sections={"sync": DILOCO}),
     "2 + 2 ranks, two stages": Setting(sizes=(2, 2), deepspeed="pipeline2-zero1-fp32"),
     "two clusters that keep their tokens, DiLoCo": Setting(
         sizes=(1, 1),
         sections={
-            # So seldom that who is lost may be back before the other has noticed.
-            "sync": APART | {"every": 400},
-            **EVERYWHERE,
+            # Syncs are so rare that a lost cluster may return before its peer notices.
+            "sync": DILOCO | {"every": 400},
+            **REPLICATED,
         },
     ),
     "three clusters, asynchronous": Setting(
         sizes=(1, 1, 1),
-        sections={"sync": {"strategy": "decoupled", "every": 6, "fragments": 2}, **EVERYWHERE},
+        sections={"sync": {"strategy": "decoupled", "every": 6, "fragments": 2}, **REPLICATED},
     ),
 }
-"""By label."""
 
 
 class Run(ABC):
-    """A fleet that trains, for ever if its setting does not say how long.
-
-    Args:
-        home: directory for everything that it writes.
-        setting: what it is.
-        network: of its clusters, if each has its own.
-    """
+    """A running fleet that writes all its files under `home`."""
 
     def __init__(self, home: Path, setting: Setting, network: Network | None = None) -> None:
         self.setting = setting
@@ -121,27 +112,27 @@ class Run(ABC):
         self.directory = home / "run"
         self.recipe = home / "recipe.yaml"
         self.recipe.write_text(yaml.safe_dump(recipe_of(home, setting, network)))
-        self.moments = {name: Moments(home, name) for name in setting.names}
+        self.moments = {name: InjectionPoints(home, name) for name in setting.names}
         self._started = 0
-        """Commands that have been started."""
+        """The number of commands started so far."""
 
     @property
     @abstractmethod
     def commands(self) -> list[psutil.Popen]:
-        """What was started by hand, so to speak, and is to run."""
+        """The top-level `moe-fragment` processes that should be running."""
 
     @abstractmethod
     def command(self, cluster: str) -> psutil.Popen:
-        """The one that a cluster belongs to."""
+        """Return the top-level process that runs `cluster`."""
 
     @abstractmethod
     def begin(self, cluster: str) -> None:
-        """Type that command again, which has ended."""
+        """Restart the command that runs `cluster`."""
 
     def start(self, *words: object) -> psutil.Popen:
-        """A `moe-fragment` command; what it says is in a file, see `said`."""
+        """Start a `moe-fragment` command with its output redirected to a file."""
         self._started += 1
-        with (self.home / f"{self._started:03d}.said").open("wb") as log:
+        with (self.home / f"{self._started:03d}.output").open("wb") as log:
             return psutil.Popen(
                 [sys.executable, "-m", MODULE, *map(str, words)],
                 cwd=fleet.ROOT,
@@ -151,42 +142,38 @@ class Run(ABC):
                 stderr=subprocess.STDOUT,
             )
 
-    def said(self) -> str:
-        """By all commands, one after the other."""
-        return "".join(path.read_text(errors="replace") for path in sorted(self.home.glob("*.said")))
+    def output(self) -> str:
+        """Return the concatenated output of all commands."""
+        return "".join(path.read_text(errors="replace") for path in sorted(self.home.glob("*.output")))
 
     def processes(self, *words: str) -> list[psutil.Process]:
-        """All that the commands have started, at any remove, whose own command line has these words."""
-        found = []
-        psutil.process_iter.cache_clear()  # numbers are given again
+        """Return this fleet's processes whose command line contains all `words`."""
+        result = []
+        psutil.process_iter.cache_clear()  # process ids are reused
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
                 if process.environ().get(HOME) == str(self.home) and set(words) <= set(process.cmdline()):
-                    found.append(process)
-        return found
+                    result.append(process)
+        return result
 
     def ranks(self, cluster: str, *, launcher: bool = False) -> list[psutil.Process]:
-        """The ranks of a cluster, and their launcher on request; waits for one that is being started.
+        """Wait until a cluster is running and return its ranks, optionally with their launcher."""
+        result: list[psutil.Process] = []
 
-        Raises:
-            RuntimeError: it is not.
-        """
-        found: list[psutil.Process] = []
-
-        def there() -> bool:
+        def is_running() -> bool:
             running = self.processes(MODULE, "--recipe", cluster)
-            found[:] = [each for each in running if launcher or _LAUNCHER not in each.cmdline()]
-            return bool(found)
+            result[:] = [each for each in running if launcher or _LAUNCHER not in each.cmdline()]
+            return bool(result)
 
-        self.until(there, f"cluster {cluster} runs")
-        return found
+        self.until(is_running, f"cluster {cluster} runs")
+        return result
 
     def steps(self, cluster: str, *, newest: bool = False) -> list[dict[str, Any]]:
-        """What a cluster's log says of committed steps, or of the newest ones."""
+        """Return a cluster's logged steps, or only the most recent ones."""
         return [row for row in self.rows(cluster, "metrics", newest=newest) if "loss" in row]
 
     def rows(self, cluster: str, log: str, *, newest: bool = False) -> list[dict[str, Any]]:
-        """Whole lines of one of a cluster's logs, or the last of them."""
+        """Return the complete records of one of a cluster's logs, or only the most recent ones."""
         path = self.directory / cluster / f"{log}.jsonl"
         if not path.exists():
             return []
@@ -197,21 +184,17 @@ class Run(ABC):
             return [json.loads(line) for line in file if line.endswith(b"\n")]
 
     def until(self, ready: Callable[[], Any], what: str) -> None:
-        """Wait for it.
-
-        Raises:
-            RuntimeError: it does not happen, or a command has ended.
-        """
+        """Wait until `ready()` is true. Raise `RuntimeError` on timeout or if a command exits."""
         deadline = time.monotonic() + self.setting.patience_s
         while not ready():
             ended = any(command.poll() is not None for command in self.commands)
             if ended or time.monotonic() > deadline:
                 how = "a command has ended" if ended else f"not within {self.setting.patience_s:g} s"
-                raise RuntimeError(f"{what}: {how}; what was said last:\n{self.said()[-1500:]}")
+                raise RuntimeError(f"{what}: {how}; last output:\n{self.output()[-1500:]}")
             time.sleep(0.1)
 
-    def is_whole(self, since_s: float) -> bool:
-        """Whether all clusters have taken a step together since then, and read data for it."""
+    def has_recovered(self, since_s: float) -> bool:
+        """Return whether all clusters have trained on data in a common step since time `since_s`."""
         newest = [self.steps(name, newest=True)[-1:] for name in self.setting.names]
         return all(
             rows and rows[0]["time"] > since_s and rows[0]["tokens"] and not rows[0].get("absent")
@@ -219,7 +202,7 @@ class Run(ABC):
         )
 
     def stop(self) -> list[str]:
-        """Tell the fleet to save and end; sentences about what is left of it."""
+        """Stop the fleet gracefully and return a message for each leaked process or port."""
         ours = self._ports()
         for commands in (self.commands[:-1], self.commands[-1:]):  # the coordinator last
             for command in commands:
@@ -233,24 +216,24 @@ class Run(ABC):
         return left + [f"port {port} is left open" for port in sorted(ours & self._ports())]
 
     def _ports(self) -> set[int]:
-        """On which somebody listens: anybody in the clusters' networks, processes of the fleet on this machine's."""
+        """Return the listening ports in the clusters' namespaces or, without namespaces, of the fleet's processes."""
         if self.network is None:
             return {port for process in self.processes() for port in _listening(process)}
-        found = set()
+        result = set()
         for namespace in self.network.namespaces:
             with inside(namespace):
-                found |= _listening(psutil)
-        return found
+                result |= _listening(psutil)
+        return result
 
 
-def _listening(whose: Any) -> set[int]:
+def _listening(owner: Any) -> set[int]:
     with contextlib.suppress(psutil.Error, OSError):
-        return {each.laddr.port for each in whose.net_connections("tcp") if each.status == psutil.CONN_LISTEN}
+        return {each.laddr.port for each in owner.net_connections("tcp") if each.status == psutil.CONN_LISTEN}
     return set()
 
 
 class Launched(Run):
-    """Under one `moe-fragment launch`."""
+    """A fleet started by a single `moe-fragment launch`."""
 
     def __init__(self, home: Path, setting: Setting) -> None:
         super().__init__(home, setting)
@@ -258,23 +241,20 @@ class Launched(Run):
 
     @property
     def commands(self) -> list[psutil.Popen]:
-        """The launch."""
         return [self._launch]
 
     def command(self, cluster: str) -> psutil.Popen:
-        """The same for all."""
         return self._launch
 
     def begin(self, cluster: str) -> None:
-        """All of them."""
         self._launch = self.start("launch", self.recipe)
 
     def finish(self) -> list[str]:
-        """Let a fleet that has stopped take some last steps together; a sentence if it does not."""
+        """Resume a stopped fleet for a few final steps and return an error message if that fails."""
         last = max(step for name in self.setting.names for step in saved_steps(self.directory / name)) + 5
         self._launch = self.start("launch", self.recipe, f"train.steps={last}")
         code = self._launch.wait(self.setting.patience_s)
-        return [f"its last steps ended with code {code}: {self.said()[-1500:]}"] if code else []
+        return [f"its last steps ended with code {code}: {self.output()[-1500:]}"] if code else []
 
 
 class Joined(Run):
@@ -282,27 +262,25 @@ class Joined(Run):
 
     def __init__(self, home: Path, setting: Setting, network: Network) -> None:
         super().__init__(home, setting, network)
-        self._places = dict(zip(setting.names, network.namespaces, strict=True))
+        self._namespaces = dict(zip(setting.names, network.namespaces, strict=True))
         self._address = network.addresses[0]
         self.coordinate()
         self._joins = {name: self.join(name) for name in setting.names}
 
     @property
     def commands(self) -> list[psutil.Popen]:
-        """All of them; clusters end before the coordinator."""
+        """The `join` processes followed by the coordinator, which is the shutdown order."""
         return [*self._joins.values(), self.coordinator]
 
     def command(self, cluster: str) -> psutil.Popen:
-        """Its own."""
         return self._joins[cluster]
 
     def begin(self, cluster: str) -> None:
-        """That cluster alone."""
         self._joins[cluster] = self.join(cluster)
 
     def join(self, cluster: str, *changes: str) -> psutil.Popen:
-        """Somebody types `moe-fragment join`, with these changes to the recipe."""
-        with inside(self._places[cluster]):
+        """Start `moe-fragment join` for a cluster with the given recipe overrides."""
+        with inside(self._namespaces[cluster]):
             return self.start(
                 "join", self.recipe, cluster, "--coordinator", f"{self._address}:{PORT}", *changes
             )
@@ -310,13 +288,13 @@ class Joined(Run):
     def coordinate(self) -> None:
         """Start the coordinator."""
         words = ("--clusters", len(self.setting.sizes), "--host", self._address, "--port", PORT)
-        with inside(self._places[self.setting.names[0]]):
+        with inside(self._namespaces[self.setting.names[0]]):
             self.coordinator = self.start("coordinator", *words)
 
 
 @contextlib.contextmanager
 def _disk(directory: Path) -> Iterator[None]:
-    """A small disk of its own there for the time of a `with` block."""
+    """Mount a small tmpfs at `directory` for the duration of the context."""
     directory.mkdir(parents=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK}", "faults", str(directory)], check=True)
     try:
@@ -327,7 +305,7 @@ def _disk(directory: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def running(home: Path, setting: Setting) -> Iterator[Run]:
-    """A fleet for the time of a `with` block."""
+    """Run a fleet for the duration of the context."""
     with contextlib.ExitStack() as stack:
         for name in setting.names if setting.disks else ():
             stack.enter_context(_disk(home / "run" / name))
@@ -346,7 +324,7 @@ def running(home: Path, setting: Setting) -> Iterator[Run]:
 
 
 def recipe_of(home: Path, setting: Setting, network: Network | None) -> dict[str, Any]:
-    """The recipe of a setting."""
+    """Build the recipe for a fleet under test."""
     recipe = yaml.safe_load((fleet.ROOT / "recipes" / "demo.yaml").read_text())
     recipe["model"]["config"] |= {"hidden_size": 32, "intermediate_size": 64, "moe_intermediate_size": 32}
     recipe["model"]["seed"] = setting.seed

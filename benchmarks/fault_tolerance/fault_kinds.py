@@ -1,7 +1,7 @@
-"""What `benchmarks.fault_tolerance.faults` lets happen to a cluster, or to what it needs.
+"""The faults that the fault-injection benchmark can inject.
 
-Each is a generator. It yields when it has happened, at first the process that is to stand still from then on, if there
-is one: whoever had caught a rank at some moment lets it go on. What follows ends the fault, if it has an end.
+Each fault is a generator that yields once it has been injected. It yields the process that must stay stopped, if any,
+so that the caller can resume a rank that it paused at an injection point. The code after the yield ends the fault.
 """
 
 from __future__ import annotations
@@ -19,103 +19,97 @@ from dataclasses import dataclass
 import psutil
 
 from benchmarks.fault_tolerance.fault_fleets import Joined, Run, Setting
-from benchmarks.fault_tolerance.fault_rank import WELCOME
+from benchmarks.fault_tolerance.fault_rank import REJOIN
 from benchmarks.relay import INTERFACE, inside
 
 SLOW_RATE = "1mbit"
-Happening = Iterator[psutil.Process | None]
-Act = Callable[[Run, str, random.Random], Happening]
+Injection = Iterator[psutil.Process | None]
+Injector = Callable[[Run, str, random.Random], Injection]
 
 
-# -- processes -------------------------------------------------------------------------------------------------------
-
-
-def kill_rank(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """One rank is gone."""
-    draw.choice(run.ranks(cluster)).kill()
+def kill_rank(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Kill one rank of the cluster."""
+    rng.choice(run.ranks(cluster)).kill()
     yield None
 
 
-def kill_cluster(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """All of it is gone at once, as without power."""
+def kill_cluster(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Kill all of the cluster's processes at once, as in a power failure."""
     for process in run.ranks(cluster, launcher=True):
         process.kill()
     yield None
 
 
-def lose_disk(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """All of it is gone, and what it has saved: its own experts are on another cluster's disk."""
-    yield from kill_cluster(run, cluster, draw)
+def lose_disk(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Kill the cluster and delete its checkpoints, so that its experts survive only in a backup."""
+    yield from kill_cluster(run, cluster, rng)
     for directory in ("checkpoints", "copies"):
         shutil.rmtree(run.directory / cluster / directory, ignore_errors=True)
 
 
-def freeze(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """One rank stands still for good."""
-    rank = draw.choice(run.ranks(cluster))
+def freeze(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Stop one rank permanently with SIGSTOP."""
+    rank = rng.choice(run.ranks(cluster))
     rank.send_signal(signal.SIGSTOP)
     yield rank
 
 
-def pause(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """One rank stands still for less than the heartbeat time-out."""
-    rank = draw.choice(run.ranks(cluster))
+def pause(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Stop one rank for less than the heartbeat timeout."""
+    rank = rng.choice(run.ranks(cluster))
     rank.send_signal(signal.SIGSTOP)
     yield rank
-    time.sleep(draw.uniform(0.2, 0.5) * run.setting.heartbeat_s)
+    time.sleep(rng.uniform(0.2, 0.5) * run.setting.heartbeat_s)
     rank.send_signal(signal.SIGCONT)
 
 
-def kill_coordinator(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """Another one takes its place, which a launch sees to; a person does so after a while."""
+def kill_coordinator(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Kill the coordinator. `launch` restarts it automatically; under `join` it is restarted after a delay."""
     if isinstance(run, Joined):
         run.coordinator.kill()
         run.coordinator.wait()
         yield None
-        time.sleep(draw.uniform(0.0, 2.0) * run.setting.heartbeat_s)
+        time.sleep(rng.uniform(0.0, 2.0) * run.setting.heartbeat_s)
         run.coordinate()
     else:
         run.processes("moe_fragment.coordination")[0].kill()
         yield None
 
 
-def kill_donor(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """Another cluster dies while it gives this one, which has been killed, what it needs."""
+def kill_donor(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Kill the cluster, then kill its donor during the rejoin."""
     donors = [name for name in run.setting.names if name != cluster]
-    yield from kill_cluster(run, cluster, draw)
+    yield from kill_cluster(run, cluster, rng)
     for name in donors:
-        run.moments[name].ask(WELCOME)
+        run.moments[name].ask(REJOIN)
     run.until(lambda: any(run.moments[name].caught() for name in donors), "a cluster is welcomed")
     for name in donors:
         if run.moments[name].forget():
-            yield from kill_cluster(run, name, draw)
+            yield from kill_cluster(run, name, rng)
 
 
-# -- commands --------------------------------------------------------------------------------------------------------
-
-
-def send_away(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """SIGTERM, as before a machine is taken away: what belongs to the command leaves, and is started again later."""
+def preempt(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Preempt the cluster's command with SIGTERM and restart it later."""
     command = run.command(cluster)
     command.terminate()
     yield None
     code = command.wait(run.setting.patience_s)
     if code != (0 if isinstance(run, Joined) else 130):
-        raise RuntimeError(f"it ended with code {code} after SIGTERM:\n{run.said()[-1500:]}")
-    time.sleep(draw.uniform(0.0, 2.0) * run.setting.heartbeat_s)
+        raise RuntimeError(f"it ended with code {code} after SIGTERM:\n{run.output()[-1500:]}")
+    time.sleep(rng.uniform(0.0, 2.0) * run.setting.heartbeat_s)
     run.begin(cluster)
 
 
-def join_twice(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """Somebody starts a cluster that trains on another machine too, and is refused."""
+def join_twice(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Start a second instance of a running cluster and check that it is rejected."""
     assert isinstance(run, Joined)
     second = run.join(cluster, f"out={run.home / 'elsewhere'}")
     yield None
     _refused(run, second, f"cluster {cluster} has joined this fleet already")
 
 
-def join_with_another_recipe(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """A cluster leaves, and is started with another recipe, which is refused; then with the right one."""
+def join_with_another_recipe(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Restart a cluster with a different recipe, check that it is rejected, then restart it correctly."""
     assert isinstance(run, Joined)
     run.command(cluster).terminate()
     yield None
@@ -126,107 +120,98 @@ def join_with_another_recipe(run: Run, cluster: str, draw: random.Random) -> Hap
 
 def _refused(run: Run, command: psutil.Popen, why: str) -> None:
     code = command.wait(run.setting.patience_s)
-    if not code or why not in run.said():
+    if not code or why not in run.output():
         raise RuntimeError(
-            f"it ended with code {code}, and was not refused because {why}:\n{run.said()[-1500:]}"
+            f"it ended with code {code}, and was not refused because {why}:\n{run.output()[-1500:]}"
         )
 
 
-# -- disks -----------------------------------------------------------------------------------------------------------
-
-
-def fill_disk(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """Nothing more can be written to the cluster's run directory, until somebody makes room."""
+def fill_disk(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Fill the cluster's disk temporarily."""
     ballast = run.directory / cluster / "ballast"
     with contextlib.suppress(OSError), ballast.open("wb", buffering=0) as file:
         while True:
             file.write(bytes(1 << 12))
     yield None
-    # What was left of the checkpoint that did not fit any more may have made some room.
+    # Deleting the partial checkpoint may have freed some space.
     full = f"the disk of {run.directory / cluster} is full", "No space left on device"
     try:
-        run.until(lambda: any(said in run.said() for said in full), "the cluster says that its disk is full")
-        time.sleep(draw.uniform(0.0, 2.0) * run.setting.heartbeat_s)
+        run.until(
+            lambda: any(output in run.output() for output in full), "the cluster says that its disk is full"
+        )
+        time.sleep(rng.uniform(0.0, 2.0) * run.setting.heartbeat_s)
     finally:
         ballast.unlink()
 
 
-# -- links -----------------------------------------------------------------------------------------------------------
+def cut_link(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Drop all packets between two clusters temporarily."""
+    yield from _cut(run, cluster, [rng.choice([name for name in run.setting.names if name != cluster])], rng)
 
 
-def cut_link(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """Nothing gets through between two clusters for a while."""
-    yield from _cut(
-        run, cluster, [draw.choice([name for name in run.setting.names if name != cluster])], draw
-    )
+def cut_off(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Partition the cluster from the rest of the fleet temporarily."""
+    yield from _cut(run, cluster, [name for name in run.setting.names if name != cluster], rng)
 
 
-def cut_off(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """Nothing gets through to a cluster for a while."""
-    yield from _cut(run, cluster, [name for name in run.setting.names if name != cluster], draw)
-
-
-def _cut(run: Run, cluster: str, others: Sequence[str], draw: random.Random) -> Happening:
+def _cut(run: Run, cluster: str, others: Sequence[str], rng: random.Random) -> Injection:
     places = _places(run)
-    ways = [
+    rules = [
         (namespace, ("route", "{}", "blackhole", f"{address}/32"))
         for other in others
         for (namespace, _), (_, address) in itertools.permutations((places[cluster], places[other]))
     ]
-    yield from _for_a_while(ways, draw.uniform(0.5, 3.0) * run.setting.heartbeat_s)
+    yield from _apply_temporarily(rules, rng.uniform(0.5, 3.0) * run.setting.heartbeat_s)
 
 
-def cut_rail(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """Nothing gets through on one of the rails between two clusters for a while."""
+def cut_rail(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Drop all packets on one rail between two clusters temporarily."""
     places = _places(run)
-    other = draw.choice([name for name in run.setting.names if name != cluster])
-    first, second = sorted((cluster, other), key=run.setting.names.index)  # who comes later calls
-    rank = draw.choice(sorted(run.ranks(first), key=lambda process: process.pid))
+    other = rng.choice([name for name in run.setting.names if name != cluster])
+    first, second = sorted((cluster, other), key=run.setting.names.index)  # the later cluster connects
+    rank = rng.choice(sorted(run.ranks(first), key=lambda process: process.pid))
     (listens, _), (calls, caller) = places[first], places[second]
     with inside(listens):
-        doors = {
+        listener_ports = {
             str(each.laddr.port)
             for each in rank.net_connections("tcp")
             if each.raddr and each.raddr.ip == caller and each.status == psutil.CONN_ESTABLISHED
         }
-    if not doors:
+    if not listener_ports:
         raise RuntimeError(f"cluster {second} has no link to rank {rank.pid} of cluster {first}")
-    ways = [
-        (namespace, ("rule", "{}", "ipproto", "tcp", port, door, "blackhole"))
-        for door in doors
+    rules = [
+        (namespace, ("rule", "{}", "ipproto", "tcp", port, listener_port, "blackhole"))
+        for listener_port in listener_ports
         for namespace, port in ((listens, "sport"), (calls, "dport"))
     ]
-    yield from _for_a_while(ways, draw.uniform(0.5, 3.0) * run.setting.heartbeat_s)
+    yield from _apply_temporarily(rules, rng.uniform(0.5, 3.0) * run.setting.heartbeat_s)
 
 
-def _for_a_while(ways: Sequence[tuple[str, Sequence[str]]], seconds: float) -> Happening:
-    for namespace, words in ways:
+def _apply_temporarily(rules: Sequence[tuple[str, Sequence[str]]], seconds: float) -> Injection:
+    for namespace, words in rules:
         subprocess.run(["ip", "-n", namespace, *(word.format("add") for word in words)], check=True)
     yield None
     time.sleep(seconds)
-    for namespace, words in ways:
+    for namespace, words in rules:
         subprocess.run(["ip", "-n", namespace, *(word.format("del") for word in words)], check=True)
 
 
-def slow_link(run: Run, cluster: str, draw: random.Random) -> Happening:
-    """What leaves the cluster does so at a hundredth of the rate for a while."""
+def slow_link(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Throttle the cluster's outgoing traffic to `SLOW_RATE` temporarily."""
     device = ("dev", INTERFACE, "root")
     tc = ("tc", "-n", _places(run)[cluster][0], "qdisc")
     bucket = ("tbf", "rate", SLOW_RATE, "burst", "36000", "limit", "4000000")
     subprocess.run([*tc, "add", *device, *bucket], check=True)
     yield None
-    time.sleep(draw.uniform(1.0, 3.0) * run.setting.heartbeat_s)
+    time.sleep(rng.uniform(1.0, 3.0) * run.setting.heartbeat_s)
     subprocess.run([*tc, "del", *device], check=True)
 
 
 def _places(run: Run) -> dict[str, tuple[str, str]]:
     """Namespace and address of each cluster."""
     assert run.network is not None
-    ways = zip(run.network.namespaces, run.network.addresses, strict=True)
-    return dict(zip(run.setting.names, ways, strict=True))
-
-
-# -- all of them -----------------------------------------------------------------------------------------------------
+    rules = zip(run.network.namespaces, run.network.addresses, strict=True)
+    return dict(zip(run.setting.names, rules, strict=True))
 
 
 @dataclass(frozen=True)
@@ -234,14 +219,13 @@ class Fault:
     """A kind of fault.
 
     Attributes:
-        name: for tables.
-        act: lets it happen.
-        fits: the fleets to which it can.
-        caught: whether it also comes at a chosen moment of a rank.
+        act: injects the fault.
+        fits: returns whether the fault applies to a fleet.
+        caught: whether the fault may also be injected while a rank is paused at an injection point.
     """
 
     name: str
-    act: Act
+    act: Injector
     fits: Callable[[Setting], bool] = lambda _: True
     caught: bool = True
 
@@ -261,8 +245,8 @@ FAULTS = {
         Fault("a rank paused", pause),
         Fault("a disk full", fill_disk, lambda setting: setting.disks),
         Fault("the coordinator killed", kill_coordinator),
-        Fault("a cluster sent away by SIGTERM", send_away, _joined),
-        Fault("the fleet ended by SIGTERM", send_away, lambda setting: not setting.joined),
+        Fault("a cluster sent away by SIGTERM", preempt, _joined),
+        Fault("the fleet ended by SIGTERM", preempt, lambda setting: not setting.joined),
         Fault("a cluster joined twice", join_twice, _joined, caught=False),
         Fault("a cluster back with another recipe", join_with_another_recipe, _joined, caught=False),
         Fault("a link cut for a while", cut_link, _joined),
@@ -271,4 +255,3 @@ FAULTS = {
         Fault("one rail of two cut for a while", cut_rail, lambda each: each.joined and min(each.sizes) > 1),
     )
 }
-"""By name."""

@@ -1,10 +1,9 @@
-"""Ranks that can be caught at a moment, for `benchmarks.fault_tolerance.faults`.
+"""An instrumented trainer whose ranks can be paused at fault-injection points.
 
-Like `moe_fragment.train`, with two differences. Where a file says at which moment a rank of a cluster is to stand
-still, the first that comes there stops itself (SIGSTOP), until whoever has waited for that lets it go on. And each rank
-writes down which sequences it reads for which step.
+When a request file names an injection point, the first rank of the cluster to reach it stops itself with SIGSTOP until
+the benchmark resumes it. Every rank also logs which sequences it reads in each step.
 
-`python -m benchmarks.fault_tolerance.fault_rank launch RECIPE` is `moe-fragment launch RECIPE` with such ranks, and so is `join`.
+Running this module with `launch RECIPE` or `join ...` runs that `moe-fragment` command with instrumented ranks.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ import psutil
 from moe_fragment.import_speedup import heavy_imports
 
 HOME = "FAULTS_HOME"
-"""Environment variable: the directory of `Moments`. All that a fleet starts has it."""
+"""The environment variable that names the directory of request files. It also marks the fleet's processes."""
 MODULE = "benchmarks.fault_tolerance.fault_rank"
 _STOPS_WITHIN_S = 1.0
-TOKENS, VERDICT, MERGE, EVALUATION, CHECKPOINT, WELCOME = MOMENTS = (
+TOKENS, VOTE, MERGE, EVALUATION, CHECKPOINT, REJOIN = MOMENTS = (
     "tokens travel",
     "clusters vote",
     "trunks come together",
@@ -33,27 +32,22 @@ TOKENS, VERDICT, MERGE, EVALUATION, CHECKPOINT, WELCOME = MOMENTS = (
     "it saves",
     "a cluster is welcomed",
 )
-"""What a rank may be at."""
+"""The injection points at which a rank can be paused."""
 
 
-class Moments:
-    """Files by which a rank is caught.
-
-    Args:
-        home: where they are.
-        cluster: whose ranks.
-    """
+class InjectionPoints:
+    """Pauses a rank of `cluster` at an injection point, using request files in `home`."""
 
     def __init__(self, home: Path, cluster: str) -> None:
         self._asked, self._answered = home / f"{cluster}.moment", home / f"{cluster}.caught"
 
     def ask(self, moment: str, exchange: int = 0) -> None:
-        """Have the first rank stand still that comes to this moment; in exchange `exchange` of a step, if not 0."""
+        """Pause the first rank that reaches `moment`; a non-zero `exchange` selects that all-to-all of the step."""
         self._answered.unlink(missing_ok=True)
         self._asked.write_text(f"{exchange} {moment}")
 
     def forget(self) -> psutil.Process | None:
-        """Nobody is to stand still any more but who does already, which is returned."""
+        """Cancel the request and return the rank that has already paused, if any."""
         self._asked.unlink(missing_ok=True)
         deadline = time.monotonic() + _STOPS_WITHIN_S
         while self._answered.exists() and self.caught() is None and time.monotonic() < deadline:
@@ -61,21 +55,23 @@ class Moments:
         return self.caught()
 
     def caught(self) -> psutil.Process | None:
-        """The rank that stands still, if there is one."""
+        """Return the paused rank, if any."""
         try:
-            said = self._answered.read_text()
-            process = psutil.Process(int(said)) if said.isdigit() else None  # else it has not written it yet
+            output = self._answered.read_text()
+            process = (
+                psutil.Process(int(output)) if output.isdigit() else None
+            )  # the pid may not be written yet
             return process if process and process.status() == psutil.STATUS_STOPPED else None
         except (FileNotFoundError, psutil.NoSuchProcess):
             return None
 
     def reach(self, moment: str, exchange: int = 0) -> None:
-        """This rank is there."""
+        """Pause the calling rank if this injection point was requested."""
         try:
             wanted, _, what = self._asked.read_text().partition(" ")
             if what != moment or int(wanted) not in (0, exchange):
                 return
-            self._asked.rename(self._answered)  # which only one can
+            self._asked.rename(self._answered)  # atomic, so only one rank succeeds
         except (FileNotFoundError, ValueError):
             return
         self._answered.write_text(str(os.getpid()))
@@ -83,21 +79,21 @@ class Moments:
 
 
 def reads(home: Path, cluster: str) -> dict[int, set[int]]:
-    """Numbers of the sequences that a cluster has read for each step, the last time that it took it."""
-    found: dict[int, set[int]] = {}
-    lives: dict[int, float] = {}
+    """Return the indices of the sequences that a cluster read in its latest attempt at each step."""
+    result: dict[int, set[int]] = {}
+    attempts: dict[int, float] = {}
     for path in home.glob(f"{cluster}-*.reads"):
         for line in path.read_text().splitlines():
-            life, step, first, count = json.loads(line)
-            if life > lives.get(step, 0.0):
-                lives[step], found[step] = life, set()
-            if life == lives[step]:
-                found[step] |= set(range(first, first + count))
-    return found
+            attempt, step, first, count = json.loads(line)
+            if attempt > attempts.get(step, 0.0):
+                attempts[step], result[step] = attempt, set()
+            if attempt == attempts[step]:
+                result[step] |= set(range(first, first + count))
+    return result
 
 
 def train() -> None:
-    """One rank."""
+    """Run one instrumented rank."""
     with heavy_imports():
         from moe_fragment.checkpoint import format as checkpoint
         from moe_fragment.data.mixture import ClusterData
@@ -108,30 +104,30 @@ def train() -> None:
         from moe_fragment.train.main import arguments, main
         from moe_fragment.train.train_module import Trained
     home, cluster = Path(os.environ[HOME]), arguments().parse_args().cluster
-    moments = Moments(home, cluster)
+    moments = InjectionPoints(home, cluster)
     post, evaluate, save = Rail.post, Trained.evaluate, checkpoint._write_part
     batches, sequences = ClusterRun._batches, ClusterData.sequences
     give, state_of = ArrivalsApart._give, Live.of
-    life = psutil.Process(os.getppid()).create_time()  # of the launcher, which all ranks of the cluster have
+    attempt = psutil.Process(os.getppid()).create_time()  # the launcher's start time identifies the attempt
     at = {"step": 0, "evaluates": 0}
     log = (home / f"{cluster}-{os.environ['LOCAL_RANK']}.reads").open("a", buffering=1)
 
     def posting(rail: Any, kind: str, send_C: Any, channel: str, *more: Any, **options: Any) -> Any:
-        moment = MERGE if channel == "trunk" else VERDICT if kind == "verdict" else TOKENS
+        moment = MERGE if channel == "trunk" else VOTE if kind == "verdict" else TOKENS
         if at["evaluates"]:
             moment = EVALUATION
         elif channel == "heal":
-            moment = WELCOME if options.get("to") != () else ""  # of those who take part, who gives
+            moment = REJOIN if options.get("to") != () else ""  # only the donor pauses
         moments.reach(moment, rail._sequence + 1)
         return post(rail, kind, send_C, channel, *more, **options)
 
     def giving(*arguments: Any) -> None:
-        moments.reach(WELCOME)
+        moments.reach(REJOIN)
         give(*arguments)
 
     def telling(*arguments: Any) -> Live:
         if any(getattr(each, "asynchronous", None) for each in arguments):  # who gives nothing else
-            moments.reach(WELCOME)
+            moments.reach(REJOIN)
         return state_of(*arguments)
 
     def evaluating(*arguments: Any, **options: Any) -> Any:
@@ -151,7 +147,7 @@ def train() -> None:
         return batches(run)
 
     def reading(data: Any, start: int, count: int) -> Any:
-        log.write(f"{json.dumps([life, at['step'], start, count])}\n")
+        log.write(f"{json.dumps([attempt, at['step'], start, count])}\n")
         return sequences(data, start, count)
 
     for owner, name, watched in (
@@ -168,7 +164,7 @@ def train() -> None:
 
 
 def command() -> None:
-    """`moe-fragment`, whose launchers start this module."""
+    """Run the `moe-fragment` CLI so that its launchers start instrumented ranks."""
     from moe_fragment.launch import processes
 
     training = processes.training

@@ -1,18 +1,14 @@
-"""Faults in fleets that train: what each costs the other clusters, and whether anything that counted is lost.
+"""Fault injection: measures what each fault costs the surviving clusters and checks that no committed work is lost.
 
-Small fleets train by `moe-fragment launch`, and some by `moe-fragment join` with each cluster in a network of its own.
-After random gaps something happens to one of their clusters, or to the coordinator (`fault_kinds.py`). Half of the
-faults come at a chosen moment: in an exchange of tokens of any layer and micro-batch, while clusters vote, merge,
-evaluate or save. In fleets of three and four some come while another cluster is still coming back. In the end each
-fleet is told to stop, and its logs and checkpoints are examined: every step has been taken once, by all who were there;
-nobody's data was skipped or read twice; the trunk is the same to the bit everywhere; no process and no open port is
-left.
+Small fleets train under `moe-fragment launch`, or under `moe-fragment join` with one network namespace per cluster. At
+random intervals a fault hits a cluster or the coordinator. Half of the faults are injected at a chosen point: in an
+all-to-all, a commit vote, a sync, an evaluation or a save. In fleets of three or four clusters, some hit during another
+cluster's rejoin. Afterwards the benchmark checks that every step was taken once by all present clusters, no data was
+skipped or repeated, the trunks are bitwise equal, and no process or port leaked.
 
-Two more fleets are short enough to be run several times: what they have learnt after some faults is put beside what
-the same fleet learns undisturbed, and beside how far that depends on the seed.
+Two short runs also compare the final loss with and without faults against the variation between seeds.
 
-Everything happens on this machine, whose cores a cluster that starts shares with those that train. Seconds say little
-elsewhere. Needs root, for networks and small disks.
+All clusters share this machine's cores, so the timings do not transfer. Namespaces and small disks require root.
 """
 
 from __future__ import annotations
@@ -41,28 +37,28 @@ from benchmarks import fleet
 from benchmarks.fault_tolerance.fault_checks import examine
 from benchmarks.fault_tolerance.fault_fleets import SETTINGS, Launched, Run, Setting, running
 from benchmarks.fault_tolerance.fault_kinds import FAULTS, Fault
-from benchmarks.fault_tolerance.fault_rank import CHECKPOINT, EVALUATION, MERGE, TOKENS, VERDICT
+from benchmarks.fault_tolerance.fault_rank import CHECKPOINT, EVALUATION, MERGE, TOKENS, VOTE
 from benchmarks.fleet import say
 
-SHORTLY_S = 0.5
-"""Within so long a step may still be logged that was done before the fault."""
+LOG_DELAY_S = 0.5
+"""A step that finished before a fault may be logged up to this many seconds after it."""
 CAUGHT_WITHIN_S = 20.0
-"""Longest wait for a rank to come to a moment."""
-BESIDE = ("a rank killed", "a cluster killed", "a rank frozen", "a rank paused")
-"""What happens to a cluster while another one is coming back."""
+"""The timeout for a rank to reach an injection point."""
+CONCURRENT_FAULTS = ("a rank killed", "a cluster killed", "a rank frozen", "a rank paused")
+"""The faults that may be injected while another cluster is rejoining."""
 LOSS, COMPARED = "losses of ", ("three clusters, all-reduce", "2 + 1 ranks, DiLoCo")
 STEPS, SEEDS, FEW = 800, 4, 2
-"""Of a fleet whose loss is compared: its steps, with how many seeds it runs undisturbed, how many faults it gets."""
+"""The number of steps, fault-free seeds and faults in a loss comparison."""
 
 
 @dataclass(frozen=True)
-class Struck:
-    """A fault that has happened, with the times of day when it began and when it was done."""
+class InjectedFault:
+    """An injected fault with its wall-clock start and end times."""
 
     fault: str
     cluster: str
     moment: str
-    """What the cluster was at; empty if nobody looked."""
+    """The injection point; empty if the fault was injected at a random time."""
     at_s: float
     done_at_s: float = math.inf
 
@@ -70,43 +66,39 @@ class Struck:
         return f"{self.fault}: {self.cluster}{', when ' * bool(self.moment)}{self.moment}"
 
 
-def strike(run: Run, draw: random.Random, fault: Fault, cluster: str) -> Struck:
-    """Let something happen to a cluster; every second time at a moment.
-
-    Raises:
-        RuntimeError: it does not come to what it should.
-    """
+def inject(run: Run, rng: random.Random, fault: Fault, cluster: str) -> InjectedFault:
+    """Inject a fault, at an injection point half of the time. Raise `RuntimeError` on an unexpected outcome."""
     moment, caught = "", None
-    if fault.caught and draw.random() < 1 / 2:
-        moment = draw.choice(_moments(run.setting))
-        exchange = 1 + draw.randrange(run.setting.exchanges) if moment == TOKENS else 0
+    if fault.caught and rng.random() < 1 / 2:
+        moment = rng.choice(_moments(run.setting))
+        exchange = 1 + rng.randrange(run.setting.exchanges) if moment == TOKENS else 0
         caught = _catch(run, cluster, moment, exchange)
         moment = moment * bool(caught) + f" (exchange {exchange})" * bool(caught and exchange)
-    struck = Struck(fault.name, cluster, moment, time.time())
-    say(f"  {time.strftime('%H:%M:%S')} {struck}")
+    injected = InjectedFault(fault.name, cluster, moment, time.time())
+    say(f"  {time.strftime('%H:%M:%S')} {injected}")
     try:
-        happening = fault.act(run, cluster, draw)
-        stays = next(happening)
+        injection = fault.act(run, cluster, rng)
+        stays = next(injection)
         if caught is not None and caught != stays and caught.is_running():
             caught.send_signal(signal.SIGCONT)
-        for _ in happening:
+        for _ in injection:
             pass
     except (RuntimeError, psutil.Error) as error:
-        raise RuntimeError(f"{struck}: {error}") from error
-    return replace(struck, done_at_s=time.time())
+        raise RuntimeError(f"{injected}: {error}") from error
+    return replace(injected, done_at_s=time.time())
 
 
 def _moments(setting: Setting) -> list[str]:
     moments = [EVALUATION, CHECKPOINT]
     if not setting.is_asynchronous:
         moments.append(MERGE)
-    if not setting.keeps_tokens:
-        moments += [VERDICT, TOKENS, TOKENS]
+    if not setting.routes_locally:
+        moments += [VOTE, TOKENS, TOKENS]
     return moments
 
 
 def _catch(run: Run, cluster: str, moment: str, exchange: int) -> psutil.Process | None:
-    """The rank that stands still there; None if none comes."""
+    """Pause a rank at an injection point and return it, or return None on timeout."""
     run.moments[cluster].ask(moment, exchange)
     deadline = time.monotonic() + CAUGHT_WITHIN_S
     while run.moments[cluster].caught() is None and time.monotonic() < deadline:
@@ -115,44 +107,45 @@ def _catch(run: Run, cluster: str, moment: str, exchange: int) -> psutil.Process
 
 
 def campaign(
-    run: Run, count: int, gap_s: float, draw: random.Random, struck: list[Struck], kinds: Sequence[str]
+    run: Run,
+    count: int,
+    gap_s: float,
+    rng: random.Random,
+    injected: list[InjectedFault],
+    kinds: Sequence[str],
 ) -> None:
-    """Strike so often, after exponential gaps; the fleet is whole before, but for some strikes where it has more than
-    two clusters: those follow at once, on one that is there, and leave at least one that has the whole trunk.
+    """Inject `count` faults at exponentially distributed intervals, waiting for recovery before each.
+
+    With more than two clusters, some faults follow immediately, but always leave one cluster with a complete trunk.
     """
-    deck = _deck([FAULTS[name] for name in kinds if FAULTS[name].fits(run.setting)], draw)
-    while len(struck) < count:
+    deck = _deck([FAULTS[name] for name in kinds if FAULTS[name].fits(run.setting)], rng)
+    while len(injected) < count:
         run.until(
-            lambda: run.is_whole(struck[-1].done_at_s + SHORTLY_S if struck else 0.0), "all clusters train"
+            lambda: run.has_recovered(injected[-1].done_at_s + LOG_DELAY_S if injected else 0.0),
+            "all clusters train",
         )
-        time.sleep(draw.expovariate(1 / gap_s))
-        # A cluster that is lost six times before it has trained for a while is given up.
-        lately = [one.cluster for one in struck[-4:]]
+        time.sleep(rng.expovariate(1 / gap_s))
+        # The launcher gives up on a cluster that fails six times in quick succession.
+        lately = [one.cluster for one in injected[-4:]]
         names = [name for name in run.setting.names if lately != [name] * 4]
-        struck.append(strike(run, draw, next(deck), draw.choice(names)))
-        alone = len(run.setting.names) == 2 or struck[-1].fault not in BESIDE
-        if not alone and len(struck) < count and draw.random() < 1 / 3:
-            time.sleep(draw.uniform(0.0, 2 * run.setting.heartbeat_s))
-            others = [name for name in run.setting.names if name != struck[-1].cluster]
-            struck.append(strike(run, draw, FAULTS[draw.choice(BESIDE)], draw.choice(others)))
-    if struck:
-        run.until(lambda: run.is_whole(struck[-1].done_at_s + SHORTLY_S), "all clusters train")
+        injected.append(inject(run, rng, next(deck), rng.choice(names)))
+        alone = len(run.setting.names) == 2 or injected[-1].fault not in CONCURRENT_FAULTS
+        if not alone and len(injected) < count and rng.random() < 1 / 3:
+            time.sleep(rng.uniform(0.0, 2 * run.setting.heartbeat_s))
+            others = [name for name in run.setting.names if name != injected[-1].cluster]
+            injected.append(inject(run, rng, FAULTS[rng.choice(CONCURRENT_FAULTS)], rng.choice(others)))
+    if injected:
+        run.until(lambda: run.has_recovered(injected[-1].done_at_s + LOG_DELAY_S), "all clusters train")
 
 
-def _deck(kinds: list[Fault], draw: random.Random) -> Iterator[Fault]:
-    """All of them in any order, again and again."""
+def _deck(kinds: list[Fault], rng: random.Random) -> Iterator[Fault]:
+    """Yield the faults endlessly, reshuffled on each pass."""
     while True:
-        yield from draw.sample(kinds, len(kinds))
-
-
-# -- what is left ----------------------------------------------------------------------------------------------------
+        yield from rng.sample(kinds, len(kinds))
 
 
 def longest_gap_s(run: Run, cluster: str, begin_s: float, end_s: float, until_s: float) -> float:
-    """Longest time between two steps of a cluster that trained when a span began, some of it in the span.
-
-    Nothing counts from `until_s` on.
-    """
+    """Return a running cluster's longest gap between steps that overlaps the period, ignoring steps after `until_s`."""
     times = [row["time"] for row in run.steps(cluster) if row["time"] < until_s]
     gaps = itertools.pairwise(times)
     return max(
@@ -162,24 +155,24 @@ def longest_gap_s(run: Run, cluster: str, begin_s: float, end_s: float, until_s:
 
 
 def _began(run: Run, cluster: str, begin_s: float, end_s: float) -> bool:
-    """Whether a cluster was started in a span."""
+    """Return whether a cluster restarted during the period."""
     return any(begin_s < row["time"] < end_s for row in run.rows(cluster, "metrics") if "resume_step" in row)
 
 
-def costs(run: Run, struck: Sequence[Struck]) -> Iterator[dict[str, Any]]:
-    """What each fault has cost the other cluster that was delayed most, and how long until all were there."""
-    for at, one in enumerate(struck):
+def costs(run: Run, injected: Sequence[InjectedFault]) -> Iterator[dict[str, Any]]:
+    """Yield each fault's longest delay to another cluster and the time until the fleet recovered."""
+    for at, one in enumerate(injected):
         back_s = next(
             (
                 row["time"]
                 for row in run.steps(one.cluster)
-                if row["time"] > one.done_at_s + SHORTLY_S and not row.get("absent")
+                if row["time"] > one.done_at_s + LOG_DELAY_S and not row.get("absent")
             ),
             time.time(),
         )
-        # Until something happens to it as well.
+        # Observe each survivor only until a later fault hits it.
         others = {
-            name: next((later.at_s for later in struck[at + 1 :] if later.cluster == name), math.inf)
+            name: next((later.at_s for later in injected[at + 1 :] if later.cluster == name), math.inf)
             for name in run.setting.names
             if name != one.cluster
         }
@@ -191,24 +184,21 @@ def costs(run: Run, struck: Sequence[Struck]) -> Iterator[dict[str, Any]]:
 
         yield {
             "fault": one.fault,
-            "pause_s": longest(one.at_s, one.done_at_s + SHORTLY_S),
+            "pause_s": longest(one.at_s, one.done_at_s + LOG_DELAY_S),
             "back_s": back_s - one.at_s,
-            "welcome_s": longest(back_s - SHORTLY_S, back_s),
+            "welcome_s": longest(back_s - LOG_DELAY_S, back_s),
         }
 
 
-# -- what was learnt -------------------------------------------------------------------------------------------------
-
-
-def learnt(label: str, count: int, seed: int) -> tuple[dict[str, Any], list[str]]:
-    """Held-out losses of a fleet at its end: undisturbed under several seeds, and after faults under the first."""
+def compare_losses(label: str, count: int, seed: int) -> tuple[dict[str, Any], list[str]]:
+    """Compare the final evaluation loss after faults with fault-free runs under several seeds."""
     setting = replace(SETTINGS[label], steps=STEPS, disks=False)
-    undisturbed, wrong = [], []
+    undisturbed, violations = [], []
     for each in range(SEEDS):
         loss, faults = _loss(replace(setting, seed=each), 0, random.Random(0))
         say(f"  loss {loss:.4f} undisturbed, seed {each}")
         undisturbed.append(loss)
-        wrong += faults
+        violations += faults
     disturbed, faults = _loss(setting, count, random.Random(f"{seed} {label}"))
     say(f"  loss {disturbed:.4f} after {count} faults, seed 0")
     spread = max(undisturbed) - min(undisturbed)
@@ -216,24 +206,21 @@ def learnt(label: str, count: int, seed: int) -> tuple[dict[str, Any], list[str]
         faults.append(
             f"loss {disturbed:.4f} after faults, {undisturbed[0]:.4f} without; seeds differ by {spread:.4f}"
         )
-    return {"undisturbed": undisturbed, "disturbed": disturbed}, wrong + faults
+    return {"undisturbed": undisturbed, "disturbed": disturbed}, violations + faults
 
 
-def _loss(setting: Setting, count: int, draw: random.Random) -> tuple[float, list[str]]:
-    """Of a fleet to which so many things happen before its end."""
+def _loss(setting: Setting, count: int, rng: random.Random) -> tuple[float, list[str]]:
+    """Train with `count` faults and return the final evaluation loss and any violations."""
     with tempfile.TemporaryDirectory(prefix="faults-") as home, running(Path(home), setting) as run:
-        struck: list[Struck] = []
+        injected: list[InjectedFault] = []
         try:
-            campaign(run, count, 1.0, draw, struck, BESIDE)
+            campaign(run, count, 1.0, rng, injected, CONCURRENT_FAULTS)
         except RuntimeError as error:
-            if run.command("").poll() != 0:  # else it was through before all had happened
-                return math.nan, [f"after {struck[-1] if struck else 'nothing'}: {error}", *run.stop()]
+            if run.command("").poll() != 0:  # otherwise the run just finished before the last fault
+                return math.nan, [f"after {injected[-1] if injected else 'nothing'}: {error}", *run.stop()]
         run.command("").wait()
         loss = run.rows(setting.names[0], "evaluations")[-1]["loss"]
         return loss, run.stop() + examine(run)
-
-
-# -- the program -----------------------------------------------------------------------------------------------------
 
 
 def put_to_the_test(
@@ -244,31 +231,33 @@ def put_to_the_test(
     kinds: Sequence[str] = tuple(FAULTS),
     keep: Path | None = None,
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Costs of so many faults of these kinds in a fleet, and what must not be; then its logs are copied to `keep`."""
-    draw = random.Random(seed)
+    """Inject `count` faults and return their costs and any violations. On violations, copy the logs to `keep`."""
+    rng = random.Random(seed)
     with tempfile.TemporaryDirectory(prefix="faults-") as home, running(Path(home), setting) as run:
-        struck: list[Struck] = []
-        wrong = []
+        injected: list[InjectedFault] = []
+        violations = []
         try:
-            campaign(run, count, gap_s, draw, struck, kinds)
+            campaign(run, count, gap_s, rng, injected, kinds)
         except RuntimeError as error:
-            wrong.append(f"after {struck[-1] if struck else 'nothing'}: {error}")
-        wrong += run.stop()
+            violations.append(f"after {injected[-1] if injected else 'nothing'}: {error}")
+        violations += run.stop()
         if isinstance(run, Launched) and setting.is_asynchronous:
-            wrong += run.finish()
-        wrong += examine(run)
-        if wrong and keep is not None:
+            violations += run.finish()
+        violations += examine(run)
+        if violations and keep is not None:
             shutil.rmtree(keep, ignore_errors=True)
             shutil.copytree(home, keep, ignore=shutil.ignore_patterns("step-*", "ballast"))
-        return [asdict(one) | cost for one, cost in zip(struck, costs(run, struck), strict=True)], wrong
+        return [
+            asdict(one) | cost for one, cost in zip(injected, costs(run, injected), strict=True)
+        ], violations
 
 
 COLUMNS = {
-    "what happened": "{fault}",
+    "fault": "{fault}",
     "times": "{times}",
     "pause, median s": "{pause_s:.1f}",
     "back after, s": "{back_s:.1f}",
-    "welcome, s": "{welcome_s:.1f}",
+    "rejoin, s": "{welcome_s:.1f}",
 }
 LOSSES = {
     "fleet": "{fleet}",
@@ -280,65 +269,73 @@ LOSSES = {
 
 
 def summary(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Medians by fault."""
-    found = []
+    """Return the median costs of each kind of fault."""
+    result = []
     for fault in FAULTS:
-        if of_it := [row for row in rows if row["fault"] == fault]:
+        if matching := [row for row in rows if row["fault"] == fault]:
             medians = {
-                key: statistics.median(row[key] for row in of_it)
+                key: statistics.median(row[key] for row in matching)
                 for key in ("pause_s", "back_s", "welcome_s")
             }
-            found.append({"fault": fault, "times": len(of_it), **medians})
-    return found
+            result.append({"fault": fault, "times": len(matching), **medians})
+    return result
 
 
 def part(label: str, count: int, options: argparse.Namespace) -> dict[str, Any]:
-    """What one fleet, or one comparison, has come to; from the results file if it is there."""
+    """Run one fleet or loss comparison, or return its result from the results file."""
     key = {"fleet": label, "faults": count, "gap": options.gap, "seed": options.seed, "kinds": options.kinds}
     if options.results.exists():
         for line in options.results.read_text().splitlines():
-            if key.items() <= (found := json.loads(line)).items():
+            if key.items() <= (result := json.loads(line)).items():
                 say(f"{label}: in {options.results} already")
-                return found
+                return result
     say(f"{time.strftime('%H:%M:%S')} {label}: {count} faults")
     losses: dict[str, Any] = {}
     rows: list[dict[str, Any]] = []
     try:
         if label.startswith(LOSS):
-            losses, wrong = learnt(label.removeprefix(LOSS), count, options.seed)
+            losses, violations = compare_losses(label.removeprefix(LOSS), count, options.seed)
         else:
             keep = options.results.with_suffix("") / re.sub(r"\W+", "-", label)
             seed = f"{options.seed} {label}"
-            rows, wrong = put_to_the_test(SETTINGS[label], count, options.gap, seed, options.kinds, keep)
+            rows, violations = put_to_the_test(SETTINGS[label], count, options.gap, seed, options.kinds, keep)
             say(fleet.table(COLUMNS, summary(rows)))
-            if wrong:
+            if violations:
                 say(f"its logs are in {keep}")
-    except Exception:  # the other fleets are still to come
-        wrong = [traceback.format_exc()]
-    found = {**key, "rows": rows, **losses, "wrong": wrong}
-    for sentence in found["wrong"]:
-        say(f"WRONG: {sentence}")
+    except Exception:  # continue with the remaining fleets
+        violations = [traceback.format_exc()]
+    result = {**key, "rows": rows, **losses, "wrong": violations}
+    for message in result["wrong"]:
+        say(f"WRONG: {message}")
     options.results.parent.mkdir(parents=True, exist_ok=True)
     with options.results.open("a") as file:
-        file.write(f"{json.dumps(found)}\n")
-    return found
+        file.write(f"{json.dumps(result)}\n")
+    return result
 
 
 def main() -> None:
-    """Entry point."""
     parser = fleet.command_line(
         "faults",
         __doc__,
-        """  pause      longest gap between two steps of another cluster, when it happens
-  back after until the cluster trains with the others again, or still does
-  welcome    longest gap between two steps of another cluster, when it is let in""",
+        """  pause      a surviving cluster's longest gap between steps at the time of the fault
+  back after the time until the affected cluster trains with the fleet again
+  rejoin     a surviving cluster's longest gap between steps during the rejoin""",
     )
     labels = [*SETTINGS, *(LOSS + label for label in COMPARED)]
-    parser.add_argument("--faults", type=int, default=100, help="how many in all fleets (default 100)")
-    parser.add_argument("--gap", type=float, default=5.0, help="mean seconds between them (default 5)")
-    parser.add_argument("--seed", type=int, default=0, help="the same faults at the same gaps (default 0)")
     parser.add_argument(
-        "--fleets", nargs="+", choices=labels, default=labels, metavar="LABEL", help=f"of {', '.join(labels)}"
+        "--faults", type=int, default=100, help="total number of faults over all fleets (default 100)"
+    )
+    parser.add_argument("--gap", type=float, default=5.0, help="mean seconds between faults (default 5)")
+    parser.add_argument(
+        "--seed", type=int, default=0, help="seed for the faults and their timing (default 0)"
+    )
+    parser.add_argument(
+        "--fleets",
+        nargs="+",
+        choices=labels,
+        default=labels,
+        metavar="LABEL",
+        help=f"fleets to run: {', '.join(labels)}",
     )
     parser.add_argument(
         "--kinds",
@@ -346,30 +343,30 @@ def main() -> None:
         choices=FAULTS,
         default=list(FAULTS),
         metavar="FAULT",
-        help=f"of {', '.join(FAULTS)}",
+        help=f"faults to inject: {', '.join(FAULTS)}",
     )
     parser.add_argument(
         "--results",
         type=Path,
         default=Path("runs/faults.jsonl"),
         metavar="FILE",
-        help="gets a line for each fleet; the same command goes on after the last (default runs/faults.jsonl)",
+        help="file for one result per fleet; a rerun skips finished fleets (default runs/faults.jsonl)",
     )
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # to leave no fleet, network or disk behind
     fleets = [label for label in options.fleets if label in SETTINGS]
     counts = {label: (options.faults + at) // len(fleets) for at, label in enumerate(fleets)}
     parts = [part(label, counts.get(label, FEW), options) for label in options.fleets]
-    wrong = [f"{one['fleet']}: {sentence}" for one in parts for sentence in one["wrong"]]
+    violations = [f"{one['fleet']}: {message}" for one in parts for message in one["wrong"]]
     losses = [one for one in parts if "disturbed" in one]
     text = [
         fleet.table(COLUMNS, summary([row for one in parts for row in one["rows"]])),
         "",
         *([fleet.table(LOSSES, [_compared(one) for one in losses]), ""] if losses else []),
-        *(wrong or ["Nothing that counted was lost."]),
+        *(violations or ["No committed work was lost."]),
     ]
     fleet.answer("faults", {"parts": parts}, "\n".join(text), as_json=options.json)
-    sys.exit(bool(wrong))
+    sys.exit(bool(violations))
 
 
 def _compared(one: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,16 +1,16 @@
-"""Goodput of small fleets whose clusters fail and come back, beside what the planner and the simulator predict.
+"""Goodput of small fleets under cluster failures, compared with the planner's and the simulator's predictions.
 
-Three fleets train side by side, so that whatever else this machine does slows all of them alike. Nothing happens to the
-first. In the others clusters are killed at the same moments, and started again when their machines are back: in the
-second the others go on, as they do by default; in the third everybody stops and starts again from a checkpoint
-(`fabric.min_clusters` = all). Goodput is the tokens trained on over those of the first.
+Three fleets train concurrently, so that other load on the machine affects them equally. The first has no failures. In
+the other two, clusters are killed and restarted on the same schedule. The second fleet continues without them (the
+default); the third stops and resumes from a checkpoint (`fabric.min_clusters` = all). Goodput is the number of tokens
+trained on relative to the first fleet.
 
-Clusters are lost by chance (Poisson), and as a trace of available GPUs says, in the format of those in
-github.com/eth-easl/sailor (`sailor/Controller/trace_based`): a JSON list of {"Time": seconds, "GPUs": how many}. It is
-squeezed into the time given, and a cluster is there while there are enough GPUs for it and those before it.
+Failures are Poisson-distributed or follow a GPU availability trace in the format of github.com/eth-easl/sailor
+(`sailor/Controller/trace_based`): a JSON list of {"Time": seconds, "GPUs": count}. The trace is scaled to the
+benchmark's duration, and a cluster is up while there are enough GPUs for it and all earlier clusters.
 
-The simulator is given the moments at which clusters were lost and could train again, and the time of a step; the
-formula the same as rates and means. Not here: links that limit the pace, and losing disks (see `benchmarks.fault_tolerance.faults`).
+The simulator gets the actual outage times and the step time; the formula gets their rates and means. Slow links and
+lost disks are not covered here.
 """
 
 from __future__ import annotations
@@ -38,30 +38,30 @@ UNDISTURBED, GO_ON, STOP = "undisturbed", "the others go on", "all stop"
 
 @dataclass(frozen=True)
 class Schedule:
-    """When clusters are away."""
+    """A schedule of cluster outages."""
 
     label: str
     absences: tuple[Away, ...]
     spares: bool
-    """See `ComingAndGoing.begin`."""
+    """Whether an outage is skipped if its cluster is not training at that time."""
 
 
-def by_chance(clusters: int, gap_s: float, away_s: float, seconds: float, draw: random.Random) -> Schedule:
-    """Each cluster fails after exponential gaps, and is away for as long every time."""
+def by_chance(clusters: int, gap_s: float, away_s: float, seconds: float, rng: random.Random) -> Schedule:
+    """Return a schedule of fixed-length outages at exponentially distributed intervals."""
     absences = []
     for cluster in range(clusters):
-        at_s = draw.expovariate(1 / gap_s)
+        at_s = rng.expovariate(1 / gap_s)
         while at_s < seconds:
             absences.append(Away(cluster, at_s, at_s + away_s))
-            at_s += away_s + draw.expovariate(1 / gap_s)
+            at_s += away_s + rng.expovariate(1 / gap_s)
     return Schedule(f"by chance, every {gap_s:g} s", tuple(absences), spares=True)
 
 
 def by_trace(path: Path, clusters: int, seconds: float) -> Schedule:
-    """The trace of a file, from its first row to its last, in so many seconds.
+    """Return the outages of a GPU availability trace, scaled to last `seconds`.
 
     Raises:
-        ValueError: it has another format, or there are never enough GPUs.
+        ValueError: the file is malformed, or the trace never has one GPU per cluster.
     """
     try:
         rows = [(float(row["Time"]), int(row["GPUs"])) for row in json.loads(path.read_text())]
@@ -92,7 +92,7 @@ def by_trace(path: Path, clusters: int, seconds: float) -> Schedule:
 
 
 def play(schedule: Schedule, setting: Setting, pause_s: float, seconds: float) -> dict[str, Record]:
-    """What the three fleets make of a schedule."""
+    """Run the three fleets under an outage schedule and return their measurements."""
     clusters = len(setting.names)
     least = {UNDISTURBED: 1, GO_ON: 1, STOP: clusters}
     with (
@@ -105,7 +105,7 @@ def play(schedule: Schedule, setting: Setting, pause_s: float, seconds: float) -
         end_s = time.monotonic() + seconds
         while time.monotonic() < end_s:
             for one in fleets.values():
-                one.look()
+                one.poll()
             time.sleep(0.05)
         return {label: one.record(seconds) for label, one in fleets.items()}
 
@@ -124,7 +124,7 @@ COLUMNS = {
 def rows_of(
     schedule: Schedule, records: Mapping[str, Record], setting: Setting, seconds: float
 ) -> Iterator[dict[str, Any]]:
-    """Measured and predicted, of both fleets to which something happened."""
+    """Yield the measured and predicted goodput of the two fleets with outages."""
     safe = records[UNDISTURBED]
     for then in (GO_ON, STOP):
         record = records[then]
@@ -151,7 +151,7 @@ def rows_of(
 
 
 def settings(clusters: int, every: int) -> Setting:
-    """One rank each; they sum gradients, or keep their tokens and merge every so many steps."""
+    """Return a fleet of single-rank clusters: all-reduce if `every` is 1, otherwise DiLoCo with local routing."""
     sections: dict[str, Any] = {}
     if every > 1:
         sections = {
@@ -163,20 +163,21 @@ def settings(clusters: int, every: int) -> Setting:
 
 
 def main(words: Sequence[str] | None = None) -> None:
-    """Entry point."""
     parser = fleet.command_line(
         "goodput",
         __doc__,
-        """  times      how often a cluster was lost
-  start      from when a lost cluster's machines are back until it reads data again, median
-  goodput    tokens trained on, over those of the undisturbed fleet
-  simulated  what `moe_fragment.planning.replay` says about the same absences
-  formula    what plans are ranked by, from the same rates""",
+        """  times      the number of outages
+  start      the median time from the end of an outage until the cluster reads data again
+  goodput    the tokens trained on, relative to the fleet without outages
+  simulated  the goodput that `moe_fragment.planning.replay` predicts for the same outages
+  formula    the planner's closed-form prediction from the same failure rates""",
     )
     parser.add_argument(
-        "--clusters", type=int, choices=(2, 3), default=3, help="of one rank each (default 3)"
+        "--clusters", type=int, choices=(2, 3), default=3, help="number of single-rank clusters (default 3)"
     )
-    parser.add_argument("--seconds", type=float, default=120.0, help="of each schedule (default 120)")
+    parser.add_argument(
+        "--seconds", type=float, default=120.0, help="duration of each schedule (default 120)"
+    )
     parser.add_argument(
         "--gaps",
         type=float,
@@ -185,14 +186,14 @@ def main(words: Sequence[str] | None = None) -> None:
         help="mean seconds until a cluster fails (default 90 30)",
     )
     parser.add_argument(
-        "--away", type=float, default=5.0, help="seconds until its machines are back (default 5)"
+        "--away", type=float, default=5.0, help="duration of an outage in seconds (default 5)"
     )
-    parser.add_argument("--trace", type=Path, metavar="FILE", help="when there were how many GPUs")
-    parser.add_argument("--step", type=float, default=0.8, help="seconds that a step computes (default 0.8)")
+    parser.add_argument("--trace", type=Path, metavar="FILE", help="GPU availability trace in JSON")
+    parser.add_argument("--step", type=float, default=0.8, help="compute seconds per step (default 0.8)")
     parser.add_argument(
-        "--every", type=int, default=1, help="steps between merges by DiLoCo (default: all-reduce)"
+        "--every", type=int, default=1, help="DiLoCo sync interval in steps (default: all-reduce)"
     )
-    parser.add_argument("--seed", type=int, default=0, help="the same failures (default 0)")
+    parser.add_argument("--seed", type=int, default=0, help="seed for the outages (default 0)")
     options = parser.parse_args(words)
     os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1")
     setting, seconds = settings(options.clusters, options.every), options.seconds

@@ -1,8 +1,7 @@
-"""Small fleets whose clusters come and go as a schedule says, for `benchmarks.fault_tolerance.goodput`.
+"""Small fleets whose clusters are killed and restarted on a schedule, for the goodput benchmark.
 
-Each cluster is one rank of the trainer. Its model is tiny, and it sleeps in every step as if an accelerator computed:
-what a step takes hardly depends on how many ranks share the cores of this machine. Ranks are forked from a process that
-has imported torch already, so that a cluster trains within seconds of its start.
+Each cluster is one rank with a tiny model that sleeps to simulate accelerator time, so the step time barely depends on
+CPU contention. Ranks are forked from a process that has already imported torch, so they start within seconds.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from moe_fragment.launch.processes import free_port
 from moe_fragment.settings.fabric import FabricConfig
 
 PATIENCE_S = 180.0
-"""Longest wait for all clusters to train."""
+"""The timeout for all clusters to start training."""
 SAVE_EVERY = 10
 _PRELOAD = [
     "torch._dynamo",
@@ -42,7 +41,7 @@ _PRELOAD = [
 
 @dataclass(frozen=True)
 class Away:
-    """A cluster has no machines for a while."""
+    """A period during which a cluster's machines are unavailable."""
 
     cluster: int
     from_s: float
@@ -51,27 +50,20 @@ class Away:
 
 @dataclass(frozen=True, kw_only=True)
 class Record:
-    """What a fleet has made of a schedule."""
+    """The measurements of one fleet under an outage schedule."""
 
     tokens: int
-    """Trained on, but for those that went with a cluster or were repeated."""
+    """The tokens trained on, excluding lost and repeated steps."""
     step_s: float
-    """Median time of a step while all clusters were there."""
+    """The median step time while all clusters were present."""
     absences: tuple[Away, ...]
-    """Those that have happened."""
+    """The outages that actually occurred."""
     starts_s: tuple[float, ...]
-    """Of each absence, from its end until the cluster had read data again, in a step; infinite if it did not."""
+    """The time from the end of each outage until the cluster read data again; infinite if it never did."""
 
 
-class ComingAndGoing:
-    """A fleet that would train for ever.
-
-    Args:
-        home: directory for everything that it writes.
-        setting: what it is.
-        pause_s: what a step takes its accelerators.
-        least: how many clusters go on when others are lost; with less the run ends for all.
-    """
+class PreemptibleFleet:
+    """A fleet that trains until closed, sleeping `pause_s` per forward, with `fabric.min_clusters` set to `least`."""
 
     def __init__(self, home: Path, setting: Setting, pause_s: float, least: int) -> None:
         self.names = setting.names
@@ -95,7 +87,7 @@ class ComingAndGoing:
         self._spares = False
         self._stops = least == len(self.names)
         self._ending: list[BaseProcess] = []
-        """Of a run that ends for all: ranks that have yet to notice it, and to save."""
+        """The ranks that must still save and exit before the whole fleet can restart."""
 
     def _begin(self, name: str) -> BaseProcess:
         log = self._directory / name / "launcher.log"
@@ -108,34 +100,29 @@ class ComingAndGoing:
         return rank
 
     def _steps(self, name: str) -> list[dict[str, Any]]:
-        """Committed steps in the log of a cluster that still writes it."""
+        """Return the committed steps from a log that may still be growing."""
         path = self._directory / name / "metrics.jsonl"
         lines = path.read_text().splitlines(keepends=True) if path.exists() else []
         return [row for row in (json.loads(line) for line in lines if line.endswith("\n")) if "loss" in row]
 
     @property
     def is_ready(self) -> bool:
-        """Whether all clusters train, and have a checkpoint to come back to."""
+        """Whether all clusters are training and have saved a checkpoint."""
         newest = [self._steps(name)[-1:] for name in self.names]
         return all(rows and rows[0]["step"] > SAVE_EVERY for rows in newest)
 
-    def said(self) -> str:
-        """What the ranks printed last."""
+    def output(self) -> str:
+        """Return the tail of each rank's output."""
         logs = (self._directory / name / "launcher.log" for name in self.names)
         return "\n".join(log.read_text(errors="replace")[-1000:] for log in logs)
 
     def begin(self, schedule: Sequence[Away], *, spares: bool) -> None:
-        """Let clusters come and go from now on.
-
-        Args:
-            schedule: when, in seconds from now.
-            spares: only a cluster that trains is lost; else its machines go whatever it does.
-        """
+        """Start the outage schedule now. With `spares`, skip outages of clusters that are not training."""
         self._begun_s, self._spares = time.time(), spares
         self._due, self._happened = sorted(schedule, key=lambda away: away.from_s), []
 
-    def look(self) -> None:
-        """Kill whose time has come, and start whoever has ended though its machines are there."""
+    def poll(self) -> None:
+        """Kill the clusters whose outage has begun and restart those whose machines are available."""
         now_s = time.time() - self._begun_s
         while self._due and self._due[0].from_s <= now_s:
             away = self._due.pop(0)
@@ -154,12 +141,12 @@ class ComingAndGoing:
                 self._ranks[name] = self._begin(name)
 
     def _trains(self, name: str) -> bool:
-        """Whether it has taken a step in this life."""
+        """Return whether the cluster has taken a step since it last started."""
         rows = self._steps(name)
         return self._ranks[name].is_alive() and bool(rows) and rows[-1]["time"] > self._started_s[name]
 
     def record(self, seconds: float) -> Record:
-        """What has come of that many seconds."""
+        """Return the measurements for the first `seconds` of the schedule."""
         end_s = self._begun_s + seconds
         goes_back = self._stops and not all(map(self._trains, self.names))
         tokens, steps_s, starts_s = 0, list[float](), dict[Away, float]()
@@ -168,7 +155,7 @@ class ComingAndGoing:
             rows = [row for row in steps if self._begun_s <= row["time"] < end_s]
             before = {row["step"] for row in steps if row["time"] < self._begun_s}
             taken = counted(rows)
-            for step in before:  # it may have gone back to one
+            for step in before:  # a rollback may have repeated these steps
                 taken.pop(step, None)
             if goes_back and taken:
                 saved = max(taken) - max(taken) % SAVE_EVERY
@@ -195,7 +182,7 @@ class ComingAndGoing:
         )
 
     def close(self) -> None:
-        """End all of it at once."""
+        """Kill all ranks and stop the coordinator."""
         for rank in self._ranks.values():
             rank.kill()
             rank.join()
@@ -205,31 +192,25 @@ class ComingAndGoing:
 @contextlib.contextmanager
 def training(
     home: Path, setting: Setting, pause_s: float, least: Mapping[str, int]
-) -> Iterator[dict[str, ComingAndGoing]]:
-    """Fleets that differ in how many clusters go on, side by side for the time of a `with` block.
-
-    It begins when all of them train.
-
-    Raises:
-        RuntimeError: one does not.
-    """
+) -> Iterator[dict[str, PreemptibleFleet]]:
+    """Run one fleet per `min_clusters` value in `least`, and yield them once all are training."""
     with contextlib.ExitStack() as stack:
         fleets = {}
         for label, enough in least.items():
             (home / label).mkdir()
-            fleets[label] = ComingAndGoing(home / label, setting, pause_s, enough)
+            fleets[label] = PreemptibleFleet(home / label, setting, pause_s, enough)
             stack.callback(fleets[label].close)
         deadline = time.monotonic() + PATIENCE_S
         while not all(fleet.is_ready for fleet in fleets.values()):
             if time.monotonic() > deadline:
-                said = "\n".join(fleet.said() for fleet in fleets.values())
-                raise RuntimeError(f"not all clusters train within {PATIENCE_S:g} s; they said:\n{said}")
+                output = "\n".join(fleet.output() for fleet in fleets.values())
+                raise RuntimeError(f"not all clusters train within {PATIENCE_S:g} s; output:\n{output}")
             time.sleep(0.2)
         yield fleets
 
 
 def counted(rows: Sequence[dict[str, Any]]) -> dict[int, dict[str, Any]]:
-    """Steps of a log that hold in the end, by number: a cluster that goes back takes those since then anew."""
+    """Return the logged steps by number, without those that a rollback undid."""
     taken: dict[int, dict[str, Any]] = {}
     for row in rows:
         for step in [step for step in reversed(taken) if step >= row["step"]]:
@@ -239,10 +220,10 @@ def counted(rows: Sequence[dict[str, Any]]) -> dict[int, dict[str, Any]]:
 
 
 def _train(words: Sequence[str], secret: str, pause_s: float, log: Path) -> None:
-    """The life of a rank."""
-    with log.open("ab") as said:
-        os.dup2(said.fileno(), 1)
-        os.dup2(said.fileno(), 2)
+    """Run one rank."""
+    with log.open("ab") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
     world = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_SIZE": "1", "MASTER_ADDR": "localhost"}
     os.environ.update(world, MASTER_PORT=str(free_port()), **{SECRET: secret})
     import torch

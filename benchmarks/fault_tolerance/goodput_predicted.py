@@ -1,4 +1,4 @@
-"""What `benchmarks.fault_tolerance.goodput` asks the planner and the simulator; nothing here runs or measures anything."""
+"""The planner's and the simulator's predictions for the goodput benchmark. This module measures nothing."""
 
 from __future__ import annotations
 
@@ -32,43 +32,43 @@ LOOPBACK = Path(bytes_per_s=1e9, one_way_s=0.0)
 
 @dataclass(frozen=True, kw_only=True)
 class Asked:
-    """What was measured, and what is to be predicted from it."""
+    """The measured inputs of a goodput prediction."""
 
     clusters: int
     batch: int
     """Sequences per step of the fleet."""
     every: int
-    """Steps between merges of clusters that keep their tokens; 1: gradients are summed."""
+    """The DiLoCo sync interval in steps; 1 means gradient all-reduce."""
     step_s: float
     seconds: float
     absences: Sequence[Away]
     starts_s: Sequence[float]
-    """Of each absence, from when machines are back until the cluster has taken a step."""
+    """The time from the end of each outage until the cluster completed a step."""
     all_stop: bool
 
     @cached_property
     def spans(self) -> list[Absence]:
-        """From interruptions until clusters could have taken a step, had the others waited for them."""
+        """The periods from each failure until the cluster was ready, excluding its wait to be admitted."""
         waited = 0.0 if self.all_stop else 0.5 if self.every == 1 else self.every / 2
-        found = []
+        result = []
         for away, start_s in zip(self.absences, self.starts_s, strict=True):
             ready_s = away.until_s + max(0.0, start_s - (1 + waited) * self.step_s)
-            found.append(
+            result.append(
                 Absence(
                     site=away.cluster, from_s=away.from_s, until_s=min(ready_s, self.seconds + self.step_s)
                 )
             )
-        return found
+        return result
 
     @property
     def job(self) -> Job:
-        """The training run as the planner takes it."""
+        """The planner's description of the training job."""
         given = {"model": MODEL, "sequence_length": SEQUENCE, "batch": self.batch, "dtype": "fp32"}
         return Job.model_validate(given | {"activation_checkpointing": False, "checkpoint_every": SAVE_EVERY})
 
     @property
     def way(self) -> Candidate:
-        """How it is trained."""
+        """The planner's description of the sync strategy and expert placement."""
         batches = (self.batch // self.clusters,) * self.clusters
         if self.every > 1:
             return Candidate(
@@ -83,7 +83,7 @@ class Asked:
         return Candidate(strategy="allreduce", batches=batches, pinned=pinned)
 
     def away_s(self, cluster: int) -> list[float]:
-        """How long each time that a cluster could not train; it may be lost again before it is ready."""
+        """Return the duration of each of a cluster's outages, merging those that overlap."""
         spans: list[tuple[float, float]] = []
         for away in self.spans:
             if away.site == cluster:
@@ -93,7 +93,7 @@ class Asked:
 
     @property
     def fleet(self) -> Fleet:
-        """Clusters whose steps take what they took, interrupted as often as they were while they trained."""
+        """The planner's description of the fleet, with the measured step times and failure rates."""
         tokens = self.batch // self.clusters * SEQUENCE
         away_s = [self.away_s(cluster) for cluster in range(self.clusters)]
         sites = []
@@ -115,14 +115,14 @@ class Asked:
 
 
 def simulated(asked: Asked) -> float:
-    """Goodput, by the simulator."""
+    """Return the goodput that the simulator predicts."""
     least = asked.clusters if asked.all_stop else 1
-    found = replay(asked.job, asked.fleet, asked.way, asked.spans, seconds=asked.seconds, min_clusters=least)
-    return found.goodput
+    result = replay(asked.job, asked.fleet, asked.way, asked.spans, seconds=asked.seconds, min_clusters=least)
+    return result.goodput
 
 
 def formula(asked: Asked) -> float:
-    """Goodput, by the closed form."""
+    """Return the goodput that the closed-form model predicts."""
     fleet, way = asked.fleet, asked.way
     step_s = predict(asked.job, fleet, way).step_s
     return everyone_stops(fleet, step_s, SAVE_EVERY) if asked.all_stop else others_go_on(fleet, way, step_s)

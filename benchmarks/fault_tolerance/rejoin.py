@@ -1,9 +1,8 @@
-"""What it costs the others when a cluster comes back to them, where the trunk is large for the link.
+"""The cost of a rejoin to the running clusters when the trunk is large relative to the link's bandwidth.
 
-Two clusters train over an emulated link, with gradients summed in every step or with DiLoCo. One is killed and comes
-back: first with its checkpoints, so that it gets the trunk while the other trains on; then without them, so that the
-other waits for it. Seconds say little elsewhere, as both share this machine's cores; what counts is how many of its own
-steps the other lost.
+Two clusters train over an emulated link with all-reduce or DiLoCo. One is killed and rejoins twice: with its
+checkpoints (live catch-up), then without them (blocking restore from its peer). Both share this machine's cores, so the
+cost is reported in the survivor's steps instead of seconds.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _CONFIG = {
     "head_dim": 64,
 }
 _EVERY = 8
-"""Steps from one checkpoint to the next, and from one merge to the next."""
+"""The checkpoint interval and the DiLoCo sync interval, in steps."""
 _STRATEGIES: dict[str, dict[str, Any]] = {
     "all-reduce": {},
     "DiLoCo": {"sync": {"strategy": "diloco", "every": _EVERY}, "experts": {"exchange": "local"}},
@@ -41,7 +40,7 @@ _STRATEGIES: dict[str, dict[str, Any]] = {
 
 
 def setting(bandwidth: str, sections: dict[str, Any]) -> Setting:
-    """The fleet."""
+    """Return a two-cluster fleet with an emulated link of the given bandwidth."""
     recipe = yaml.safe_load((fleet.ROOT / "recipes" / "demo.yaml").read_text())
     recipe["model"]["config"] |= _CONFIG
     links = [{"between": list(fleet.NAMES[:2]), "bandwidth": bandwidth, "rtt": "10 ms"}]
@@ -65,9 +64,9 @@ def _gaps(rows: list[dict[str, Any]]) -> list[float]:
 
 
 def lost_steps(run: Run, *, disk: bool) -> dict[str, Any]:
-    """Kill the second cluster; what the first one loses when it comes back."""
+    """Kill the second cluster and measure how many steps its rejoin costs the first."""
     first, second = run.setting.names
-    run.until(lambda: run.is_whole(time.time() - 5.0), "both train")
+    run.until(lambda: run.has_recovered(time.time() - 5.0), "both train")
     begun = run.steps(first)[-1]["step"]
     run.until(lambda: run.steps(first)[-1]["step"] > begun + 2 * _EVERY, "they have trained for a while")
     if not disk:
@@ -106,9 +105,10 @@ COLUMNS = {
 
 
 def main() -> None:
-    """Entry point."""
     parser = fleet.command_line("rejoin", __doc__)
-    parser.add_argument("--bandwidth", default="500 Mbit/s", help="of the link (default 500 Mbit/s)")
+    parser.add_argument(
+        "--bandwidth", default="500 Mbit/s", help="bandwidth of the emulated link (default 500 Mbit/s)"
+    )
     options = parser.parse_args()
     rows = []
     for strategy, sections in _STRATEGIES.items():

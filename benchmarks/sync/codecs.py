@@ -1,10 +1,10 @@
-"""Codecs of the trunk's sync on one Gaussian vector: bytes, error, and time in copies of the vector.
+"""Compression ratio, error and speed of the sync codecs on a Gaussian vector.
 
-Each way encodes and decodes in turns with a copy of the vector, in one process on one thread; times are medians over
-the turns. A ratio to the copy counts the page faults of the fresh payload against the codec.
+Encoding and decoding alternate with a plain copy of the vector on one thread, and times are medians. The ratio to the
+copy charges the codec for the page faults of its new payload.
 
-Peers, as far as they run on a CPU: `torch.topk` over the whole vector, PyTorch's DDP communication hooks, 1-bit Adam's
-sign and scale, torchft's fp8. CPU only: a ratio compares work, not what a GPU would do.
+Baselines, where they run on a CPU: `torch.topk` over the whole vector, PyTorch's DDP communication hooks, 1-bit Adam's
+sign and scale, and torchft's fp8. The ratios compare CPU work and do not predict GPU speed.
 """
 
 from __future__ import annotations
@@ -47,42 +47,39 @@ DENSITY = 64 / 4096
 
 
 @dataclass(frozen=True)
-class Way:
-    """One way to put a vector on the wire: what `encode` returns is what travels."""
+class Method:
+    """A compression method. The tensors that `encode` returns count as its payload."""
 
     encode: Callable[[torch.Tensor], tuple[torch.Tensor, ...]]
     decode: Callable[[tuple[torch.Tensor, ...], int], torch.Tensor]
 
 
-def ours(spec: Any) -> Way:
-    """A codec of this package."""
+def ours(spec: Any) -> Method:
+    """Wrap one of this package's codecs."""
     codec = parse_codec(spec)
-    return Way(lambda vector: (codec.encode(vector),), lambda sent, size: codec.decode(sent[0], size))
+    return Method(lambda vector: (codec.encode(vector),), lambda sent, size: codec.decode(sent[0], size))
 
 
-OURS: dict[str, Callable[[], Way]] = {name: functools.partial(ours, spec) for name, spec in SPECS.items()}
+OURS: dict[str, Callable[[], Method]] = {name: functools.partial(ours, spec) for name, spec in SPECS.items()}
 
 
-# -- peers -----------------------------------------------------------------------------------------------------------
-
-
-def whole_topk() -> Way:
+def whole_topk() -> Method:
     """Top-k at the same density over the whole vector, with int32 indices."""
 
     def encode(vector: torch.Tensor) -> tuple[torch.Tensor, ...]:
         index = vector.abs().topk(round(DENSITY * len(vector)), sorted=False).indices
         return vector[index], index.to(torch.int32)
 
-    return Way(encode, lambda sent, size: torch.zeros(size).index_copy_(0, sent[1].long(), sent[0]))
+    return Method(encode, lambda sent, size: torch.zeros(size).index_copy_(0, sent[1].long(), sent[0]))
 
 
-def ddp_fp16() -> Way:
-    """What `fp16_compress_hook` does to a bucket."""
-    return Way(lambda vector: (vector.to(torch.float16),), lambda sent, size: sent[0].float())
+def ddp_fp16() -> Method:
+    """Compress like DDP's `fp16_compress_hook`."""
+    return Method(lambda vector: (vector.to(torch.float16),), lambda sent, size: sent[0].float())
 
 
-def ddp_per_tensor() -> Way:
-    """What `quantization_pertensor_hook` does to a bucket."""
+def ddp_per_tensor() -> Method:
+    """Compress like DDP's `quantization_pertensor_hook`."""
     from torch.distributed.algorithms.ddp_comm_hooks import quantization_hooks as hooks
 
     def encode(vector: torch.Tensor) -> tuple[torch.Tensor, ...]:
@@ -91,11 +88,11 @@ def ddp_per_tensor() -> Way:
         scale, zero = torch.tensor([*observer.calculate_qparams()])
         return hooks._quantize_per_tensor_backend(vector, scale, zero), scale, zero
 
-    return Way(encode, lambda sent, size: hooks._dequantize_per_tensor_backend(*sent))
+    return Method(encode, lambda sent, size: hooks._dequantize_per_tensor_backend(*sent))
 
 
-def ddp_per_channel() -> Way:
-    """What `quantization_perchannel_hook` does, 512 values to a scale; a Python loop over the rows."""
+def ddp_per_channel() -> Method:
+    """Compress like DDP's `quantization_perchannel_hook`, with 512 values per scale and a Python loop over rows."""
     from torch.distributed.algorithms.ddp_comm_hooks import quantization_hooks as hooks
 
     def encode(vector: torch.Tensor) -> tuple[torch.Tensor, ...]:
@@ -105,10 +102,10 @@ def ddp_per_channel() -> Way:
         scale, zero = observer.calculate_qparams()
         return hooks._quantize_per_channel_backend(rows, scale, zero), scale, zero.float()
 
-    return Way(encode, lambda sent, size: hooks._dequantize_per_channel_backend(*sent).flatten()[:size])
+    return Method(encode, lambda sent, size: hooks._dequantize_per_channel_backend(*sent).flatten()[:size])
 
 
-def one_bit() -> Way:
+def one_bit() -> Method:
     """The arithmetic of 1-bit Adam (arXiv 2102.02888) with one scale, its signs packed by numpy as DeepSpeed did."""
 
     def encode(vector: torch.Tensor) -> tuple[torch.Tensor, ...]:
@@ -119,10 +116,10 @@ def one_bit() -> Way:
         signs = torch.from_numpy(np.unpackbits(sent[0].numpy(), count=size))
         return signs.float().mul_(2).sub_(1).mul_(sent[1])
 
-    return Way(encode, decode)
+    return Method(encode, decode)
 
 
-def torchft_fp8() -> Way:
+def torchft_fp8() -> Method:
     """torchft's fused fp8 kernels; raises on a machine that cannot run them."""
     from torchft.quantization import fused_dequantize_from_fp8, fused_quantize_into_fp8
 
@@ -137,10 +134,10 @@ def torchft_fp8() -> Way:
         fused_dequantize_from_fp8([out], sent[0], 1)
         return out.view(-1).cpu()
 
-    return Way(encode, decode)
+    return Method(encode, decode)
 
 
-PEERS: dict[str, Callable[[], Way]] = {
+PEERS: dict[str, Callable[[], Method]] = {
     "torch.topk, whole vector": whole_topk,
     "DDP fp16 hook": ddp_fp16,
     "DDP per-tensor hook": ddp_per_tensor,
@@ -150,13 +147,11 @@ PEERS: dict[str, Callable[[], Way]] = {
 }
 
 
-# -- the table -------------------------------------------------------------------------------------------------------
-
 COLUMNS = {
-    "way": "{name}",
+    "method": "{name}",
     "**fp32 bytes / bytes**": "**{ratio:.2f}**",
     "error": "{error:.4f}",
-    "error of what travels": "{error_sent:.4f}",
+    "error of sent values": "{error_sent:.4f}",
     "encode ms": "{encode_ms:.1f}",
     "**/ copy**": "**{encode_copies:.1f}**",
     "/ clone": "{encode_clones:.1f}",
@@ -167,28 +162,28 @@ COLUMNS = {
 
 
 def timed(call: Callable[..., Any], *arguments: Any) -> tuple[Any, float]:
-    """A result and its milliseconds."""
+    """Call a function and return its result and duration in milliseconds."""
     start = time.perf_counter()
     result = call(*arguments)
     return result, 1e3 * (time.perf_counter() - start)
 
 
-def measure(name: str, way: Way, vector: torch.Tensor, turns: int) -> dict[str, Any]:
-    """One row; the first turn, which allocates, does not count."""
-    there = torch.empty_like(vector)
+def measure(name: str, method: Method, vector: torch.Tensor, turns: int) -> dict[str, Any]:
+    """Measure one method and return its table row. The first repetition is a warm-up."""
+    destination = torch.empty_like(vector)
     times = []
     for _ in range(turns + 1):
-        copy_ms, clone_ms = timed(there.copy_, vector)[1], timed(vector.clone)[1]
-        sent, encode_ms = timed(way.encode, vector)
-        decoded, decode_ms = timed(way.decode, sent, len(vector))
+        copy_ms, clone_ms = timed(destination.copy_, vector)[1], timed(vector.clone)[1]
+        sent, encode_ms = timed(method.encode, vector)
+        decoded, decode_ms = timed(method.decode, sent, len(vector))
         times.append((copy_ms, clone_ms, encode_ms, decode_ms))
     copy_ms, clone_ms, encode_ms, decode_ms = map(statistics.median, zip(*times[1:], strict=True))
-    lost, travelled = decoded - vector, decoded != 0
+    lost, nonzero = decoded - vector, decoded != 0
     return {
         "name": name,
         "ratio": vector.nbytes / sum(tensor.nbytes for tensor in sent),
         "error": float(lost.norm() / vector.norm()),
-        "error_sent": float(lost[travelled].norm() / vector[travelled].norm()),
+        "error_sent": float(lost[nonzero].norm() / vector[nonzero].norm()),
         "copy_ms": copy_ms,
         "clone_ms": clone_ms,
         "encode_ms": encode_ms,
@@ -201,19 +196,20 @@ def measure(name: str, way: Way, vector: torch.Tensor, turns: int) -> dict[str, 
 
 
 def main() -> None:
-    """Command line."""
     parser = command_line(
         "codecs",
         __doc__,
-        """  fp32 bytes / bytes     of the vector over what travels, scales and indices included
-  error                  root mean square, relative to the vector
-  error of what travels  the same over the coordinates that do not decode to zero
-  / copy                 over a copy into memory that is there, in turns with it
-  / clone                over a clone, which writes to fresh memory, as payloads and decoded vectors do""",
+        """  fp32 bytes / bytes     compression ratio, including scales and indices
+  error                  RMS error relative to the vector
+  error of sent values   the same, over the elements that do not decode to zero
+  / copy                 time relative to a copy into preallocated memory
+  / clone                time relative to a clone, which allocates memory as the codecs do""",
     )
-    parser.add_argument("--millions", type=float, default=16.0, help="2**20 elements (16)")
-    parser.add_argument("--turns", type=int, default=7, help="turns that count (7)")
-    parser.add_argument("--only", default="", help="rows whose name has this in it")
+    parser.add_argument(
+        "--millions", type=float, default=16.0, help="vector size in units of 2**20 elements (16)"
+    )
+    parser.add_argument("--turns", type=int, default=7, help="number of timed repetitions (7)")
+    parser.add_argument("--only", default="", help="run only methods whose name contains this text")
     options = parser.parse_args()
     torch.set_num_threads(1)
     vector = torch.randn(int(options.millions * 2**20), generator=torch.Generator().manual_seed(0))
@@ -224,7 +220,7 @@ def main() -> None:
         say(f"codecs: {name}")
         try:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # the hooks' observers announce their retirement
+                warnings.simplefilter("ignore")  # the hooks' observers are deprecated
                 rows.append(measure(name, make(), vector, options.turns))
         except (ImportError, RuntimeError) as error:
             absent[name] = str(error)

@@ -1,22 +1,19 @@
-"""Time to the same loss: trunk strategies against a synchronous all-reduce, on links scaled to a large model's.
+"""Time to a target loss for each sync strategy, compared with all-reduce, on links scaled to match a large model.
 
-What is slow between clusters is a ratio: the seconds an exchange takes over the seconds a step computes. A model with
-12 billion parameters whose C clusters all-reduce bf16 gradients sends 2 (C - 1) / C x 24 GB out of each of them: 24, 32
-and 36 GB for 2, 3 and 4 clusters. That takes 96, 128 and 144 s where a cluster has 2 Gbit/s to all others together,
-38 to 58 s at 5. A step of a cluster over 2**20 tokens is 6 x 12e9 x 2**20 = 7.5e16 FLOP, 3.0 s on 64 H100 at 40 % of
-their 989 TFLOP/s (dense bf16). So an exchange takes as long as 32, 43 and 48, or 13 to 19 steps compute. This program
-measures a small model's step on this machine, and gives the emulated links (each an equal part of what its cluster has)
-the bandwidth at which the same all-reduce of that model takes as many of its steps; latencies (80 ms and 20 ms round
-trip) shrink with the step.
+What matters is the ratio of communication to compute time. All-reducing the bf16 gradients of a 12B model sends 2 (C -
+1) / C x 24 GB from each of C clusters: 24, 32 and 36 GB for 2, 3 and 4 clusters. That takes 96, 128 and 144 s at 2
+Gbit/s per cluster, or 38 to 58 s at 5 Gbit/s. A step of 2**20 tokens is 7.5e16 FLOP, or 3.0 s on 64 H100s at 40 % of
+989 TFLOP/s. One all-reduce therefore costs 32, 43 and 48 steps, or 13 to 19. This benchmark times a small model's step
+and scales the emulated bandwidth, split evenly over a cluster's links, to the same ratio. Round-trip times (80 and 20
+ms) scale with the step.
 
-Every cluster holds all experts and tokens stay at home, so that a step sends nothing but what the strategy sends. The
-reference sends every parameter's gradient in bf16 after backward; overlapping the two could save it one step's
-computing in 13 or 32. The strategies get more steps, each a cosine schedule over its own; the target is the
-reference's last evaluation loss. Published for comparison: more than 20 times faster at the same loss, 12 billion
-parameters in four regions on 2 to 5 Gbit/s (Decoupled DiLoCo).
+Experts are replicated and routing is local, so only the strategy communicates. The baseline all-reduces bf16 gradients
+after backward; overlap could save it one step in 13 or 32. The other strategies get more steps, each with its own
+cosine schedule, to reach the baseline's final evaluation loss. For comparison, Decoupled DiLoCo reports a speed-up
+above 20 at equal loss for 12B parameters in four regions at 2 to 5 Gbit/s.
 
-Not here: accelerators, a real WAN, and whether a large model needs as many more steps as this one does. All clusters
-compute on this machine's cores, so a step of four takes longer than one of two; the links follow.
+Not measured: accelerators, a real WAN, and how many extra steps a large model needs. All clusters share this machine's
+cores, so steps, and with them the links, are slower in larger fleets.
 """
 
 from __future__ import annotations
@@ -42,11 +39,10 @@ LARGE_STEP_S = 6 * PARAMETERS * STEP_TOKENS / FLOP_PER_S
 BF16_BYTES = 2
 NAMES = ("alpha", "beta", "gamma", "delta")
 MIXTURES = ({"prose": 0.8, "code": 0.2}, {"prose": 0.2, "code": 0.8})
-"""Mixtures of the clusters, in turns."""
+"""Data mixtures, assigned to the clusters alternately."""
 REFERENCE = "allreduce bf16"
 OUTER = {"learning_rate": 0.7, "momentum": 0.5}
-"""The outer optimizer, with less momentum than published: with a few dozen merges .9 costs much loss
-(docs/experiments/compression.md)."""
+"""Less outer momentum than published, because 0.9 hurts the loss in a run with only a few dozen outer steps."""
 STRATEGIES: dict[str, dict[str, Any]] = {
     REFERENCE: {"codec": "bf16"},
     "butterfly": {"strategy": "butterfly", "every": 32},
@@ -63,30 +59,24 @@ STRATEGIES: dict[str, dict[str, Any]] = {
     "decoupled, int4": {"strategy": "decoupled", "every": 32, "outer": OUTER, "overlap": 5, "codec": "int4"},
     "parameter_server, int4": {"strategy": "parameter_server", "every": 32, "codec": "int4"},
 }
-"""Settings of `sync` by label. H is 32, of teleport 64 at first; butterfly and teleport send all bits."""
+"""The `sync` section of each benchmarked strategy, by label."""
 LONGER = {"decoupled, int4": 2.0, "parameter_server, int4": 2.0}
-"""Strategies that get more steps still, and how many times as many."""
+"""Additional step multipliers for strategies that converge more slowly."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Wan:
-    """What a cluster of the large model has: Gbit/s to all others together, each way; round trip in milliseconds."""
+    """The large model's network: each cluster's total one-way bandwidth and the round-trip time."""
 
     gbps: float
     rtt_ms: float
 
     def steps_per_exchange(self, clusters: int) -> float:
-        """Seconds of an all-reduce over seconds of a step."""
+        """Return the duration of the large model's all-reduce, in training steps."""
         return exchange_bytes(PARAMETERS, clusters) * 8 / (self.gbps * 1e9) / LARGE_STEP_S
 
     def scaled(self, clusters: int, step_s: float, parameters: float) -> dict[str, Any]:
-        """The topology in which a small model's exchange takes as many of its steps.
-
-        Args:
-            clusters: how many.
-            step_s: seconds that a step of the small model computes.
-            parameters: of the small model.
-        """
+        """Return a topology that gives the small model the large model's ratio of communication to compute."""
         exchange_s = self.steps_per_exchange(clusters) * step_s
         bits_per_s = 8 * exchange_bytes(parameters, clusters) / exchange_s / (clusters - 1)
         return fleet_of(
@@ -95,12 +85,12 @@ class Wan:
 
 
 def exchange_bytes(parameters: float, clusters: int) -> float:
-    """What leaves each cluster in an all-reduce of bf16 gradients."""
+    """Return the bytes that each cluster sends in an all-reduce of bf16 gradients."""
     return 2 * (clusters - 1) / clusters * BF16_BYTES * parameters
 
 
 def fleet_of(clusters: int, bandwidth: str, rtt: str) -> dict[str, Any]:
-    """Clusters of one process each, a link between any two."""
+    """Return a fully connected topology of single-process clusters."""
     names = NAMES[:clusters]
     pairs = itertools.combinations(names, 2)
     return {
@@ -115,15 +105,7 @@ WANS = (Wan(gbps=2, rtt_ms=80), Wan(gbps=5, rtt_ms=20))
 def sweep_of(
     home: Path, name: str, runs: dict[str, dict[str, Any]], topology: dict[str, Any], *, emulate: bool
 ) -> Sweep:
-    """A sweep over the model of recipes/sweeps/compression.yaml.
-
-    Args:
-        home: where its file and its runs go.
-        name: of the sweep.
-        runs: label to changes.
-        topology: the fleet.
-        emulate: whether its links are, or are as fast as the machine.
-    """
+    """Build a sweep in `home` over the compression sweep's model. `runs` maps labels to recipe overrides."""
     shipped = yaml.safe_load((fleet.ROOT / "recipes" / "sweeps" / "compression.yaml").read_text())
     names = [cluster["name"] for cluster in topology["clusters"]]
     changes = {
@@ -145,19 +127,15 @@ def sweep_of(
 
 
 def run(sweep: Sweep) -> None:
-    """Run a sweep; runs may fail, but for the first.
-
-    Raises:
-        SweepError: its first run, which the others are compared with, failed.
-    """
+    """Run a sweep, and raise `SweepError` only if its first run, the baseline, fails."""
     if sweep.jobs[0] in run_sweep(sweep):
         raise SweepError(f"run {sweep.jobs[0].label} failed")
 
 
 def calibrate(home: Path, clusters: int) -> tuple[float, float]:
-    """Seconds that a step of the small model computes, and how many parameters it has.
+    """Return the small model's compute time per step and its parameter count.
 
-    The lowest decile of 90 steps that send nothing: other jobs on the machine make a step longer, never shorter.
+    The time is the first decile of 90 steps without communication, because other jobs can only slow a step down.
     """
     alone = {
         "alone": {
@@ -177,16 +155,7 @@ def calibrate(home: Path, clusters: int) -> tuple[float, float]:
 def measure(
     home: Path, wan: Wan, clusters: int, step_s: float, parameters: float, steps: int, longer: float
 ) -> list[dict[str, Any]]:
-    """A row per strategy over one link.
-
-    Args:
-        home: for the runs.
-        wan: what the large model's clusters have.
-        clusters: how many.
-        step_s, parameters: of the small model, see `calibrate`.
-        steps: of the reference.
-        longer: how many times as many the others get.
-    """
+    """Return one row per strategy. The baseline trains for `steps` steps, and the rest `longer` times as many."""
     runs = {
         label: {
             "sync": sync,
@@ -254,7 +223,7 @@ COLUMNS = {
 
 
 def render(rows: list[dict[str, Any]]) -> str:
-    """The table for people; nan where the target was not reached."""
+    """Format the results as a table, with nan where the target loss was not reached."""
     shown = [
         row
         | {f"{name}_ms": 1e3 * row[f"{name}_s"] for name in ("computed", "waited")}
@@ -265,24 +234,35 @@ def render(rows: list[dict[str, Any]]) -> str:
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "strategies",
         __doc__,
-        """  times faster   seconds of training to the target loss, of the reference over this strategy's, as measured
-  undisturbed    the same if every step had computed as long as the quickest tenth did while nothing was sent; other
-                 jobs on the machine lengthen computing, but not the emulated link's transfers""",
+        """  times faster   the baseline's measured time to the target loss divided by this strategy's
+  undisturbed    the same ratio using the calibrated compute time per step, which removes the effect of other
+                 jobs on this machine""",
     )
     parser.add_argument(
-        "--clusters", type=int, nargs="+", default=[2, 3, 4], choices=[2, 3, 4], help="fleets to try (2 3 4)"
+        "--clusters",
+        type=int,
+        nargs="+",
+        default=[2, 3, 4],
+        choices=[2, 3, 4],
+        help="fleet sizes to benchmark (2 3 4)",
     )
     parser.add_argument(
-        "--gbps", type=float, nargs="+", default=[2.0, 5.0], choices=[2.0, 5.0], help="links to try (2 5)"
+        "--gbps",
+        type=float,
+        nargs="+",
+        default=[2.0, 5.0],
+        choices=[2.0, 5.0],
+        help="bandwidths to benchmark (2 5)",
     )
-    parser.add_argument("--steps", type=int, default=200, help="of the reference (200)")
-    parser.add_argument("--longer", type=float, default=2.0, help="times as many steps for the others (2)")
+    parser.add_argument("--steps", type=int, default=200, help="training steps of the baseline (200)")
     parser.add_argument(
-        "--step-ms", type=float, help="what a step computes, if this machine is busy (measured)"
+        "--longer", type=float, default=2.0, help="step multiplier for the other strategies (2)"
+    )
+    parser.add_argument(
+        "--step-ms", type=float, help="compute time per step; set it on a busy machine (default: measured)"
     )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:

@@ -1,4 +1,4 @@
-"""Whatever a process dies of while it saves, and whenever: there is a whole checkpoint to go on from."""
+"""Checkpoints are written atomically, and corruption is detected."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, is_merged, saved_steps
 from tests.damage import DAMAGES, damage, ran
 
-TOUCHING = ("mkdir", "rename", "replace", "unlink", "rmdir", "fsync")
-"""Functions of `os` after any of which a disk may look different."""
+MUTATING_CALLS = ("mkdir", "rename", "replace", "unlink", "rmdir", "fsync")
+"""The `os` functions that change the file system."""
 
 
 @pytest.fixture(autouse=True)
 def quick_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hundreds of real waits for a disk take minutes where others write to it too."""
+    """Disable fsync, because hundreds of calls take minutes on a busy disk."""
     monkeypatch.setattr(os, "fsync", lambda handle: None)
 
 
 class Killed(BaseException):
-    """What nothing handles."""
+    """Simulates the death of the process; no handler catches it."""
 
 
 def write(run: Path, step: int, value: float, keep: int = 2) -> None:
-    """A checkpoint of one cluster of one rank, whose only parameter is `value`."""
+    """Write a single-rank checkpoint whose only parameter equals `value`."""
     manifest = Manifest(
         step=step,
         cluster="ada",
@@ -62,8 +62,8 @@ def write(run: Path, step: int, value: float, keep: int = 2) -> None:
     )
 
 
-def held(run: Path) -> dict[int, float]:
-    """What the checkpoints of `run` say, all of them whole."""
+def saved_values(run: Path) -> dict[int, float]:
+    """Verify all checkpoints of `run` and return their values by step."""
     found = {}
     for step in saved_steps(run):
         checkpoint = Checkpoint(checkpoint_path(run, step))
@@ -73,7 +73,7 @@ def held(run: Path) -> dict[int, float]:
 
 
 def die_after(patch: pytest.MonkeyPatch, operations: int) -> None:
-    """Let so many operations happen, and none after."""
+    """Raise `Killed` after the given number of file system operations."""
     count = itertools.count()
 
     def watched(act: Any) -> Any:
@@ -84,12 +84,12 @@ def die_after(patch: pytest.MonkeyPatch, operations: int) -> None:
 
         return run
 
-    for name in TOUCHING:
+    for name in MUTATING_CALLS:
         patch.setattr(os, name, watched(getattr(os, name)))
 
 
 @pytest.mark.parametrize("step", [4, 6], ids=["the same step again", "the next step"])
-def test_death_at_any_moment_leaves_a_whole_checkpoint(
+def test_crash_at_any_point_leaves_an_intact_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     for operations in itertools.count():
@@ -105,32 +105,32 @@ def test_death_at_any_moment_leaves_a_whole_checkpoint(
             else:
                 killed = False
         new = {2: 2.0, 4: 4.0, step: 9.0}
-        found = held(run)
+        found = saved_values(run)
         if not killed:
             break
         assert found in ({2: 2.0, 4: 4.0}, new, {step: 9.0, 4: new[4]}), operations
         write(run, 8, 8.0)
-        kept = held(run)
+        kept = saved_values(run)
         assert list(kept)[-1] == 8
         assert len(kept) == 2
         names = sorted(path.name for path in (run / "checkpoints").iterdir())
-        assert len(names) == 2, f"something is left of an interrupted life: {names}"
+        assert len(names) == 2, f"an interrupted save left files behind: {names}"
     assert operations > 8
     assert found == ({2: 2.0, 4: 9.0} if step == 4 else {4: 4.0, 6: 9.0})
 
 
-def test_what_somebody_else_has_put_there_stays(tmp_path: Path) -> None:
+def test_retention_ignores_foreign_directories(tmp_path: Path) -> None:
     write(tmp_path, 2, 2.0)
     mine = checkpoint_path(tmp_path, 2).with_name("step-00000002-good")
     checkpoint_path(tmp_path, 2).rename(mine)
     write(tmp_path, 4, 4.0, keep=1)
     write(tmp_path, 6, 6.0, keep=1)
-    assert held(tmp_path) == {6: 6.0}
+    assert saved_values(tmp_path) == {6: 6.0}
     assert mine.is_dir()
 
 
-def test_a_run_whose_last_checkpoint_is_cut_short_is_not_complete(tmp_path: Path) -> None:
-    """So that the same command goes on from the one before, and writes it again."""
+def test_run_with_truncated_final_checkpoint_is_incomplete(tmp_path: Path) -> None:
+    """Running the same command again then resumes from the previous checkpoint."""
     write(tmp_path, 2, 2.0)
     assert is_merged(tmp_path, 2)
     part = checkpoint_path(tmp_path, 2) / "rank-00000.safetensors"
@@ -142,7 +142,7 @@ def test_a_run_whose_last_checkpoint_is_cut_short_is_not_complete(tmp_path: Path
 
 @pytest.mark.parametrize("how", DAMAGES)
 @pytest.mark.parametrize("file", ["manifest.json", "rank-00000.safetensors"])
-def test_damage_is_named_and_nothing_runs(tmp_path: Path, file: str, how: str) -> None:
+def test_corrupt_file_is_named_and_never_executed(tmp_path: Path, file: str, how: str) -> None:
     write(tmp_path, 2, 2.0)
     path = checkpoint_path(tmp_path, 2)
     damage(path / file, how)
@@ -155,7 +155,7 @@ def test_damage_is_named_and_nothing_runs(tmp_path: Path, file: str, how: str) -
 
 
 def test_no_altered_byte_of_a_manifest_goes_unnoticed(tmp_path: Path) -> None:
-    """Such as another digit in the number of sequences that were read, which is as good as any."""
+    """A flipped digit in the data position would otherwise be accepted as valid."""
     write(tmp_path, 2, 2.0)
     path = checkpoint_path(tmp_path, 2)
     whole, manifest = (path / "manifest.json").read_bytes(), Checkpoint(path).manifest
@@ -170,7 +170,7 @@ def test_no_altered_byte_of_a_manifest_goes_unnoticed(tmp_path: Path) -> None:
     assert unnoticed < len(whole) / 4, "only space between fields may change"
 
 
-def test_a_manifest_says_which_step_it_is_of(tmp_path: Path) -> None:
+def test_renamed_checkpoint_is_rejected(tmp_path: Path) -> None:
     write(tmp_path, 2, 2.0)
     checkpoint_path(tmp_path, 2).rename(tmp_path / "checkpoints" / "step-00000004")
     with pytest.raises(DamagedError, match="step-00000004/manifest.json: is of step 2; "):
@@ -178,9 +178,7 @@ def test_a_manifest_says_which_step_it_is_of(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", DAMAGES)
-def test_the_newest_whole_copy_of_a_cluster_counts(
-    tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_newest_intact_backup_is_used(tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture) -> None:
     copies = tmp_path / "copies" / "ada"
     assert kept_copy(tmp_path, "ada") is None
     write(copies, 2, 2.0)
@@ -195,7 +193,7 @@ def test_the_newest_whole_copy_of_a_cluster_counts(
     assert not ran(tmp_path)
 
 
-def test_the_run_directory_of_a_lost_cluster_is_as_good_as_a_copy(tmp_path: Path) -> None:
+def test_lost_clusters_run_directory_serves_as_a_backup(tmp_path: Path) -> None:
     write(tmp_path / "ada", 2, 2.0)
     write(tmp_path / "ada", 4, 4.0)
     write(tmp_path / "bob" / "copies" / "ada", 3, 3.0)

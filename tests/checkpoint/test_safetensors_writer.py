@@ -1,4 +1,4 @@
-"""Files that are written tensor by tensor are those that safetensors writes."""
+"""The streaming writer produces the same bytes as the safetensors library."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from moe_fragment.checkpoint.safetensors_writer import _NAMES, TensorFile
+from moe_fragment.checkpoint.safetensors_writer import _DTYPE_NAMES, TensorFile
 
 
 def test_files_are_equal_to_those_of_safetensors(tmp_path: Path) -> None:
     tensors = {"größe|x#3|0": torch.randn(7), "none": torch.empty(3, 0), "one": torch.tensor(1.5)}
-    for size, dtype in enumerate(_NAMES):
+    for size, dtype in enumerate(_DTYPE_NAMES):
         tensors |= {f"b{size}": torch.ones(3, size).to(dtype), f"a{size}": torch.zeros(size).to(dtype)}
     save_file(tensors, tmp_path / "theirs", metadata={"format": "pt"})
     outlines = {name: tensor.to("meta") for name, tensor in tensors.items()}
@@ -23,7 +23,7 @@ def test_files_are_equal_to_those_of_safetensors(tmp_path: Path) -> None:
     assert (tmp_path / "ours").read_bytes() == (tmp_path / "theirs").read_bytes()
 
 
-def test_views_are_written_as_what_they_show(tmp_path: Path) -> None:
+def test_views_are_written_as_contiguous_tensors(tmp_path: Path) -> None:
     flat = torch.arange(12.0)
     views = {"part": flat[3:7], "turned": flat.view(3, 4).t()}
     save_file({name: view.contiguous().clone() for name, view in views.items()}, tmp_path / "theirs")
@@ -33,7 +33,7 @@ def test_views_are_written_as_what_they_show(tmp_path: Path) -> None:
     assert (tmp_path / "ours").read_bytes() == (tmp_path / "theirs").read_bytes()
 
 
-def test_nothing_is_left_out(tmp_path: Path) -> None:
+def test_unwritten_tensor_is_an_error(tmp_path: Path) -> None:
     with (
         pytest.raises(AssertionError, match="one was not written"),
         TensorFile(tmp_path / "file", {"one": torch.ones(1)}),

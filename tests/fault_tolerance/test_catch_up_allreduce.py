@@ -1,4 +1,4 @@
-"""A cluster takes part before it has the trunk: it ends with exactly what the others have."""
+"""Live catch-up under all-reduce leaves the newcomer bitwise equal to its peers."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from tests.fabric.pair import ends_of, fabrics, together
 
 TRUNK = {"embed": 31, "layers.0.w": 57, "norm": 9}
 SHARED = {"experts.w#0": 13, "experts.w#1": 6}
-"""On the first and the last of three clusters."""
-TURNED = ("layers.0.w", "experts.w#0")
-"""Each moves by all of its moments."""
+"""Experts replicated on the first and last of three clusters."""
+MUON_MATRICES = ("layers.0.w", "experts.w#0")
+"""Parameters whose update depends on the whole tensor, as under Muon."""
 LATE, BEFORE = 2, 4
 
 
-class Held:
-    """A cluster's part of the model, laid out in its own way, trained by gradients that all have summed."""
+class FakeShards:
+    """A fake `ShardedState` with a cluster-specific layout and an Adam-like optimizer."""
 
     def __init__(self, cluster: int) -> None:
         self.held = TRUNK | (SHARED if cluster != 1 else {}) | {f"experts.w#{2 + cluster}": 5}
@@ -42,7 +42,7 @@ class Held:
         return [self.flat]
 
     def is_turned(self, name: str) -> bool:
-        return name in TURNED
+        return name in MUON_MATRICES
 
     def moment_kinds(self, flat: int) -> tuple[str, ...]:
         return MOMENTS
@@ -68,7 +68,7 @@ class Held:
         second.mul_(0.95).add_(gradient**2)
         self.flat -= first / (second.sqrt() + 1) / (1 - 0.9 ** float(self.state["step"]))
         for shard in self.shards:
-            if shard.name in TURNED:
+            if shard.name in MUON_MATRICES:
                 part = slice(shard.position, shard.position + shard.size)
                 self.flat[part] -= math.fsum(first[part].tolist())
 
@@ -79,7 +79,7 @@ class Held:
         return [buffer[shard.position : end].tolist() for buffer in buffers]
 
 
-def arrivals_of(fabric: Fabric, held: Any) -> Arrivals:
+def make_catch_up(fabric: Fabric, held: Any) -> Arrivals:
     holds = fabric.cluster != 1
     shared = Domain((0, LATE), SHARED if holds else {}, experts=True)
     sync = SimpleNamespace(_fabric=fabric, _shards=held, _runs=FleetSync._runs)
@@ -88,17 +88,19 @@ def arrivals_of(fabric: Fabric, held: Any) -> Arrivals:
     return Arrivals(fabric, held, sync)
 
 
-def train(fabric: Fabric, steps: int, *, breaks: int | None = None, spoils: bool = False) -> tuple[Held, int]:
-    """What a cluster has in the end, and after which step all had read data again."""
-    held = Held(fabric.cluster)
+def train(
+    fabric: Fabric, steps: int, *, breaks: int | None = None, corrupt: bool = False
+) -> tuple[FakeShards, int]:
+    """Return the cluster's final state and the step at which catch-up completed."""
+    held = FakeShards(fabric.cluster)
     if fabric.cluster != LATE:
         held.flat[:] = 1.0
         for number in range(BEFORE):
             held.step(number)
-    arrivals = arrivals_of(fabric, held)
+    arrivals = make_catch_up(fabric, held)
     arrivals.expect([LATE], SimpleNamespace(steps=float(BEFORE)))
     assert fabric.reading == (0, 1)
-    step, whole = BEFORE, -1
+    step, caught_up_at = BEFORE, -1
     while step < steps:
         fabric.begin_step(step)
         arrivals.begin(step)
@@ -106,36 +108,36 @@ def train(fabric: Fabric, steps: int, *, breaks: int | None = None, spoils: bool
             ends_of(fabric, side=True).drop()
             breaks = None
         verdict = fabric.verdict(OK if arrivals.end() else FAILED, [0.0, *arrivals.numbers()])
-        if spoils and fabric.cluster == LATE:
+        if corrupt and fabric.cluster == LATE:
             held.flat[0] += 1
         arrivals.hear(verdict)
         if verdict.outcome == FAILED:
             continue
         held.step(step)
         step += 1
-        if whole < 0 and fabric.reading == fabric.everybody:
-            whole = step
-        if spoils and 0 <= whole < step:
-            return held, whole  # the late one has left
+        if caught_up_at < 0 and fabric.reading == fabric.everybody:
+            caught_up_at = step
+        if corrupt and 0 <= caught_up_at < step:
+            return held, caught_up_at  # the late one has left
     arrivals.finish(step, retries=1)
     assert fabric.reading == fabric.everybody
-    return held, whole
+    return held, caught_up_at
 
 
 @pytest.mark.parametrize(
     ("steps", "breaks"), [(20, None), (20, 5), (6, None)], ids=["", "breaks", "ends early"]
 )
-def test_it_ends_equal(steps: int, breaks: int | None) -> None:
+def test_newcomer_ends_bitwise_equal(steps: int, breaks: int | None) -> None:
     ends = together(fabrics(3), lambda fabric: train(fabric, steps, breaks=breaks))
     (first, _), (second, _), (late, _) = ends
     for name in TRUNK:
         assert first.of(name) == second.of(name) == late.of(name)
     for name in SHARED:
         assert first.of(name) == late.of(name)
-    assert len({whole for _, whole in ends}) == 1
+    assert len({caught_up_at for _, caught_up_at in ends}) == 1
     assert (ends[0][1] > BEFORE + 2) == (steps == 20), "a part in each step"
 
 
-def test_another_trunk_is_noticed() -> None:
+def test_corrupt_trunk_is_detected() -> None:
     with pytest.raises(FleetError, match="the trunk that came is not that of cluster ada"):
-        together(fabrics(3), lambda fabric: train(fabric, 20, spoils=True))
+        together(fabrics(3), lambda fabric: train(fabric, 20, corrupt=True))

@@ -1,4 +1,4 @@
-"""A cluster comes back where clusters train apart: it ends with exactly what the others have."""
+"""Live catch-up under DiLoCo leaves the newcomer bitwise equal to its peers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from moe_fragment.fabric import Fabric, FleetError
-from moe_fragment.fault_tolerance import catch_up_diloco as arriving_apart
+from moe_fragment.fault_tolerance import catch_up_diloco
 from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
 from moe_fragment.sync import OuterSGD, Rounds
 from tests.fabric.pair import fabrics, together
@@ -18,26 +18,26 @@ from tests.sync.copies import SIZES, Copy, synced
 
 LATE, BEFORE = 2, 8
 SHARED = {"experts.w#0": 13, "experts.w#1": 6}
-"""On the first and the last of three clusters."""
+"""Experts replicated on the first and last of three clusters."""
 LONE = {"experts.w#2": 4, "experts.w#3": 4}
-"""Nobody who is there has these besides the one that comes."""
+"""Experts for which the newcomer has no donor."""
 
 
-def numbers_of(syncs: list[Any]) -> Any:
-    return SimpleNamespace(step=BEFORE, rounds=[sync.numbers() for sync in syncs])
+def live_state(syncs: list[Any]) -> Any:
+    return SimpleNamespace(step=BEFORE, rounds=[sync.metadata() for sync in syncs])
 
 
 def train(
     fabric: Fabric,
-    said: dict[int, Any],
+    shared: dict[int, Any],
     *,
     steps: int,
     follows: bool,
     overlap: int = 0,
     codec: Any = None,
-    spoils: bool = False,
+    corrupt: bool = False,
 ) -> tuple[torch.Tensor, int]:
-    """What a cluster has in the end, and after which step all had read data again."""
+    """Return the cluster's final global weights and the step at which catch-up completed."""
     late = fabric.cluster == LATE
     copies = [Copy(SIZES, 1.0 + late), Copy(SHARED if fabric.cluster != 1 else {}, 2.0 + late)]
     rounds = Rounds(every=4, outer=OuterSGD(0.7, 0.9), overlap=overlap, mix=0.25 * overlap, check_every=1)
@@ -51,18 +51,18 @@ def train(
     arrivals = ArrivalsApart(fabric, shards, sync)
     fabric.arriving = (LATE,)
     generator = torch.Generator().manual_seed(fabric.cluster)
-    whole = -1
+    caught_up_at = -1
     for step in range(1, steps + 1):
         if step == BEFORE + 1:
             if fabric.cluster == 0:
-                said[0] = numbers_of(syncs)
+                shared[0] = live_state(syncs)
             fabric.gather("came", None)
             if late:
                 copies[0].flat[:], copies[1].flat[:] = 5.0, 6.0
                 for one in syncs:
                     for fragment in one.fragments:
                         fragment.outer[:], fragment.velocity = 7.0, None
-            arrivals.expect([LATE], said[0])
+            arrivals.expect([LATE], shared[0])
         reads = fabric.cluster in fabric.reading
         if late and follows and not reads and step > BEFORE:
             arrivals.follow(step)
@@ -74,19 +74,19 @@ def train(
         sync.is_under_way = False
         reports = [report for one in syncs for report in one.after_step(step, 10 * reads, last=last)]
         sync.is_under_way = any(one.is_under_way for one in syncs)
-        if spoils and late and step > BEFORE:
+        if corrupt and late and step > BEFORE:
             trunk.fragments[0].outer[0] += 1
         if step > BEFORE:
             try:
                 arrivals.after_step(step, merged=bool(reports))
             except FleetError:
-                fabric.leave()  # as a process does that ends
+                fabric.leave()  # as an exiting process would
                 raise
-        if whole < 0 and step > BEFORE and fabric.reading == fabric.everybody:
-            whole = step
+        if caught_up_at < 0 and step > BEFORE and fabric.reading == fabric.everybody:
+            caught_up_at = step
     arrivals.finish(steps, retries=1)
     assert fabric.reading == fabric.everybody
-    return torch.cat([fragment.outer for one in (trunk, experts) for fragment in one.fragments]), whole
+    return torch.cat([fragment.outer for one in (trunk, experts) for fragment in one.fragments]), caught_up_at
 
 
 @pytest.mark.parametrize("follows", [False, True], ids=["serves experts", "waits"])
@@ -95,32 +95,33 @@ def train(
     [(40, {}), (39, {"overlap": 1, "codec": "int8"}), (10, {})],
     ids=["", "overlap and codec", "ends early"],
 )
-def test_it_ends_equal(
+@pytest.mark.slow
+def test_newcomer_ends_bitwise_equal(
     monkeypatch: pytest.MonkeyPatch, steps: int, options: dict[str, Any], follows: bool
 ) -> None:
-    monkeypatch.setattr(arriving_apart, "_FIRST_ELEMENTS", 3)
-    monkeypatch.setattr(arriving_apart, "_MOST_ELEMENTS", 3)
-    monkeypatch.setattr(arriving_apart, "_AT_ONCE_S", 0.0)
-    said: dict[int, Any] = {}
-    ends = together(fabrics(3), lambda fabric: train(fabric, said, steps=steps, follows=follows, **options))
-    (first, whole), (second, _), (late, _) = ends
+    monkeypatch.setattr(catch_up_diloco, "_FIRST_ELEMENTS", 3)
+    monkeypatch.setattr(catch_up_diloco, "_MAX_ELEMENTS", 3)
+    monkeypatch.setattr(catch_up_diloco, "_INITIAL_WAIT_S", 0.0)
+    shared: dict[int, Any] = {}
+    ends = together(fabrics(3), lambda fabric: train(fabric, shared, steps=steps, follows=follows, **options))
+    (first, caught_up_at), (second, _), (late, _) = ends
     trunk = sum(SIZES.values())
     assert torch.equal(first, late)
     assert torch.equal(first[:trunk], second)
-    assert {end for _, end in ends} == {whole}
-    assert (BEFORE < whole < steps) == (steps > 20)
+    assert {end for _, end in ends} == {caught_up_at}
+    assert (BEFORE < caught_up_at < steps) == (steps > 20)
 
 
 def test_a_small_trunk_is_waited_for() -> None:
-    """So that the cluster reads data from its first step on."""
-    said: dict[int, Any] = {}
-    ends = together(fabrics(3), lambda fabric: train(fabric, said, steps=20, follows=True))
-    assert {whole for _, whole in ends} == {BEFORE + 1}
+    """The newcomer then reads data from its first step."""
+    shared: dict[int, Any] = {}
+    ends = together(fabrics(3), lambda fabric: train(fabric, shared, steps=20, follows=True))
+    assert {caught_up_at for _, caught_up_at in ends} == {BEFORE + 1}
     assert torch.equal(ends[0][0], ends[LATE][0])
 
 
-def test_another_trunk_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arriving_apart, "_AT_ONCE_S", 0.0)
-    said: dict[int, Any] = {}
+def test_corrupt_trunk_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catch_up_diloco, "_INITIAL_WAIT_S", 0.0)
+    shared: dict[int, Any] = {}
     with pytest.raises(FleetError, match="the trunk that came is not that of the other clusters"):
-        together(fabrics(3), lambda fabric: train(fabric, said, steps=40, follows=True, spoils=True))
+        together(fabrics(3), lambda fabric: train(fabric, shared, steps=40, follows=True, corrupt=True))

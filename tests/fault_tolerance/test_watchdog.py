@@ -1,4 +1,4 @@
-"""SIGTERM ends a rank, unless it came to every process of a job, whose `join` knows better; being stuck ends it too."""
+"""The watchdog exits a rank that hangs or receives SIGTERM, but leaves job-wide preemption signals to `join`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ while None in [rank.poll() for rank in ranks]:
 """
 
 
-def test_a_signal_to_all_is_for_join() -> None:
+@pytest.mark.slow
+def test_job_wide_sigterm_is_left_to_join() -> None:
     with sheltered():
         launcher = subprocess.Popen([sys.executable, "-c", LAUNCHER], stdout=subprocess.PIPE, text=True)
     assert launcher.stdout is not None
@@ -50,8 +51,8 @@ def test_a_signal_to_all_is_for_join() -> None:
         launcher.communicate()
 
 
-def test_a_rank_that_is_stuck_ends_itself() -> None:
-    """Threads go on, so that it seems alive; the others have gone on without it."""
+def test_hung_rank_exits_after_eviction() -> None:
+    """Background threads keep a hung rank looking alive, although the fleet has continued without it."""
     code = RANK.replace("time.sleep", "watch.end_if_stuck(lambda: True, 0.1); time.sleep")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=patient(60.0))
     assert done.returncode == 1

@@ -1,4 +1,4 @@
-"""Trunk copies without a model: named parameters in one flat buffer per cluster, on a fleet of threads."""
+"""Test helpers: a model-free replica whose named parameters lie in one flat buffer per cluster."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import torch
 from moe_fragment.codecs import parse_codec
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.wire import Frame, kind_name
-from moe_fragment.sync import CanonicalVector, Guard, OuterSGD, ParameterSync, RailVector, Rounds, Run
+from moe_fragment.sync import CanonicalVector, FlatRun, Guard, OuterSGD, ParameterSync, RailVector, Rounds
 from moe_fragment.sync.fragments import split
 
 SIZES = {"embed": 7, "layers.0.w": 11, "layers.1.w": 5, "layers.2.w": 8, "norm": 1}
 
 
 class Copy:
-    """One cluster's copy, stored in reverse name order; `train` moves it."""
+    """One cluster's replica, stored in reverse name order to differ from the canonical layout."""
 
     def __init__(self, sizes: dict[str, int], values: torch.Tensor | float = 1.0) -> None:
         self.sizes = sizes
@@ -31,17 +31,17 @@ class Copy:
         self.gradient = torch.zeros_like(self.flat)
 
     def masters(self) -> list[torch.Tensor]:
-        """As a ZeRO optimizer gives them."""
         return [self.flat]
 
     def publish(self) -> None:
-        """Counts."""
         self.published += 1
 
     def vector(self, fabric: Fabric, names: dict[str, int]) -> RailVector:
-        """Of these parameters."""
+        """Return the `RailVector` of the given parameters."""
         canonical = CanonicalVector(names)
-        runs = [Run(canonical.starts[name], size, 0, self.positions[name]) for name, size in names.items()]
+        runs = [
+            FlatRun(canonical.starts[name], size, 0, self.positions[name]) for name, size in names.items()
+        ]
         return RailVector(fabric, canonical, runs)
 
     def __getitem__(self, name: str) -> torch.Tensor:
@@ -59,7 +59,7 @@ def synced(
     guard: Guard | None = None,
     among: tuple[int, ...] | None = None,
 ) -> ParameterSync:
-    """A parameter sync of a copy."""
+    """Build a `ParameterSync` for a replica."""
     inside = among is None or fabric.cluster in among
     parts: list[dict[str, int]] = split(copy.sizes, fragments) if inside else [{}] * fragments
     return ParameterSync(
@@ -79,21 +79,21 @@ AVERAGE = OuterSGD(1.0, 0.0)
 Act = Callable[[Fabric], Any]
 
 
-def swallow_trunk(message: bytes) -> bytes | None:
-    """A link that loses what belongs to the trunk."""
+def drop_trunk_messages(message: bytes) -> bytes | None:
+    """Drop all trunk messages on a link."""
     return None if kind_name(Frame.decode(message).kind) == "trunk" else message
 
 
 def stored(sync: ParameterSync) -> dict[str, torch.Tensor]:
-    """State by kind, the pieces in a row."""
-    found: dict[str, list[torch.Tensor]] = {}
+    """Return the sync's checkpoint tensors, concatenated by kind."""
+    observed: dict[str, list[torch.Tensor]] = {}
     for kind, _, _, values in sync.state():
-        found.setdefault(kind, []).append(values.clone())
-    return {kind: torch.cat(pieces) for kind, pieces in found.items()}
+        observed.setdefault(kind, []).append(values.clone())
+    return {kind: torch.cat(pieces) for kind, pieces in observed.items()}
 
 
 def read_piece(
     pieces: dict[tuple[str, str], torch.Tensor], kind: str, name: str, offset: int, size: int
 ) -> torch.Tensor:
-    """A `Reader` of whole parameters."""
+    """Read a slice from unsharded tensors; implements `Reader`."""
     return pieces[kind, name][offset : offset + size]

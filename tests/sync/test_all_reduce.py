@@ -1,4 +1,4 @@
-"""Gradient strategies: exact and encoded sums, the same to the bit on every cluster."""
+"""Gradient all-reduce gives bitwise identical sums on all clusters, with and without compression."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ import torch
 
 from moe_fragment.codecs import parse_codec
 from moe_fragment.fabric import Fabric
-from moe_fragment.sync import CanonicalVector, GradientSync, RailVector, Run
+from moe_fragment.sync import CanonicalVector, FlatRun, GradientSync, RailVector
 from tests.fabric.pair import fabrics, together
 
 TOTAL = 41
 
 
 def vector_of(fabric: Fabric, dtype: torch.dtype = torch.float32) -> RailVector:
-    """41 elements, which each cluster cuts and orders its own way."""
+    """Return a vector of 41 elements that each cluster shards differently."""
     cut = 7 + 5 * fabric.cluster
-    runs = [Run(cut, TOTAL - cut, 0, 0), Run(0, cut, 1, 0)]
+    runs = [FlatRun(cut, TOTAL - cut, 0, 0), FlatRun(0, cut, 1, 0)]
     return RailVector(fabric, CanonicalVector({"w": TOTAL}), runs, dtype=dtype)
 
 
-def cut_up(fabric: Fabric, vector: torch.Tensor) -> list[torch.Tensor]:
-    """As the runs of `vector_of` say."""
+def shard(fabric: Fabric, vector: torch.Tensor) -> list[torch.Tensor]:
+    """Split a vector into the flat buffers that `vector_of` describes."""
     cut = 7 + 5 * fabric.cluster
     return [vector[cut:].clone(), vector[:cut].clone()]
 
 
-def whole(flats: list[torch.Tensor]) -> torch.Tensor:
-    """Inverse of `cut_up`."""
+def unshard(flats: list[torch.Tensor]) -> torch.Tensor:
+    """Reassemble the buffers that `shard` returned."""
     return torch.cat([flats[1], flats[0]])
 
 
@@ -38,19 +38,16 @@ def whole(flats: list[torch.Tensor]) -> torch.Tensor:
 @pytest.mark.parametrize("clusters", [1, 2, 3, 5])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_sums_layouts_that_differ(clusters: int, dtype: torch.dtype, butterfly: bool) -> None:
-    """The sum is the same to the bit, in each cluster's own layout.
-
-    pytorch#162338: nobody averages, the caller divides a sum.
-    """
+    """The result is a sum, not a mean (pytorch#162338), and is bitwise equal in every layout."""
     vectors = [torch.randn(TOTAL, dtype=dtype) for _ in range(clusters)]
     expected = torch.stack([vector.double() for vector in vectors]).sum(0)
 
     def reduce(fabric: Fabric) -> Any:
         sync = GradientSync(vector_of(fabric, dtype), butterfly=butterfly)
-        flats = cut_up(fabric, vectors[fabric.cluster])
+        flats = shard(fabric, vectors[fabric.cluster])
         fabric.begin_step(0)
         squared = sync.reduce(flats)
-        return whole(flats), squared
+        return unshard(flats), squared
 
     results = together(fabrics(clusters), reduce)
     first, squared = results[0]
@@ -64,22 +61,22 @@ def test_sums_layouts_that_differ(clusters: int, dtype: torch.dtype, butterfly: 
 @pytest.mark.parametrize("feedback", [None, 1.0])
 @pytest.mark.parametrize("codec", ["bf16", "int8", "int4", [{"topk": {"k": 4, "block": 16}}, "int8"]])
 def test_encoded_sums(codec: Any, feedback: float | None) -> None:
-    """The sum of what every cluster decodes; with feedback, what is lost in one step comes in a later one."""
+    """Clusters sum the decoded gradients, and error feedback carries the compression error to later steps."""
     vectors = [torch.randn(TOTAL) for _ in range(3)]
     plain = parse_codec(codec)
     expected = torch.stack([plain.decode(plain.encode(vector), TOTAL) for vector in vectors]).sum(0)
     if codec == "bf16" and feedback is None:
-        expected = expected.bfloat16().float()  # reduced like an exact sum, which travels too
+        expected = expected.bfloat16().float()  # the all-reduce also sends the sum in bf16
 
     def reduce(fabric: Fabric) -> Any:
         sync = GradientSync(vector_of(fabric), codec=parse_codec(codec), error_feedback=feedback)
         sums = []
         for step in range(40):
-            flats = cut_up(fabric, vectors[fabric.cluster])
+            flats = shard(fabric, vectors[fabric.cluster])
             fabric.begin_step(step)
             sync.reduce(flats, seed=step)
-            sync.settle(step != 1)  # a discarded step is as if it had not been
-            sums.append(whole(flats))
+            sync.finish_step(step != 1)  # a discarded step must leave no trace
+            sums.append(unshard(flats))
         return sums
 
     results = together(fabrics(3), reduce)
@@ -105,13 +102,13 @@ def test_bf16_costs_no_more_than_a_ring(clusters: int) -> None:
 
     def reduce(fabric: Fabric) -> Any:
         sync = GradientSync(vector_of(fabric), codec=parse_codec("bf16"))
-        flats = cut_up(fabric, vectors[fabric.cluster])
+        flats = shard(fabric, vectors[fabric.cluster])
         fabric.begin_step(0)
         fabric.meter.drain()
         squared = sync.reduce(flats)
         sent = sum(traffic.sent for traffic in fabric.meter.drain().values())
-        flats_nan = cut_up(fabric, vectors[0] * (torch.nan if fabric.cluster == 1 else 1.0))
-        return whole(flats), squared, sent, sync.codec_loss, sync.reduce(flats_nan)
+        flats_nan = shard(fabric, vectors[0] * (torch.nan if fabric.cluster == 1 else 1.0))
+        return unshard(flats), squared, sent, sync.codec_loss, sync.reduce(flats_nan)
 
     results = together(fabrics(clusters), reduce)
     first = results[0][0]
@@ -121,21 +118,21 @@ def test_bf16_costs_no_more_than_a_ring(clusters: int) -> None:
     assert all(0 < loss[0] < 1e-5 * loss[1] and loss[2:] == (0, 0) for *_, loss, _ in results)
 
 
-def test_what_error_feedback_owes() -> None:
-    """The largest element of (3, 4, 0, ...) is sent; half of what is left is owed to the next step."""
+def test_error_feedback_residual_norms() -> None:
+    """Top-1 sends the 4 of (3, 4, 0, ...), and half of the remainder is carried to the next step."""
 
     def reduce(fabric: Fabric) -> Any:
         codec = parse_codec([{"topk": {"k": 1, "block": 64}}])
         sync = GradientSync(vector_of(fabric), codec=codec, error_feedback=0.5)
-        found = []
+        observed = []
         for step in range(2):
             gradient = torch.zeros(TOTAL)
             gradient[3], gradient[20] = 3.0, 4.0
             fabric.begin_step(step)
-            sync.reduce(cut_up(fabric, gradient), seed=step)
-            sync.settle(True)
-            found.append(sync.codec_loss)
-        return found
+            sync.reduce(shard(fabric, gradient), seed=step)
+            sync.finish_step(True)
+            observed.append(sync.codec_loss)
+        return observed
 
     # The second time 3 + 1.5 is more than 4.
     expected = [(9, 25, 9 / 4, 25), (16, 4.5**2 + 16, 4, 25)]
@@ -148,30 +145,30 @@ def test_contributors_divide_sparse_sums() -> None:
     spikes[0, 3], spikes[1, 20] = 4.0, 6.0
 
     def reduce(fabric: Fabric) -> Any:
-        found = []
+        observed = []
         for divide_by in ("clusters", "contributors"):
             codec = parse_codec([{"topk": {"k": 1, "block": 64}}])
             sync = GradientSync(vector_of(fabric), codec=codec, divide_by=divide_by)
-            flats = cut_up(fabric, spikes[fabric.cluster])
+            flats = shard(fabric, spikes[fabric.cluster])
             fabric.begin_step(0)
             sync.reduce(flats)
-            found.append(whole(flats)[[3, 20]].tolist())
-        return found
+            observed.append(unshard(flats)[[3, 20]].tolist())
+        return observed
 
     assert together(fabrics(2), reduce) == [[[4.0, 6.0], [8.0, 12.0]]] * 2
 
 
-def test_poisoned_gradient_makes_the_norm_say_so() -> None:
-    """The step's verdict sees it on every cluster, and error feedback stays as it was."""
+def test_nan_gradient_gives_nan_norm_on_all_clusters() -> None:
+    """The commit vote can then discard the step, and the error-feedback residual is unchanged."""
 
     def reduce(fabric: Fabric) -> Any:
         sync = GradientSync(vector_of(fabric), codec=parse_codec("int8"), error_feedback=1.0)
         for step, value in enumerate((1.0, torch.nan)):
-            flats = cut_up(fabric, torch.linspace(0, 1, TOTAL) * (value if fabric.cluster else 1.0))
+            flats = shard(fabric, torch.linspace(0, 1, TOTAL) * (value if fabric.cluster else 1.0))
             before = [values.clone() for *_, values in sync.state()]
             fabric.begin_step(step)
             squared = sync.reduce(flats)
-            sync.settle(math.isfinite(squared))
+            sync.finish_step(math.isfinite(squared))
         after = [values for *_, values in sync.state()]
         return squared, all(torch.equal(one, other) for one, other in zip(before, after, strict=True))
 

@@ -1,4 +1,4 @@
-"""When the syncer merges, what weighs how much, and whom it holds back; the test is its clock."""
+"""The parameter server's quorum, weighting and staleness rules, on a simulated clock."""
 
 from __future__ import annotations
 
@@ -6,32 +6,31 @@ import pytest
 import torch
 
 from moe_fragment.sync import OuterSGD
-from moe_fragment.sync.async_server_state import Served
+from moe_fragment.sync.async_server_state import ServerState
 from moe_fragment.sync.async_syncer import Policy, Push, Syncer
 
 AVERAGE = OuterSGD(1.0, 0.0)
 
 
 def syncer(clusters: int = 3, size: int = 2, **policy: object) -> Syncer:
-    """One fragment of one tensor, at zero."""
+    """Build a server with one fragment that holds one zero tensor."""
     fields = {"outer": AVERAGE, "merge": "average", **policy}
     return Syncer(
         at_zero(size, clusters), [[("w", 0, size)]], Policy(**fields), dict.fromkeys(range(clusters), 0)
     )  # type: ignore[arg-type]
 
 
-def at_zero(size: int, clusters: int) -> Served:
-    """A copy with nothing in it."""
-    return Served([torch.zeros(size)], [None], [torch.zeros(clusters, dtype=torch.int64)])
+def at_zero(size: int, clusters: int) -> ServerState:
+    return ServerState([torch.zeros(size)], [None], [torch.zeros(clusters, dtype=torch.int64)])
 
 
 def push(cluster: int, delta: list[float], *, version: int = 0, tokens: float = 10.0, steps: int = 1) -> Push:
-    """Of fragment 0, from a cluster with steps of one second."""
+    """Build a push of fragment 0 from a cluster whose steps take one second."""
     return Push(cluster, 0, version, tokens, steps, 1.0, steps, torch.tensor(delta))
 
 
 def test_quorum_and_grace() -> None:
-    """Two of three, then half of what is left of two steps; the third comes too late and goes into the next merge."""
+    """After a quorum of two, the server waits half the remaining slack. A late push joins the next outer step."""
     server = syncer(quorum=2, grace=0.5, overlap=2)
     server.offer(push(0, [2.0, 0.0]), 10.0)
     assert server.next_deadline_s is None
@@ -44,13 +43,13 @@ def test_quorum_and_grace() -> None:
     server.offer(push(2, [6.0, 6.0]), 11.6)
     server.offer(push(0, [0.0, 0.0], version=1), 12.0)
     assert server.merge(13.0) == [(0, 0), (2, 0)]
-    assert server.stalest == 1
+    assert server.max_staleness == 1
     assert server.weights[0].tolist() == [-4.0, -2.0]
     assert server.versions == [2]
 
 
-def test_a_round_of_single_pushes_is_worth_one_merge_of_all() -> None:
-    """Also where clusters weigh differently, once that is known."""
+def test_separate_pushes_equal_one_joint_outer_step() -> None:
+    """This also holds for unequal weights, once the server has seen a push from each cluster."""
     alone, together = syncer(quorum=1, grace=0.0), syncer(quorum=3)
     for _ in range(2):
         start = alone.weights[0].clone()
@@ -63,7 +62,7 @@ def test_a_round_of_single_pushes_is_worth_one_merge_of_all() -> None:
     torch.testing.assert_close(alone.weights[0] - start, together.weights[0] / 2)
 
 
-def test_whole_rounds_behind_weigh_less() -> None:
+def test_stale_pushes_are_discounted() -> None:
     server = syncer(clusters=2, quorum=1, grace=0.0)
     for number in range(4):
         server.offer(push(0, [0.0, 0.0], version=number), 0.0)
@@ -73,7 +72,7 @@ def test_whole_rounds_behind_weigh_less() -> None:
     assert server.weights[0].tolist() == [-1.0, 0.0]  # half of the fleet, two rounds behind: a third of that
 
 
-def test_everybody_there_needs_no_grace() -> None:
+def test_grace_period_ends_when_all_have_pushed() -> None:
     server = syncer(clusters=2, quorum=1, grace=1.0, overlap=10)
     server.offer(push(0, [1.0, 1.0]), 0.0)
     assert server.next_deadline_s == 10.0
@@ -90,7 +89,7 @@ def test_weights_are_tokens_times_tokens_per_step() -> None:
     assert server.weights[0].tolist() == [-0.25, -0.75]
 
 
-def test_who_leaves_is_not_waited_for() -> None:
+def test_departed_cluster_does_not_block_the_quorum() -> None:
     server = syncer(clusters=3, quorum=3)
     server.offer(push(0, [1.0, 1.0]), 0.0)
     server.offer(push(2, [1.0, 1.0]), 0.0)
@@ -100,8 +99,7 @@ def test_who_leaves_is_not_waited_for() -> None:
 
 
 def test_bounded_staleness_holds_the_fast_back() -> None:
-    """A parameter server with a bound of 2: the third push of a cluster whose mate has none is merged but not
-    answered."""
+    """With a bound of 2, a push that is three ahead of the slowest cluster is applied but not answered."""
     server = syncer(clusters=2, quorum=1, grace=0.0, staleness=2)
     for number in range(3):
         server.offer(push(0, [1.0, 0.0], version=number), float(number))
@@ -109,11 +107,11 @@ def test_bounded_staleness_holds_the_fast_back() -> None:
     assert server.weights[0].tolist() == [-1.5, 0.0]
     server.offer(push(1, [4.0, 0.0]), 9.0)
     assert server.merge(9.0) == [(0, 0), (1, 0)]
-    assert server.stalest == 3
+    assert server.max_staleness == 3
 
 
-def test_a_syncer_that_takes_over_knows_who_is_ahead() -> None:
-    """Else whoever is behind would have to wait for one that waits for it at an evaluation."""
+def test_restarted_server_keeps_push_counts() -> None:
+    """Otherwise the slow cluster would wait for a fast one that is waiting for it at an evaluation."""
     policy = Policy(AVERAGE, grace=0.0, merge="average", staleness=2)
     server = Syncer(at_zero(2, 2), [[("w", 0, 2)]], policy, {0: 7, 1: 3})
     for number in range(4):
@@ -134,7 +132,7 @@ def test_rda_by_tensor_and_embeddings_averaged() -> None:
     assert (-server.weights[0]).tolist() == pytest.approx([1.5, 2.0, 2.4749, 2.4749], abs=1e-4)
 
 
-def test_nothing_trained_on_changes_nothing() -> None:
+def test_push_without_tokens_is_ignored() -> None:
     server = syncer(clusters=1)
     server.offer(push(0, [5.0, 5.0], tokens=0.0), 0.0)
     assert server.merge(0.0) == [(0, 0)]

@@ -1,4 +1,4 @@
-"""The canonical vector: every element has one place, whatever the order and the cuts."""
+"""The canonical vector gives every element one position, regardless of parameter order and sharding."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rounds and merges: published trajectories, equality to the bit, failures, poison, state."""
+"""DiLoCo's outer steps: published trajectories, bitwise equality, weighting and traffic."""
 
 from __future__ import annotations
 
@@ -75,7 +75,8 @@ CODECS: list[Any] = [None, "int8", "int4", "fp4", "bf16", [{"topk": {"k": 3, "bl
     butterfly=st.booleans(),
     seed=st.integers(0, 99),
 )
-def test_global_copies_stay_equal_to_the_bit(
+@pytest.mark.slow
+def test_global_weights_stay_bitwise_equal(
     clusters: int,
     fragments: int,
     codec: Any,
@@ -85,7 +86,7 @@ def test_global_copies_stay_equal_to_the_bit(
     butterfly: bool,
     seed: int,
 ) -> None:
-    """Whatever the codec, and whatever tokens the clusters trained on; the run's own check looks at every merge."""
+    """This holds for any codec and token counts, with checksums compared at every outer step."""
     rounds = Rounds(
         every=8,
         outer=OuterSGD(0.7, 0.9),
@@ -147,23 +148,23 @@ def test_identical_clusters_equal_one() -> None:
         assert torch.equal(flat, alone)
 
 
-def test_clusters_weigh_what_they_trained_on() -> None:
+def test_clusters_are_weighted_by_tokens() -> None:
     def run(fabric: Fabric) -> Any:
-        found = []
+        observed = []
         for weights in ("tokens", "equal"):
             copy = Copy(SIZES, 0.0)
             sync = synced(fabric, copy, Rounds(every=2, outer=AVERAGE, weights=weights))
             for step in (1, 2):
                 copy.flat += fabric.cluster + 1.0
                 sync.after_step(step, 30.0 if fabric.cluster else 10.0)
-            found.append(float(copy.flat[0]))
-        return found
+            observed.append(float(copy.flat[0]))
+        return observed
 
     assert together(fabrics(2), run) == [[3.5, 3.0]] * 2
 
 
-def test_domain_of_some_clusters() -> None:
-    """Experts on clusters 0 and 2 of 3: they merge, cluster 1 meets them and holds nothing."""
+def test_replica_group_with_a_subset_of_clusters() -> None:
+    """Clusters 0 and 2 average their experts. Cluster 1 holds none and only votes."""
 
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, 0.0)
@@ -223,15 +224,15 @@ def test_overlap_must_fit_between_fragments() -> None:
     together(fabrics(1), run)
 
 
-def test_distance_of_identical_copies_is_nothing_whatever_the_codec() -> None:
+def test_identical_replicas_have_zero_distance_under_compression() -> None:
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, torch.linspace(1, 2, 32))
         sync = synced(fabric, copy, Rounds(every=1, outer=AVERAGE), codec="int4", error_feedback=1.0)
-        found = []
+        observed = []
         for step in range(1, 5):
             copy.flat += torch.linspace(0, 1, 32).square() * step
-            found += sync.after_step(step, 10)
-        return [(report.distance, report.cosine, report.codec_error) for report in found]
+            observed += sync.after_step(step, 10)
+        return [(report.distance, report.cosine, report.codec_error) for report in observed]
 
     for reports in together(fabrics(2), run):
         for distance, cosine, error in reports:
@@ -240,7 +241,7 @@ def test_distance_of_identical_copies_is_nothing_whatever_the_codec() -> None:
             assert 0.0 < error < 0.5
 
 
-def test_a_codec_that_weighs_is_told_each_clusters_own_gradient() -> None:
+def test_gradient_weighted_codec_gets_the_local_gradient() -> None:
     """Equal to one process that encodes both changes; copies store their parameters in reverse order."""
     changes = torch.randn(2, 2, 640, generator=torch.Generator().manual_seed(0))
     gradients = torch.eye(2)[:, :, None].expand(2, 2, 640)
@@ -256,12 +257,12 @@ def test_a_codec_that_weighs_is_told_each_clusters_own_gradient() -> None:
     codec = parse_codec("pursuit")
     sent = [codec.decode(codec.encode(changes[at], gradient=gradients[at].flatten()), 1280) for at in (0, 1)]
     assert not sent[0][640:].any()
-    for found in together(fabrics(2), run):
-        assert torch.equal(found, -(sent[0] + sent[1]) / 2)
+    for observed in together(fabrics(2), run):
+        assert torch.equal(observed, -(sent[0] + sent[1]) / 2)
 
 
-def test_what_error_feedback_owes() -> None:
-    """Of a round that changed (3, 4, 0, ...) the 4 is sent, and half of the 3 is owed; relative to 5, which changed."""
+def test_relative_residual_norm() -> None:
+    """Top-1 sends the 4 of (3, 4, 0, ...). The residual is half of 3, relative to the update's norm of 5."""
 
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, torch.zeros(32))
@@ -277,11 +278,11 @@ def test_what_error_feedback_owes() -> None:
 
 
 def test_trunk_and_experts_share_the_side_rail(tmp_path: Path) -> None:
-    """Two syncs that are due together, over a link on which a transfer takes longer than a meeting: both merge."""
+    """Two outer steps that are due together both succeed, even if a transfer outlasts a vote."""
     topology = topology_of((1, 1), bandwidth="4 Mbit/s", rtt="2 ms")
 
     def run(fabric: Fabric) -> Any:
-        found = []
+        observed = []
         sizes = {"w": 20000}
         copies = [Copy(sizes, 0.0), Copy(sizes, 0.0)]
         rounds = Rounds(every=2, outer=AVERAGE, overlap=1)
@@ -289,15 +290,15 @@ def test_trunk_and_experts_share_the_side_rail(tmp_path: Path) -> None:
         for step in range(1, 6):
             for copy, sync in zip(copies, syncs, strict=True):
                 copy.flat += 1.0
-                found += [report.outcome for report in sync.after_step(step, 10)]
-        return found
+                observed += [report.outcome for report in sync.after_step(step, 10)]
+        return observed
 
     results = together(fabrics(2, topology=topology, key=tmp_path.name), run)
     assert results == [["merged"] * 4] * 2
 
 
 def test_every_fragment_is_checked() -> None:
-    """Each at its own tenth merge, not at the fleet's."""
+    """The checksum interval counts each fragment's own outer steps."""
 
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, 0.0)
@@ -311,5 +312,5 @@ def test_every_fragment_is_checked() -> None:
             return str(error)
         return "never noticed"
 
-    for said in together(fabrics(2), run):
-        assert said.startswith("after step 5 clusters ada and bob hold different global copies")
+    for message in together(fabrics(2), run):
+        assert message.startswith("after step 5 clusters ada and bob hold different global copies")

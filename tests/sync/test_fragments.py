@@ -1,4 +1,4 @@
-"""Fragments: every parameter once, strided, balanced, and the same for everybody."""
+"""Fragments cover every parameter once and are strided, balanced and deterministic."""
 
 from __future__ import annotations
 

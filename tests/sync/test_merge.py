@@ -1,4 +1,4 @@
-"""Means and RDA against numbers worked out by hand."""
+"""Weighted means and radial-directional averaging, compared with known values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What goes wrong with merges: failed transfers, poison, copies too far apart, the end of a run; and what is stored."""
+"""Outer steps under failed transfers, NaNs and divergence, at the end of a run, and across checkpoints."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ from moe_fragment.fabric.wire import Frame, kind_name
 from moe_fragment.sync import Guard, OuterSGD, ParameterSync, Rounds
 from moe_fragment.sync.divergence_guard import Divergence
 from tests.fabric.pair import ends_of, fabrics, together
-from tests.sync.copies import AVERAGE, SIZES, Copy, read_piece, stored, swallow_trunk, synced
+from tests.sync.copies import AVERAGE, SIZES, Copy, drop_trunk_messages, read_piece, stored, synced
 
 
 @pytest.mark.parametrize("overlap", [0, 1])
-def test_failed_sync_keeps_the_own_trunk_and_is_tried_again(overlap: int) -> None:
-    """Outer state and error feedback are as they were, no token is forgotten, and the merge comes a step later."""
+def test_failed_outer_step_keeps_local_weights_and_is_retried(overlap: int) -> None:
+    """The outer state, the residual and the token count are preserved, and the retry comes one step later."""
 
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, 0.0)
         rounds = Rounds(every=4, outer=AVERAGE, overlap=overlap)
         sync = synced(fabric, copy, rounds, codec="int8", error_feedback=1.0)
-        found: list[Any] = []
+        observed: list[Any] = []
         for step in range(1, 10):
             copy.flat += torch.linspace(0, 1, 32) * (1 + fabric.cluster)
-            own, before = copy.flat.clone(), stored(sync)
+            local, before = copy.flat.clone(), stored(sync)
             if step == 8 - overlap and fabric.cluster == 1:
-                ends_of(fabric, side=overlap > 0).tamper(swallow_trunk)
+                ends_of(fabric, side=overlap > 0).tamper(drop_trunk_messages)
             for report in sync.after_step(step, 10):
-                found.append((report.step, report.outcome))
+                observed.append((report.step, report.outcome))
                 if report.outcome == "failed":
                     assert report.reason
-                    assert torch.equal(copy.flat, own)
+                    assert torch.equal(copy.flat, local)
                     after = stored(sync)
                     for kind in ("outer_weight", "error_feedback"):
                         assert torch.equal(after[kind], before[kind])
                         assert after[kind].abs().sum() > 0
-                    assert sync.numbers()["own"][0]["tokens"] == 40.0 + 10.0 * overlap
-        return found, copy.flat
+                    assert sync.metadata()["own"][0]["tokens"] == 40.0 + 10.0 * overlap
+        return observed, copy.flat
 
     expected = [(4, "merged"), (8, "failed"), (9 + overlap, "merged")]
     for outcomes, flat in together(fabrics(2, timeout_s=3.0), run):
@@ -49,8 +49,8 @@ def test_failed_sync_keeps_the_own_trunk_and_is_tried_again(overlap: int) -> Non
         assert flat.isfinite().all()
 
 
-def test_poisoned_cluster_is_left_out() -> None:
-    """NaN in one copy: refused and counted, its error feedback untouched, and it gets the others' merge."""
+def test_nan_replica_is_excluded() -> None:
+    """The cluster is reported, keeps its residual and receives the other clusters' average."""
 
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, 0.0)
@@ -71,7 +71,7 @@ def test_poisoned_cluster_is_left_out() -> None:
         assert flat.isfinite().all()
 
 
-def test_all_poisoned_is_an_empty_round() -> None:
+def test_outer_step_is_empty_if_no_replica_is_finite() -> None:
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, 0.0)
         sync = synced(fabric, copy, Rounds(every=1, outer=AVERAGE))
@@ -86,27 +86,27 @@ def test_guard_warns_shortens_and_refuses() -> None:
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, 1.0)
         sync = synced(fabric, copy, Rounds(every=8, outer=AVERAGE), guard=Guard(warn=0.5, refuse=3.0))
-        found = []
+        observed = []
         for step in range(1, 17):
             sign = -1.0 if fabric.cluster else 1.0
             copy.flat += sign * (0.1 if step <= 8 else 5.0)
             for report in sync.after_step(step, 10):
                 measured = round(report.distance, 3), round(report.cosine, 3)
-                found += [(step, report.outcome, sync.every, *measured)]
-        return found, float(copy.flat[0])
+                observed += [(step, report.outcome, sync.every, *measured)]
+        return observed, float(copy.flat[0])
 
-    (found, first), (other, second) = together(fabrics(2), run)
-    assert found == other
-    assert found[0] == (8, "merged", 4, 0.8, -1.0)
-    assert found[1][:3] == (12, "refused", 2)
+    (observed, first), (other, second) = together(fabrics(2), run)
+    assert observed == other
+    assert observed[0] == (8, "merged", 4, 0.8, -1.0)
+    assert observed[1][:3] == (12, "refused", 2)
     assert first == -second + 2.0 != 1.0
 
 
-def test_the_end_merges_what_is_left_once() -> None:
-    """A fragment under way is merged as ever, and what was trained since is averaged: no outer step is taken twice."""
+def test_final_sync_applies_remaining_updates_once() -> None:
+    """The outer step in flight completes normally, and later updates are averaged without the outer optimizer."""
 
     def run(fabric: Fabric) -> Any:
-        found = []
+        observed = []
         for outer in (AVERAGE, OuterSGD(0.7, 0.9)):
             copy = Copy(SIZES, 0.0)
             sync = synced(fabric, copy, Rounds(every=4, outer=outer, overlap=1, mix=0.5))
@@ -114,24 +114,24 @@ def test_the_end_merges_what_is_left_once() -> None:
                 copy.flat += 100.0 if step == 8 else 1.0
                 sync.after_step(step, 10, last=step == 8)
             assert sync.ended
-            found.append(copy.flat.unique().tolist())
-        return found
+            observed.append(copy.flat.unique().tolist())
+        return observed
 
     # Captured after 3 and 7 steps; merged, with half of the own weights, one step later.
-    for outer, found in zip((AVERAGE, OuterSGD(0.7, 0.9)), together(fabrics(2), run)[0], strict=True):
-        own, weights, velocity = torch.zeros(1), torch.zeros(1), None
+    for outer, observed in zip((AVERAGE, OuterSGD(0.7, 0.9)), together(fabrics(2), run)[0], strict=True):
+        local, weights, velocity = torch.zeros(1), torch.zeros(1), None
         for step in (1.0, 100.0):
-            captured = own + 3.0
-            own = captured + step
+            captured = local + 3.0
+            local = captured + step
             weights, velocity = outer.step(weights, velocity, weights - captured)
-            own = torch.lerp(weights, own, 0.5)
-        assert found == pytest.approx(own.tolist(), rel=1e-6)
+            local = torch.lerp(weights, local, 0.5)
+        assert observed == pytest.approx(local.tolist(), rel=1e-6)
 
 
 @pytest.mark.parametrize("weights", ["tokens", "equal"])
-def test_last_merge_is_tried_again_for_what_failed_only(weights: str) -> None:
+def test_final_sync_retries_only_failed_fragments(weights: str) -> None:
     def run(fabric: Fabric) -> Any:
-        found = []
+        observed = []
         for fails in (False, True):
             copy = Copy(SIZES, 0.0)
             rounds = Rounds(every=6, outer=OuterSGD(0.7, 0.9), weights=weights)
@@ -140,7 +140,7 @@ def test_last_merge_is_tried_again_for_what_failed_only(weights: str) -> None:
             for step in range(1, 9):
                 copy.flat += 1.0 + fabric.cluster
                 if fails and step == 8 and fabric.cluster:
-                    ends_of(fabric).tamper(Swallow(after=2))
+                    ends_of(fabric).tamper(DropAfter(after=2))
                 outcomes += [report.outcome for report in sync.after_step(step, 10, last=step == 8)]
             if fails:
                 assert outcomes == ["merged", "merged", "merged", "failed"]
@@ -148,15 +148,15 @@ def test_last_merge_is_tried_again_for_what_failed_only(weights: str) -> None:
                 outcomes = [report.outcome for report in sync.after_step(8, 0, last=True)]
                 assert outcomes == ["merged"]
             assert sync.ended
-            found.append(copy.flat.clone())
-        return found
+            observed.append(copy.flat.clone())
+        return observed
 
-    for smooth, rough in together(fabrics(2, timeout_s=3.0), run):
-        assert torch.equal(smooth, rough)
+    for clean, retried in together(fabrics(2, timeout_s=3.0), run):
+        assert torch.equal(clean, retried)
 
 
-class Swallow:
-    """A link that loses what belongs to the trunk after so many messages of it have come through."""
+class DropAfter:
+    """Drops a link's trunk messages after letting `after` of them through."""
 
     def __init__(self, after: int) -> None:
         self._left = after
@@ -168,8 +168,8 @@ class Swallow:
         return message if self._left >= 0 else None
 
 
-def test_a_verdict_that_one_side_missed_is_told() -> None:
-    """Merged here, unheard there: the others are asked instead of guessing, and nobody is a round apart."""
+def test_lost_commit_vote_is_recovered_from_peers() -> None:
+    """A cluster that missed the vote asks for its result, so that no cluster falls an outer step behind."""
 
     def lose_second_verdict(fabric: Fabric) -> Any:
         seen = 0
@@ -198,7 +198,7 @@ def test_a_verdict_that_one_side_missed_is_told() -> None:
 
 
 def test_shortened_rounds_starve_no_fragment() -> None:
-    """The guard leaves room for all fragments, and who is owed for longest comes first."""
+    """The shortened interval still fits all fragments, and the most overdue fragment goes first."""
 
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, 1.0)
@@ -220,7 +220,7 @@ def test_shortened_rounds_starve_no_fragment() -> None:
 @pytest.mark.parametrize("cut", [3, 4, 5, 9])
 @pytest.mark.parametrize("codec", [None, "int4"])
 def test_state_continues_to_the_bit(cut: int, codec: Any) -> None:
-    """Also while a fragment is under way: outer weights, momentum, error feedback, what flies and what it will owe."""
+    """A restored sync continues bitwise identically, even if it was saved with an outer step in flight."""
     rounds = Rounds(every=6, outer=OuterSGD(0.7, 0.9), overlap=2, mix=0.5)
 
     def run(fabric: Fabric) -> Any:
@@ -234,22 +234,22 @@ def test_state_continues_to_the_bit(cut: int, codec: Any) -> None:
                 generator = torch.Generator().manual_seed(100 * step + fabric.cluster)
                 copy.flat += torch.randn(32, generator=generator)
                 sync.after_step(step, 10 + fabric.cluster)
-            list(sync.state())  # waits for what is under way, before another sync uses the rail
+            list(sync.state())  # waits for the transfer in flight, before another sync uses the rail
 
         whole = build(1.0)
         steps(*whole, 1, 16)
         part = build(1.0)
         steps(*part, 1, cut)
         pieces = {(kind, name): values.clone() for kind, name, _, values in part[1].state()}
-        numbers = json.loads(json.dumps(part[1].numbers()))
-        assert (numbers["in_flight"] is not None) == (cut in (4, 5))
+        metadata = json.loads(json.dumps(part[1].metadata()))
+        assert (metadata["in_flight"] is not None) == (cut in (4, 5))
         steps(*part, cut + 1, 16)  # saving it has not changed it
         assert torch.equal(part[0].flat, whole[0].flat)
 
         saved = build(1.0)
         steps(*saved, 1, cut)
         fresh = build(saved[0].flat.clone())
-        fresh[1].restore(partial(read_piece, pieces), numbers)
+        fresh[1].restore(partial(read_piece, pieces), metadata)
         steps(*fresh, cut + 1, 16)
         return torch.equal(fresh[0].flat, whole[0].flat), fresh[1].digest() == whole[1].digest()
 
@@ -258,8 +258,7 @@ def test_state_continues_to_the_bit(cut: int, codec: Any) -> None:
 
 @pytest.mark.parametrize("cut", range(1, 7))
 def test_fragment_follows_from_the_shared_step(cut: int) -> None:
-    """torchft#206: a cluster that begins anew in the middle of a cycle, from its stored state, syncs what the others
-    do."""
+    """A cluster that restarts in mid-interval syncs the same fragment as its peers (torchft#206)."""
     rounds = Rounds(every=6, outer=OuterSGD(0.7, 0.9), overlap=1)
 
     def run(fabric: Fabric) -> Any:
@@ -272,7 +271,7 @@ def test_fragment_follows_from_the_shared_step(cut: int) -> None:
             if step == cut and fabric.cluster == 1:
                 pieces = {(kind, name): values.clone() for kind, name, _, values in sync.state()}
                 fresh = synced(fabric, copy, rounds, fragments=2)
-                fresh.restore(partial(read_piece, pieces), sync.numbers())
+                fresh.restore(partial(read_piece, pieces), sync.metadata())
                 sync = fresh
         return seen, sync.digest()
 
@@ -282,7 +281,7 @@ def test_fragment_follows_from_the_shared_step(cut: int) -> None:
     assert one == other
 
 
-def test_guard_allows_copies_of_experts_more() -> None:
+def test_guard_allows_experts_more_divergence() -> None:
     apart = Divergence(distance=1.2, cosine=0.1)
     judged = Guard(0.1, 0.4, allowance=4.0).judge(apart, 64)
     assert (judged.every, judged.refuses) == (32, False)
