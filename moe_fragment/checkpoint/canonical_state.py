@@ -12,16 +12,16 @@ from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.zero import MOMENTS, Shard, ZeroShards, is_expert
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import CanonicalVector, checksum
+from moe_fragment.sync.sharded_state import MOMENTS, Shard, ShardedState, is_expert
 from moe_fragment.sync.state import Reader
 
 WEIGHT = "weight"
 KINDS = (WEIGHT, *MOMENTS)
 
 
-def owned_ranges(shards: ZeroShards) -> Iterator[tuple[str, Shard, torch.Tensor]]:
+def owned_ranges(shards: ShardedState) -> Iterator[tuple[str, Shard, torch.Tensor]]:
     """Yield (kind, shard, fp32 values) for this rank's weights and, after the first step, its optimizer moments."""
     masters = shards.masters()
     for shard in shards.shards:
@@ -33,7 +33,7 @@ def owned_ranges(shards: ZeroShards) -> Iterator[tuple[str, Shard, torch.Tensor]
                 yield kind, shard, moments[kind][shard.position : end]
 
 
-def step_counts(shards: ZeroShards) -> dict[str, float]:
+def step_counts(shards: ShardedState) -> dict[str, float]:
     """Return the optimizer's step count for each parameter of which this rank owns a shard."""
     return {
         shard.name: float(moments["step"])
@@ -43,7 +43,7 @@ def step_counts(shards: ZeroShards) -> dict[str, float]:
 
 
 @torch.no_grad()
-def restore(shards: ZeroShards, read: Reader, steps: dict[str, float], *, moments: bool = True) -> None:
+def restore(shards: ShardedState, read: Reader, steps: dict[str, float], *, moments: bool = True) -> None:
     """Load this rank's master weights and, if `moments`, its optimizer state with the step counts in `steps`.
 
     Not collective, so it may raise on a single rank. Call `shards.publish_masters()` once all ranks have succeeded.
@@ -70,7 +70,7 @@ def restore(shards: ZeroShards, read: Reader, steps: dict[str, float], *, moment
         shards.set_moments(flat, held)
 
 
-def trunk_checksum(shards: ZeroShards, fabric: Fabric) -> int:
+def trunk_checksum(shards: ShardedState, fabric: Fabric) -> int:
     """Return a bitwise checksum of the trunk that is independent of sharding. Collective over the cluster."""
     vector = CanonicalVector(shards.sizes(experts=False))
     masters = shards.masters()

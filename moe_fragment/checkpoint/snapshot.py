@@ -9,16 +9,16 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from moe_fragment.backends.deepspeed.zero import ZeroShards
 from moe_fragment.checkpoint.canonical_state import owned_ranges, restore
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS, random_state, restore_random_state
 from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.sharded_state import ShardedState
 from moe_fragment.sync.state import FEEDBACK, LOST, Reader
 
 
 def rank_tensors(
-    shards: ZeroShards, sync: FleetSync, model: nn.Module, rank: int, *, first: bool
+    shards: ShardedState, sync: FleetSync, model: nn.Module, rank: int, *, first: bool
 ) -> dict[str, torch.Tensor]:
     """Return this rank's checkpoint tensors by key. `first` marks the first replica, which adds the buffers."""
     tensors = {f"{kind}|{shard.name}|{shard.offset}": values for kind, shard, values in owned_ranges(shards)}
@@ -31,7 +31,7 @@ def rank_tensors(
     return tensors
 
 
-def restore_rank(checkpoint: Checkpoint, shards: ZeroShards, model: nn.Module, rank: int) -> None:
+def restore_rank(checkpoint: Checkpoint, shards: ShardedState, model: nn.Module, rank: int) -> None:
     """Load this rank's weights, optimizer state, buffers and RNG state. Call `publish_masters` afterwards.
 
     The optimizer state is skipped if a different optimizer wrote it.

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 
 import torch
 
-from moe_fragment.backends.deepspeed.zero import MOMENTS, ZeroShards
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError, Transfer, Verdict
 from moe_fragment.fabric.collectives import hand_over
@@ -25,6 +24,7 @@ from moe_fragment.fault_tolerance.live_state import Live
 from moe_fragment.sync.canonical import CanonicalVector
 from moe_fragment.sync.factory import FleetSync
 from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded_state import MOMENTS, ShardedState
 
 _FIRST_PARTS, _FIRST_ELEMENTS = 4, 4 * 2**20
 """The first window covers a quarter of the replica group, up to this many elements."""
@@ -48,7 +48,7 @@ class _Window:
 class Arrivals:
     """Streams weights and optimizer moments to rejoining clusters, one window per training step."""
 
-    def __init__(self, fabric: Fabric, shards: ZeroShards, sync: FleetSync) -> None:
+    def __init__(self, fabric: Fabric, shards: ShardedState, sync: FleetSync) -> None:
         self._fabric, self._shards, self._sync = fabric, shards, sync
         self._sizes = [sum(group.sizes.values()) for group in sync.domains]
         self._end = _Window(len(self._sizes), 0, 0)

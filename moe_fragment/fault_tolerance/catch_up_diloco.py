@@ -17,13 +17,13 @@ from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.zero import ZeroShards
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.live_state import Live
 from moe_fragment.sync.diloco_state import DiLoCoFragment
 from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.sharded_state import ShardedState
 
 _FIRST_ELEMENTS, _MAX_ELEMENTS = 2**18, 2**24
 """The initial and maximum number of elements in a chunk."""
@@ -39,7 +39,7 @@ _MAX_VOTE_TRIES = 4
 class ArrivalsApart:
     """Streams global weights and outer momentum to rejoining clusters between outer steps."""
 
-    def __init__(self, fabric: Fabric, shards: ZeroShards, sync: FleetSync) -> None:
+    def __init__(self, fabric: Fabric, shards: ShardedState, sync: FleetSync) -> None:
         self._fabric, self._shards, self._sync = fabric, shards, sync
         self._pending: dict[int, int] = {}
         """The first incomplete replica group of each cluster that is catching up; equal on all clusters."""
