@@ -8,6 +8,7 @@ import sys
 import time
 
 import psutil
+import pytest
 
 from moe_fragment.launch.parent_watch import is_alive
 from moe_fragment.launch.processes import sheltered
