@@ -1,0 +1,105 @@
+"""The built-in callback that writes the run log, shows progress and feeds the configured trackers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from moe_fragment.callbacks.base import Callback
+from moe_fragment.callbacks.integrity import IntegrityMonitor
+from moe_fragment.callbacks.log_writer import LogWriter
+from moe_fragment.callbacks.metrics import measure
+from moe_fragment.callbacks.trackers import TrackerContext, Trackers
+from moe_fragment.observe.layout import WEIGHTS_CHANGED
+from moe_fragment.sync import SyncReport
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.manager import FleetManager
+    from moe_fragment.runtime.optimizer_step import StepExecutor
+    from moe_fragment.runtime.step import Step
+
+
+class RunLogger(Callback):
+    """Aggregates the counters of a cluster's ranks after each step and logs them on the cluster's first rank."""
+
+    def __init__(self, fleet: FleetManager, executor: StepExecutor) -> None:
+        self.fleet, self._executor = fleet, executor
+        self.integrity = IntegrityMonitor(executor, fleet.fabric)
+        self._writer = LogWriter(fleet.directory, fleet.rank.cluster, fleet.topology.names)
+        self._placement = placement = executor.engine.fragmented.placement
+        self._shape = {"layers": len(placement.layers), "experts": placement.num_experts}
+
+    def check_start(self, resumed_step: int | None) -> None:
+        if self.fleet.rank.is_first:
+            self._writer.check([*self._config_files()], **self._shape)
+
+    def post_start(self, resumed_step: int | None) -> None:
+        fleet, config = self.fleet, self.fleet.config
+        if not fleet.rank.is_first:
+            return
+        self._writer.close()  # still open after a rollback
+        context = TrackerContext(config, fleet.rank.cluster, fleet.directory, resumed_step)
+        self._writer.open(
+            resumed_step,
+            self._config_files(),
+            trackers=lambda warn: Trackers(context, warn),
+            top_k=self._executor.statistics.chosen_LSK.shape[-1],
+            emulated=fleet.fabric.emulated,
+            **self._shape,
+        )
+        if fleet.rank.index == 0 and not config.train.is_trial:
+            self._writer.show_progress(config.train.steps, config.name, emulated=fleet.fabric.emulated)
+
+    def post_step(self, step: Step) -> None:
+        fleet, names, number = self.fleet, self.fleet.topology.names, step.index + 1
+        metrics = measure(
+            fleet.fabric,
+            self._executor.statistics.drain(),
+            step.report,
+            step.syncs,
+            names,
+            self._executor.sync.codec_loss(),
+            stages=fleet.rank.stages,
+            micro_batches=fleet.config.train.accumulation,
+            exchange_every=fleet.config.experts.exchange_every,
+            seen=self.integrity.seen(),
+        )
+        metrics.scalars.update(self.integrity.scalars(metrics.seen, step.learning_rate))
+        for change in self.integrity.changes(metrics.seen):
+            message = (
+                f"{change['weights']} of rank {change['rank']} changed outside the optimizer in step {number}; "
+                "the rank's memory may be faulty"
+            )
+            fleet.log_event(WEIGHTS_CHANGED, message, number, **change)
+        absent = [name for index, name in enumerate(names) if index not in fleet.fabric.present]
+        self._writer.step(number, step.report, metrics, step.learning_rate, absent)
+        step.metrics = metrics.scalars
+
+    def post_sync(self, reports: Sequence[SyncReport]) -> None:
+        self._writer.syncs(reports, self.fleet.progress.step)
+
+    def post_evaluation(self, loss: float, tokens: int) -> None:
+        fabric = self.fleet.fabric
+        # Evaluation traffic must not count towards the next step. An overlapped trunk sync still does.
+        drained = fabric.meter.drain(without="trunk").values()
+        sent_bytes = sum(traffic.sent + traffic.sent_framing for traffic in drained)
+        sent_bytes = int(fabric.cluster_sum(torch.tensor([sent_bytes])))
+        self._writer.evaluation(
+            self.fleet.progress.step, loss, tokens, sent_bytes, **self.integrity.recomputed()
+        )
+
+    def on_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
+        self._writer.event(kind, message, step, **fields)
+
+    def close(self) -> None:
+        self._writer.close()
+
+    def _config_files(self) -> dict[str, str]:
+        return {
+            "recipe.yaml": self.fleet.config.dump(),
+            "topology.yaml": self.fleet.config.dump_topology(),
+            "placement.json": json.dumps(self._placement.to_dict()) + "\n",
+        }
