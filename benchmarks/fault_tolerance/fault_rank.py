@@ -98,8 +98,8 @@ def train() -> None:
         from moe_fragment.checkpoint import format as checkpoint
         from moe_fragment.data.mixture import ClusterData
         from moe_fragment.fabric.rails import Rail
-        from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
-        from moe_fragment.fault_tolerance.live_state import Live
+        from moe_fragment.fault_tolerance.catch_up import AsyncCatchUp
+        from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
         from moe_fragment.train.batches import RecipeBatches
         from moe_fragment.train.evaluation import HeldOutEvaluator
         from moe_fragment.train.main import arguments, main
@@ -107,7 +107,7 @@ def train() -> None:
     moments = InjectionPoints(home, cluster)
     post, evaluate, save = Rail.post, HeldOutEvaluator.evaluate, checkpoint._write_part
     batches, sequences = RecipeBatches.read, ClusterData.sequences
-    give, state_of = ArrivalsApart._give, Live.of
+    give = DiLoCoCatchUp._send_chunks
     attempt = psutil.Process(os.getppid()).create_time()  # the launcher's start time identifies the attempt
     at = {"step": 0, "evaluates": 0}
     log = (home / f"{cluster}-{os.environ['LOCAL_RANK']}.reads").open("a", buffering=1)
@@ -125,10 +125,8 @@ def train() -> None:
         moments.reach(REJOIN)
         give(*arguments)
 
-    def telling(*arguments: Any) -> Live:
-        if any(getattr(each, "asynchronous", None) for each in arguments):  # who gives nothing else
-            moments.reach(REJOIN)
-        return state_of(*arguments)
+    def telling(_catch_up: AsyncCatchUp) -> None:
+        moments.reach(REJOIN)  # the only part of an asynchronous rejoin that is specific to the donor
 
     def evaluating(*arguments: Any, **options: Any) -> Any:
         at["evaluates"] = 1
@@ -152,8 +150,8 @@ def train() -> None:
 
     for owner, name, watched in (
         (Rail, "post", posting),
-        (ArrivalsApart, "_give", giving),
-        (Live, "of", staticmethod(telling)),
+        (DiLoCoCatchUp, "_send_chunks", giving),
+        (AsyncCatchUp, "metadata", telling),
         (HeldOutEvaluator, "evaluate", evaluating),
         (checkpoint, "_write_part", saving),
         (RecipeBatches, "read", next_batches),

@@ -1,115 +1,170 @@
-"""A cluster's run directory while ranks are at work there: locked by the first, saved to by all."""
+"""Saves and loads the training state of one cluster."""
 
 from __future__ import annotations
 
+import re
+from dataclasses import asdict
 from pathlib import Path
 
 from moe_fragment.checkpoint.canonical_state import step_counts
-from moe_fragment.checkpoint.format import Manifest, save
-from moe_fragment.checkpoint.progress import Position
-from moe_fragment.checkpoint.snapshot import rank_tensors
+from moe_fragment.checkpoint.compatibility import check_compatible
+from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, save
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.checkpoint.snapshot import rank_tensors, restore_rank, sync_reader
 from moe_fragment.checkpoint.train_state import TrainState
+from moe_fragment.checkpoint.user_state import Stateful, collect_user_state, load_user_state, serialize
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.pretrained.loading import GENERATION
 from moe_fragment.run_directory import RunLock, saved_steps
+from moe_fragment.schema import ConfigError
 
 
-class Saver:
-    """Writes the checkpoints of a cluster."""
+class Checkpointer:
+    """Writes and loads the checkpoints in a cluster's run directory, and retains the newest `keep` of them."""
 
     def __init__(self, directory: Path, fabric: Fabric, state: TrainState, *, keep: int) -> None:
-        self.directory = directory
+        self.directory, self.fabric, self.state = directory, fabric, state
         self.common_step: int | None = None
-        """The newest step that all clusters have saved, as far as this one can know."""
-        self._first_apart: int | None = None
-        """The first step saved since, where clusters train apart: others may be far behind."""
-        self._fabric, self._state, self._name = fabric, state, fabric.names[fabric.cluster]
-        self._keep = keep
+        """The newest step that all clusters are known to have saved. Its checkpoint is never deleted."""
+        self.restored_steps: dict[str, int] = {}
+        """The step from which each registered object was restored, or 0 if it kept its initial state."""
+        self._first_unconfirmed: int | None = None
+        """The first step saved after `common_step` without a commit vote. It is retained because peers may lag."""
+        self._name, self._keep = fabric.names[fabric.cluster], keep
+        self._registered: dict[str, Stateful] = {}
         self._lock: RunLock | None = None
 
-    def lock(self) -> None:
-        """Keep other runs out.
+    def register(self, name: str, stateful: Stateful) -> None:
+        """Include an object's `state_dict` in checkpoints. Call this on all ranks of the cluster, before `load`.
+
+        The state is never sent to other clusters, because it may depend on local experts or data. A rejoining cluster
+        gets it from its own latest checkpoint, which may be older than the weights. The object keeps its initial state
+        after a lost disk, if the checkpoint lacks `name`, or if the rank count changed and the state differed between
+        ranks. `restored_steps` reports the outcome.
 
         Raises:
-            ConfigError: another one is there, or the directory cannot be written.
+            ConfigError: the name is invalid or taken, or the object's state cannot be saved without pickle.
         """
-        if self._fabric.local_rank == 0 and self._lock is None:
+        if not isinstance(name, str) or not re.fullmatch(r"[\w.-]+", name) or name in self._registered:
+            raise ConfigError(
+                f"state name {name!r} is invalid or taken; use a unique name of letters, digits, '_', '.' and '-'"
+            )
+        if not isinstance(stateful, Stateful):
+            raise ConfigError(
+                f"state {name!r} is a {type(stateful).__name__}; pass an object with state_dict() and load_state_dict()"
+            )
+        serialize(name, stateful)  # fails now instead of at the first checkpoint
+        self._registered[name], self.restored_steps[name] = stateful, 0
+
+    def lock(self) -> None:
+        """Lock the run directory on rank 0. Raise `ConfigError` if another run holds it or it is not writable."""
+        if self.fabric.local_rank == 0 and self._lock is None:
             self._lock = RunLock(self.directory)
 
-    def save(self, position: Position, *, scheduled: bool = True) -> None:
-        """Checkpoint this cluster; collective over the cluster only.
+    def save(self, progress: Progress, *, scheduled: bool = True) -> None:
+        """Write a checkpoint. Collective over the cluster.
 
-        Args:
-            position: where it is.
-            scheduled: all clusters save this step, and checkpoints beyond those to keep go.
+        `scheduled` means that all clusters save this step, so that old checkpoints may be deleted.
 
         Raises:
-            CheckpointError: it cannot be written; earlier ones are untouched.
+            CheckpointError: the checkpoint cannot be written. Earlier ones are untouched.
         """
-        state, rank = self._state, self._fabric.local_rank
+        state, rank = self.state, self.fabric.local_rank
         steps: dict[str, float] = {}
-        for part in self._fabric.cluster_gather(step_counts(state.shards)):
+        for part in self.fabric.cluster_gather(step_counts(state.shards)):
             steps.update(part)
         is_pipeline = bool(state.info.pipeline_layers)
-        needed = state.essential_clusters if is_pipeline else self._fabric.reading
+        needed = state.essential_clusters if is_pipeline else self.fabric.reading
+        user_state, user_tensors = collect_user_state(self._registered, self.fabric, progress.step)
         manifest = Manifest(
-            step=position.step,
+            **asdict(progress),
             cluster=self._name,
-            consumed=position.consumed,
-            data=self._state.data_fingerprint,
-            placement=self._state.placement,
-            model=self._state.info.config,
+            data=state.data_fingerprint,
+            placement=state.placement,
+            model=state.info.config,
             sizes=state.shards.canonical_sizes,
             steps=steps,
-            shapes=self._state.shapes,
-            sync=state.sync.numbers(),
-            consumed_by=position.consumed_by,
-            merged_by=position.merged_by,
-            paces=position.paces,
-            prices=position.prices,
-            debts=position.debts,
+            shapes=state.shapes,
+            sync=state.sync.state_dict(),
             optimizer=state.shards.optimizer,
-            absent=[name for cluster, name in enumerate(self._fabric.names) if cluster not in needed],
-            chain=self._state.info.pipeline_layers,
-            base=self._state.info.base,
+            absent=[name for cluster, name in enumerate(self.fabric.names) if cluster not in needed],
+            chain=state.info.pipeline_layers,
+            base=state.info.base,
+            user_state=user_state,
         )
-        first = self._state.saves_buffers
         save(
             self.directory,
             manifest,
-            rank_tensors(state.shards, state.sync, state.model, rank, first=first),
+            rank_tensors(state.shards, state.sync, state.model, rank, first=state.saves_buffers)
+            | user_tensors,
             beside=self._write_tokenizer if rank == 0 and state.tokenizer is not None else None,
             rank=rank,
-            gather=self._fabric.cluster_gather,
+            gather=self.fabric.cluster_gather,
             keep=self._keep if scheduled else None,
-            protect=[step for step in (self.common_step, self._first_apart) if step is not None],
+            protect=[step for step in (self.common_step, self._first_unconfirmed) if step is not None],
         )
-        if not scheduled or (not is_pipeline and self._fabric.reading != self._fabric.everybody):
+        if not scheduled or (not is_pipeline and self.fabric.reading != self.fabric.everybody):
             return
-        if self._state.lockstep:
-            self.common_step = position.step
-        elif self._first_apart is None:
-            self._first_apart = position.step
+        if self.state.lockstep:
+            self.common_step = progress.step
+        elif self._first_unconfirmed is None:
+            self._first_unconfirmed = progress.step
+
+    def load(
+        self, checkpoint: Checkpoint, *, residuals: bool = True
+    ) -> tuple[Progress, list[tuple[str, str]]]:
+        """Load this rank's state, and return the saved progress and the (kind, message) warnings to log.
+
+        Not collective: call `publish_masters` once all ranks have succeeded. `residuals=False` resets error feedback.
+
+        Raises:
+            ConfigError: the checkpoint is corrupt or does not match the run.
+        """
+        manifest, state, rank, events = checkpoint.manifest, self.state, self.fabric.local_rank, []
+        self.validate(checkpoint)
+        if manifest.data != state.data_fingerprint:
+            message = f"the data changed since step {manifest.step}; its position {manifest.consumed} is kept"
+            events.append(("data_changed", message))
+        if manifest.optimizer != (optimizer := state.shards.optimizer):
+            message = f"train.optimizer was {manifest.optimizer} and is {optimizer}, whose moments begin anew"
+            events.append(("optimizer_changed", message))
+        restore_rank(checkpoint, state.shards, state.model, rank)
+        try:
+            read = sync_reader(checkpoint, residuals=residuals)
+            state.sync.load_state_dict(manifest.sync, read, checkpoint.holds)
+        except CheckpointError:
+            raise
+        except ValueError as error:
+            raise ConfigError(f"{checkpoint.path}: {error}") from None
+        for name, stateful in self._registered.items():
+            if step := load_user_state(checkpoint, name, stateful, rank, self.fabric.local_ranks):
+                self.restored_steps[name] = step
+        return manifest.progress(), events
+
+    def validate(self, checkpoint: Checkpoint, *, any_placement: bool = False) -> None:
+        """Raise `CheckpointError` if a checkpoint belongs to another cluster, model or placement."""
+        state, placement = self.state, None if any_placement else self.state.placement
+        check_compatible(checkpoint, self._name, placement, state.shards.canonical_sizes, state.info.config)
 
     def _write_tokenizer(self) -> None:
-        """What an export needs besides."""
+        """Save the tokenizer and generation config, which an export needs."""
         folder = self.directory / "tokenizer"
-        folder.mkdir(exist_ok=True)  # where that fails transformers only logs it
+        folder.mkdir(exist_ok=True)  # transformers would only log a failure to create it
         try:
-            self._state.tokenizer.save_pretrained(folder)
-        except Exception as error:  # its writer has no kind of its own for a full disk
+            self.state.tokenizer.save_pretrained(folder)
+        except Exception as error:  # tokenizers raises a bare Exception on a full disk
             raise OSError(str(error)) from None
-        if self._state.info.generation_config is not None:
-            (self.directory / GENERATION).write_bytes(self._state.info.generation_config)
+        if self.state.info.generation_config is not None:
+            (self.directory / GENERATION).write_bytes(self.state.info.generation_config)
 
-    def come_together(self, step: int) -> None:
-        """All clusters have come as far as this step, and have saved what was due on the way."""
-        if self._first_apart is not None:
+    def confirm_step(self, step: int) -> None:
+        """Record that all clusters have reached `step` and therefore saved every checkpoint scheduled up to it."""
+        if self._first_unconfirmed is not None:
             self.common_step = max(saved for saved in saved_steps(self.directory) if saved <= step)
-            self._first_apart = None
+            self._first_unconfirmed = None
 
     def close(self) -> None:
-        """Let other runs in."""
+        """Release the lock on the run directory."""
         if self._lock is not None:
             self._lock.release()
             self._lock = None

@@ -10,32 +10,26 @@ from typing import Any
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
 from moe_fragment.placement import Placement
 
-_HARMLESS = re.compile(
+_IGNORED_FIELDS = re.compile(
     r"_name_or_path|transformers_version|dtype|use_cache|.*dropout|.*_coef|router_bias_update_rate|output_.*"
 )
-"""Fields of a model's configuration that may change between lives: they leave its outputs as they are."""
+"""Model configuration fields that may change on resume, because they do not affect the model's outputs."""
 
-_ADDED = {"n_group": 1, "topk_group": 1}
-"""Fields that FragmentMoe has got since, which older checkpoints lack, and what they mean there."""
+_LEGACY_DEFAULTS = {"n_group": 1, "topk_group": 1}
+"""Implied values of the FragmentMoe configuration fields that older checkpoints lack."""
 
 
-def check_fits(
+def check_compatible(
     checkpoint: Checkpoint,
     cluster: str,
     placement: Placement | None,
     sizes: Mapping[str, int],
     model: Mapping[str, Any],
 ) -> None:
-    """Refuse a checkpoint of another cluster, placement or model.
+    """Raise `CheckpointError` if a checkpoint belongs to another cluster, placement or model.
 
-    Args:
-        checkpoint: of this cluster, as its place in the run directory says.
-        cluster, placement: of this run; None where another placement will do, and so other experts.
-        sizes: elements of every canonical parameter of the model.
-        model: its transformers configuration.
-
-    Raises:
-        CheckpointError: the first difference.
+    `sizes` gives the model's element counts by parameter, and `model` its transformers configuration. With
+    `placement=None`, any placement is accepted and only the parameters on both sides are compared.
     """
     manifest = checkpoint.manifest
     if manifest.cluster != cluster:
@@ -43,24 +37,22 @@ def check_fits(
     if placement is not None and manifest.placement != placement:
         raise CheckpointError(f"{checkpoint.path}: was written under another placement than the recipe's")
     for name in sorted({*sizes, *manifest.sizes}):
-        there, here = manifest.sizes.get(name), sizes.get(name)
-        if there != here and (placement is not None or (there and here)):
+        saved, current = manifest.sizes.get(name), sizes.get(name)
+        if saved != current and (placement is not None or (saved and current)):
             raise CheckpointError(
-                f"{checkpoint.path}: is of another model than the recipe's: {name} has {there or 'no'} elements there, "
-                f"{here or 'none'} here"
+                f"{checkpoint.path}: is of another model than the recipe's: {name} has {saved or 'no'} elements there, "
+                f"{current or 'none'} here"
             )
-    if differs := other_model(manifest.model, model):
+    if differs := config_mismatch(manifest.model, model):
         raise CheckpointError(f"{checkpoint.path}: {differs}")
 
 
-def other_model(there: Mapping[str, Any], here: Mapping[str, Any]) -> str:
-    """The first difference that matters between the configurations of a checkpoint's model and of a recipe's; empty if
-    there is none.
-    """
-    now = json.loads(json.dumps(here, default=str))
-    for field in sorted({*now, *there}):
-        own = now.get(field)
-        theirs = there.get(field, _ADDED.get(field) if field in now else None)
-        if theirs != own and not _HARMLESS.fullmatch(field):
-            return f"is of another model than the recipe's: {field} is {theirs!r} there, {own!r} here"
+def config_mismatch(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str:
+    """Describe the first significant difference between two model configurations, or return an empty string."""
+    normalized = json.loads(json.dumps(current, default=str))
+    for field in sorted({*normalized, *saved}):
+        value = normalized.get(field)
+        saved_value = saved.get(field, _LEGACY_DEFAULTS.get(field) if field in normalized else None)
+        if saved_value != value and not _IGNORED_FIELDS.fullmatch(field):
+            return f"is of another model than the recipe's: {field} is {saved_value!r} there, {value!r} here"
     return ""

@@ -28,7 +28,7 @@ class _Replica:
         return self.checkpoint.read(self.kind, name, 0, manifest.sizes[name]).view(manifest.shapes[name])
 
 
-class JoinedModel:
+class ConsolidatedModel:
     """Reads the complete model from same-step checkpoints, given by cluster name.
 
     Under DiLoCo it returns the global weights of the last outer step, which the Streaming DiLoCo paper finds better

@@ -23,8 +23,9 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 from safetensors import SafetensorError, safe_open
 
-from moe_fragment.checkpoint.retention import fsync_path, keep_only, take_place
-from moe_fragment.checkpoint.safetensors_writer import TensorFile
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint
+from moe_fragment.checkpoint.safetensors_writer import SafetensorsWriter
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.run_directory import (
     MANIFEST,
@@ -108,6 +109,14 @@ class Manifest:
     """The number of decoder layers per cluster in a cross-cluster pipeline, in order; otherwise empty."""
     base: BaseRecord | None = None
     """The pretrained base model; None when training from scratch and in checkpoints of release 0.1."""
+    user_state: dict[str, Any] = field(default_factory=dict)
+    """The index of the objects saved through `Checkpointer.register`. The key is omitted if there are none."""
+
+    def progress(self) -> Progress:
+        """Return a copy of the training progress that this checkpoint recorded."""
+        merged_by = self.consumed_by if self.merged_by is None else self.merged_by
+        tables = (self.consumed_by, merged_by, self.paces, self.prices, self.debts)
+        return Progress(self.step, self.consumed, *(dict[str, Any](table) for table in tables))
 
     @property
     def has_legacy_layout(self) -> bool:
@@ -117,7 +126,8 @@ class Manifest:
     def to_json(self) -> dict[str, Any]:
         """Return the manifest as a JSON-serializable dictionary."""
         base = None if self.base is None else asdict(self.base)
-        return {**self.__dict__, "placement": self.placement.to_dict(), "base": base}
+        fields = {key: value for key, value in vars(self).items() if value or key != "user_state"}
+        return {**fields, "placement": self.placement.to_dict(), "base": base}
 
     @staticmethod
     def from_json(data: dict[str, Any], where: str) -> Manifest:
@@ -219,7 +229,7 @@ def _write_part(
     partial.mkdir(parents=True, exist_ok=True)
     if beside is not None:
         beside()
-    with TensorFile(partial / name, tensors) as file:
+    with SafetensorsWriter(partial / name, tensors) as file:
         for key, tensor in tensors.items():
             file.write(key, tensor)
     return {"name": name, **_fsync_and_hash(partial / name), "tensors": sorted(tensors)}
@@ -234,7 +244,7 @@ def _finish(
     protect: Collection[int],
 ) -> dict[str, Any]:
     _write_manifest(partial, manifest, files)
-    take_place(run, manifest.step)
+    promote_checkpoint(run, manifest.step)
     steps = saved_steps(run)
     if keep is not None:
         kept = [step for step in steps if step <= manifest.step][-keep:]
@@ -349,6 +359,11 @@ class Checkpoint:
                 return self._tensor(file, stored)
         return None
 
+    def tensors(self, kind: str) -> dict[str, torch.Tensor]:
+        """Return all stored tensors of one kind by their full keys."""
+        pieces = [piece for name in self.names(kind) for piece in self._pieces[kind, name]]
+        return {key: self._tensor(file, key) for _, file, key in pieces}
+
     @property
     def kinds(self) -> set[str]:
         """The kinds of tensors in this checkpoint, such as `weight` and `buffer`."""
@@ -363,7 +378,7 @@ class Checkpoint:
         return sorted(name for stored, name in self._pieces if stored == kind)
 
 
-def first_whole(paths: Iterable[Path]) -> Checkpoint | None:
+def first_intact(paths: Iterable[Path]) -> Checkpoint | None:
     """Return the first checkpoint that passes verification, and log a warning for each one that fails."""
     for path in paths:
         try:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass
-class Position:
+class Progress:
     """A cluster's step count, data positions and load-balancing state."""
 
     step: int = 0
@@ -24,7 +24,7 @@ class Position:
     debts: dict[str, float] = field(default_factory=dict)
     """The accumulated excess traffic of each pair of clusters, in multiples of one step's budget."""
 
-    def read_by(self, cluster: str, *, share: int, own_share: int) -> int:
+    def position_of(self, cluster: str, *, share: int, own_share: int) -> int:
         """Return another cluster's data position, or estimate it from this cluster's if it was not recorded.
 
         `share` and `own_share` are the sequences per step of that cluster and of this one.

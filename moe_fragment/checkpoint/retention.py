@@ -22,7 +22,7 @@ from moe_fragment.run_directory import (
 )
 
 
-def take_place(run: Path, step: int) -> None:
+def promote_checkpoint(run: Path, step: int) -> None:
     """Rename a finished checkpoint into place. An existing one of that step is set aside until `keep_only`."""
     final, aside = final_path(run, step), replaced_path(run, step)
     if final.exists():
@@ -35,7 +35,7 @@ def take_place(run: Path, step: int) -> None:
     fsync_path(final.parent)
 
 
-def put_back(run: Path, step: int) -> None:
+def restore_replaced(run: Path, step: int) -> None:
     """Undo `promote_checkpoint`. This is possible until `keep_only` deletes the replaced checkpoint."""
     final, aside = final_path(run, step), replaced_path(run, step)
     _remove(final)
@@ -43,7 +43,7 @@ def put_back(run: Path, step: int) -> None:
     fsync_path(final.parent)
 
 
-def forget_later(run: Path, step: int) -> None:
+def delete_after(run: Path, step: int) -> None:
     """Delete the checkpoints of all steps after `step`."""
     keep_only(run, [saved for saved in saved_steps(run) if saved <= step])
 

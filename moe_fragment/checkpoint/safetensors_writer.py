@@ -28,7 +28,7 @@ _DTYPE_NAMES = {
 """Safetensors dtype names in file order: widest first, so that every tensor is aligned."""
 
 
-class TensorFile:
+class SafetensorsWriter:
     """A context manager that writes a safetensors file one tensor at a time.
 
     `outlines` declares the name, shape and dtype of every tensor in advance; meta tensors are enough.
@@ -64,7 +64,7 @@ class TensorFile:
         self._file.seek(self._begin + begin)
         self._file.write(data.numpy().data)
 
-    def __enter__(self) -> TensorFile:
+    def __enter__(self) -> SafetensorsWriter:
         return self
 
     def __exit__(

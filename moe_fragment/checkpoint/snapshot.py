@@ -12,17 +12,17 @@ from torch import nn
 from moe_fragment.checkpoint.canonical_state import owned_ranges, restore
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS, random_state, restore_random_state
-from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.sharded_state import ShardedState
 from moe_fragment.sync.state import FEEDBACK, LOST, Reader
 
 
 def rank_tensors(
-    shards: ShardedState, sync: FleetSync, model: nn.Module, rank: int, *, first: bool
+    shards: ShardedState, sync: SyncStrategy, model: nn.Module, rank: int, *, first: bool
 ) -> dict[str, torch.Tensor]:
     """Return this rank's checkpoint tensors by key. `first` marks the first replica, which adds the buffers."""
     tensors = {f"{kind}|{shard.name}|{shard.offset}": values for kind, shard, values in owned_ranges(shards)}
-    tensors |= {f"{kind}|{name}|{offset}": values for kind, name, offset, values in sync.state()}
+    tensors |= {f"{kind}|{name}|{offset}": values for kind, name, offset, values in sync.state_tensors()}
     for kind, values in random_state().items():
         tensors[_random_key(kind, rank)] = values
     if first:
@@ -48,13 +48,13 @@ def restore_rank(checkpoint: Checkpoint, shards: ShardedState, model: nn.Module,
     restore_random_state({kind: checkpoint.extra(_random_key(kind, rank)) for kind in RANDOM_KINDS})
 
 
-def sync_reader(checkpoint: Checkpoint, *, owes: bool = True) -> Reader:
+def sync_reader(checkpoint: Checkpoint, *, residuals: bool = True) -> Reader:
     """Return a reader for the sync state that gives zeros for missing error-feedback residuals.
 
     Residuals are missing after a restore from peers, or if error feedback was enabled later. With `residuals=False`,
     stored residuals are ignored too.
     """
-    zeroed = {FEEDBACK, LOST} - (checkpoint.kinds if owes else set())
+    zeroed = {FEEDBACK, LOST} - (checkpoint.kinds if residuals else set())
 
     def read(kind: str, name: str, offset: int, size: int) -> torch.Tensor:
         return torch.zeros(size) if kind in zeroed else checkpoint.read(kind, name, offset, size)

@@ -8,7 +8,7 @@ from typing import Any
 
 from moe_fragment.checkpoint.format import BaseRecord
 from moe_fragment.placement import Placement
-from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.sharded_state import ShardedState
 
 
@@ -36,7 +36,7 @@ class TrainState:
 
     model: Any
     shards: ShardedState
-    sync: FleetSync
+    sync: SyncStrategy
     placement: Placement
     info: ModelInfo
     shapes: dict[str, list[int]]

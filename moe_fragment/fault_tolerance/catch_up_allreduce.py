@@ -12,19 +12,19 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 
 import torch
 
-from moe_fragment.checkpoint.canonical_state import trunk_checksum
-from moe_fragment.fabric import FAILED, OK, Fabric, FleetError, Transfer, Verdict
+from moe_fragment.checkpoint.canonical_state import step_counts, trunk_checksum
+from moe_fragment.fabric import FAILED, OK, FleetError, Together, Transfer, Verdict
 from moe_fragment.fabric.collectives import hand_over
 from moe_fragment.fabric.rails import Rail
-from moe_fragment.fault_tolerance.live_state import Live
+from moe_fragment.fault_tolerance.catch_up import NO_DONOR, CatchUp
 from moe_fragment.sync.canonical import CanonicalVector
-from moe_fragment.sync.factory import FleetSync
+from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.rail_vector import RailVector
-from moe_fragment.sync.sharded_state import MOMENTS, ShardedState
+from moe_fragment.sync.sharded_state import MOMENTS, is_expert
 
 _FIRST_PARTS, _FIRST_ELEMENTS = 4, 4 * 2**20
 """The first window covers a quarter of the replica group, up to this many elements."""
@@ -45,16 +45,17 @@ class _Window:
     size: int
 
 
-class Arrivals:
+class AllReduceCatchUp(CatchUp):
     """Streams weights and optimizer moments to rejoining clusters, one window per training step."""
 
-    def __init__(self, fabric: Fabric, shards: ShardedState, sync: FleetSync) -> None:
-        self._fabric, self._shards, self._sync = fabric, shards, sync
-        self._sizes = [sum(group.sizes.values()) for group in sync.domains]
+    is_live = True
+    _pending: dict[int, _Window]
+
+    def __init__(self, sync: SyncStrategy) -> None:
+        super().__init__(sync)
+        self._sizes = [sum(group.sizes.values()) for group in sync.layout.groups]
         self._end = _Window(len(self._sizes), 0, 0)
         """The sentinel window of a cluster that is up to date."""
-        self._pending: dict[int, _Window] = {}
-        """The next window of each cluster that is catching up; equal on all clusters."""
         self._next = self._end
         """The window that this cluster requests next if the current step is committed."""
         self._verifying: tuple[int, ...] = ()
@@ -64,19 +65,24 @@ class Arrivals:
         self._incoming = None
         self._began_s = 0.0
 
-    def expect(self, newcomers: Sequence[int], live: Live) -> None:
+    def metadata(self) -> float:
+        """Return the optimizer's step count for the trunk."""
+        counts = [count for name, count in step_counts(self._shards).items() if not is_expert(name)]
+        return float(max(self._fabric.cluster_gather(max(counts, default=0.0))))
+
+    def start(self, newcomers: Sequence[int], step: int, metadata: float) -> None:
         first = self._first_window(0)
         self._pending = dict.fromkeys(newcomers, first)
         self._publish_pending()
         if self._fabric.cluster in newcomers:
             self._next = first
-            shared = {name for group in self._sync.domains for name in group.sizes}
+            shared = {name for group in self._layout.groups for name in group.sizes}
             shards = [*self._shards.shards, *self._shards.mirrors]
             for flat in sorted({shard.flat for shard in shards if shard.name in shared}):
-                step = torch.tensor(live.steps, dtype=torch.float32)
-                self._shards.set_moments(flat, {**self._moments(flat), "step": step})
+                count = torch.tensor(metadata, dtype=torch.float32)
+                self._shards.set_moments(flat, {**self._moments(flat), "step": count})
 
-    def begin(self, step: int) -> None:
+    def begin_step(self, step: int) -> None:
         self._began_s, self._incoming = time.monotonic(), None
         self._pending = {
             cluster: window for cluster, window in self._pending.items() if cluster in self._fabric.present
@@ -87,11 +93,11 @@ class Arrivals:
         for cluster, window in sorted(self._pending.items()):
             donor = self._donor(cluster, window.group)
             if donor is None and not window.group:
-                raise FleetError("all clusters that had the whole trunk are gone")
+                raise FleetError(NO_DONOR)
             if donor is not None and self._fabric.cluster in (donor, cluster):
                 self._start_transfer(donor, cluster, window, step)
 
-    def end(self, *, blocking: bool = False) -> bool:
+    def _receive_window(self, *, blocking: bool = False) -> bool:
         """Wait for this step's window, copy it into the optimizer state and return whether it arrived.
 
         With `blocking`, training is paused, so the next window grows regardless of the transfer time.
@@ -121,11 +127,16 @@ class Arrivals:
             self._next = self._first_window(window.group + 1)
         return True
 
-    def numbers(self) -> list[float]:
-        """What the others have to know, at the end of what this cluster says in a verdict. No collective."""
-        return [self._next.group, self._next.start, self._next.size, self._checksum]
+    def vote(
+        self, meeting: Together, outcome: int, values: Sequence[float], *, blocking: bool = False
+    ) -> Verdict:
+        if not self._receive_window(blocking=blocking):
+            outcome = FAILED
+        verdict = meeting.decide(outcome, [*values, *astuple(self._next), self._checksum])
+        self._record_progress(verdict)
+        return verdict
 
-    def hear(self, verdict: Verdict) -> None:
+    def _record_progress(self, verdict: Verdict) -> None:
         """Update every cluster's catch-up progress from a commit vote, and verify checksums. Not collective."""
         if verdict.outcome == FAILED:
             return
@@ -145,12 +156,11 @@ class Arrivals:
         self._publish_pending()
 
     def finish(self, step: int, retries: int) -> None:
-        was_pending = bool(self._pending) and self._fabric.cluster in self._pending
+        was_pending = self._fabric.cluster in self._pending
         while self._pending or self._verifying:
             with self._fabric.meeting(step) as meeting:
-                self.begin(step)
-                verdict = meeting.decide(OK if self.end(blocking=True) else FAILED, self.numbers())
-            self.hear(verdict)
+                self.begin_step(step)
+                verdict = self.vote(meeting, OK, [], blocking=True)
             if verdict.outcome == FAILED:
                 retries -= 1
                 if retries < 0:
@@ -169,20 +179,14 @@ class Arrivals:
 
     def _window(self, group: int, start: int, size: int) -> _Window:
         """Return a window of `size` elements, extended so that it does not split a matrix that Muon updates."""
-        vector, end = CanonicalVector(self._sync.domains[group].sizes), start + size
+        vector, end = CanonicalVector(self._layout.groups[group].sizes), start + size
         for name, first in vector.starts.items():
             if first < end < first + vector.sizes[name] and self._shards.is_turned(name):
                 end = first + vector.sizes[name]
         return _Window(group, start, end - start)
 
-    def _donor(self, cluster: int, group: int) -> int | None:
-        """Who gives it: the first after the cluster, so that several that come spread over the others."""
-        holders = self._fabric.here(self._sync.domains[group].among)
-        able = [holder for holder in holders if holder not in self._pending]
-        return min(able, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
-
     def _start_transfer(self, donor: int, cluster: int, window: _Window, step: int) -> None:
-        vector = self._sync.window(self._sync.domains[window.group], window.start, window.size)
+        vector = self._layout.window(window.group, window.start, window.size)
         if self._fabric.cluster == donor:
             values = torch.cat([vector.collect(flats) for flats in self._flats()])
         else:
@@ -196,16 +200,10 @@ class Arrivals:
     def _flats(self) -> list[list[torch.Tensor]]:
         """Return this rank's flat weights and moments, with zeros for moments that the optimizer does not keep."""
         masters = self._shards.masters()
-        moments = [self._moments(flat) for flat in range(len(masters))]
-        return [
-            masters,
-            *(
-                [
-                    held[kind] if kind in held else torch.zeros_like(master)
-                    for held, master in zip(moments, masters, strict=True)
-                ]
-                for kind in MOMENTS
-            ),
+        buffers = [(self._moments(flat), master) for flat, master in enumerate(masters)]
+        return [masters] + [
+            [moments[kind] if kind in moments else torch.zeros_like(master) for moments, master in buffers]
+            for kind in MOMENTS
         ]
 
     def _moments(self, flat: int) -> dict[str, torch.Tensor]:
@@ -214,9 +212,6 @@ class Arrivals:
         return (
             {**held} if held else {kind: torch.zeros_like(master) for kind in self._shards.moment_kinds(flat)}
         )
-
-    def _publish_pending(self) -> None:
-        self._fabric.arriving = tuple(sorted(self._pending))
 
 
 def _timed_transfer(

@@ -17,13 +17,12 @@ from typing import Any
 
 import torch
 
-from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
+from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
-from moe_fragment.fault_tolerance.live_state import Live
+from moe_fragment.fault_tolerance.catch_up import NO_DONOR, CatchUp
 from moe_fragment.sync.diloco_state import DiLoCoFragment
-from moe_fragment.sync.factory import FleetSync
-from moe_fragment.sync.sharded_state import ShardedState
+from moe_fragment.sync.strategies import DiLoCoStrategy
 
 _FIRST_ELEMENTS, _MAX_ELEMENTS = 2**18, 2**24
 """The initial and maximum number of elements in a chunk."""
@@ -36,14 +35,17 @@ _INITIAL_WAIT_S = 1.0
 _MAX_VOTE_TRIES = 4
 
 
-class ArrivalsApart:
+class DiLoCoCatchUp(CatchUp):
     """Streams global weights and outer momentum to rejoining clusters between outer steps."""
 
-    def __init__(self, fabric: Fabric, shards: ShardedState, sync: FleetSync) -> None:
-        self._fabric, self._shards, self._sync = fabric, shards, sync
-        self._pending: dict[int, int] = {}
-        """The first incomplete replica group of each cluster that is catching up; equal on all clusters."""
-        self._end = len(sync.rounds)
+    is_live = True
+    _pending: dict[int, int]
+    """The first incomplete replica group of each cluster that is catching up."""
+
+    def __init__(self, sync: DiLoCoStrategy) -> None:
+        super().__init__(sync)
+        self._sync = sync
+        self._end = len(sync.syncs)
         """The sentinel group index of a cluster that is up to date."""
         self._threads: list[threading.Thread] = []
         self._changed = threading.Condition()
@@ -54,17 +56,20 @@ class ArrivalsApart:
         """Whether this gateway has nothing left to send or receive before the next outer step."""
         self._next = (self._end, 0, 0)
         """The first element that this gateway has not received: (replica group, fragment, offset)."""
-        for group_sync in sync.rounds:
+        for group_sync in sync.syncs:
             group_sync.before_meeting = self._pause
 
-    def expect(self, newcomers: Sequence[int], live: Live) -> None:
+    def metadata(self) -> list[dict[str, Any]]:
+        return [group_sync.metadata() for group_sync in self._sync.syncs]
+
+    def start(self, newcomers: Sequence[int], step: int, metadata: list[dict[str, Any]]) -> None:
         self._pause()
         self._pending = dict.fromkeys(newcomers, 0)
         if self._fabric.cluster in newcomers:
             self._next = self._normalize_cursor(0, 0, 0)
-            for group_sync, numbers in zip(self._sync.rounds, live.rounds, strict=True):
-                group_sync.follow(numbers)
-        self._step = live.step
+            for group_sync, schedule in zip(self._sync.syncs, metadata, strict=True):
+                group_sync.adopt_schedule(schedule)
+        self._step = step
         self._start_transfers()
         before: dict[int, int] = {}
         while self._pending and self._pending != before:
@@ -72,18 +77,18 @@ class ArrivalsApart:
             with self._changed:
                 self._changed.wait_for(lambda: self._idle, timeout=_INITIAL_WAIT_S)
             self._pause()
-            self._exchange_progress(live.step)
-            self._start_transfers()
-
-    def after_step(self, step: int, *, merged: bool) -> None:
-        self._advance_step(step)
-        if self._pending and not self._fabric.reading:
-            raise FleetError("all clusters that had the whole trunk are gone")
-        if self._pending and merged and not self._sync.is_under_way:
             self._exchange_progress(step)
             self._start_transfers()
 
-    def follow(self, step: int) -> None:
+    def after_step(self, step: int, *, synced: bool) -> None:
+        self._advance_step(step)
+        if self._pending and not self._fabric.reading:
+            raise FleetError(NO_DONOR)
+        if self._pending and synced and not self._sync.in_flight:
+            self._exchange_progress(step)
+            self._start_transfers()
+
+    def wait_for_donor(self, step: int) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self._ended or self._step >= step)
             broken = self._broken
@@ -104,7 +109,7 @@ class ArrivalsApart:
 
     def _start_transfers(self) -> None:
         """Assign donors and start the background threads that send and receive chunks."""
-        self._fabric.arriving = tuple(sorted(self._pending))
+        self._publish_pending()
         self._stopping = self._draining = self._broken = False
         self._idle = True
         this, donors = self._fabric.cluster, {}
@@ -113,7 +118,7 @@ class ArrivalsApart:
         for cluster, group in self._pending.items():
             donor = self._donor(cluster, group)
             if donor is None:
-                raise FleetError("all clusters that had the whole trunk are gone")
+                raise FleetError(NO_DONOR)
             donors[cluster] = donor
         self._ended = not self._fabric.is_gateway or this not in donors
         if not self._fabric.is_gateway or this not in {*donors, *donors.values()}:
@@ -124,7 +129,7 @@ class ArrivalsApart:
             self._start_thread(self._receive_chunks, mailbox, donors[this])
         for cluster, donor in donors.items():
             if this == donor:
-                self._start_thread(self._give, mailbox, cluster)
+                self._start_thread(self._send_chunks, mailbox, cluster)
 
     def _start_thread(self, target: Any, mailbox: Mailbox, peer: int) -> None:
         def run() -> None:
@@ -137,7 +142,7 @@ class ArrivalsApart:
                 self._ended, self._broken = True, broken
                 self._changed.notify_all()
 
-        self._threads.append(threading.Thread(target=run, name=f"arriving-{peer}", daemon=True))
+        self._threads.append(threading.Thread(target=run, name=f"catch-up-{peer}", daemon=True))
         self._threads[-1].start()
 
     def _pause(self, *, drain: bool = False) -> None:
@@ -160,16 +165,10 @@ class ArrivalsApart:
         for _ in range(_MAX_VOTE_TRIES):
             with fabric.meeting(step) as meeting:
                 verdict = meeting.decide(OK, [float(next_group)])
-                progress = {
-                    index: int(verdict.values_CV[index][0]) for index in fabric.here([*self._pending])
-                }
-                complete = [
-                    index
-                    for index, group in progress.items()
-                    if self._next_available(index, group) == self._end
-                ]
+                progress = {i: int(verdict.values_CV[i][0]) for i in fabric.here([*self._pending])}
+                complete = [i for i, group in progress.items() if self._next_available(i, group) == self._end]
                 if complete and verdict.outcome != FAILED:
-                    digest = self._sync.rounds[0].digest()
+                    digest = self._sync.syncs[0].digest()
                     verdict = meeting.decide(OK, [float(digest >> 32), float(digest & 0xFFFFFFFF)])
             if verdict.outcome != FAILED:
                 break
@@ -186,33 +185,21 @@ class ArrivalsApart:
             for cluster, group in progress.items()
             if cluster not in verified
         }
-        fabric.arriving = tuple(sorted(self._pending))
+        self._publish_pending()
         if fabric.cluster in verified:
             masters = self._shards.masters()
-            for fragment in (
-                fragment for group_sync in self._sync.rounds for fragment in group_sync.fragments
-            ):
-                fragment.vector.distribute(fragment.outer, masters)
+            for group_sync in self._sync.syncs:
+                for fragment in group_sync.fragments:
+                    fragment.vector.distribute(fragment.outer, masters)
             self._shards.publish_masters()
         elif fabric.cluster in complete:
             raise FleetError("the trunk that came is not that of the other clusters")
 
     def _next_available(self, cluster: int, group: int) -> int:
         """Return the first replica group from `group` on for which `cluster` has a donor."""
-        return next(
-            (index for index in range(group, self._end) if self._donor(cluster, index) is not None), self._end
-        )
+        return next((i for i in range(group, self._end) if self._donor(cluster, i) is not None), self._end)
 
-    def _donor(self, cluster: int, group: int) -> int | None:
-        """Who sends it to the cluster: the first after it, so that several that come spread over the others."""
-        able = [
-            holder
-            for holder in self._fabric.here(self._sync.rounds[group].among)
-            if holder not in self._pending
-        ]
-        return min(able, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
-
-    def _give(self, mailbox: Mailbox, cluster: int) -> None:
+    def _send_chunks(self, mailbox: Mailbox, cluster: int) -> None:
         """Answer one newcomer's chunk requests until the next outer step."""
         reported_step = -1
         while True:
@@ -227,7 +214,7 @@ class ArrivalsApart:
                 stopping, reported_step = self._stopping and not (size and self._draining), self._step
             answer = [torch.tensor([stopping, reported_step]).view(torch.float32)]
             if size and not stopping:
-                fragment = self._sync.rounds[group].fragments[index]
+                fragment = self._sync.syncs[group].fragments[index]
                 answer += [part[offset : offset + size] for part in _parts(fragment)]
             mailbox.send(cluster, torch.cat(answer).view(torch.uint8))
             if stopping:
@@ -242,7 +229,7 @@ class ArrivalsApart:
             group, index, offset = self._next
             size = 0
             if group in groups:
-                fragment = self._sync.rounds[group].fragments[index]
+                fragment = self._sync.syncs[group].fragments[index]
                 size = min(wanted, fragment.outer.numel() - offset)
             else:
                 with self._changed:
@@ -269,7 +256,7 @@ class ArrivalsApart:
     def _normalize_cursor(self, group: int, index: int, offset: int) -> tuple[int, int, int]:
         """Advance a (group, fragment, offset) cursor past the ends of fragments and replica groups."""
         while group < self._end:
-            fragments = self._sync.rounds[group].fragments
+            fragments = self._sync.syncs[group].fragments
             if index == len(fragments):
                 group, index, offset = group + 1, 0, 0
             elif offset == fragments[index].outer.numel():

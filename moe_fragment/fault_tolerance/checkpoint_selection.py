@@ -7,77 +7,64 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from moe_fragment.fabric import FleetError
 
 Absent = Mapping[int, Collection[int]]
-"""By step, indices of the clusters that took no part in it."""
+"""The indices of the clusters that did not take part in each saved step."""
 
 
 def newest_common(
     run: str, clusters: Sequence[str], saved: Sequence[Sequence[int]], absent: Absent | None = None
 ) -> tuple[int | None, list[int]]:
-    """The newest step that all clusters have saved which took part in it and have saved any; and the indices of those
-    that have not saved it.
+    """Return the newest common step (None for a new run) and the clusters that have no checkpoint of it.
 
-    Args:
-        run: its name.
-        clusters: their names.
-        saved: steps of each.
-        absent: see there; None if nobody ever was.
-
-    Returns:
-        None and nobody when no cluster has saved any.
+    `saved` lists each cluster's steps. A cluster may lack the step if it was absent then or has saved nothing at all.
 
     Raises:
-        FleetError: there are checkpoints, but no common one.
+        FleetError: checkpoints exist, but no step is common.
     """
     if not any(saved):
         return None, []
     for step in sorted(set().union(*saved), reverse=True):
-        without = [cluster for cluster, steps in enumerate(saved) if step not in steps]
-        if all(not saved[cluster] or cluster in (absent or {}).get(step, ()) for cluster in without):
-            return step, without
-    each = ", ".join(f"{name} {list(steps)}" for name, steps in zip(clusters, saved, strict=True))
-    raise FleetError(f"run {run} has checkpoints, but none that all clusters have: {each}")
+        missing = [cluster for cluster, steps in enumerate(saved) if step not in steps]
+        if all(not saved[cluster] or cluster in (absent or {}).get(step, ()) for cluster in missing):
+            return step, missing
+    listing = ", ".join(f"{name} {list(steps)}" for name, steps in zip(clusters, saved, strict=True))
+    raise FleetError(f"run {run} has checkpoints, but none that all clusters have: {listing}")
 
 
-def newest_whole(
+def newest_intact(
     run: str,
     clusters: Sequence[str],
     saved: Sequence[Sequence[int]],
-    damage: Callable[[int], Sequence[str | None]],
+    verify: Callable[[int], Sequence[str | None]],
     absent: Absent | None = None,
 ) -> tuple[int | None, list[int], list[str]]:
-    """`newest_common`, passing over steps of which a cluster's checkpoint is damaged.
+    """Return the newest common step that is intact, the clusters that lack it, and the corruptions found on the way.
 
-    Args:
-        run, clusters, saved, absent: see there.
-        damage: what is wrong with each cluster's checkpoint of a step, if anything is; asked once for each.
-
-    Returns:
-        the step, the clusters without any checkpoint, and what is damaged.
+    `verify(step)` returns an error message or None for each cluster, and is called at most once per step.
 
     Raises:
-        FleetError: nothing is left to go on from.
+        FleetError: checkpoints exist, but none is usable.
     """
-    left = [list(steps) for steps in saved]
-    damages: list[str] = []
+    candidates = [list(steps) for steps in saved]
+    errors: list[str] = []
     known: dict[int, Sequence[str | None]] = {}
     while True:
         try:
-            step, without = newest_common(run, clusters, left, absent)
+            step, missing = newest_common(run, clusters, candidates, absent)
         except FleetError as error:
-            raise FleetError("; ".join([*damages, str(error)])) from None
-        if step is None and damages:
+            raise FleetError("; ".join([*errors, str(error)])) from None
+        if step is None and errors:
             raise FleetError(
-                f"{'; '.join(damages)}; run {run} has no other checkpoint: choose another name to begin anew"
+                f"{'; '.join(errors)}; run {run} has no other checkpoint: choose another name to begin anew"
             )
         if step is None:
             return None, [], []
         if step not in known:
-            known[step] = damage(step)
-        whole = True
-        for name, steps, sentence in zip(clusters, left, known[step], strict=True):
-            if sentence and step in steps:  # where it is not, that has been said, and others will give it
-                whole = False
+            known[step] = verify(step)
+        intact = True
+        for name, steps, message in zip(clusters, candidates, known[step], strict=True):
+            if message and step in steps:  # otherwise it was already reported, and peers supply the step
+                intact = False
                 steps.remove(step)
-                damages.append(f"cluster {name}: {sentence}")
-        if whole:
-            return step, without, damages
+                errors.append(f"cluster {name}: {message}")
+        if intact:
+            return step, missing, errors

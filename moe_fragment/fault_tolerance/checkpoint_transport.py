@@ -17,10 +17,11 @@ from tqdm import tqdm
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS
+from moe_fragment.checkpoint.user_state import USER
 from moe_fragment.sync.sharded_state import MOMENTS
 from moe_fragment.sync.state import FEEDBACK, LOST, OUTER, PUSHED, SERVED, SERVED_VELOCITY
 
-_LOCAL_KINDS = {FEEDBACK, LOST, PUSHED, SERVED, SERVED_VELOCITY, *RANDOM_KINDS}
+_LOCAL_KINDS = {FEEDBACK, LOST, PUSHED, SERVED, SERVED_VELOCITY, USER, *RANDOM_KINDS}
 """Tensor kinds that are specific to one cluster and are never sent."""
 _BUFFER = "buffer"
 _PART_ELEMENTS = 64 * 2**20
@@ -37,7 +38,7 @@ def serialize_checkpoint(
         half_moments: send optimizer moments in bf16.
     """
     manifest, wanted = checkpoint.manifest, set(names)
-    fields = manifest.to_json()
+    fields = manifest.to_json() | {"user_state": {}}
     for field in ("sizes", "steps", "shapes"):
         fields[field] = {name: value for name, value in fields[field].items() if name in wanted}
     kinds = sorted(checkpoint.kinds - _LOCAL_KINDS - {_BUFFER})

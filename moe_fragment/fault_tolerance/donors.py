@@ -35,7 +35,7 @@ class Contents:
 
 
 @dataclass(frozen=True)
-class Stock:
+class Inventory:
     """The parameters that a cluster needs and the checkpoints that it can offer."""
 
     needs: Sequence[str]
@@ -55,19 +55,19 @@ class Stock:
         return {"needs": list(self.needs), "has": plain(self.has), "keeps": keeps}
 
     @staticmethod
-    def from_json(data: Mapping[str, Any]) -> Stock:
+    def from_json(data: Mapping[str, Any]) -> Inventory:
         """Deserialize an inventory received from another cluster."""
 
         def read(entry: Any) -> Contents:
             return Contents(entry[0], frozenset(entry[1]))
 
         has = read(data["has"]) if data["has"] is not None else None
-        return Stock(data["needs"], has, {name: read(entry) for name, entry in data["keeps"].items()})
+        return Inventory(data["needs"], has, {name: read(entry) for name, entry in data["keeps"].items()})
 
 
-def parcels_for(
+def plan_donations(
     receivers: Sequence[int],
-    inventories: Mapping[int, Stock],
+    inventories: Mapping[int, Inventory],
     step: int,
     clusters: Sequence[str],
     *,
@@ -103,7 +103,7 @@ def parcels_for(
 
 
 def _sources(
-    receiver: int, inventories: Mapping[int, Stock], step: int, clusters: Sequence[str]
+    receiver: int, inventories: Mapping[int, Inventory], step: int, clusters: Sequence[str]
 ) -> Iterator[tuple[int, Contents, str | None]]:
     """Yield (donor, contents, owner if it is a backup) for every source, in order of preference."""
     older: list[tuple[int, Contents, str | None]] = []

@@ -23,10 +23,10 @@ from moe_fragment.checkpoint.format import (
     Checkpoint,
     CheckpointError,
     Manifest,
-    first_whole,
+    first_intact,
     seal,
 )
-from moe_fragment.checkpoint.retention import keep_only, take_place
+from moe_fragment.checkpoint.retention import keep_only, promote_checkpoint
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
@@ -42,14 +42,14 @@ _SOURCE = "source"
 _END_OF_STREAM = torch.empty(0, dtype=torch.uint8)
 
 
-def kept_copy(directory: Path, cluster: str, *, gone: bool = False) -> Checkpoint | None:
+def latest_backup(directory: Path, cluster: str, *, gone: bool = False) -> Checkpoint | None:
     """Return the newest intact backup of `cluster`'s experts in the run directory `directory`.
 
     If that cluster is `gone`, also search its own run directory, in case it is on the same file system.
     """
     directories = [_directory(directory, cluster), *([directory.parent / cluster] if gone else [])]
     candidates = [(step, root) for root in directories for step in saved_steps(root)]
-    return first_whole(checkpoint_path(root, step) for step, root in sorted(candidates, reverse=True))
+    return first_intact(checkpoint_path(root, step) for step, root in sorted(candidates, reverse=True))
 
 
 def _directory(directory: Path, cluster: str) -> Path:
@@ -66,7 +66,7 @@ def _source_hash(backups: Path) -> bytes:
     return source if re.fullmatch(rb"[0-9a-f]{32}", source) else b"none"
 
 
-class Copies:
+class ExpertBackup:
     """Sends this cluster's expert backups and stores those of its partners. Runs on the cluster's rank 0.
 
     `rates` limits the bytes per second sent to each cluster, by index.
@@ -180,7 +180,7 @@ class Copies:
                     partial.parent.mkdir(exist_ok=True)
                     incoming.rename(partial)
                     seal(directory, manifest, [partial / path.name for path in inbox.paths])
-                    take_place(directory, manifest.step)
+                    promote_checkpoint(directory, manifest.step)
                     keep_only(directory, [manifest.step])
                     with contextlib.suppress(
                         OSError

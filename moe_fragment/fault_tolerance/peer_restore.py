@@ -22,66 +22,62 @@ from typing import Any
 
 import torch
 from safetensors import SafetensorError
+from safetensors.torch import save_file
 
 from moe_fragment.checkpoint.canonical_state import WEIGHT
+from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     Manifest,
     checkpoint_path,
-    first_whole,
+    first_intact,
     partial_path,
     saved_steps,
     seal,
 )
-from moe_fragment.checkpoint.progress import Position
-from moe_fragment.checkpoint.retention import take_place
-from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.checkpoint.retention import promote_checkpoint
+from moe_fragment.checkpoint.user_state import USER
+from moe_fragment.fabric import FleetError
 from moe_fragment.fabric.rails import ExchangeError, Rail
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
-from moe_fragment.fault_tolerance.donors import Contents, Donation, Stock, parcels_for
-from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.fault_tolerance.donors import Contents, Donation, Inventory, plan_donations
+from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import step_of
 from moe_fragment.schema import ConfigError
-from moe_fragment.sync.factory import FleetSync
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.sync.strategies import without_local_progress
 
 _EXPECTED_ERRORS = (ConfigError, FleetError, OSError, ValueError, SafetensorError)
+_TRANSFER_ERROR_PREFIX = "the transfer to"
 
 
-class Healing:
+class PeerRestore:
     """Builds a checkpoint of `step` on each of the `receivers` from the checkpoints of all present clusters.
 
+    Peers wait up to `fabric.load_timeout` while a cluster verifies or assembles files. Transfers have no time limit.
+
     Args:
-        directory: this cluster's run directory.
-        batches: each cluster's number of sequences per step.
-        earlier: a receiver's own checkpoint of an earlier step or placement, which supplies the experts that peers
-            lack.
-        timeout_s: how long peers wait while this cluster verifies or assembles a checkpoint. Transfers have no limit.
-        gives: whether this cluster, if it is not a receiver, has saved `step`. An asynchronous cluster may not have.
+        earlier: a receiver's checkpoint of an earlier step or placement, for its pinned experts and registered state.
+        is_donor: whether this cluster, unless it is a receiver, has saved `step`. An asynchronous one may not have.
     """
 
     def __init__(
         self,
-        fabric: Fabric,
-        directory: Path,
+        config: FleetConfig,
+        checkpointer: Checkpointer,
         step: int,
         receivers: Sequence[int],
+        earlier: Path | None,
         *,
-        batches: Sequence[int],
-        first: bool,
-        earlier: Path | None = None,
-        gives: bool = True,
-        timeout_s: float = 0.0,
+        is_donor: bool,
     ) -> None:
-        self._timeout_s = timeout_s
-        self._fabric = fabric
-        self._directory = directory
-        self._partial = partial_path(directory, step)
-        self._step = step
-        self._receivers = receivers
-        self._batches = batches
-        self._first = first
-        self._earlier_path = earlier
-        self._gives = gives
+        self._config, self._checkpointer, self._fabric = config, checkpointer, checkpointer.fabric
+        self._step, self._receivers, self._earlier_path, self._is_donor = step, receivers, earlier, is_donor
+        self._directory, self._partial = checkpointer.directory, partial_path(checkpointer.directory, step)
+        self._is_rank_zero, self._is_receiver = (
+            self._fabric.local_rank == 0,
+            self._fabric.cluster in receivers,
+        )
         self._earlier: Checkpoint | None = None
         self._backups: dict[str, Checkpoint] = {}
         self._checkpoint: Checkpoint | None = None
@@ -89,57 +85,45 @@ class Healing:
         self.experts_step: int | None = None
         """The step from which this cluster's experts were restored, if they are older than the trunk."""
 
-    @property
-    def receives(self) -> bool:
-        """Whether this cluster's checkpoint is being rebuilt."""
-        return self._fabric.cluster in self._receivers
-
-    def run(
-        self,
-        holds: Sequence[str],
-        fields: Mapping[str, Any],
-        prepare: Callable[[], None],
-        check: Callable[..., None],
-    ) -> str:
+    def run(self) -> str:
         """Rebuild the checkpoints and return a log message, which is empty on donors. Collective over the fleet.
-
-        Args:
-            holds: the names of the parameters that this cluster needs.
-            fields: this cluster's manifest fields, which override the donor's.
-            prepare: called on a receiver's rank 0 before anything is written.
-            check: raises if a checkpoint belongs to another run; with `placed=False` it accepts another placement.
 
         Raises:
             FleetError: no cluster has a required parameter, or a transfer failed.
         """
-        error = self._try_on_rank_zero(self._open, prepare, check)
-        inventory = Stock(holds, _contents(self._earlier or self._checkpoint), self._backup_contents())
+        state, error = self._checkpointer.state, self._try_on_rank_zero(self._open)
+        source, backups = self._earlier or self._checkpoint, self._backups.items()
+        inventory = Inventory(
+            list(state.shards.canonical_sizes),
+            _contents(source) if source else None,
+            {name: _contents(backup) for name, backup in backups},
+        )
         gathered = self._all_gather("heal", [error, inventory.to_json()])
         self._raise_root_cause({cluster: message for cluster, (message, _) in gathered.items()})
-        inventories = {cluster: Stock.from_json(message) for cluster, (_, message) in gathered.items()}
-        chain = bool(fields.get("chain"))
-        donations = parcels_for(self._receivers, inventories, self._step, self._fabric.names, chain=chain)
+        inventories = {cluster: Inventory.from_json(message) for cluster, (_, message) in gathered.items()}
+        chain = bool(state.info.pipeline_layers)
+        donations = plan_donations(self._receivers, inventories, self._step, self._fabric.names, chain=chain)
         with self._fabric.meeting(self._step):
             error = None
             for donation in donations:
                 if donation.donor != donation.receiver:
                     error = error or self._transfer(donation)
             incoming = [donation for donation in donations if donation.receiver == self._fabric.cluster]
-            error = error or self._try_on_rank_zero(self._assemble, fields, incoming)
+            error = error or self._try_on_rank_zero(self._assemble, incoming)
             errors = self._all_gather("received", error)
             if any(errors.values()):
                 self._abort()
             self._raise_root_cause(errors)
             self._promote()
-        return self._describe(incoming, "layers" if chain else "experts") if self.receives else ""
+        return self._describe(incoming, "layers" if chain else "experts") if self._is_receiver else ""
 
     def _promote(self) -> None:
         """Move the new checkpoints into place, first on the clusters that can roll back to an old one."""
         can_roll_back = self._earlier_path is not None and step_of(self._earlier_path) == self._step
         for phase in (True, False):
             error = None
-            if self.receives and can_roll_back is phase:
-                error = self._try_on_rank_zero(take_place, self._directory, self._step)
+            if self._is_receiver and can_roll_back is phase:
+                error = self._try_on_rank_zero(promote_checkpoint, self._directory, self._step)
             self._raise_root_cause(self._all_gather(f"healed {phase}", error))
 
     def _describe(self, donations: Sequence[Donation], unit: str) -> str:
@@ -167,20 +151,16 @@ class Healing:
             message += f", of which cluster {names[donation.donor]} had a copy" if donation.backup_of else ""
         return message
 
-    def _backup_contents(self) -> dict[str, Contents]:
-        """Return the contents of the expert backups that this cluster can offer, by owner."""
-        return {name: contents for name, backup in self._backups.items() if (contents := _contents(backup))}
-
     def _all_gather(self, key: str, value: Any) -> dict[int, Any]:
         """All-gather `value` across the present clusters and return the results by cluster index."""
         return dict(zip(self._fabric.present, self._fabric.gather(key, value), strict=True))
 
     def _try_on_rank_zero(self, function: Callable[..., None], *arguments: Any) -> str | None:
         """Call `function` on rank 0 and return its error message, because raising would leave the peers waiting."""
-        if not self._first:
+        if not self._is_rank_zero:
             return None
         try:
-            with self._fabric.busy(self._timeout_s, loading=True):
+            with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):
                 function(*arguments)
         except _EXPECTED_ERRORS as error:
             return str(error)
@@ -190,29 +170,30 @@ class Healing:
         """Raise if any cluster reported an error, preferring a root cause to the interrupted transfers it led to."""
         failures = [(self._fabric.names[cluster], error) for cluster, error in errors.items() if error]
         if failures:
-            name, error = min(failures, key=lambda row: row[1].startswith(_BROKEN))
+            name, error = min(failures, key=lambda row: row[1].startswith(_TRANSFER_ERROR_PREFIX))
             raise FleetError(f"cluster {name} cannot begin: {error}")
 
-    def _open(self, prepare: Callable[[], None], check: Callable[..., None]) -> None:
-        if self.receives:
-            prepare()
+    def _open(self) -> None:
+        """Open and verify the local checkpoint and the expert backups that this cluster can contribute."""
+        if self._is_receiver:
+            self._checkpointer.lock()
             shutil.rmtree(self._partial, ignore_errors=True)
             if self._earlier_path is not None:
                 # Fall back to an older checkpoint if this one is corrupt.
                 saved = [
                     checkpoint_path(self._directory, step) for step in reversed(saved_steps(self._directory))
                 ]
-                self._earlier = first_whole(path for path in saved if path.name <= self._earlier_path.name)
+                self._earlier = first_intact(path for path in saved if path.name <= self._earlier_path.name)
                 if self._earlier is not None:
-                    check(self._earlier, placed=False)
-        elif self._gives:
+                    self._checkpointer.validate(self._earlier, any_placement=True)
+        elif self._is_donor:
             self._checkpoint = Checkpoint(checkpoint_path(self._directory, self._step))
-            check(self._checkpoint)
+            self._checkpointer.validate(self._checkpoint)
             self._checkpoint.verify()
         for cluster, name in enumerate(self._fabric.names):
             gone = cluster not in self._fabric.present
             if cluster in self._receivers or gone:
-                backup = kept_copy(self._directory, name, gone=gone)
+                backup = latest_backup(self._directory, name, gone=gone)
                 if backup is not None:
                     self._backups[name] = backup
 
@@ -224,14 +205,14 @@ class Healing:
         receiver, donor = donation.receiver, donation.donor
         files: Iterator[bytes] | None = None
         inbox: Inbox | None = None
-        if self._first and self._fabric.cluster == donor:
+        if self._is_rank_zero and self._fabric.cluster == donor:
             files = self._serialize(donation)
-        elif self._first and self._fabric.cluster == receiver:
+        elif self._is_rank_zero and self._fabric.cluster == receiver:
             self._inboxes.append(inbox := self._inbox(donation))
         more = True
         while more:
             status: tuple[bool, str | None] = (False, None)
-            if self._first:
+            if self._is_rank_zero:
                 status = self._transfer_file(receiver, donor, files, inbox)
             more, error = self._fabric.cluster_gather(status)[0]
         if inbox is not None:
@@ -244,7 +225,7 @@ class Healing:
         """Transfer one file and return (whether more files may follow, error message)."""
         cause: list[str] = []
 
-        def function(rail: Rail, cluster: int, clusters: int) -> bool:
+        def stream(rail: Rail, cluster: int, clusters: int) -> bool:
             try:
                 chunks = split_chunks(next(files, b"")) if files is not None else None
                 return _stream_file(rail, clusters, receiver, donor, chunks, inbox)
@@ -252,31 +233,28 @@ class Healing:
                 cause.append(str(error))
                 raise ExchangeError(str(error)) from None  # closes the rail, which unblocks the peers
 
-        arrived, more = self._fabric.collective(function).wait()
+        arrived, more = self._fabric.collective(stream).wait()
         if arrived:
             return bool(more), None
         if cause:
             return False, cause[0]
         return (
             False,
-            f"{_BROKEN} {self._fabric.names[receiver]} broke off: {self._fabric.failure}; start again",
+            f"{_TRANSFER_ERROR_PREFIX} {self._fabric.names[receiver]} broke off: {self._fabric.failure}; start again",
         )
 
     def _serialize(self, donation: Donation) -> Iterator[bytes]:
-        source = (
-            self._backups[donation.backup_of] if donation.backup_of else self._checkpoint or self._earlier
-        )
+        owner = donation.backup_of
+        source = self._backups[owner] if owner else self._checkpoint or self._earlier
         assert source is not None
         return serialize_checkpoint(source, donation.names, buffers=donation.first)
 
     def _inbox(self, donation: Donation) -> Inbox:
-        donor = self._fabric.names[donation.donor]
-        return Inbox(
-            self._partial, f"{donor}-{donation.backup_of}" if donation.backup_of else donor, donation.donor
-        )
+        donor, owner = self._fabric.names[donation.donor], donation.backup_of
+        return Inbox(self._partial, f"{donor}-{owner}" if owner else donor, donation.donor)
 
-    def _assemble(self, fields: Mapping[str, Any], donations: Sequence[Donation]) -> None:
-        if not self.receives:
+    def _assemble(self, donations: Sequence[Donation]) -> None:
+        if not self._is_receiver:
             return
         for donation in donations:
             if donation.donor == donation.receiver:
@@ -286,27 +264,52 @@ class Healing:
                     for chunk in split_chunks(file):
                         inbox.take(chunk)
                 inbox.close()
-        seal(
-            self._directory,
-            *_merge_manifests(
-                self._inboxes, {**fields, "step": self._step}, self._batches, self._fabric.cluster
-            ),
+        manifest, paths = self._merge_manifests(), [path for inbox in self._inboxes for path in inbox.paths]
+        if self._earlier is not None and self._earlier.manifest.user_state:
+            manifest = replace(manifest, user_state=self._earlier.manifest.user_state)
+            paths.append(self._partial / "user_state.safetensors")
+            save_file(self._earlier.tensors(USER), paths[-1])
+        seal(self._directory, manifest, paths)
+
+    def _merge_manifests(self) -> Manifest:
+        """Combine the donors' manifests into this cluster's. The first donor supplies the progress and sync state."""
+        parts = [
+            Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}") for inbox in self._inboxes
+        ]
+        state, names, this = self._checkpointer.state, self._fabric.names, self._fabric.cluster
+        first, donor, layers = parts[0], self._inboxes[0].donor, state.info.pipeline_layers
+        consumed = first.consumed
+        if donor != this:
+            batches = self._config.batches(self._config.fleet())
+            consumed = first.progress().position_of(
+                names[this], share=batches[this], own_share=batches[donor]
+            )
+        # Parameters that a different optimizer saved start with fresh moments.
+        with_moments = [part for part in parts if part.optimizer == first.optimizer]
+        return replace(
+            first,
+            step=self._step,
+            cluster=names[this],
+            consumed=consumed,
+            data=state.data_fingerprint,
+            placement=state.placement,
+            sizes={name: size for part in parts for name, size in part.sizes.items()},
+            steps={name: count for part in with_moments for name, count in part.steps.items()},
+            shapes={name: shape for part in parts for name, shape in part.shapes.items()},
+            sync=without_local_progress(first.sync),
+            absent=[name for name in names if name not in layers] if layers else first.absent,
+            chain=layers,
         )
 
     def _abort(self) -> None:
         for inbox in self._inboxes:
             inbox.close()
-        if self._first and self.receives:
+        if self._is_rank_zero and self._is_receiver:
             shutil.rmtree(self._partial, ignore_errors=True)
 
 
-def _contents(checkpoint: Checkpoint | None) -> Contents | None:
-    if checkpoint is None:
-        return None
+def _contents(checkpoint: Checkpoint) -> Contents:
     return Contents(checkpoint.manifest.step, frozenset(checkpoint.names(WEIGHT)))
-
-
-_BROKEN = "the transfer to"
 
 
 def _stream_file(
@@ -335,34 +338,3 @@ def _stream_file(
         if not chunk.numel():
             return has_data
         has_data = True
-
-
-def _merge_manifests(
-    inboxes: Sequence[Inbox], fields: Mapping[str, Any], batches: Sequence[int], receiver: int
-) -> tuple[Manifest, list[Path]]:
-    """Merge the donors' manifests and list their files. The first stream supplies progress and sync state."""
-    manifests = [Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}") for inbox in inboxes]
-
-    def merged(field: str) -> dict[str, Any]:
-        return {name: value for part in manifests for name, value in getattr(part, field).items()}
-
-    first, donor = manifests[0], inboxes[0].donor
-    consumed = first.consumed
-    if donor != receiver:
-        current = Position(first.step, first.consumed, first.consumed_by)
-        consumed = current.read_by(fields["cluster"], share=batches[receiver], own_share=batches[donor])
-    manifest = replace(
-        first,
-        sizes=merged("sizes"),
-        steps={  # parameters saved by a different optimizer start with fresh moments
-            name: value
-            for part in manifests
-            if part.optimizer == first.optimizer
-            for name, value in part.steps.items()
-        },
-        shapes=merged("shapes"),
-        consumed=consumed,
-        sync=FleetSync.afresh(first.sync),
-        **fields,
-    )
-    return manifest, [path for inbox in inboxes for path in inbox.paths]

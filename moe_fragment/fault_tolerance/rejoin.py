@@ -1,192 +1,156 @@
-"""A cluster comes back to others that train: what both sides do before it takes part again.
+"""Elastic rejoin: adds a cluster to a fleet that is training.
 
-Where it can, with what it has saved itself, it does so at once and gets the trunk on the way (`arriving.py`,
-`arriving_apart.py`). Else the others save, and wait until it has a checkpoint of theirs (`heal.py`).
+A newcomer with a usable checkpoint of its own joins at once and catches up live. Otherwise the running clusters save a
+checkpoint and wait while the newcomer restores from it.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
-from moe_fragment.checkpoint.checkpointer import Saver
+from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint
-from moe_fragment.checkpoint.progress import Position
-from moe_fragment.checkpoint.retention import forget_later
-from moe_fragment.checkpoint.train_state import TrainState
-from moe_fragment.fabric import Fabric, FleetError
-from moe_fragment.fault_tolerance.catch_up_allreduce import Arrivals
-from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
-from moe_fragment.fault_tolerance.live_state import Live
-from moe_fragment.fault_tolerance.resume import Beginning
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.checkpoint.retention import delete_after
+from moe_fragment.fabric import FleetError
+from moe_fragment.fault_tolerance.catch_up import AsyncCatchUp, CatchUp
+from moe_fragment.fault_tolerance.catch_up_allreduce import AllReduceCatchUp
+from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
+from moe_fragment.fault_tolerance.live_state import pack_buffers, unpack_buffers
+from moe_fragment.fault_tolerance.restore import Restorer, StartListener
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.sync.protocol import SyncStrategy
+from moe_fragment.sync.strategies import AllReduceStrategy, AsyncStrategy, DiLoCoStrategy
 
 log = logging.getLogger(__name__)
 
+_CATCH_UPS: dict[type, type[CatchUp]] = {
+    AllReduceStrategy: AllReduceCatchUp,
+    DiLoCoStrategy: DiLoCoCatchUp,
+    AsyncStrategy: AsyncCatchUp,
+}
 
-class Returning:
-    """One rank's part in it; every method is collective over the fleet unless it says otherwise."""
+
+def build_catch_up(sync: SyncStrategy) -> CatchUp:
+    """Return the live catch-up for a sync strategy, or the no-op base class if it has none."""
+    is_pipeline = sync.layout.shards.engine.shared is not None
+    return CatchUp(sync) if is_pipeline else _CATCH_UPS.get(type(sync), CatchUp)(sync)
+
+
+class Rejoin(Restorer):
+    """Both sides of a rejoin: newcomers call `join` while the running clusters call `admit`."""
 
     def __init__(
-        self,
-        config: FleetConfig,
-        fabric: Fabric,
-        state: TrainState,
-        saver: Saver,
-        beginning: Beginning,
-        catch_up: Arrivals | ArrivalsApart | None,
+        self, config: FleetConfig, checkpointer: Checkpointer, listener: StartListener, catch_up: CatchUp
     ) -> None:
-        self._config, self._fabric, self._name = config, fabric, fabric.names[fabric.cluster]
-        self._state, self._saver, self._beginning = state, saver, beginning
-        self._catch_up, self._directory = catch_up, saver.directory
-        self.goes_back = ""
-        """Why the fleet is to start again from the last checkpoint that all clusters have; the same on all of them."""
+        super().__init__(config, checkpointer, listener)
+        self._catch_up, self._name = catch_up, self._clusters[self._fabric.cluster]
+        self._may_be_ahead = config.sync.is_asynchronous
+        """Whether a newcomer's checkpoint may be from a later step than the one at which it joins."""
+        self.rollback_reason = ""
+        """Why the fleet must restart from its last common checkpoint; empty if it need not. Equal on all clusters."""
 
-    def join(self) -> Position:
-        """Come to a fleet that trains, with what it has to give and what this cluster has of its own.
-
-        Raises:
-            FleetError: it does not take this cluster in.
-        """
-        with self._beginning.loading():
-            of_step = self._take_up_own()
+    def join(self) -> Progress:
+        """Join the running fleet and return this cluster's progress. Raise `FleetError` if it is not admitted."""
+        with self._loading():
+            loaded_step = self._preload()
         step, newcomers = self._fabric.join()
-        if not self.take_in(step, newcomers, self._beginning.position, of_step):
-            return self._heal_live(step, newcomers)
-        if self._config.sync.is_asynchronous:
-            self._begin_apart(self._beginning.position)
-        said = f"takes part after step {step}, and gets the trunk on the way"
-        if self._state.placement.is_needed(self._fabric.cluster) and self._beginning.trains_experts:
-            self._beginning.experts_step = of_step
-            said += f"; its own experts are of step {of_step}"
-        self._beginning.notes.append(("healed", said))
-        self._beginning.listener.post_start(step)
-        self._beginning.say_notes()
-        return self._beginning.position
+        if not self._start_catch_up(step, newcomers, self._progress, loaded_step):
+            self._restore_from_peers(
+                step, newcomers, self._latest_local(None if self._may_be_ahead else step)
+            )
+            self._delete_later_checkpoints(step)
+            self._start_from(step)
+            self._seek_to_merged_position()
+            return self._progress
+        self._state.sync.start(step)
+        self._seek_to_merged_position()
+        if self._may_be_ahead and self._fabric.share(max(saved_steps(self._directory))) > step:
+            self._checkpointer.save(self._progress, scheduled=False)
+            self._delete_later_checkpoints(step)
+        message = f"takes part after step {step}, and gets the trunk on the way"
+        if self._state.placement.is_needed(self._fabric.cluster) and self._trains_experts:
+            self._experts_step = loaded_step
+            message += f"; its own experts are of step {loaded_step}"
+        self._events.append(("healed", message))
+        self._listener.post_start(step)
+        self._log_events()
+        return self._progress
 
-    def take_in(
-        self, step: int, newcomers: Sequence[int], position: Position, of_step: int | None = None
-    ) -> bool:
-        """Let clusters in that get the trunk while all train on; see `StepExecutor.arrivals`.
+    def admit(self, step: int, newcomers: Sequence[int], progress: Progress) -> None:
+        """Give the `newcomers` the state to join after `step`. Raise `FleetError` if they cannot join."""
+        if self._start_catch_up(step, newcomers, progress):
+            return
+        is_donor = step == progress.step  # an asynchronous cluster may have passed that step
+        if is_donor and step not in saved_steps(self._directory):
+            with self._fabric.busy(self._config.fabric.join_timeout_s):
+                self._checkpointer.save(progress, scheduled=False)
+        self._restore_from_peers(step, newcomers, is_donor=is_donor)
+        self._confirm_start()
 
-        Args:
-            step: that the fleet is at.
-            newcomers: their indices.
-            position: of this cluster; a newcomer's is written.
-            of_step: of a newcomer, see `_take_up_own`.
-
-        Returns:
-            whether they are in; else they need a checkpoint of the step.
-
-        Raises:
-            FleetError: somebody is gone.
-        """
-        if not self._comes_live:
-            return False
-        state, own, comes = self._state, self._fabric.cluster, self._fabric.cluster in newcomers
-        said: Any = None
-        if comes:
-            usable = of_step is not None and (of_step <= step or self._config.sync.is_asynchronous)
-            said = [of_step, self._beginning.trains_experts] if usable else None
-        elif own == next(cluster for cluster in self._fabric.reading if cluster not in newcomers):
-            said = Live.of(
-                position,
-                state.shards,
-                state.model,
-                state.sync,
-                self._saver.common_step,
-                self._fabric.cluster_gather,
-            ).to_json()
-        heard: list[Any] = self._beginning.hear("comes", said, None)
-        if not all(heard[cluster] for cluster in newcomers):
-            return False
-        if not self._config.sync.is_asynchronous:
-            ages = {cluster: step - heard[cluster][0] for cluster in newcomers if heard[cluster][1]}
-            self.goes_back = self._beginning.too_old(ages, self._config.fabric.stale_experts) or ""
-        donor, found = next((cluster, live) for cluster, live in enumerate(heard) if isinstance(live, dict))
-        live = Live(**found)
-        if comes:
-            live.fill(state.model)
-            batches = self._config.batches(self._config.fleet())
-            theirs = Position(step, live.consumed, live.consumed_by)
-            read = theirs.read_by(self._name, share=batches[own], own_share=batches[donor])
-            position.step, position.consumed, position.consumed_by = step, read, {**live.consumed_by}
-            position.merged_by = {**live.merged_by}
-            position.paces, position.prices, position.debts = {**live.paces}, {**live.prices}, {**live.debts}
-            self._saver.common_step = live.common_step  # or it would be the first to go here
-        if self._catch_up is not None:
-            self._catch_up.expect(newcomers, live)
-        return True
-
-    def welcome(self, step: int, newcomers: Sequence[int], *, gives: bool = True) -> None:
-        """Give clusters that come while this one trains what they need.
-
-        Args:
-            step: that they begin at.
-            newcomers: their indices.
-            gives: whether this cluster is at that step, and has saved it.
-
-        Raises:
-            FleetError: they could not take it.
-        """
-        self._beginning.heal(step, newcomers, gives=gives)
-        self._beginning.confirm_rejoin()
-
-    def _take_up_own(self) -> int | None:
-        """Begin with this cluster's newest whole checkpoint, for the experts in it, before the others wait for it.
-
-        Returns:
-            its step; None if a live return needs more than that.
-        """
-        saved = saved_steps(self._directory) if self._comes_live else []
-        for step in reversed(self._fabric.share(saved)):
-            notes, took = [*self._beginning.notes], True
+    def _preload(self) -> int | None:
+        """Load the newest intact local checkpoint, if any, and return its step. The fleet is not waiting yet."""
+        saved: list[int] = self._fabric.share(saved_steps(self._directory) if self._catch_up.is_live else [])
+        for step in reversed(saved):
+            events = None
             try:
-                self._saver.lock()
+                self._checkpointer.lock()
                 checkpoint = Checkpoint(checkpoint_path(self._directory, step))
                 checkpoint.verify(self._fabric.local_rank, self._fabric.local_ranks)
-                self._beginning.load(checkpoint, owes=False)
-            except (ConfigError, FleetError) as error:  # if none can be used, whoever heals says why
+                self._progress, events = self._checkpointer.load(checkpoint, residuals=False)
+            except (ConfigError, FleetError) as error:  # if none loads, the restore from peers reports why
                 log.warning("%s", error)
-                self._beginning.notes, took = notes, False
-            if self._fabric.cluster_min(int(took)):
+            if self._fabric.cluster_min(int(events is not None)):
+                self._events += events or []
                 self._state.shards.publish_masters()
                 return step
         return None
 
-    @property
-    def _comes_live(self) -> bool:
-        """Whether others can train on while one that comes back gets the trunk. Asynchronous clusters share the newest
-        copies whenever they have met.
-        """
-        return self._catch_up is not None or self._config.sync.is_asynchronous
+    def _start_catch_up(
+        self, step: int, newcomers: Sequence[int], progress: Progress, loaded_step: int | None = None
+    ) -> bool:
+        """Start a live catch-up, or return False if the strategy has none or any newcomer lacks a usable checkpoint."""
+        if not self._catch_up.is_live:
+            return False
+        this = self._fabric.cluster
+        offer: Any = None
+        if this in newcomers:
+            if loaded_step is not None and (loaded_step <= step or self._may_be_ahead):
+                offer = {"age": step - loaded_step if self._trains_experts else 0}
+        elif this == next(cluster for cluster in self._fabric.reading if cluster not in newcomers):
+            offer = {
+                "progress": {**asdict(progress), "step": step},
+                "buffers": pack_buffers(self._state.model, self._fabric),
+                "common_step": self._checkpointer.common_step,
+                "catch_up": self._catch_up.metadata(),
+            }
+        offers = self._all_gather("rejoin", offer, None)
+        if not all(offers[cluster] for cluster in newcomers):
+            return False
+        if not self._may_be_ahead:
+            ages = {cluster: offers[cluster]["age"] for cluster in newcomers}
+            self.rollback_reason = self._staleness_violation(ages, self._config.fabric.stale_experts)
+        donor = next(cluster for cluster, value in enumerate(offers) if value and cluster not in newcomers)
+        if this in newcomers:
+            unpack_buffers(offers[donor]["buffers"], self._state.model)
+            batches = self._config.batches(self._config.fleet())
+            self._progress = progress = Progress(**offers[donor]["progress"])
+            progress.consumed = progress.position_of(
+                self._name, share=batches[this], own_share=batches[donor]
+            )
+            self._checkpointer.common_step = offers[donor]["common_step"]  # protects that step from retention
+        self._catch_up.start(newcomers, step, offers[donor]["catch_up"])
+        return True
 
-    def _begin_apart(self, position: Position) -> None:
-        """Go on from the newest copies that asynchronous clusters have, which are at steps of their own."""
-        sync = self._state.sync
-        assert sync.asynchronous is not None
-        sync.asynchronous.forget()
-        sync.begin(position.step)
-        read = sync.read_by()
-        assert read is not None
-        position.consumed = position.consumed_by[self._name] = read[self._fabric.cluster]
-        if (
-            self._fabric.share(max(saved_steps(self._directory))) > position.step
-        ):  # it was ahead of the others
-            self._saver.save(position, scheduled=False)
-            if self._fabric.local_rank == 0:
-                forget_later(self._directory, position.step)
+    def _seek_to_merged_position(self) -> None:
+        if (positions := self._state.sync.merged_positions()) is not None:
+            self._progress.consumed = self._progress.consumed_by[self._name] = positions[self._fabric.cluster]
 
-    def _heal_live(self, step: int, newcomers: Sequence[int]) -> Position:
-        """Take up what the others give; they wait."""
-        asynchronous = self._config.sync.is_asynchronous  # then it may have been ahead of the others
-        self._beginning.heal(step, newcomers, self._beginning.earlier(None if asynchronous else step))
-        if asynchronous and self._fabric.local_rank == 0:
-            forget_later(self._directory, step)
-        position = self._beginning.go_on_from(step)
-        if (read := self._state.sync.read_by()) is not None:
-            position.consumed = position.consumed_by[self._name] = read[self._fabric.cluster]
-        return position
+    def _delete_later_checkpoints(self, step: int) -> None:
+        if self._may_be_ahead and self._fabric.local_rank == 0:
+            delete_after(self._directory, step)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.checkpoint.retention import keep_only, put_back
+from moe_fragment.checkpoint.retention import keep_only, restore_replaced
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.run_directory import saved_steps
 from moe_fragment.schema import ConfigError
@@ -75,5 +75,5 @@ class CheckpointTransaction:
             keep_only(self._directory, self._original_steps)
         self._fabric.gather("rollback", None)
         if self._writes and replaced:
-            put_back(self._directory, self._step)
+            restore_replaced(self._directory, self._step)
         self._fabric.gather("completed rollback", None)  # a launch ends all clusters as soon as one exits

@@ -53,7 +53,7 @@ class Peer:
         return f"rank {self.rank} of cluster {self.cluster} (pid {self.pid} on {self.host})"
 
 
-class PeerWatch:
+class Watchdog:
     """Exits this process on SIGTERM, when its launcher dies, or when it hangs. Create it in the main thread."""
 
     def __init__(self, cluster: str, rank: int) -> None:
@@ -70,7 +70,7 @@ class PeerWatch:
         """Whether `moe-fragment join` started this rank, which it signals by blocking SIGTERM."""
         threading.Thread(target=self._wait_for_signal, name="sigterm", daemon=True).start()
 
-    def end_if_stuck(self, is_given_up: Callable[[], bool] | None, patience_s: float = 0.0) -> None:
+    def exit_if_evicted(self, is_given_up: Callable[[], bool] | None, patience_s: float = 0.0) -> None:
         """Exit once `is_given_up` has reported for `patience_s` seconds that the fleet evicted this cluster.
 
         Pass None to disable the check.

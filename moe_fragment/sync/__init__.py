@@ -1,4 +1,4 @@
-"""Sync: keeping the copies of the trunk, and of replicated experts, together."""
+"""Synchronizes the trunk and replicated experts across clusters. Start reading at `protocol.py` and `strategies.py`."""
 
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.sync.all_reduce import GradientSync
@@ -10,12 +10,13 @@ from moe_fragment.sync.diloco import ParameterSync
 from moe_fragment.sync.diloco_state import Rounds
 from moe_fragment.sync.divergence_guard import Guard
 from moe_fragment.sync.outer_optimizer import OuterSGD
+from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.state import checksum
 
 Run = FlatRun
-"""Its name as first released."""
+"""A backward-compatible alias of `FlatRun`."""
 
 __all__ = [
     "AsynchronousSync",
@@ -32,5 +33,6 @@ __all__ = [
     "Run",
     "SyncConfig",
     "SyncReport",
+    "SyncStrategy",
     "checksum",
 ]

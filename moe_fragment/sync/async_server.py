@@ -13,8 +13,7 @@ import torch
 from moe_fragment.codecs import Codec
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
-from moe_fragment.sync.async_server_state import ServerState
-from moe_fragment.sync.async_syncer import Push, Syncer
+from moe_fragment.sync.async_syncer import Push, ServerState, Syncer
 
 log = logging.getLogger(__name__)
 

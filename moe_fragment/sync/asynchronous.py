@@ -35,8 +35,7 @@ from moe_fragment.fabric.collectives import all_reduce
 from moe_fragment.sync.async_push import AsyncFragment, PendingPush
 from moe_fragment.sync.async_reconcile import ReconciledState, reconcile
 from moe_fragment.sync.async_server import SyncerAnswer, SyncerHost, pack_push, unpack_answer
-from moe_fragment.sync.async_server_state import ServerState
-from moe_fragment.sync.async_syncer import Policy, Push, Syncer
+from moe_fragment.sync.async_syncer import Policy, Push, ServerState, Syncer
 from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
 from moe_fragment.sync.norms import square_norm
 from moe_fragment.sync.rail_vector import RailVector

@@ -15,7 +15,7 @@ from moe_fragment.units import format_duration, format_size
 _SLOW_PER_STEP_S, _SLOW_PER_SYNC_S = 10.0, 600.0
 
 
-class MergeFailures:
+class OuterStepFailures:
     """Counts each fragment's consecutive failed outer steps and allows up to `max_retries` retries."""
 
     def __init__(self, max_retries: int) -> None:

@@ -1,9 +1,4 @@
-"""What a recipe's `sync` section means for a cluster's engine: the trunk, and each replica set of experts.
-
-One object per thing that is kept together: the trunk among all clusters, and the experts of each replica set among the
-clusters that hold them, with the same strategy. Every cluster has all of these objects, with nothing in those that do
-not concern it, because the clusters meet for each.
-"""
+"""The four implementations of `SyncStrategy`. Each applies its algorithm to all replica groups of the model."""
 
 from __future__ import annotations
 
@@ -15,402 +10,285 @@ import torch
 
 from moe_fragment.codecs import Codec
 from moe_fragment.fabric import Fabric
-from moe_fragment.models.fragment import Fragmented
 from moe_fragment.schema import ConfigError
-from moe_fragment.sync import (
-    AsynchronousSync,
-    CanonicalVector,
-    FlatRun,
-    GradientSync,
-    Guard,
-    MixingSync,
-    OuterSGD,
-    ParameterSync,
-    Policy,
-    RailVector,
-    Rounds,
-    SyncConfig,
-    SyncReport,
-)
-from moe_fragment.sync.canonical import clip
+from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.sync.all_reduce import GradientSync
+from moe_fragment.sync.async_syncer import Policy
+from moe_fragment.sync.asynchronous import AsynchronousSync
+from moe_fragment.sync.butterfly import MixingSync
+from moe_fragment.sync.diloco import ParameterSync
+from moe_fragment.sync.diloco_state import Rounds
+from moe_fragment.sync.divergence_guard import Guard
 from moe_fragment.sync.fragments import max_fragments, split
-from moe_fragment.sync.sharded_state import Shard, ShardedState, early_parts
+from moe_fragment.sync.outer_optimizer import OuterSGD
+from moe_fragment.sync.protocol import Contains, SyncStrategy
+from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout, replica_groups
+from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.sharded_state import ShardedState, early_parts
 from moe_fragment.sync.state import Reader, StoredPiece
 
-_MOST_FRAGMENTS = 8
-Holders = tuple[int, ...]
-"""Indices of the clusters that hold a copy of the same parameters."""
+_MAX_DEFAULT_FRAGMENTS = 8
 
 
-class Domain:
-    """Parameters that the same clusters hold copies of: canonical names, and elements by name."""
-
-    def __init__(self, among: Holders, sizes: dict[str, int], *, experts: bool) -> None:
-        self.among = among
-        self.sizes = sizes
-        self.experts = experts
-
-
-class FleetSync:
-    """Every method is collective over the fleet unless it says otherwise.
-
-    Args:
-        config: the `sync` section.
-        shards: of this rank's engine.
-        fabric: of this rank.
-        fragmented: tells trunk from experts, and where experts have copies.
+def build_sync_strategy(config: SyncConfig, shards: ShardedState, fabric: Fabric) -> SyncStrategy:
+    """Build the strategy that `config` selects. Collective over the cluster.
 
     Raises:
-        ConfigError: the trunk cannot be cut into as many fragments.
+        ConfigError: the strategy does not support this model's placement or number of fragments.
     """
+    layout = ReplicaLayout(fabric, shards, replica_groups(fabric, shards))
+    if config.is_gradient:
+        return AllReduceStrategy(config, layout)
+    if config.only_mixes:
+        return GossipStrategy(config, layout)
+    try:
+        return AsyncStrategy(config, layout) if config.is_asynchronous else DiLoCoStrategy(config, layout)
+    except ConfigError:
+        raise
+    except ValueError as error:
+        raise ConfigError(f"sync: {error}") from None
 
-    def __init__(
-        self, config: SyncConfig, shards: ShardedState, fabric: Fabric, fragmented: Fragmented
-    ) -> None:
-        self.config = config
-        self._shards = shards
-        self._fabric = fabric
-        trunk = Domain(fabric.everybody, shards.sizes(experts=False), experts=False)
-        if (shared := shards.engine.shared) is not None:
-            common = {name: size for name, size in trunk.sizes.items() if name in shared.names}
-            trunk = Domain(shared.among, common, experts=False)
-        holders, sizes = expert_holders(shards, fragmented), shards.sizes(experts=True)
-        replicas = [
-            Domain(among, {name: sizes[name] for name in sizes if holders[name] == among}, experts=True)
-            for among in fragmented.replica_sets()
+
+class AllReduceStrategy(SyncStrategy):
+    """Sums gradients across clusters in every step, optionally overlapped with the last backward."""
+
+    reduces_gradients = True
+
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        self.layout = layout
+        trunk, *experts = layout.groups
+        buckets = early_parts(layout.shards.engine, trunk.sizes) if config.early else []
+        rest = {name: size for name, size in trunk.sizes.items() if not any(name in part for part in buckets)}
+        groups = [replace(trunk, sizes=rest), *experts, *(replace(trunk, sizes=part) for part in buckets)]
+        self._syncs = [
+            GradientSync(
+                layout.vector(group.sizes),
+                butterfly=config.traits.pairwise,
+                codec=_codec(config, layout),
+                error_feedback=config.error_feedback,
+                divide_by=config.divide_by,
+                among=group.among,
+            )
+            for group in groups
         ]
-        domains = [trunk, *replicas]
-        self.domains = domains
-        """The trunk first."""
-        layers = len(fragmented.placement.layers)
-        self.gradients: list[GradientSync] = []
-        """One for each domain, and then those of `early`, which the trunk's is without."""
-        self.early: list[GradientSync] = []
-        """Parts of the trunk that leave during the last backward, in that order."""
-        self.rounds: list[ParameterSync] = []
-        self.mixings: list[MixingSync] = []
-        self.asynchronous: AsynchronousSync | None = None
-        if config.is_asynchronous:
-            self.asynchronous = self._asynchronous(domains, layers)
-        elif config.is_gradient:
-            parts = early_parts(shards.engine, trunk.sizes) if config.early else []
-            rest = {
-                name: size for name, size in trunk.sizes.items() if not any(name in part for part in parts)
-            }
-            self.early = [self._gradient(Domain(trunk.among, part, experts=False)) for part in parts]
-            late = [Domain(trunk.among, rest, experts=False), *replicas]
-            self.gradients = [*map(self._gradient, late), *self.early]
-        elif config.only_mixes:
-            if replicas:
-                raise ConfigError("sync.rounds: one round per sync does not work with replicated experts")
-            self.mixings = [self._mixing(trunk)]
-        else:
-            self.rounds = [self._parameter(domain, layers) for domain in domains]
-        self._mirrored: RailVector | None = None
-        copied = set().union(*fabric.cluster_gather({shard.name for shard in shards.mirrors}))
-        if copied and not self.gradients:
-            self._mirrored = self._vector({name: trunk.sizes[name] for name in copied})
+        self._first_bucket = len(layout.groups)
+        self.buckets = [sync.vector for sync in self._syncs[self._first_bucket :]]
+
+    def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
+        index += self._first_bucket
+        self._syncs[index].send(interval, seed=step * len(self._syncs) + index, early=True)
+
+    def reduce(self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]) -> float:
+        seed = step * len(self._syncs)
+        square = self._syncs[0].reduce(flats, seed=seed, meanwhile=overlap)
+        for index in range(1, self._first_bucket):
+            self._syncs[index].reduce(flats, seed=seed + index)
+        return sum((sync.receive(flats) for sync in self._syncs[self._first_bucket :]), square)
+
+    def finish_step(self, committed: bool) -> None:
+        for sync in self._syncs:
+            sync.finish_step(committed)
+
+    def codec_loss(self) -> tuple[float, ...]:
+        return tuple(sum(sync.codec_loss[part] for sync in self._syncs) for part in range(4))
+
+    def state_tensors(self) -> Iterator[StoredPiece]:
+        return (piece for sync in self._syncs for piece in sync.state())
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state)
+        for sync in self._syncs:
+            sync.restore(read)
+
+
+class DiLoCoStrategy(SyncStrategy):
+    """Takes synchronous outer steps at a fixed interval: DiLoCo, Streaming DiLoCo and local SGD."""
+
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        self.layout, guard = layout, config.guard
+        rounds = Rounds(
+            every=config.every,
+            outer=_outer_optimizer(config),
+            overlap=config.overlap,
+            mix=config.mix,
+            butterfly=config.traits.pairwise,
+            weights=config.weights,
+            divide_by=config.divide_by,
+            check_every=config.check_every,
+        )
+        self.syncs = [
+            ParameterSync(
+                _fragments(config, layout, group),
+                rounds,
+                masters=layout.shards.masters,
+                publish=layout.shards.publish_masters,
+                codec=_codec(config, layout),
+                error_feedback=config.error_feedback,
+                guard=Guard(guard.warn, guard.refuse, guard.experts if group.experts else 1.0)
+                if guard
+                else None,
+                gradients=layout.shards.mean_gradients,
+                among=group.among,
+            )
+            for group in layout.groups
+        ]
 
     @property
-    def trunk_is_global(self) -> bool:
-        """Whether every step leaves all trunk copies equal."""
-        return bool(self.gradients)
+    def in_flight(self) -> bool:
+        return any(sync.in_flight for sync in self.syncs)
 
-    # -- construction ------------------------------------------------------------------------------------------
+    @property
+    def ended(self) -> bool:
+        return all(sync.ended for sync in self.syncs)
 
-    def _vector(self, sizes: Mapping[str, int]) -> RailVector:
-        vector = CanonicalVector(sizes)
-        return RailVector(
-            self._fabric,
-            vector,
-            self._runs(vector, self._shards.shards),
-            mirrors=self._runs(vector, self._shards.mirrors),
-        )
+    def _outer_steps(
+        self, step: int, tokens: float, consumed: int | None, last: bool
+    ) -> Iterator[SyncReport]:
+        for group, sync in zip(self.layout.groups, self.syncs, strict=True):
+            for report in sync.after_step(step, tokens, last=last):
+                yield replace(report, experts=group.experts)
 
-    def window(self, domain: Domain, start: int, size: int) -> RailVector:
-        """Some elements of a domain's canonical vector, for weights or moments; collective over the cluster."""
-        vector = CanonicalVector(domain.sizes)
-        return RailVector(
-            self._fabric,
-            CanonicalVector({"window": size}),
-            clip(self._runs(vector, self._shards.shards), start, size),
-            mirrors=clip(self._runs(vector, self._shards.mirrors), start, size),
-        )
+    def fingerprint(self) -> dict[str, Any]:
+        schedules = [sync.schedule() for sync in self.syncs]
+        return {"global weights": self.syncs[0].digest(), "outer-step schedule": schedules}
 
-    @staticmethod
-    def _runs(vector: CanonicalVector, shards: Sequence[Shard]) -> list[FlatRun]:
-        return [
-            FlatRun(vector.starts[shard.name] + shard.offset, shard.size, shard.flat, shard.position)
-            for shard in shards
-            if shard.name in vector.sizes
-        ]
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"rounds": [sync.metadata() for sync in self.syncs]}
 
-    def _codec(self) -> Codec:
-        codec = self.config.build_codec()
-        codec.lender = self._shards.engine.device
-        return codec
+    def state_tensors(self) -> Iterator[StoredPiece]:
+        return (piece for sync in self.syncs for piece in sync.state())
 
-    def _gradient(self, domain: Domain) -> GradientSync:
-        return GradientSync(
-            self._vector(domain.sizes),
-            butterfly=self.config.traits.pairwise,
-            codec=self._codec(),
-            error_feedback=self.config.error_feedback,
-            divide_by=self.config.divide_by,
-            among=domain.among,
-        )
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state, rounds=len(self.syncs))
+        for sync, metadata in zip(self.syncs, state["rounds"], strict=True):
+            sync.restore(read, metadata)
 
-    def _parameter(self, domain: Domain, layers: int) -> ParameterSync:
-        config = self.config
-        try:
-            fragments = self._split(domain, layers)
-            rounds = Rounds(
-                every=config.every,
-                outer=self._outer(),
-                overlap=config.overlap,
-                mix=config.mix,
-                butterfly=config.traits.pairwise,
-                weights=config.weights,
-                divide_by=config.divide_by,
-                check_every=config.check_every,
-            )
-            return ParameterSync(
-                [self._vector(sizes) for sizes in fragments],
-                rounds,
-                masters=self._shards.masters,
-                publish=self._shards.publish_masters,
-                codec=self._codec(),
-                error_feedback=config.error_feedback,
-                guard=self._guard(domain),
-                gradients=self._shards.mean_gradients,
-                among=domain.among,
-            )
-        except ValueError as error:
-            raise ConfigError(f"sync: {error}") from None
 
-    def _guard(self, domain: Domain) -> Guard | None:
-        guard = self.config.guard
-        if guard is None:
-            return None
-        return Guard(guard.warn, guard.refuse, guard.experts if domain.experts else 1.0)
+class GossipStrategy(SyncStrategy):
+    """Averages the trunk with one partner per sync, following the rounds of a butterfly."""
 
-    def _outer(self) -> OuterSGD:
-        outer = self.config.outer
-        return OuterSGD(outer.learning_rate, outer.momentum, outer.nesterov)
-
-    def _split(self, domain: Domain, layers: int) -> list[dict[str, int]]:
-        """Fragments; as many on clusters that hold nothing of it. Of experts in few layers, some are empty."""
-        config = self.config
-        wanted = config.fragments or (min(layers, _MOST_FRAGMENTS) if config.traits.in_parts else 1)
-        filled = (
-            min(wanted, max_fragments(domain.sizes)) if domain.experts or not config.fragments else wanted
-        )
-        parts = split(domain.sizes, filled) if filled else []
-        return [*parts, *({} for _ in range(wanted - filled))]
-
-    def _asynchronous(self, domains: Sequence[Domain], layers: int) -> AsynchronousSync:
-        config, everybody = self.config, self._fabric.everybody
-        partly = [domain.among for domain in domains if domain.among != everybody]
-        if partly:
-            names = " and ".join(self._fabric.names[cluster] for cluster in partly[0])
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        if len(layout.groups) > 1:
             raise ConfigError(
-                f"sync.strategy: {config.strategy} keeps together what all clusters hold; experts that {names} "
-                f"share must be on all clusters or on one"
+                "sync.rounds: one round per sync does not work with replicated experts; set sync.rounds to all"
             )
-        sizes = {name: size for domain in domains for name, size in domain.sizes.items()}
-        options = config.traits.options
+        self.layout, shards, trunk = layout, layout.shards, layout.vector(layout.groups[0].sizes)
+        self._sync = MixingSync(
+            trunk, every=config.every, masters=shards.masters, publish=shards.publish_masters
+        )
+
+    def _outer_steps(
+        self, step: int, tokens: float, consumed: int | None, last: bool
+    ) -> Iterator[SyncReport]:
+        yield from self._sync.after_step(step)
+
+    def fingerprint(self) -> dict[str, Any]:
+        return {"pending sync retry": self._sync.again}
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"again": [self._sync.again]}
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state, again=1)
+        (self._sync.again,) = state["again"]
+
+
+class AsyncStrategy(SyncStrategy):
+    """Pushes updates to a parameter server without waiting for other clusters, as in Decoupled DiLoCo."""
+
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        self.layout, fabric, options = layout, layout.fabric, config.traits.options
+        for group in layout.groups:
+            if group.among != fabric.everybody:
+                names = " and ".join(fabric.names[cluster] for cluster in group.among)
+                raise ConfigError(
+                    f"sync.strategy: {config.strategy} does not support partly replicated experts; the experts that "
+                    f"{names} share must be on all clusters or on one"
+                )
+        sizes = {name: size for group in layout.groups for name, size in group.sizes.items()}
         policy = Policy(
-            self._outer(),
+            _outer_optimizer(config),
             quorum=config.quorum,
             grace=config.grace if "grace" in options else 0.0,
             overlap=config.overlap,
             merge=config.merge if "merge" in options else "average",
             staleness=config.staleness if "staleness" in options else None,
         )
-        try:
-            fragments = self._split(Domain(everybody, sizes, experts=False), layers)
-        except ValueError as error:
-            raise ConfigError(f"sync: {error}") from None
-        return AsynchronousSync(
-            [self._vector(part) for part in fragments],
+        self.client = AsynchronousSync(
+            _fragments(config, layout, ReplicaGroup(fabric.everybody, sizes)),
             policy,
             every=config.every,
             by_pace=config.by_pace,
-            masters=self._shards.masters,
-            publish=self._shards.publish_masters,
-            codec=self._codec(),
+            masters=layout.shards.masters,
+            publish=layout.shards.publish_masters,
+            codec=_codec(config, layout),
             error_feedback=config.error_feedback,
         )
 
-    def _mixing(self, domain: Domain) -> MixingSync:
-        return MixingSync(
-            self._vector(domain.sizes),
-            every=self.config.every,
-            masters=self._shards.masters,
-            publish=self._shards.publish_masters,
-        )
-
-    # -- steps -------------------------------------------------------------------------------------------------
-
-    def begin(self, step: int) -> None:
-        """Lets asynchronous clusters go their own ways: before the first step of a life, and when they have met."""
-        if self.asynchronous is not None:
-            self.asynchronous.begin(step)
-
-    def come_together(self, step: int, *, last: bool) -> bool:
-        """Lets asynchronous clusters wait for each other; see `AsynchronousSync.come_together`."""
-        return self.asynchronous is None or self.asynchronous.come_together(step, last=last)
-
-    def read_by(self) -> list[int] | None:
-        """Under an asynchronous strategy, `AsynchronousSync.read_by`."""
-        return None if self.asynchronous is None else self.asynchronous.read_by()
-
-    def align(self, flats: Sequence[torch.Tensor]) -> None:
-        """Make gradients that two stages hold copies of the same to the bit; DeepSpeed sums them in two orders.
-
-        Collective over the cluster. A gradient strategy's sum does it on the way.
-        """
-        if self._mirrored is not None:
-            self._mirrored.distribute(self._mirrored.collect(flats), flats)
-
-    def reduce(
-        self, flats: Sequence[torch.Tensor], *, step: int, meanwhile: Callable[[], None] = lambda: None
-    ) -> float:
-        """Sum gradients in place under a gradient strategy; `meanwhile` may complete those of experts, while the
-        trunk's travel.
-
-        Returns:
-            the squared norm of this gateway's interval of the trunk's sum; 0 on other ranks.
-        """
-        first = step * len(self.gradients)
-        square = self.gradients[0].reduce(flats, seed=first, meanwhile=meanwhile)
-        for seed, sync in enumerate(self.gradients[1 : len(self.domains)], first + 1):
-            sync.reduce(flats, seed=seed)
-        return sum((sync.receive(flats) for sync in self.early), square)
-
-    def send_early(self, part: int, interval: torch.Tensor, step: int) -> None:
-        """Start the sum of one of `early`, which `reduce` waits for. No collective."""
-        self.early[part].send(
-            interval, seed=step * len(self.gradients) + len(self.domains) + part, early=True
-        )
-
-    def settle(self, committed: bool) -> None:
-        """End a step of a gradient strategy. No collective."""
-        for sync in self.gradients:
-            sync.settle(committed)
-
-    def after_step(
-        self,
-        step: int,
-        tokens: float,
-        *,
-        read: int | None = None,
-        last: bool = False,
-        tell: Callable[[Sequence[SyncReport], int], None] = lambda *_: None,
-    ) -> list[SyncReport]:
-        """What is due after fleet step `step`, counted from 1; see the strategies' own.
-
-        `tell` gets the reports and the step, also when the experts' merge raises after the trunk's has failed.
-        """
-        reports: list[SyncReport] = []
-        try:
-            for index, sync in enumerate(self.rounds):
-                reports += [
-                    replace(report, experts=index > 0) for report in sync.after_step(step, tokens, last=last)
-                ]
-            for mixing in self.mixings:
-                reports += mixing.after_step(step)
-            if self.asynchronous is not None:
-                reports += self.asynchronous.after_step(step, tokens, read=read, last=last)
-        finally:
-            tell(reports, step)
-        return reports
-
-    @property
-    def is_under_way(self) -> bool:
-        """Whether clusters that train apart are in the middle of a merge; the same on all. No collective."""
-        return any(sync.is_under_way for sync in self.rounds)
-
-    def codec_loss(self) -> tuple[float, ...]:
-        """Sums of `GradientSync.codec_loss`."""
-        return tuple(sum(sync.codec_loss[part] for sync in self.gradients) for part in range(4))
-
-    # -- state -------------------------------------------------------------------------------------------------
-
-    def state(self) -> Iterator[StoredPiece]:
-        """What a checkpoint must hold of this rank. No collective."""
-        for gradient in self.gradients:
-            yield from gradient.state()
-        for sync in self.rounds:
-            yield from sync.state()
-        if self.asynchronous is not None:
-            yield from self.asynchronous.state()
-
-    def numbers(self) -> dict[str, Any]:
-        """The rest of the state, for JSON."""
-        return {
-            "rounds": [sync.numbers() for sync in self.rounds],
-            "again": [mixing.again for mixing in self.mixings],
-            "pushed": self.asynchronous.numbers() if self.asynchronous is not None else None,
-            "ended": self.ended,
-        }
-
-    @staticmethod
-    def afresh(numbers: Mapping[str, Any]) -> dict[str, Any]:
-        """Another cluster's `numbers` for one that starts from its global copies and has trained on nothing since."""
-        rounds = [
-            {**one, "own": [{**fragment, "tokens": 0.0} for fragment in one["own"]]}
-            for one in numbers["rounds"]
-        ]
-        pushed = numbers["pushed"]
-        if pushed is not None:
-            fragments = [{**fragment, "tokens": 0.0, "steps": 0} for fragment in pushed["fragments"]]
-            pushed = {**pushed, "fragments": fragments, "outstanding": None}
-        return {**numbers, "rounds": rounds, "pushed": pushed}
-
-    def restore(self, read: Reader, numbers: Mapping[str, Any], holds: Callable[[str, str], bool]) -> None:
-        """Inverse of `state` and `numbers`, whatever layout wrote them. No collective.
-
-        Args:
-            read: gives any range of what was stored.
-            numbers: what `numbers` gave.
-            holds: whether anything of a kind of a parameter is stored.
-
-        Raises:
-            ValueError: they are of another strategy, or of other fragments.
-        """
-        stored = len(numbers["rounds"]), len(numbers["again"]), numbers["pushed"] is None
-        if stored != (len(self.rounds), len(self.mixings), self.asynchronous is None):
-            raise ValueError("sync.strategy: the checkpoint was written under another kind of strategy")
-        for gradient in self.gradients:
-            gradient.restore(read)
-        for sync, own in zip(self.rounds, numbers["rounds"], strict=True):
-            sync.restore(read, own)
-        for mixing, again in zip(self.mixings, numbers["again"], strict=True):
-            mixing.again = again
-        if self.asynchronous is not None:
-            self.asynchronous.restore(read, numbers["pushed"], holds=holds)
-
     @property
     def ended(self) -> bool:
-        """Whether nothing is left to merge at the end of a run. No collective."""
-        if self.asynchronous is not None:
-            return self.asynchronous.ended
-        return all(sync.ended for sync in self.rounds)
+        return self.client.ended
 
-    def agreement(self) -> dict[str, Any]:
-        """What must be the same on all clusters before they go on together; collective over the cluster."""
-        return {
-            "global copy": self.rounds[0].digest() if self.rounds else None,
-            "schedule of merges": [sync.schedule() for sync in self.rounds],
-            "failed mixing": [mixing.again for mixing in self.mixings],
-        }
+    def start(self, step: int) -> None:
+        self.client.begin(step)
+
+    def barrier(self, step: int, *, last: bool) -> bool:
+        return self.client.barrier(step, last=last)
+
+    def _outer_steps(
+        self, step: int, tokens: float, consumed: int | None, last: bool
+    ) -> Iterator[SyncReport]:
+        yield from self.client.after_step(step, tokens, read=consumed, last=last)
+
+    def merged_positions(self) -> list[int]:
+        return self.client.merged_positions()
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"pushed": self.client.metadata()}
+
+    def state_tensors(self) -> Iterator[StoredPiece]:
+        return self.client.state()
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state, pushed=True)
+        self.client.restore(read, state["pushed"], holds=contains)
 
 
-def expert_holders(shards: ShardedState, fragmented: Fragmented) -> dict[str, Holders]:
-    """The clusters that hold a copy, for every canonical expert of this cluster."""
-    found = {}
-    for name in shards.sizes(experts=True):
-        parameter, _, expert = name.partition("#")
-        found[name] = fragmented.holders(parameter, int(expert))
-    return found
+def without_local_progress(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Adapt a donor's `state_dict` for a cluster that starts from the global weights and has not trained since."""
+    rounds = [
+        {**group, "own": [{**fragment, "tokens": 0.0} for fragment in group["own"]]}
+        for group in state["rounds"]
+    ]
+    if (pushed := state["pushed"]) is not None:
+        fragments = [{**fragment, "tokens": 0.0, "steps": 0} for fragment in pushed["fragments"]]
+        pushed = {**pushed, "fragments": fragments, "outstanding": None}
+    return {**state, "rounds": rounds, "pushed": pushed}
+
+
+def _check_kind(state: Mapping[str, Any], *, rounds: int = 0, again: int = 0, pushed: bool = False) -> None:
+    if (len(state["rounds"]), len(state["again"]), state["pushed"] is not None) != (rounds, again, pushed):
+        raise ValueError(
+            "sync.strategy: the checkpoint was written under another kind of strategy; restore the previous sync "
+            "settings, or start a run with a new name"
+        )
+
+
+def _codec(config: SyncConfig, layout: ReplicaLayout) -> Codec:
+    codec = config.build_codec()
+    codec.lender = layout.shards.engine.device
+    return codec
+
+
+def _outer_optimizer(config: SyncConfig) -> OuterSGD:
+    return OuterSGD(config.outer.learning_rate, config.outer.momentum, config.outer.nesterov)
+
+
+def _fragments(config: SyncConfig, layout: ReplicaLayout, group: ReplicaGroup) -> list[RailVector]:
+    """Split a replica group into fragments, padded with empty ones so that all clusters have the same number."""
+    layers = len(layout.shards.engine.fragmented.placement.layers)
+    wanted = config.fragments or (min(layers, _MAX_DEFAULT_FRAGMENTS) if config.traits.in_parts else 1)
+    filled = min(wanted, max_fragments(group.sizes)) if group.experts or not config.fragments else wanted
+    parts = split(group.sizes, filled) if filled else []
+    return [layout.vector(sizes) for sizes in parts + [{}] * (wanted - filled)]

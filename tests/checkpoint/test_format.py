@@ -19,7 +19,7 @@ from moe_fragment.checkpoint.format import (
     absent_at,
     save,
 )
-from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, is_merged, saved_steps
 from tests.damage import DAMAGES, damage, ran
@@ -180,16 +180,16 @@ def test_renamed_checkpoint_is_rejected(tmp_path: Path) -> None:
 @pytest.mark.parametrize("how", DAMAGES)
 def test_newest_intact_backup_is_used(tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture) -> None:
     copies = tmp_path / "copies" / "ada"
-    assert kept_copy(tmp_path, "ada") is None
+    assert latest_backup(tmp_path, "ada") is None
     write(copies, 2, 2.0)
     write(copies, 4, 4.0)
     damage(checkpoint_path(copies, 4) / "rank-00000.safetensors", how)
-    found = kept_copy(tmp_path, "ada")
+    found = latest_backup(tmp_path, "ada")
     assert found is not None
     assert found.manifest.step == 2
     assert f"{checkpoint_path(copies, 4)}/rank-00000.safetensors: " in caplog.text
     damage(checkpoint_path(copies, 2) / "manifest.json", how)
-    assert kept_copy(tmp_path, "ada") is None
+    assert latest_backup(tmp_path, "ada") is None
     assert not ran(tmp_path)
 
 
@@ -197,5 +197,5 @@ def test_lost_clusters_run_directory_serves_as_a_backup(tmp_path: Path) -> None:
     write(tmp_path / "ada", 2, 2.0)
     write(tmp_path / "ada", 4, 4.0)
     write(tmp_path / "bob" / "copies" / "ada", 3, 3.0)
-    found = [kept_copy(tmp_path / "bob", "ada", gone=gone) for gone in (False, True)]
+    found = [latest_backup(tmp_path / "bob", "ada", gone=gone) for gone in (False, True)]
     assert [copy.manifest.step for copy in found if copy] == [3, 4]

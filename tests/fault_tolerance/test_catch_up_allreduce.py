@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
-from moe_fragment.fault_tolerance.catch_up_allreduce import Arrivals
-from moe_fragment.sync.factory import Domain, FleetSync
+from moe_fragment.fault_tolerance.catch_up_allreduce import AllReduceCatchUp
+from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout
 from moe_fragment.sync.sharded_state import MOMENTS, Shard, is_expert
 from tests.fabric.pair import ends_of, fabrics, together
 
@@ -79,13 +79,10 @@ class FakeShards:
         return [buffer[shard.position : end].tolist() for buffer in buffers]
 
 
-def make_catch_up(fabric: Fabric, held: Any) -> Arrivals:
-    holds = fabric.cluster != 1
-    shared = Domain((0, LATE), SHARED if holds else {}, experts=True)
-    sync = SimpleNamespace(_fabric=fabric, _shards=held, _runs=FleetSync._runs)
-    sync.domains = [Domain((0, 1, LATE), TRUNK, experts=False), shared]
-    sync.window = lambda *window: FleetSync.window(sync, *window)
-    return Arrivals(fabric, held, sync)
+def make_catch_up(fabric: Fabric, held: Any) -> AllReduceCatchUp:
+    shared = ReplicaGroup((0, LATE), SHARED if fabric.cluster != 1 else {}, experts=True)
+    layout = ReplicaLayout(fabric, held, [ReplicaGroup((0, 1, LATE), TRUNK), shared])
+    return AllReduceCatchUp(SimpleNamespace(layout=layout))
 
 
 def train(
@@ -97,20 +94,19 @@ def train(
         held.flat[:] = 1.0
         for number in range(BEFORE):
             held.step(number)
-    arrivals = make_catch_up(fabric, held)
-    arrivals.expect([LATE], SimpleNamespace(steps=float(BEFORE)))
+    catch_up = make_catch_up(fabric, held)
+    catch_up.start([LATE], BEFORE, float(BEFORE))
     assert fabric.reading == (0, 1)
     step, caught_up_at = BEFORE, -1
     while step < steps:
         fabric.begin_step(step)
-        arrivals.begin(step)
+        catch_up.begin_step(step)
         if breaks == step and fabric.cluster == LATE:
             ends_of(fabric, side=True).drop()
             breaks = None
-        verdict = fabric.verdict(OK if arrivals.end() else FAILED, [0.0, *arrivals.numbers()])
+        verdict = catch_up.vote(SimpleNamespace(decide=fabric.verdict), OK, [0.0])
         if corrupt and fabric.cluster == LATE:
             held.flat[0] += 1
-        arrivals.hear(verdict)
         if verdict.outcome == FAILED:
             continue
         held.step(step)
@@ -119,7 +115,7 @@ def train(
             caught_up_at = step
         if corrupt and 0 <= caught_up_at < step:
             return held, caught_up_at  # the late one has left
-    arrivals.finish(step, retries=1)
+    catch_up.finish(step, retries=1)
     assert fabric.reading == fabric.everybody
     return held, caught_up_at
 

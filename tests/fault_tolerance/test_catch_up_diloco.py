@@ -11,8 +11,9 @@ import torch
 
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.fault_tolerance import catch_up_diloco
-from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
+from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
 from moe_fragment.sync import OuterSGD, Rounds
+from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout
 from tests.fabric.pair import fabrics, together
 from tests.sync.copies import SIZES, Copy, synced
 
@@ -21,10 +22,6 @@ SHARED = {"experts.w#0": 13, "experts.w#1": 6}
 """Experts replicated on the first and last of three clusters."""
 LONE = {"experts.w#2": 4, "experts.w#3": 4}
 """Experts for which the newcomer has no donor."""
-
-
-def live_state(syncs: list[Any]) -> Any:
-    return SimpleNamespace(step=BEFORE, rounds=[sync.metadata() for sync in syncs])
 
 
 def train(
@@ -45,48 +42,51 @@ def train(
     experts = synced(fabric, copies[1], rounds, fragments=2, among=(0, LATE))
     lone = synced(fabric, Copy(LONE if late else {}), rounds, fragments=2, among=(LATE,))
     syncs = [trunk, lone, experts]
-    sync: Any = SimpleNamespace(rounds=syncs)
     shards: Any = SimpleNamespace(publish_masters=lambda: None)
     shards.masters = lambda: [copies[0].flat]
-    arrivals = ArrivalsApart(fabric, shards, sync)
+    layout = ReplicaLayout(fabric, shards, [ReplicaGroup(group.among, {}) for group in syncs])
+    sync: Any = SimpleNamespace(syncs=syncs, layout=layout)
+    catch_up = DiLoCoCatchUp(sync)
     fabric.arriving = (LATE,)
     generator = torch.Generator().manual_seed(fabric.cluster)
     caught_up_at = -1
     for step in range(1, steps + 1):
         if step == BEFORE + 1:
             if fabric.cluster == 0:
-                shared[0] = live_state(syncs)
+                shared[0] = catch_up.metadata()
             fabric.gather("came", None)
             if late:
                 copies[0].flat[:], copies[1].flat[:] = 5.0, 6.0
-                for one in syncs:
-                    for fragment in one.fragments:
+                for group in syncs:
+                    for fragment in group.fragments:
                         fragment.outer[:], fragment.velocity = 7.0, None
-            arrivals.expect([LATE], shared[0])
+            catch_up.start([LATE], BEFORE, shared[0])
         reads = fabric.cluster in fabric.reading
         if late and follows and not reads and step > BEFORE:
-            arrivals.follow(step)
+            catch_up.wait_for_donor(step)
         elif reads:
             time.sleep(0.01)
             for copy in copies:
                 copy.flat += 0.1 * torch.randn(copy.flat.numel(), generator=generator)
         last = step == steps
-        sync.is_under_way = False
-        reports = [report for one in syncs for report in one.after_step(step, 10 * reads, last=last)]
-        sync.is_under_way = any(one.is_under_way for one in syncs)
+        sync.in_flight = False
+        reports = [report for group in syncs for report in group.after_step(step, 10 * reads, last=last)]
+        sync.in_flight = any(group.in_flight for group in syncs)
         if corrupt and late and step > BEFORE:
             trunk.fragments[0].outer[0] += 1
         if step > BEFORE:
             try:
-                arrivals.after_step(step, merged=bool(reports))
+                catch_up.after_step(step, synced=bool(reports))
             except FleetError:
                 fabric.leave()  # as an exiting process would
                 raise
         if caught_up_at < 0 and step > BEFORE and fabric.reading == fabric.everybody:
             caught_up_at = step
-    arrivals.finish(steps, retries=1)
+    catch_up.finish(steps, retries=1)
     assert fabric.reading == fabric.everybody
-    return torch.cat([fragment.outer for one in (trunk, experts) for fragment in one.fragments]), caught_up_at
+    return torch.cat(
+        [fragment.outer for group in (trunk, experts) for fragment in group.fragments]
+    ), caught_up_at
 
 
 @pytest.mark.parametrize("follows", [False, True], ids=["serves experts", "waits"])

@@ -16,8 +16,8 @@ from tests.patience import patient
 
 RANK = """
 import time
-from moe_fragment.fault_tolerance.watchdog import PeerWatch
-watch = PeerWatch("ada", 0)
+from moe_fragment.fault_tolerance.watchdog import Watchdog
+watch = Watchdog("ada", 0)
 print("ready", flush=True)
 time.sleep(600)
 """
@@ -54,7 +54,7 @@ def test_job_wide_sigterm_is_left_to_join() -> None:
 
 def test_hung_rank_exits_after_eviction() -> None:
     """Background threads keep a hung rank looking alive, although the fleet has continued without it."""
-    code = RANK.replace("time.sleep", "watch.end_if_stuck(lambda: True, 0.1); time.sleep")
+    code = RANK.replace("time.sleep", "watch.exit_if_evicted(lambda: True, 0.1); time.sleep")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=patient(60.0))
     assert done.returncode == 1
     assert "is stuck, and the other clusters have gone on without it: it ends" in done.stderr

@@ -6,8 +6,7 @@ import pytest
 import torch
 
 from moe_fragment.sync import OuterSGD
-from moe_fragment.sync.async_server_state import ServerState
-from moe_fragment.sync.async_syncer import Policy, Push, Syncer
+from moe_fragment.sync.async_syncer import Policy, Push, ServerState, Syncer
 
 AVERAGE = OuterSGD(1.0, 0.0)
 

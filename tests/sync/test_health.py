@@ -6,12 +6,12 @@ import pytest
 
 from moe_fragment.fabric import FleetError
 from moe_fragment.sync import SyncConfig, SyncReport
-from moe_fragment.sync.health import MergeFailures, slow_sync_warning
+from moe_fragment.sync.health import OuterStepFailures, slow_sync_warning
 from tests.fleet.harness import topology_of
 
 
 def test_only_a_merge_of_the_same_fragment_resets_its_count() -> None:
-    failures, failed = MergeFailures(1), SyncReport(1, 0, "failed", reason="no route")
+    failures, failed = OuterStepFailures(1), SyncReport(1, 0, "failed", reason="no route")
     for report in (failed, SyncReport(1, 0, "merged"), failed, SyncReport(1, 1, "merged")):
         failures.check([report])
     with pytest.raises(FleetError, match="2 times in a row.*no route"):

@@ -1,0 +1,72 @@
+"""The interface through which a rejoining cluster ("newcomer") receives replicated weights while the fleet trains."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from moe_fragment.fabric import Together, Verdict
+from moe_fragment.sync.protocol import SyncStrategy
+from moe_fragment.sync.strategies import AsyncStrategy
+
+NO_DONOR = "all clusters with a complete trunk were lost during catch-up; restart the run to resume from a checkpoint"
+
+
+class CatchUp:
+    """Hooks that the training loop calls on every cluster. This base class does nothing, so the fleet restores instead.
+
+    Methods are collective over the fleet unless noted. They raise `FleetError` if no donor is left, transfers keep
+    failing, or the received weights fail their checksum.
+    """
+
+    is_live = False
+    """Whether a cluster can rejoin without pausing the fleet for a checkpoint transfer."""
+
+    def __init__(self, sync: SyncStrategy) -> None:
+        self._layout, self._fabric, self._shards = sync.layout, sync.layout.fabric, sync.layout.shards
+        self._pending: dict[int, Any] = {}
+        """What each cluster that is catching up needs next, by cluster index. Equal on all clusters."""
+
+    def metadata(self) -> Any:
+        """Return the JSON-serializable state that `start` needs from a donor. Collective over the cluster."""
+
+    def start(self, newcomers: Sequence[int], step: int, metadata: Any) -> None:
+        """Begin the catch-up of the clusters that have joined after `step`."""
+
+    def begin_step(self, step: int) -> None:
+        """Start the transfers that overlap with this attempt at a step."""
+
+    def vote(self, meeting: Together, outcome: int, values: Sequence[float]) -> Verdict:
+        """Hold the step's commit vote, appending any catch-up progress to `values`."""
+        return meeting.decide(outcome, values)
+
+    def after_step(self, step: int, *, synced: bool) -> None:
+        """Continue the catch-up after a completed step. `synced` says whether an outer step followed that step."""
+
+    def wait_for_donor(self, step: int) -> None:
+        """Block a newcomer that takes no steps until its donor reaches `step`. Collective over the cluster."""
+
+    def finish(self, step: int, retries: int) -> None:
+        """Complete all catch-ups before the final checkpoint, retrying failed transfers up to `retries` times."""
+
+    def _donor(self, cluster: int, group: int) -> int | None:
+        """Return the next up-to-date member of a replica group in ring order, which spreads newcomers over donors."""
+        holders = set(self._fabric.here(self._layout.groups[group].among)) - self._pending.keys()
+        return min(holders, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
+
+    def _publish_pending(self) -> None:
+        self._fabric.arriving = tuple(sorted(self._pending))
+
+
+class AsyncCatchUp(CatchUp):
+    """Drops a newcomer's unmerged updates. `SyncStrategy.start` then broadcasts the newest global weights."""
+
+    is_live = True
+
+    def __init__(self, sync: AsyncStrategy) -> None:
+        super().__init__(sync)
+        self._client = sync.client
+
+    def start(self, newcomers: Sequence[int], step: int, metadata: Any) -> None:
+        if self._fabric.cluster in newcomers:
+            self._client.discard_local_updates()

@@ -1,0 +1,142 @@
+"""The steps that resume and rejoin share: rebuild a checkpoint from peers, load it, and vote on the result."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any, Protocol
+
+from moe_fragment.checkpoint.canonical_state import trunk_checksum
+from moe_fragment.checkpoint.checkpointer import Checkpointer
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.fault_tolerance.peer_restore import PeerRestore
+from moe_fragment.fault_tolerance.start_agreement import CheckpointTransaction, try_on_cluster, vote
+from moe_fragment.run_directory import checkpoint_path, saved_steps
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fleet import FleetConfig
+
+
+class StartListener(Protocol):
+    """Validates and logs a start, on every rank. `resumed_step` is None for a new run."""
+
+    def check_start(self, resumed_step: int | None) -> None:
+        """Raise to refuse the start on all clusters."""
+
+    def post_start(self, resumed_step: int | None) -> None:
+        """Open the run log, after all clusters have accepted the start."""
+
+    def log_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
+        """Add an entry to the event log."""
+
+
+class Restorer:
+    """The base class of `Resume` and `Rejoin`. Methods are collective over the fleet unless noted."""
+
+    def __init__(self, config: FleetConfig, checkpointer: Checkpointer, listener: StartListener) -> None:
+        self._config, self._checkpointer, self._listener = config, checkpointer, listener
+        self._fabric, self._state = checkpointer.fabric, checkpointer.state
+        self._directory, self._clusters = checkpointer.directory, self._fabric.names
+        self._trains_experts = bool(self._state.shards.sizes(experts=True))  # frozen experts cannot be stale
+        self._progress = Progress()
+        self._events: list[tuple[str, str]] = []
+        """The (kind, message) pairs to log once the run log is open."""
+        self._experts_step: int | None = None
+        self._verified: Checkpoint | None = None
+        """The checkpoint that was verified last, kept so that its files are not hashed again."""
+
+    def _loading(self) -> AbstractContextManager[None]:
+        """Keep the other clusters waiting while this one reads a checkpoint. Not collective."""
+        return self._fabric.busy(self._config.fabric.load_timeout_s, loading=True)
+
+    def _all_gather(self, key: str, value: Any, default: Any) -> list[Any]:
+        """Return every cluster's `value`, with `default` for the clusters that are absent."""
+        values = dict(zip(self._fabric.present, self._fabric.gather(key, value), strict=True))
+        return [values.get(cluster, default) for cluster in self._fabric.everybody]
+
+    def _staleness_violation(self, ages: Mapping[int, int], limit: int | None) -> str:
+        """Describe a cluster whose unreplicated experts are over `limit` steps old, if any. Not collective."""
+        for cluster, age in ages.items():
+            if limit is not None and age > limit and self._state.placement.is_needed(cluster):
+                return (
+                    f"the experts that cluster {self._clusters[cluster]} alone has are {age} steps older "
+                    f"(fabric.stale_experts: {limit})"
+                )
+        return ""
+
+    def _latest_local(self, up_to: int | None) -> Path:
+        """Return this cluster's newest checkpoint up to a step, if one is given. Collective over the cluster."""
+        steps = [step for step in saved_steps(self._directory) if up_to is None or step <= up_to]
+        if not steps:  # the initial weights are the last resort for this cluster's experts
+            self._checkpointer.lock()
+            with self._loading():
+                self._checkpointer.save(self._progress, scheduled=False)
+        return checkpoint_path(self._directory, max(steps, default=self._progress.step))
+
+    def _restore_from_peers(
+        self, step: int, receivers: Sequence[int], earlier: Path | None = None, *, is_donor: bool = True
+    ) -> None:
+        """Build a checkpoint of `step` on each of the `receivers`, and queue an event that describes its sources."""
+        restore = PeerRestore(self._config, self._checkpointer, step, receivers, earlier, is_donor=is_donor)
+        if message := restore.run():
+            self._events.append(("healed", message))
+        self._experts_step, self._verified = restore.experts_step, None
+
+    def _start_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Progress:
+        """Load a step. The log is opened, and `rebuild` committed, only after every cluster has accepted the start."""
+        with self._loading():
+            error = try_on_cluster(self._fabric, self._load_and_check, step)
+        if refusal := self._compare(error, fresh=step is None):
+            if rebuild is not None:
+                rebuild.roll_back()
+            raise refusal
+        error = try_on_cluster(self._fabric, self._listener.post_start, step)
+        if refusal := vote(self._fabric, "log status", error, {}):
+            raise refusal
+        if rebuild is not None:
+            rebuild.commit()
+        self._checkpointer.common_step = step
+        self._log_events()
+        if step is not None:
+            self._state.shards.publish_masters()
+        self._state.sync.start(self._progress.step)
+        return self._progress
+
+    def _confirm_start(self) -> None:
+        """Cast a running cluster's votes while rejoining clusters execute `_start_from`."""
+        if refusal := self._compare(None) or vote(self._fabric, "log status", None, {}):
+            raise refusal
+
+    def _compare(self, error: Exception | None, *, fresh: bool = False) -> Exception | None:
+        """Return the reason to refuse the start: an error on any cluster, or weights that differ."""
+        fingerprint = self._state.sync.fingerprint()
+        if (fresh or self._state.sync.reduces_gradients) and not self._state.info.pipeline_layers:
+            fingerprint["trunk"] = trunk_checksum(self._state.shards, self._fabric)
+        return vote(self._fabric, "begin", error, fingerprint)
+
+    def _load_and_check(self, step: int | None) -> None:
+        """Lock the run directory, load `step` and validate the start. Not collective; may raise on a single rank."""
+        self._checkpointer.lock()
+        if step is not None:
+            path, verified, self._verified = checkpoint_path(self._directory, step), self._verified, None
+            checkpoint = verified if verified is not None and verified.path == path else Checkpoint(path)
+            self._progress, events = self._checkpointer.load(checkpoint)
+            self._events += events
+        self._listener.check_start(step)
+        if step is not None and step > self._config.train.steps:
+            raise ConfigError(
+                f"train.steps: expected at least {step}, where run {self._config.name} is already, got "
+                f"{self._config.train.steps}; raise it, or choose another name"
+            )
+
+    def _log_events(self) -> None:
+        step = self._progress.step
+        stale = {} if self._experts_step is None else {"experts_step": self._experts_step}
+        for kind, message in self._events:
+            self._listener.log_event(kind, message, step, **(stale if kind == "healed" else {}))
+        for name, saved in self._checkpointer.restored_steps.items():
+            if saved != step:
+                source = f"was restored from step {saved}" if saved else "keeps its initial value"
+                message = f"the registered state {name!r} has no usable copy from step {step} and {source}"
+                self._listener.log_event("user_state", message, step)

@@ -1,0 +1,123 @@
+"""The interface between the training loop and the strategies that synchronize replicated parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
+
+import torch
+
+from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.replicas import ReplicaLayout
+from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.state import Reader, StoredPiece
+
+Contains = Callable[[str, str], bool]
+"""Returns whether a checkpoint has a tensor with the given kind and parameter name."""
+ReportHook = Callable[[Sequence[SyncReport]], None]
+
+
+class SyncStrategy(Protocol):
+    """Keeps the trunk and the replicated experts in sync across clusters.
+
+    Each attempt at a step calls `reduce` before the commit vote and `finish_step` after it. `after_step` follows unless
+    the step is retried. Subclasses inherit defaults that send nothing between clusters. Methods are collective over the
+    fleet unless noted.
+    """
+
+    layout: ReplicaLayout
+    reduces_gradients: bool = False
+    """Whether gradients are summed across clusters in every step, so that replicas are always equal."""
+    buckets: Sequence[RailVector] = ()
+    """The gradient buckets that the back end must pass to `send_bucket` during the last backward, in order."""
+
+    @property
+    def in_flight(self) -> bool:
+        """Whether an overlapped outer step is in progress, during which no cluster may join. Not collective."""
+        return False
+
+    @property
+    def ended(self) -> bool:
+        """Whether the final sync of the run has completed or is not needed. Not collective."""
+        return True
+
+    def start(self, step: int) -> None:
+        """Prepare to train from `step`, after loading a checkpoint or after a membership change."""
+
+    def barrier(self, step: int, *, last: bool) -> bool:
+        """Wait until all clusters reach `step`, or return False if the membership changed first."""
+        return True
+
+    def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
+        """Start reducing this gateway's interval of a gradient bucket; `reduce` waits for it. Not collective."""
+
+    def reduce(self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]) -> float:
+        """Synchronize this rank's flat gradients in place. `overlap` is called to complete the expert gradients.
+
+        Returns:
+            The squared norm of this gateway's interval of the summed trunk gradient, or 0 if it summed nothing.
+        """
+        self.layout.align_tied_gradients(flats)
+        overlap()
+        return 0.0
+
+    def finish_step(self, committed: bool) -> None:
+        """Commit or discard the state changes that `reduce` made. Not collective."""
+
+    def after_step(
+        self,
+        step: int,
+        tokens: float,
+        *,
+        consumed: int | None = None,
+        last: bool = False,
+        on_reports: ReportHook = lambda _: None,
+    ) -> list[SyncReport]:
+        """Run the outer steps that are due after `step`, counted from 1, and return their reports.
+
+        Args:
+            tokens: the cluster's number of loss tokens in this step.
+            consumed: the cluster's data position.
+            last: training has ended, so synchronize all remaining updates.
+            on_reports: receives the reports of the completed outer steps, even if a later one raises.
+        """
+        reports: list[SyncReport] = []
+        try:
+            reports.extend(self._outer_steps(step, tokens, consumed, last))
+        finally:
+            on_reports(reports)
+        return reports
+
+    def _outer_steps(
+        self, step: int, tokens: float, consumed: int | None, last: bool
+    ) -> Iterator[SyncReport]:
+        return iter(())
+
+    def codec_loss(self) -> tuple[float, ...]:
+        """Return the last step's gradient compression norms, ordered as `GradientSync.codec_loss`. Not collective."""
+        return (0.0, 0.0, 0.0, 0.0)
+
+    def merged_positions(self) -> list[int] | None:
+        """Return each cluster's data position in the global weights, if tracked. Collective over the cluster."""
+        return None
+
+    def fingerprint(self) -> dict[str, Any]:
+        """Return named values that must be equal on all clusters at a start. Collective over the cluster."""
+        return {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the JSON-serializable state for a checkpoint's manifest. Collective over the cluster."""
+        # The format has one key each for DiLoCo, gossip and asynchronous sync; a strategy fills only its own.
+        return {"rounds": [], "again": [], "pushed": None, "ended": self.ended}
+
+    def state_tensors(self) -> Iterator[StoredPiece]:
+        """Yield this rank's tensors for a checkpoint. Call `state_dict` first. Not collective."""
+        return iter(())
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        """Load `state_dict` and `state_tensors` saved with any rank layout. Not collective.
+
+        Raises:
+            ValueError: the checkpoint was written with another kind of strategy or number of fragments.
+        """
+        ...

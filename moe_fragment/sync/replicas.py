@@ -1,0 +1,86 @@
+"""Groups parameters by the clusters that replicate them, and maps each group to this rank's shards."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+import torch
+
+from moe_fragment.fabric import Fabric
+from moe_fragment.sync.canonical import CanonicalVector, FlatRun, clip
+from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded_state import Shard, ShardedState
+
+
+@dataclass(frozen=True)
+class ReplicaGroup:
+    """The parameters, as element counts by name, that are replicated on exactly the clusters in `among`."""
+
+    among: tuple[int, ...]
+    sizes: dict[str, int]
+    experts: bool = False
+
+
+@dataclass
+class ReplicaLayout:
+    """The fleet's replica groups as seen from one rank. All methods are collective over the cluster."""
+
+    fabric: Fabric
+    shards: ShardedState
+    groups: list[ReplicaGroup]
+    """The trunk, then the replicated experts. Groups that this cluster is not in are empty, but it still votes."""
+
+    def vector(self, sizes: Mapping[str, int]) -> RailVector:
+        """Return the `RailVector` that gathers the given parameters from the cluster's ranks."""
+        vector = CanonicalVector(sizes)
+        owned, mirrors = _runs(vector, self.shards.shards), _runs(vector, self.shards.mirrors)
+        return RailVector(self.fabric, vector, owned, mirrors=mirrors)
+
+    def window(self, group: int, start: int, size: int) -> RailVector:
+        """Return the `RailVector` for elements [start, start + size) of a replica group's flattened parameters."""
+        vector = CanonicalVector(self.groups[group].sizes)
+        owned = clip(_runs(vector, self.shards.shards), start, size)
+        mirrors = clip(_runs(vector, self.shards.mirrors), start, size)
+        return RailVector(self.fabric, CanonicalVector({"window": size}), owned, mirrors=mirrors)
+
+    def align_tied_gradients(self, flats: Sequence[torch.Tensor]) -> None:
+        """Make tied gradients bitwise equal across pipeline stages, which sum them in different orders."""
+        if self._tied is not None:
+            self._tied.distribute(self._tied.collect(flats), flats)
+
+    @cached_property
+    def _tied(self) -> RailVector | None:
+        names = set().union(*self.fabric.cluster_gather({shard.name for shard in self.shards.mirrors}))
+        return self.vector({name: self.groups[0].sizes[name] for name in names}) if names else None
+
+
+def replica_groups(fabric: Fabric, shards: ShardedState) -> list[ReplicaGroup]:
+    """Return the trunk's replica group, followed by one group per set of clusters that share experts."""
+    trunk = ReplicaGroup(fabric.everybody, shards.sizes(experts=False))
+    if (shared := shards.engine.shared) is not None:
+        tied = {name: size for name, size in trunk.sizes.items() if name in shared.names}
+        trunk = ReplicaGroup(shared.among, tied)
+    holders, sizes = expert_holders(shards), shards.sizes(experts=True)
+    return [trunk] + [
+        ReplicaGroup(among, {name: sizes[name] for name in sizes if holders[name] == among}, experts=True)
+        for among in shards.engine.fragmented.replica_sets()
+    ]
+
+
+def expert_holders(shards: ShardedState) -> dict[str, tuple[int, ...]]:
+    """Return the indices of the clusters that hold each of this cluster's expert parameters."""
+    holders = {}
+    for name in shards.sizes(experts=True):
+        parameter, _, expert = name.partition("#")
+        holders[name] = shards.engine.fragmented.holders(parameter, int(expert))
+    return holders
+
+
+def _runs(vector: CanonicalVector, shards: Sequence[Shard]) -> list[FlatRun]:
+    return [
+        FlatRun(vector.starts[shard.name] + shard.offset, shard.size, shard.flat, shard.position)
+        for shard in shards
+        if shard.name in vector.sizes
+    ]
