@@ -64,7 +64,7 @@ def collect_user_state(
     objects: Mapping[str, Stateful], fabric: Fabric, step: int
 ) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
     """Return the manifest's `user_state` and the tensors that this rank writes. Collective over the cluster."""
-    records, tensors, rank = {}, {}, fabric.local_rank
+    records, tensors, rank = {}, dict[str, torch.Tensor](), fabric.local_rank
     serialized: dict[str, list[torch.Tensor]] = {}
     fabric.everyone(lambda: serialized.update({name: serialize(name, objects[name]) for name in objects}))
     for name in sorted(objects):

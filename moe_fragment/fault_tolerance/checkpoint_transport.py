@@ -38,7 +38,7 @@ def serialize_checkpoint(
         half_moments: send optimizer moments in bf16.
     """
     manifest, wanted = checkpoint.manifest, set(names)
-    fields = manifest.to_json() | {"user_state": {}}
+    fields: dict[str, Any] = manifest.to_json() | {"user_state": {}}
     for field in ("sizes", "steps", "shapes"):
         fields[field] = {name: value for name, value in fields[field].items() if name in wanted}
     kinds = sorted(checkpoint.kinds - _LOCAL_KINDS - {_BUFFER})

@@ -43,6 +43,7 @@ class SyncStrategy(Protocol):
 
     def start(self, step: int) -> None:
         """Prepare to train from `step`, after loading a checkpoint or after a membership change."""
+        return
 
     def barrier(self, step: int, *, last: bool) -> bool:
         """Wait until all clusters reach `step`, or return False if the membership changed first."""
@@ -50,6 +51,7 @@ class SyncStrategy(Protocol):
 
     def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
         """Start reducing this gateway's interval of a gradient bucket; `reduce` waits for it. Not collective."""
+        return
 
     def reduce(self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]) -> float:
         """Synchronize this rank's flat gradients in place. `overlap` is called to complete the expert gradients.
@@ -63,6 +65,7 @@ class SyncStrategy(Protocol):
 
     def finish_step(self, committed: bool) -> None:
         """Commit or discard the state changes that `reduce` made. Not collective."""
+        return
 
     def after_step(
         self,
