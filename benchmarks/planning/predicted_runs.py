@@ -39,7 +39,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
     from transformers import AutoModelForCausalLM
 
     from moe_fragment.backends.deepspeed.builder import build_engine
-    from moe_fragment.checkpoint.progress import Position
+    from moe_fragment.checkpoint.progress import Progress
     from moe_fragment.models import FragmentMoeConfig
     from moe_fragment.models.activation_checkpointing import recompute_layers
     from moe_fragment.placement import place_experts
@@ -97,7 +97,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
             link_share=work.link_share,
             exchange_every=work.exchange_every,
         )
-        rank.keep["stepper"].budget = Budget(limit, rank.topology, rank.fabric, model.fragmented, Position())
+        rank.keep["stepper"].budget = Budget(limit, rank.topology, rank.fabric, model.fragmented, Progress())
     model.fragmented.route_locally(exchange == "local")
     return parameters
 

@@ -92,7 +92,7 @@ class IntegrityMonitor:
     def __init__(self, stepper: StepExecutor, fabric: Fabric) -> None:
         self._shards, self._engine, self._fabric = stepper.shards, stepper.engine, fabric
         self._parameters = dict(stepper.engine.module.named_parameters())
-        self._kept_equal = stepper.sync.trunk_is_global
+        self._kept_equal = stepper.sync.reduces_gradients
         self._text = UsualText()
         self._read_s = 0.0
         self._batches: Sequence[Batch] = ()

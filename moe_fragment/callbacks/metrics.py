@@ -65,7 +65,7 @@ def measure(
         fabric, statistics, report: of this rank.
         syncs: what was merged after the step.
         names: of all clusters.
-        codec_loss: of a gradient codec on this rank, see `FleetSync.codec_loss`.
+        codec_loss: of a gradient codec on this rank, see `SyncStrategy.codec_loss`.
         stages: of the cluster's pipeline; 1 for none.
         micro_batches: of a step.
         exchange_every: steps from one in which tokens travel to the next.

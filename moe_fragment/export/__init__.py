@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import torch
 
-from moe_fragment.checkpoint.consolidate import JoinedModel
+from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import CheckpointError
 from moe_fragment.export.adapter import write_adapter
 from moe_fragment.export.base import find_base
@@ -60,7 +60,7 @@ def export(
     checkpoints = open_checkpoints(run, step)
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise CheckpointError(f"{out}: is not empty; choose another directory")
-    first, joined = next(iter(checkpoints.values())), JoinedModel(checkpoints)
+    first, joined = next(iter(checkpoints.values())), ConsolidatedModel(checkpoints)
     manifest, cluster_directory = first.manifest, first.path.parent.parent
     if adapter and (manifest.base is None or manifest.base.lora is None):
         raise CheckpointError(f"{run}: was trained without model.lora and has no adapter; omit --adapter")

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForImageTextToText
 
-from moe_fragment.checkpoint.safetensors_writer import TensorFile
+from moe_fragment.checkpoint.safetensors_writer import SafetensorsWriter
 from moe_fragment.export.finetuned import FineTunedModel
 from moe_fragment.export.model_files import StateDict
 from moe_fragment.export.result import Exported
@@ -38,7 +38,7 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
     outlines: StateDict = {}
     for adapter in adapters:
         outlines |= convert(adapter.to_peft(joined.outline[adapter.a], joined.outline[adapter.b]))
-    with TensorFile(out / "adapter_model.safetensors", outlines, {"format": "pt"}) as file:
+    with SafetensorsWriter(out / "adapter_model.safetensors", outlines, {"format": "pt"}) as file:
         for adapter in adapters:
             for key, value in convert(
                 adapter.to_peft(joined.read(adapter.a), joined.read(adapter.b))

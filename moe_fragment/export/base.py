@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from moe_fragment.checkpoint.compatibility import other_model
+from moe_fragment.checkpoint.compatibility import config_mismatch
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
@@ -51,7 +51,7 @@ def _open(manifest: Manifest, name: str) -> Pretrained:
     config = base.config.to_dict()
     # Another version of transformers may have other fields.
     for key in sorted(config.keys() & manifest.model.keys() - base.config.sub_configs.keys()):
-        if other_model({key: manifest.model[key]}, {key: config[key]}):
+        if config_mismatch({key: manifest.model[key]}, {key: config[key]}):
             raise ConfigError(
                 f"{name!r} has {key} {config[key]!r}, but training used {manifest.model[key]!r}"
             )

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from moe_fragment.checkpoint.consolidate import JoinedModel
+from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoint_path, saved_steps
 
 
@@ -56,12 +56,12 @@ def _left_behind(run: Path, steps: Mapping[str, Sequence[int]], step: int | None
 
 
 def whole_state(checkpoints: Mapping[str, Checkpoint]) -> dict[str, torch.Tensor]:
-    """State dict (fp32) of the whole model, all at once; see `JoinedModel`.
+    """State dict (fp32) of the whole model, all at once; see `ConsolidatedModel`.
 
     Raises:
         CheckpointError: copies that must be equal differ between clusters, or an expert is nowhere.
     """
-    joined = JoinedModel(checkpoints)
+    joined = ConsolidatedModel(checkpoints)
     return {name: joined.read(name) for name in joined.outline}
 
 

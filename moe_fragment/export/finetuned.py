@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from transformers import AutoModelForCausalLM
 
-from moe_fragment.checkpoint.consolidate import JoinedModel
+from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.export.checkpoints import check_tensors
 from moe_fragment.export.model_files import StateDict, stays_in_fp32, write_config, write_weights
@@ -30,7 +30,7 @@ class FineTunedModel:
         CheckpointError: the checkpoints lack a trainable tensor, or have one that the model does not.
     """
 
-    def __init__(self, base: Pretrained, joined: JoinedModel, checkpoint: Checkpoint) -> None:
+    def __init__(self, base: Pretrained, joined: ConsolidatedModel, checkpoint: Checkpoint) -> None:
         self.base, self.joined, self._step = base, joined, checkpoint.manifest.step
         self.weights = base.open_weights()
         record = checkpoint.manifest.base

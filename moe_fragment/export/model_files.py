@@ -18,7 +18,7 @@ from transformers import PreTrainedModel
 from transformers.core_model_loading import revert_weight_conversion
 from transformers.utils import CONFIG_NAME, SAFE_WEIGHTS_INDEX_NAME
 
-from moe_fragment.checkpoint.safetensors_writer import TensorFile
+from moe_fragment.checkpoint.safetensors_writer import SafetensorsWriter
 from moe_fragment.models.pretrained.config import Json, add_version_4_keys
 from moe_fragment.units import format_size
 
@@ -95,7 +95,7 @@ def write_weights(stored: StateDict, parts: Iterable[StateDict], out: Path) -> N
     with ExitStack() as stack:
         files = {
             name: stack.enter_context(
-                TensorFile(out / name, {key: stored[key] for key in keys}, {"format": "pt"})
+                SafetensorsWriter(out / name, {key: stored[key] for key in keys}, {"format": "pt"})
             )
             for name, keys in split.filename_to_tensors.items()
         }

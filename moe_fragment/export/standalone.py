@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from moe_fragment.checkpoint.consolidate import JoinedModel
+from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.export.checkpoints import check_tensors
 from moe_fragment.export.model_files import StateDict, by_layer, save_by_layer, stays_in_fp32, write_config
@@ -20,7 +20,7 @@ from moe_fragment.models.transformers_equivalent import stock_equivalent
 
 
 def write_standalone(
-    joined: JoinedModel, checkpoint: Checkpoint, out: Path, dtype: torch.dtype | None
+    joined: ConsolidatedModel, checkpoint: Checkpoint, out: Path, dtype: torch.dtype | None
 ) -> Exported:
     """Write weights and configuration; FragmentMoe becomes its stock equivalent where one exists."""
     manifest = checkpoint.manifest

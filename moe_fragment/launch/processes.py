@@ -303,7 +303,7 @@ def sheltered() -> Iterator[None]:
     """What is started inside does not hear SIGTERM and SIGHUP until it asks to.
 
     Schedulers and shutdowns send them to all processes of a job at once; only the one that started the others knows in
-    which order they are to end. See `PeerWatch`.
+    which order they are to end. See `Watchdog`.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
     try:

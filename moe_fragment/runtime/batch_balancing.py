@@ -13,7 +13,7 @@ import statistics
 from collections import deque
 from collections.abc import Collection
 
-from moe_fragment.checkpoint.progress import Position
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import Fabric
 from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.settings.fleet import FleetConfig
@@ -40,7 +40,7 @@ class BatchBalancer:
     """
 
     def __init__(
-        self, config: FleetConfig, topology: Topology, place: RankInfo, fabric: Fabric, position: Position
+        self, config: FleetConfig, topology: Topology, place: RankInfo, fabric: Fabric, position: Progress
     ) -> None:
         self._config, self._topology, self._place = config, topology, place
         self._fabric, self._position = fabric, position

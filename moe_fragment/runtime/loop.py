@@ -14,16 +14,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from moe_fragment.callbacks.run_logger import RunLogger
-from moe_fragment.checkpoint.checkpointer import Saver
+from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import CheckpointError
-from moe_fragment.checkpoint.progress import Position
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.rng_state import random_state, restore_random_state
 from moe_fragment.checkpoint.schedule import CheckpointSchedule
 from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.fabric import FAILED, OK, FleetError
-from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
-from moe_fragment.fault_tolerance.expert_backup import Copies
-from moe_fragment.fault_tolerance.failover import Adoption
+from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
+from moe_fragment.fault_tolerance.failover import Failover
 from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
 from moe_fragment.run_directory import ask_again, asked_again, checkpoint_path, saved_steps, write_adopted
@@ -35,7 +34,7 @@ from moe_fragment.runtime.step import BatchSource, Ranges, Step
 from moe_fragment.runtime.traffic_budget import Budget
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync import SyncReport
-from moe_fragment.sync.health import MergeFailures
+from moe_fragment.sync.health import OuterStepFailures
 
 if TYPE_CHECKING:
     from moe_fragment.runtime.manager import FleetManager
@@ -60,17 +59,17 @@ class TrainLoop:
         state: TrainState,
         data: BatchSource | None,
         lr_schedule: Any,
-        backup: Copies | None,
+        backup: ExpertBackup | None,
     ) -> None:
         self.fleet, self.executor, self.state, self._data, self._backup = fleet, executor, state, data, backup
         self._config, self._fabric, self._rank = fleet.config, fleet.fabric, fleet.rank
         self._lr = LearningRateControl(lr_schedule, executor.shards)
         self.logger = RunLogger(fleet, executor)
-        self.checkpointer = Saver(
+        self.checkpointer = Checkpointer(
             fleet.directory, fleet.fabric, state, keep=fleet.config.train.keep_checkpoints
         )
-        self.progress = Position()
-        self.merge_failures = MergeFailures(fleet.config.fabric.max_retries)
+        self.progress = Progress()
+        self.merge_failures = OuterStepFailures(fleet.config.fabric.max_retries)
         self.policy = RollbackPolicy(self) if state.info.pipeline_layers else ContinuePolicy(self)
         self._skipped_in_a_row = 0
         self._route_for_training()
@@ -92,8 +91,8 @@ class TrainLoop:
             asked_again(fleet.directory)  # clears the restart request of the previous attempt
             fabric.is_sent_away = lambda: self._preemption.read() != STAY
         needs_backup = config.chain is not None or not self.state.info.frozen_experts
-        self._failover = Adoption(
-            config, fabric, self.state.essential_clusters, fleet.directory, needs_copy=needs_backup
+        self._failover = Failover(
+            config, fabric, self.state.essential_clusters, fleet.directory, needs_backup=needs_backup
         )
         if self.progress.step:
             self.back_up()
@@ -104,7 +103,7 @@ class TrainLoop:
             yield from self.policy.run(self._remaining_steps)
             self.fleet.world.watchdog.peers = []  # from here on, a rank that exits has not failed
         except FleetError:
-            self.fleet.world.watchdog.end_if_stuck(None)  # saving may take long
+            self.fleet.world.watchdog.exit_if_evicted(None)  # saving may take long
             try:
                 self._save_once(scheduled=False)
             except CheckpointError as error:
@@ -193,9 +192,7 @@ class TrainLoop:
     def _pass_step(self) -> None:
         """Advance without training while this cluster is still receiving the trunk under DiLoCo."""
         self.progress.step += 1
-        catch_up = self.executor.arrivals
-        assert isinstance(catch_up, ArrivalsApart)
-        catch_up.follow(self.progress.step)
+        self.executor.catch_up.wait_for_donor(self.progress.step)
         readers = self._fabric.reading
         _, syncs = self._sync(StepReport(OK, math.nan, 0, 0.0))
         self._update_progress(readers, syncs)
@@ -212,7 +209,7 @@ class TrainLoop:
         if config.sync.is_gradient or any(sync.outcome == "merged" for sync in syncs):
             progress.merged_by = dict(consumed)
             if not config.sync.is_asynchronous:
-                self.checkpointer.come_together(progress.step)
+                self.checkpointer.confirm_step(progress.step)
         if change := self.balancer.follow():
             self.fleet.log_event("shares", change)
         if self.executor.budget is not None and (warning := self.executor.budget.complaint()):
@@ -238,13 +235,12 @@ class TrainLoop:
             syncs = self._final_sync(tokens)
         else:
             syncs = executor.sync.after_step(
-                step, tokens, read=self.progress.consumed, tell=self._report_syncs
+                step, tokens, consumed=self.progress.consumed, on_reports=self._report_syncs
             )
             merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
             if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
                 executor.balance.merge(step)  # on failure, the next outer step tries again
-        if isinstance(executor.arrivals, ArrivalsApart):
-            executor.arrivals.after_step(step, merged=bool(syncs))
+        executor.catch_up.after_step(step, synced=bool(syncs))
         return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
 
     def _final_sync(self, tokens: float) -> list[SyncReport]:
@@ -254,7 +250,7 @@ class TrainLoop:
         for _ in range(attempts):
             self.wait_for_peers(last=True)
             reports = self.executor.sync.after_step(
-                self.progress.step, tokens, last=True, tell=self._report_syncs
+                self.progress.step, tokens, last=True, on_reports=self._report_syncs
             )
             syncs += reports
             if not (failures := [sync.reason for sync in reports if sync.outcome == "failed"]):
@@ -262,13 +258,13 @@ class TrainLoop:
             tokens = 0.0
         raise FleetError(f"the final outer step failed {attempts} times (fabric.max_retries): {failures[0]}")
 
-    def _report_syncs(self, reports: Sequence[SyncReport], _step: int) -> None:
+    def _report_syncs(self, reports: Sequence[SyncReport]) -> None:
         for callback in self.fleet.callbacks if reports else ():
             callback.post_sync(reports)
 
     def wait_for_peers(self, *, last: bool = False) -> None:
         """Wait until all asynchronous clusters have reached this step, and admit clusters that rejoin meanwhile."""
-        while not self.executor.sync.come_together(self.progress.step, last=last):
+        while not self.executor.sync.barrier(self.progress.step, last=last):
             if self._fabric.is_to_stop(alone=True):
                 raise FleetError(
                     f"the run was stopped while this cluster waited for its peers at step {self.progress.step}"
@@ -311,8 +307,7 @@ class TrainLoop:
 
     def _finish_catch_up(self) -> None:
         """Complete the state of rejoined clusters before a checkpoint that all clusters must have."""
-        if self.executor.arrivals is not None:
-            self.executor.arrivals.finish(self.progress.step, self._config.fabric.max_retries)
+        self.executor.catch_up.finish(self.progress.step, self._config.fabric.max_retries)
 
     def admit(self) -> None:
         """Admit the clusters that wait to rejoin, and restart the fleet if that requires it."""

@@ -14,12 +14,13 @@ from torch.utils.data import DataLoader
 from moe_fragment import backends
 from moe_fragment.backends.base import Backend
 from moe_fragment.callbacks.base import Callback
-from moe_fragment.checkpoint.progress import Position
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.train_state import ModelInfo
+from moe_fragment.checkpoint.user_state import Stateful
 from moe_fragment.data.batch import Batch
 from moe_fragment.data.loader import SeekableLoader
 from moe_fragment.fabric import Fabric, connect
-from moe_fragment.fault_tolerance.expert_backup import Copies
+from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
 from moe_fragment.launch.startup_phases import tell
 from moe_fragment.models.fragment import fragment
@@ -90,7 +91,7 @@ class FleetManager:
         self._loading, self._cleanup = ExitStack(), ExitStack()
         check_cluster_list(config.run_directory, names)
         rates = config.copy_rates(name)
-        self._backup = Copies(self.directory, names, rates) if rates and self.rank.is_first else None
+        self._backup = ExpertBackup(self.directory, names, rates) if rates and self.rank.is_first else None
         config = config.adopting({*config.placement.adopted, *adopted_by(self.directory)})
         self.fabric = self._connect(config, facts or {})
         self.config = config.adopting(self.fabric.adopted)
@@ -134,7 +135,7 @@ class FleetManager:
             address=world.address,
         )
         fabric.pace = 0.0 if config.train.shares == "auto" else None
-        watchdog.end_if_stuck(lambda: fabric.is_given_up, config.fabric.quorum_timeout_s)
+        watchdog.exit_if_evicted(lambda: fabric.is_given_up, config.fabric.quorum_timeout_s)
         local = fabric.cluster_gather(asdict(watchdog.this))
         # A launcher terminates all its ranks when one dies, so those are the ranks to watch.
         clusters = [local] if world.store is None else fabric.gather("peers", local)
@@ -165,6 +166,7 @@ class FleetManager:
         lr_scheduler: Any = None,
         max_grad_norm: float | None = None,
         tokenizer: Any = None,
+        state: Mapping[str, Stateful] | None = None,
         callbacks: Sequence[Callback] = (),
         info: ModelInfo | None = None,
     ) -> None:
@@ -183,6 +185,8 @@ class FleetManager:
                 rate. Default: the DeepSpeed engine's scheduler, if any.
             max_grad_norm: threshold for gradient clipping. Default: the DeepSpeed engine's, or no clipping.
             tokenizer: saved beside the checkpoints for `moe-fragment export`.
+            state: further objects to checkpoint, by name, each with `state_dict` and `load_state_dict`. They are not
+                sent between clusters, so they may be stale after a rejoin; check `restored_steps`.
             callbacks: hooks for logging, evaluation and trackers.
             info: a description of the whole model. Default: derived from `model`.
 
@@ -214,10 +218,14 @@ class FleetManager:
             source = self._seekable(data, shard_data) if isinstance(data, DataLoader) else data
             info = info or describe_model(backend.module)
             executor = build_executor(self, backend, info, sequence_length)
-            state = build_state(self, executor, info, tokenizer, "" if source is None else source.fingerprint)
+            train_state = build_state(
+                self, executor, info, tokenizer, "" if source is None else source.fingerprint
+            )
         self._prepared = TrainLoop(
-            self, executor, state, source, lr_scheduler or backend.lr_scheduler, self._backup
+            self, executor, train_state, source, lr_scheduler or backend.lr_scheduler, self._backup
         )
+        for name, stateful in (state or {}).items():
+            self._loop.checkpointer.register(name, stateful)
         self.callbacks = [self._loop.logger, *callbacks]
         for callback in self.callbacks:
             callback.fleet = self
@@ -252,9 +260,14 @@ class FleetManager:
         return self._loop.executor.engine
 
     @property
-    def progress(self) -> Position:
+    def progress(self) -> Progress:
         """The number of completed steps (`step`) and of samples that this cluster has read (`consumed`)."""
         return self._loop.progress
+
+    @property
+    def restored_steps(self) -> Mapping[str, int]:
+        """The step from which each object in `prepare(state=...)` was restored, or 0 if it kept its initial state."""
+        return self._loop.checkpointer.restored_steps
 
     def steps(self) -> Iterator[Step]:
         """Yield the remaining steps of the run. A step that failed on any cluster is yielded again.

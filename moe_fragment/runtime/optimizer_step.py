@@ -38,14 +38,14 @@ from moe_fragment.backends.deepspeed.delayed_wgrad import LateGradients
 from moe_fragment.backends.deepspeed.engine import StageTimes
 from moe_fragment.backends.deepspeed.overlapped_reduce import EarlyGradients
 from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, Together, Verdict, WaitClock
-from moe_fragment.fault_tolerance.catch_up_allreduce import Arrivals
-from moe_fragment.fault_tolerance.catch_up_diloco import ArrivalsApart
+from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
 from moe_fragment.runtime.traffic_budget import Budget
 from moe_fragment.sync import SyncConfig
-from moe_fragment.sync.factory import FleetSync, expert_holders
+from moe_fragment.sync.replicas import expert_holders
 from moe_fragment.sync.sharded_state import Shard, is_expert
+from moe_fragment.sync.strategies import build_sync_strategy
 
 
 @dataclass(frozen=True)
@@ -142,20 +142,15 @@ class StepExecutor:
         self.expected_tokens = max(1, expected_tokens)
         self._clip_norm = clip_norm
         self._exchange_every = exchange_every
-        self.sync = FleetSync(sync, self.shards, fabric, fragmented)
-        parts = [part.vector for part in self.sync.early]
-        self._early = EarlyGradients(engine, parts, self.sync.send_early) if parts else None
-        self.meets = exchange_tokens or self.sync.trunk_is_global
+        self.sync = build_sync_strategy(sync, self.shards, fabric)
+        parts = self.sync.buckets
+        self._early = EarlyGradients(engine, parts, self.sync.send_bucket) if parts else None
+        self.meets = exchange_tokens or self.sync.reduces_gradients
         """Whether clusters decide about every step together."""
-        comes_live = self.sync.trunk_is_global and engine.shared is None
-        self._windows = Arrivals(fabric, self.shards, self.sync) if comes_live else None
-        self.arrivals = self._windows or (
-            ArrivalsApart(fabric, self.shards, self.sync) if self.sync.rounds else None
-        )
-        """How clusters that come back get the trunk while all train; None if the others have to wait."""
+        self.catch_up = build_catch_up(self.sync)
         self.budget: Budget | None = None
         """What tokens may take of the links; None for all."""
-        self._holders = expert_holders(self.shards, fragmented)
+        self._holders = expert_holders(self.shards)
         visited = {name for name, among in self._holders.items() if among != fabric.everybody}
         self._normed: list[Shard] = []
         """Experts whose gradient this cluster counts in the fleet's norm, as the first present of those who hold them;
@@ -197,8 +192,7 @@ class StepExecutor:
         started = time.monotonic()
         self.fabric.clock.reset()
         with self.fabric.meeting(number) if self.meets else self.fabric.alone() as meeting:
-            if self._windows is not None:
-                self._windows.begin(number)
+            self.catch_up.begin_step(number)
             self._look_who_is_present()
             if self._exchange_every > 1:
                 self.engine.fragmented.route_locally(number % self._exchange_every != 0)
@@ -221,7 +215,7 @@ class StepExecutor:
             verdict = self._verdict(meeting, [numbers[0], numbers[1], trunk, *numbers[2:]])
         own = verdict.values_CV[self.fabric.cluster]
         tokens, own_tokens = sum(row[0] for row in verdict.values_CV), own[0]
-        if self.sync.trunk_is_global:
+        if self.sync.reduces_gradients:
             # The trunk's norm is taken from the first cluster, bit for bit: every cluster must clip alike.
             squares = (
                 verdict.values_CV[verdict.present[0]][2],
@@ -253,7 +247,7 @@ class StepExecutor:
                 self.budget.hear(verdict, first=4)
         else:
             self.shards.discard_step()
-        self.sync.settle(outcome == OK)
+        self.sync.finish_step(outcome == OK)
         if outcome == FAILED:
             self.statistics.drain()
         elapsed = time.monotonic() - started
@@ -284,18 +278,12 @@ class StepExecutor:
             for name, among in self._holders.items()
             if self.fabric.here(among)[:1] == (self.fabric.cluster,)
         }
-        first |= self.shards.sizes(experts=False).keys() - self.sync.domains[0].sizes.keys()
+        first |= self.shards.sizes(experts=False).keys() - self.sync.layout.groups[0].sizes.keys()
         self._normed = [shard for shard in self.shards.shards if shard.name in first]
 
     def _verdict(self, meeting: Together, values: list[float]) -> Verdict:
         outcome = OK if all(map(math.isfinite, values)) else OVERFLOW
-        if self._windows is None:
-            return meeting.decide(outcome, values)
-        if not self._windows.end():
-            outcome = FAILED
-        verdict = meeting.decide(outcome, [*values, *self._windows.numbers()])
-        self._windows.hear(verdict)
-        return verdict
+        return self.catch_up.vote(meeting, outcome, values)
 
     def _summed(self, flat: int) -> torch.Tensor:
         """A buffer of gradients, as a sum over the cluster's ranks."""
@@ -326,16 +314,17 @@ class StepExecutor:
         def meanwhile() -> None:
             nonlocal experts
             complete()
-            if len(self.sync.domains) == 1 and self.engine.shared is None:  # no sum changes them any more
+            if (
+                len(self.sync.layout.groups) == 1 and self.engine.shared is None
+            ):  # no sum changes them any more
                 experts = _square(flats, self._normed)
 
-        self.sync.align(flats)
-        if not self.sync.trunk_is_global:
-            complete()
+        if not self.sync.reduces_gradients:
+            self.sync.reduce(flats, step=number, overlap=complete)
             own = torch.tensor([_square(flats, self._own)], dtype=torch.float64)
             return flats, float(self.fabric.cluster_sum(own)), _square(flats, self._visited)
         intervals = torch.zeros(len(self.fabric.gateways), dtype=torch.float64)
-        square = self.sync.reduce(flats, step=number, meanwhile=meanwhile)
+        square = self.sync.reduce(flats, step=number, overlap=meanwhile)
         if self.fabric.is_gateway:
             intervals[self.fabric.lane.layout.rail] = square
         trunk = sum(self.fabric.cluster_sum(intervals).tolist())

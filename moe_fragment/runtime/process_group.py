@@ -29,7 +29,7 @@ from moe_fragment.coordination import SECRET, SECRET_FILE, Coordinator, FleetErr
 from moe_fragment.coordination.coordinator import listen
 from moe_fragment.coordination.network import address_in, address_towards, interface_of
 from moe_fragment.coordination.object_store import is_store
-from moe_fragment.fault_tolerance.watchdog import PeerWatch
+from moe_fragment.fault_tolerance.watchdog import Watchdog
 from moe_fragment.launch.processes import free_port
 from moe_fragment.runtime.device import check_device
 from moe_fragment.schema import ConfigError
@@ -64,7 +64,7 @@ class World:
     hosted: Coordinator | None = None
     address: str = ""
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
-    watchdog: PeerWatch = field(init=False, repr=False, compare=False)
+    watchdog: Watchdog = field(init=False, repr=False, compare=False)
 
     def leave(self) -> None:
         """End of a run: whoever hosts something waits until all the others are done with it."""
@@ -102,7 +102,7 @@ def init_world(config: FleetConfig, *, cluster: str | None = None, coordinator: 
         coordinator=coordinator or config.meeting_place,
         heartbeat_timeout_s=config.fabric.heartbeat_timeout_s,
     )
-    world.watchdog = PeerWatch(world.cluster, world.local_rank)
+    world.watchdog = Watchdog(world.cluster, world.local_rank)
     hardware = topology.clusters[topology.index(world.cluster)]
     if hardware.accelerator == "cpu":  # no library may allocate memory on another job's GPU
         os.environ.update(DS_ACCELERATOR="cpu", CUDA_VISIBLE_DEVICES="")

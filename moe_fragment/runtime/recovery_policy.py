@@ -9,11 +9,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import BrokenChainError
-from moe_fragment.checkpoint.progress import Position
-from moe_fragment.checkpoint.retention import forget_later
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.checkpoint.retention import delete_after
 from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.rejoin import Returning
-from moe_fragment.fault_tolerance.resume import Beginning, ChainBeginning
+from moe_fragment.fault_tolerance.rejoin import Rejoin
+from moe_fragment.fault_tolerance.resume import PipelineResume, Resume
 from moe_fragment.run_directory import adopted_by, write_adopted
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.runtime.step import Step
@@ -36,7 +36,7 @@ class RecoveryPolicy(ABC):
         self._present = self._fabric.everybody
 
     @abstractmethod
-    def start(self) -> Position:
+    def start(self) -> Progress:
         """Start from scratch, resume from a checkpoint or rejoin, and return the resulting progress."""
 
     @abstractmethod
@@ -55,7 +55,7 @@ class RecoveryPolicy(ABC):
         """Log newly lost clusters, and rewind their data position to the last completed outer step."""
         if self._fabric.present == self._present:
             return
-        progress, pushed = self._loop.progress, self._loop.executor.sync.read_by()
+        progress, pushed = self._loop.progress, self._loop.executor.sync.merged_positions()
         for cluster in self._present:
             if cluster not in self._fabric.present:
                 name = self._fabric.names[cluster]
@@ -75,7 +75,7 @@ class RecoveryPolicy(ABC):
         for callback in self._fleet.callbacks:
             callback.on_membership_change(list(joined), list(lost))
 
-    # The next three methods implement `resume.StartListener`.
+    # The next three methods implement `restore.StartListener`.
 
     def check_start(self, resumed_step: int | None) -> None:
         for callback in self._fleet.callbacks:
@@ -91,36 +91,32 @@ class RecoveryPolicy(ABC):
 class ContinuePolicy(RecoveryPolicy):
     """Continues training without a lost cluster. When the cluster rejoins, it catches up from its peers."""
 
-    def start(self) -> Position:
+    def start(self) -> Progress:
         loop, config = self._loop, self._fleet.config
-        resume = Beginning(config, self._fabric, loop.state, loop.checkpointer, self)
-        self._rejoin = Returning(
-            config, self._fabric, loop.state, loop.checkpointer, resume, loop.executor.arrivals
+        self._rejoin = Rejoin(config, loop.checkpointer, self, loop.executor.catch_up)
+        return (
+            self._rejoin.join() if self._fabric.comes_late else Resume(config, loop.checkpointer, self).run()
         )
-        return self._rejoin.join() if self._fabric.comes_late else resume.begin()
 
     def admit(self) -> str:
         fabric, sync, progress = self._fabric, self._loop.executor.sync, self._loop.progress
         # Joining is deferred while an outer step or another cluster's catch-up is in progress.
-        if not (sync.is_under_way or fabric.here(fabric.arriving)):
+        if not (sync.in_flight or fabric.here(fabric.arriving)):
             is_asynchronous = self._fleet.config.sync.is_asynchronous
             step, joining = fabric.meet(progress.step, apart=is_asynchronous)
             if joining:
                 self._send_state(joining, step)
             if is_asynchronous and fabric.has_met:
-                sync.begin(progress.step)
+                sync.start(progress.step)
                 self.record_lost_clusters(progress.step)
-        return self._rejoin.goes_back
+        return self._rejoin.rollback_reason
 
     def _send_state(self, joining: Sequence[int], step: int) -> None:
         """Give rejoining clusters the state of `step`, which an asynchronous cluster may already have passed."""
         loop, names = self._loop, [self._fabric.names[cluster] for cluster in joining]
-        subject, is_donor = f"cluster {' and '.join(names)}", step == loop.progress.step
+        subject = f"cluster {' and '.join(names)}"
         try:
-            if not self._rejoin.take_in(step, joining, loop.progress):
-                if is_donor and not loop.is_saved:
-                    loop.write_checkpoint(scheduled=False)
-                self._rejoin.welcome(step, joining, gives=is_donor)
+            self._rejoin.admit(step, joining, loop.progress)
         except FleetError as error:
             self._fabric.meet_anew()
             self.log_event("not_joined", f"{subject} could not rejoin: {error}", step)
@@ -140,8 +136,8 @@ class RollbackPolicy(RecoveryPolicy):
 
     has_valid_state = False
 
-    def start(self) -> Position:
-        return Position(self._fabric.join()[0]) if self._fabric.comes_late else self._restore()
+    def start(self) -> Progress:
+        return Progress(self._fabric.join()[0]) if self._fabric.comes_late else self._restore()
 
     def run(self, steps: Callable[[], Iterator[Step]]) -> Iterator[Step]:
         loop = self._loop
@@ -204,12 +200,12 @@ class RollbackPolicy(RecoveryPolicy):
             self._report_membership(joined=lost)
             loop.back_up()
 
-    def _restore(self) -> Position:
+    def _restore(self) -> Progress:
         """Load the latest checkpoint that all stages have."""
         fleet, state = self._fleet, self._loop.state
         for flat in range(len(state.shards.masters())):
             state.shards.set_moments(flat, {})  # a checkpoint of step 0 has no moments to overwrite these
-        progress = ChainBeginning(fleet.config, self._fabric, state, self._loop.checkpointer, self).begin()
+        progress = PipelineResume(fleet.config, self._loop.checkpointer, self).run()
         # Layers from an older backup come with an older data position.
         positions = self._fabric.gather("read", progress.consumed_by)
         progress.consumed_by = {
@@ -219,7 +215,7 @@ class RollbackPolicy(RecoveryPolicy):
         }
         progress.consumed = progress.consumed_by.get(fleet.rank.cluster, progress.consumed)
         if fleet.rank.is_first:
-            forget_later(fleet.directory, progress.step)
+            delete_after(fleet.directory, progress.step)
             idle = [name for name in self._fabric.names if name not in state.info.pipeline_layers]
             if idle != [*adopted_by(fleet.directory)]:
                 write_adopted(fleet.directory, idle)

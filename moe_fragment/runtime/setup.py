@@ -82,7 +82,7 @@ def build_executor(
     if config.experts.home_bias:
         backend.fragmented.prefer_home(config.experts.home_bias)
     if config.fabric.emulate or not fleet.topology.is_local:
-        replicas = [(domain.among, sum(domain.sizes.values())) for domain in executor.sync.domains]
+        replicas = [(group.among, sum(group.sizes.values())) for group in executor.sync.layout.groups]
         if warning := slow_sync_warning(config.sync, fleet.topology, replicas):
             fleet.log_event("slow_sync", warning)
     return executor

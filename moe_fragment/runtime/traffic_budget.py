@@ -15,7 +15,7 @@ from itertools import combinations
 import numpy as np
 import numpy.typing as npt
 
-from moe_fragment.checkpoint.progress import Position
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.experts.token_dropping import BINS, EDGES, Thrift
 from moe_fragment.fabric import Fabric, Verdict
 from moe_fragment.models.fragment import Fragmented
@@ -52,7 +52,7 @@ class Budget:
         topology: Topology,
         fabric: Fabric,
         fragmented: Fragmented,
-        position: Position,
+        position: Progress,
     ) -> None:
         self._config, self._topology, self._fabric = config, topology, fabric
         self._position = position

@@ -26,7 +26,7 @@ class RecipeBatches:
             shares = fleet.batch_shares()
             peer = (fleet.rank.index + 1) % len(shares)
             data = data.of(fleet.topology.names[peer])
-            start = fleet.progress.read_by(data.cluster, share=shares[peer], own_share=count)
+            start = fleet.progress.position_of(data.cluster, share=shares[peer], own_share=count)
             ranges = fleet.rank.shares(shares[peer], len(ranges))
         elif self._mixtures:
             return self._read_global_batch(len(ranges))

@@ -12,7 +12,7 @@ import warnings
 
 from moe_fragment import init_world
 from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.watchdog import PeerWatch
+from moe_fragment.fault_tolerance.watchdog import Watchdog
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.launch.startup_phases import tell, write_log
 from moe_fragment.runtime.device import DeviceError
@@ -74,7 +74,7 @@ def main(argv: list[str] | None = None) -> None:
     os._exit(0)
 
 
-def _end(message: str, code: int, watch: PeerWatch | None, *, alone: bool = False) -> None:
+def _end(message: str, code: int, watch: Watchdog | None, *, alone: bool = False) -> None:
     # Bad input is the same for all ranks of a launcher until they have joined, and of a cluster afterwards.
     first = watch.this.rank == 0 if watch is not None else os.environ.get("LOCAL_RANK", "0") == "0"
     if watch is not None and code != 130:

@@ -131,7 +131,7 @@ def starve(run: Any, blow: Blow) -> Iterator[None]:
 
 def hold_a_push_back(run: Any, _blow: Blow) -> AbstractContextManager[Any]:
     """One push lies somewhere for as long as the fault lasts, while its cluster trains on."""
-    sync, free = run.fleet._loop.executor.sync.asynchronous, threading.Event()
+    sync, free = run.fleet._loop.executor.sync.client, threading.Event()
     submit = sync._submit
 
     def late(*arguments: Any) -> Future[Any]:
@@ -159,7 +159,7 @@ def slow_the_disk(run: Any, blow: Blow) -> AbstractContextManager[Any]:
 
     if blow.seed % 4 < 2:
         return mock.patch.object(run.data, "sequences", _after(0.3, run.data.sequences))
-    return mock.patch.object(checkpoint, "sync_path", _after(0.7, checkpoint.sync_path))
+    return mock.patch.object(checkpoint, "fsync_path", _after(0.7, checkpoint.fsync_path))
 
 
 def slow_the_host(run: Any, _blow: Blow) -> AbstractContextManager[Any]:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.checkpoint.progress import Position
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.codecs import RowLayout, VectorLayout
 from moe_fragment.experts.all_to_all import Exchange
 from moe_fragment.fabric import OK, Fabric
@@ -196,7 +196,7 @@ def test_a_budget_on_top_sends_a_twelfth() -> None:
                 budget.hear(verdict, first=0)
             else:
                 limit = ExpertsConfig(link_bytes=f"{0.85 * verdict.values_CV[0][0]:.0f} B")
-                budget = Budget(limit, topology_of((1, 1)), fabric, model.fragmented, Position())
+                budget = Budget(limit, topology_of((1, 1)), fabric, model.fragmented, Progress())
         return sent
 
     flat = 2 * tokens * 4 * (4 * 2 * width + 10)

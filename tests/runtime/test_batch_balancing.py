@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.checkpoint.progress import Position
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.runtime.batch_balancing import BatchBalancer, spread
 from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.schema import ConfigError
@@ -47,7 +47,7 @@ class Fleet:
                 recipe.fleet(),
                 RankInfo(name, index, 0, (1, 1)),
                 SimpleNamespace(pace=0.0, paces=(), reading=(0, 1)),  # type: ignore[arg-type]
-                Position(),
+                Progress(),
             )
             for index, name in enumerate(("ada", "bob"))
         ]

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from moe_fragment.checkpoint.progress import Position
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.experts.token_dropping import BINS, EDGES
 from moe_fragment.runtime.traffic_budget import Budget, next_debt, next_price
 from moe_fragment.settings.sections import ExpertsConfig
@@ -70,7 +70,7 @@ def test_a_share_is_of_the_mean_step(monkeypatch: pytest.MonkeyPatch) -> None:
         ExpertsConfig(link_share=0.5, exchange_every=3),
         SimpleNamespace(save_trips=lambda _: None),
     )
-    budget = Budget(config, topology_of((1, 1)), fabrics(2)[0], model, Position())
+    budget = Budget(config, topology_of((1, 1)), fabrics(2)[0], model, Progress())
     told = []
     for _ in range(7):
         budget.begin()

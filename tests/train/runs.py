@@ -156,7 +156,7 @@ def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
     cluster = NAMES[rank.place.cluster]
     world = World(cluster, rank.place.rank, rank.place.size, coordinator="")
     world.watchdog = SimpleNamespace(
-        this=Peer.this(cluster, rank.place.rank), peers=[], end_if_stuck=lambda *_: None
+        this=Peer.this(cluster, rank.place.rank), peers=[], exit_if_evicted=lambda *_: None
     )
     with (
         mock.patch.object(running, "connect", meet),
@@ -243,7 +243,7 @@ def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
     from moe_fragment.checkpoint import format as checkpoint
     from moe_fragment.data.tokenizer import PreTrainedTokenizerFast
 
-    write, written = checkpoint.TensorFile, list[Path]()
+    write, written = checkpoint.SafetensorsWriter, list[Path]()
 
     def no_space_for_words(_tokenizer: Any, folder: Path) -> None:
         written.append(folder)
@@ -256,7 +256,7 @@ def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
         return write(path, tensors)
 
     with (
-        mock.patch.object(checkpoint, "TensorFile", no_space),
+        mock.patch.object(checkpoint, "SafetensorsWriter", no_space),
         mock.patch.object(PreTrainedTokenizerFast, "save_pretrained", no_space_for_words),
     ):
         return refused(rank, recipe)
@@ -282,7 +282,7 @@ def moved_halfway(rank: Rank, recipe: dict[str, Any]) -> str:
 
     if rank.place.cluster == 0:
         return refused(rank, recipe)
-    with mock.patch.object(heal, "take_place", die):
+    with mock.patch.object(heal, "promote_checkpoint", die):
         return refused(rank, recipe)
 
 
@@ -361,7 +361,8 @@ def sync_state(rank: Rank, recipe: dict[str, Any]) -> dict[tuple[str, str], torc
     """Case: what the sync of a run that has just begun holds on this rank, by kind and parameter."""
     with run_on(rank, recipe) as run:
         return {
-            (kind, name): values.clone() for kind, name, _, values in run.fleet._loop.executor.sync.state()
+            (kind, name): values.clone()
+            for kind, name, _, values in run.fleet._loop.executor.sync.state_tensors()
         }
 
 

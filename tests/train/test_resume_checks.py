@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.checkpoint_selection import newest_whole
+from moe_fragment.fault_tolerance.checkpoint_selection import newest_intact
 from moe_fragment.settings.recipe import TrainConfig
 from moe_fragment.train.resume_checks import rate_changed
 
@@ -18,12 +18,12 @@ CLUSTERS = ("ada", "bob")
 
 
 def chosen(saved: list[list[int]], *damaged: tuple[str, int]) -> tuple[int | None, list[int], list[str]]:
-    """What `newest_whole` finds where these clusters' checkpoints of these steps are damaged."""
+    """What `newest_intact` finds where these clusters' checkpoints of these steps are damaged."""
 
     def damage(step: int) -> list[str | None]:
         return [f"{step} is damaged" if (name, step) in damaged else None for name in CLUSTERS]
 
-    return newest_whole("run", CLUSTERS, saved, damage)
+    return newest_intact("run", CLUSTERS, saved, damage)
 
 
 def test_damaged_steps_are_passed_over() -> None:

@@ -53,7 +53,7 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
     refused: list[str] = []
     try:
         with heavy_imports():
-            from moe_fragment.checkpoint.compatibility import other_model
+            from moe_fragment.checkpoint.compatibility import config_mismatch
             from moe_fragment.data.preview import data_errors
             from moe_fragment.data.shared_cache import cache_folder
             from moe_fragment.train.model_builder import check_model, configuration_of
@@ -71,7 +71,7 @@ def _model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
     refused = refused or data_errors(recipe, clusters)
     others = []
     for run, manifest in _manifests(recipe, clusters):
-        differs = other_model(manifest["model"], configuration_of(recipe).to_dict())
+        differs = config_mismatch(manifest["model"], configuration_of(recipe).to_dict())
         if manifest["cluster"] != run.name:
             others.append(
                 f"{run}: its checkpoints were written by cluster {manifest['cluster']}, not {run.name}"

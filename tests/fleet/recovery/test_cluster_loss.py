@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from moe_fragment.checkpoint.format import Checkpoint
-from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from tests.damage import DAMAGES, damage
 from tests.fleet.commands import RUN_S, Command, belonging_to, nobody_outlives, until
@@ -113,7 +113,7 @@ def test_the_others_go_on_and_it_comes_back(
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "lost").get(lost, [])) > 12)
     if keeper:
-        wait(lambda: kept_copy(home / "lost" / keeper, lost))
+        wait(lambda: latest_backup(home / "lost" / keeper, lost))
     strike(home, lost, how)
     newest = checkpoint_path(home / "lost" / lost, saved_steps(home / "lost" / lost)[-1])
     if not keeper:

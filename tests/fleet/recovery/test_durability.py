@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 import yaml
 
-from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.launch import launch
 from moe_fragment.launch.join import join
 from moe_fragment.observe import print_report, report
@@ -191,7 +191,7 @@ def test_a_deleted_run_directory_is_restored_from_the_peer(tmp_path: Path, chain
     path.write_text(yaml.safe_dump(recipe))
     with nobody_outlives(tmp_path):
         command = Command(tmp_path, "moe-fragment", "launch", path)
-        wait_for(command, lambda: (copy := kept_copy(run / "ada", "bob")) and copy.manifest.step)
+        wait_for(command, lambda: (copy := latest_backup(run / "ada", "bob")) and copy.manifest.step)
         strike(tmp_path, "bob", signal.SIGKILL)
         (run / "bob").rename(tmp_path / "deleted")
         wait_for(command, lambda: events(tmp_path, "run", "healed"))

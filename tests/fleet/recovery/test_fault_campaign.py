@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.fault_tolerance.fault_checks import counting
+from benchmarks.fault_tolerance.fault_checks import effective_steps
 from benchmarks.fault_tolerance.fault_fleets import SETTINGS
 from benchmarks.fault_tolerance.faults import put_to_the_test
 from tests.patience import patient
@@ -37,8 +37,8 @@ def test_what_counts_of_a_cluster_that_was_lost() -> None:
         rows=lambda cluster, log: logs.get((cluster, log), []),
         steps=lambda cluster: logs[cluster, "metrics"],
     )
-    assert counting(run, "bob", 17) == [1, 2, 3, 4, 5, 13, 14, 15, 16, 17]
-    assert counting(run, "ada", 17) == [*range(1, 18)]
+    assert effective_steps(run, "bob", 17) == [1, 2, 3, 4, 5, 13, 14, 15, 16, 17]
+    assert effective_steps(run, "ada", 17) == [*range(1, 18)]
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from moe_fragment.checkpoint.format import Checkpoint
-from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.observe import STEP_DISCARDED
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from tests.fleet.commands import RUN_S, Command, address_of, belonging_to, nobody_outlives, until
@@ -117,11 +117,11 @@ def test_a_lost_cluster_is_started_without(home: Path) -> None:
     address, runs = address_of(coordinator), home / "without"
     patiently = "fabric.join_timeout=10 min"
     ada, bob = (join(home, recipe, name, address, patiently) for name in ("ada", "bob"))
-    wait(lambda: kept_copy(runs / "ada", "bob"), ada, bob)
+    wait(lambda: latest_backup(runs / "ada", "bob"), ada, bob)
     bob.process.kill()
     until(lambda: "bob0" not in ranks(home), 20.0, lambda: f"still there: {ranks(home)}")
     shutil.rmtree(runs / "bob")
-    copy = kept_copy(runs / "ada", "bob")
+    copy = latest_backup(runs / "ada", "bob")
     assert copy is not None
 
     wait(lambda: events(home, "without", "stopped"), ada)

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.donors import Contents, Stock, parcels_for
+from moe_fragment.fault_tolerance.donors import Contents, Inventory, plan_donations
 from moe_fragment.observe import RunLog
 from moe_fragment.placement import Placement
 from moe_fragment.planning.placement import propose
@@ -303,7 +303,7 @@ def test_who_gives_what() -> None:
     def planned(receivers: list[int], **known: dict[int, Any]) -> list[tuple[Any, ...]]:
         keeps = known.get("keeps", {})
         stocks = {
-            cluster: Stock(
+            cluster: Inventory(
                 needs,
                 known.get("has", {}).get(cluster)
                 or (None if cluster in receivers else Contents(9, frozenset(needs))),
@@ -311,10 +311,10 @@ def test_who_gives_what() -> None:
             )
             for cluster, needs in holds.items()
         }
-        stocks = {cluster: Stock.from_json(stock.to_json()) for cluster, stock in stocks.items()}
+        stocks = {cluster: Inventory.from_json(stock.to_json()) for cluster, stock in stocks.items()}
         return [
-            (parcel.receiver, parcel.donor, "".join(parcel.names), parcel.step, parcel.copy_of)
-            for parcel in parcels_for(receivers, stocks, 9, "pqrs")
+            (parcel.receiver, parcel.donor, "".join(parcel.names), parcel.step, parcel.backup_of)
+            for parcel in plan_donations(receivers, stocks, 9, "pqrs")
         ]
 
     assert planned([2]) == [(2, 3, "ay", 9, None), (2, 0, "x", 9, None)]

@@ -14,7 +14,7 @@ import yaml
 
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.export import export
-from moe_fragment.fault_tolerance.expert_backup import kept_copy
+from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import adopted_by, checkpoint_path, saved_steps
 from tests.fleet.commands import Command, address_of, nobody_outlives, one_rank
 from tests.fleet.launch.test_launch import losses
@@ -70,7 +70,7 @@ def test_the_others_wait_and_go_back_with_it(home: Path) -> None:
     saved = newest(home, "bob")
     wait(lambda: len(events(home, "run", "joined")) == 3)
     assert {event["step"] for event in events(home, "run", "joined")} == {saved}
-    wait(lambda: (copy := kept_copy(home / "run" / "ada", "cyd")) and copy.manifest.step > saved)
+    wait(lambda: (copy := latest_backup(home / "run" / "ada", "cyd")) and copy.manifest.step > saved)
     strike(home, "cyd", signal.SIGKILL)
     shutil.rmtree(home / "run" / "cyd" / "checkpoints")
     wait(lambda: events(home, "run", "healed"))
@@ -94,7 +94,7 @@ def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None
     join = partial(Command, home, "moe-fragment", "join", "--coordinator", address, path)
     ada, cyd, bob = join("ada"), join("cyd"), one_rank(home, path, "bob", address)
     wait = partial(wait_for, ada)
-    wait(lambda: (copy := kept_copy(home / "run" / "ada", "bob")) and copy.manifest.step)
+    wait(lambda: (copy := latest_backup(home / "run" / "ada", "bob")) and copy.manifest.step)
     bob.process.kill()
     bob.ends()
     lost = newest(home, "bob")

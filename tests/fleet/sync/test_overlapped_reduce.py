@@ -73,7 +73,7 @@ def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]]
     shards = stepper.shards
     moments = canonical(rank, stepper, shards.mean_gradients())
     stepper.engine.destroy()
-    return order, [[*part.vector.vector.sizes] for part in stepper.sync.early], moments
+    return order, [[*part.vector.sizes] for part in stepper.sync.buckets], moments
 
 
 @pytest.mark.parametrize(
