@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForImageTextToText
 
 from moe_fragment.checkpoint.format import CheckpointError
-from moe_fragment.checkpoint.safetensors_writer import TensorFile
+from moe_fragment.checkpoint.safetensors_writer import SafetensorsWriter
 from moe_fragment.export.finetuned import FineTunedModel
 from moe_fragment.export.model_files import StateDict
 from moe_fragment.export.result import Exported
@@ -43,7 +43,7 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
     outlines: StateDict = {}
     for adapter in adapters:
         outlines |= convert(adapter.to_peft(model.saved[adapter.a], model.saved[adapter.b]))
-    with TensorFile(out / "adapter_model.safetensors", outlines, {"format": "pt"}) as file:
+    with SafetensorsWriter(out / "adapter_model.safetensors", outlines, {"format": "pt"}) as file:
         for adapter in adapters:
             for key, value in convert(
                 adapter.to_peft(model.read_saved(adapter.a), model.read_saved(adapter.b))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.checkpoint.compatibility import other_model
+from moe_fragment.checkpoint.compatibility import config_mismatch
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
@@ -67,7 +67,7 @@ def _changed_fields(manifest: Manifest, config: Any) -> list[str]:
     fields = config.to_dict()
     # Another version of transformers may have other fields.
     common = fields.keys() & manifest.model.keys() - config.sub_configs.keys()
-    return [key for key in sorted(common) if other_model({key: manifest.model[key]}, {key: fields[key]})]
+    return [key for key in sorted(common) if config_mismatch({key: manifest.model[key]}, {key: fields[key]})]
 
 
 def _open(manifest: Manifest, name: str) -> Pretrained:

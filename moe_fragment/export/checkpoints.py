@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from moe_fragment.checkpoint.consolidate import JoinedModel
+from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoint_path, saved_steps
 
 
@@ -55,7 +55,7 @@ def _dropped_clusters(run: Path, steps: Mapping[str, Sequence[int]], step: int |
 
 def whole_state(checkpoints: Mapping[str, Checkpoint]) -> dict[str, torch.Tensor]:
     """Load the consolidated fp32 state dict. Raises `CheckpointError` if replicas differ or an expert is missing."""
-    joined = JoinedModel(checkpoints)
+    joined = ConsolidatedModel(checkpoints)
     return {name: joined.read(name) for name in joined.outline}
 
 
