@@ -31,7 +31,7 @@ from moe_fragment.experts import ExpertParallel
 from moe_fragment.fabric import Fabric
 from moe_fragment.models import selection_bias
 from moe_fragment.models.fragment import Fragmented, fragment
-from moe_fragment.models.loss import let_parts_take_turns
+from moe_fragment.models.loss import enable_interleaving
 from moe_fragment.models.materialize import Weights, materialize, trim_heap
 from moe_fragment.optim.adamw import AdamW
 from moe_fragment.optim.muon import MuonAdamW, parameter_group
@@ -129,7 +129,7 @@ def build_engine(
         part = PrunedStage(model, bounds, stage)
     fragment(model, placement, fabric, parallel, part=part is not None, rows=rows)
     if fetches:
-        model.fragmented.fetch_experts(groups[stage])
+        model.fragmented.enable_weight_gather(groups[stage])
     overrides: dict[str, Any] = {}
     if stages > 1 and not is_bf16(config):
         # DeepSpeed's gradient norm runs one collective over all stages per parameter group, which deadlocks if a stage
@@ -167,7 +167,7 @@ def build_engine(
             f"routed experts"
         )
     if turns > 1 and part is None:
-        let_parts_take_turns(model)
+        enable_interleaving(model)
     trained, stage_forward, boundary = model, None, None
     if part is not None:
         if chain is not None:

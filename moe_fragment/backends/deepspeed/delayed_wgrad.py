@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from moe_fragment.backends.deepspeed.engine import require_zero_1_or_2
-from moe_fragment.experts.delayed_wgrad import PRODUCTS, Deferred
+from moe_fragment.experts.delayed_wgrad import MATMULS_PER_LAYER, WgradQueue
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.fabric import WaitClock
 from moe_fragment.sync.sharded_state import Shard, ShardedState
@@ -25,7 +25,7 @@ class DelayedWgradReducer:
     def __init__(self, shards: ShardedState, clock: WaitClock, layers: int) -> None:
         self._engine = engine = require_zero_1_or_2(shards.engine, "experts.delay_wgrad")
         self._clock = clock
-        self._deferred = Deferred(layers * engine.turns * PRODUCTS, self._accumulator)
+        self._deferred = WgradQueue(layers * engine.turns * MATMULS_PER_LAYER, self._accumulator)
         self._stacks = {
             name: (parameter, engine.fragmented.held(layer))
             for name, layer, parameter in engine.fragmented.stacked()
@@ -40,12 +40,12 @@ class DelayedWgradReducer:
                 self._shards[name].append((self._stacks[name][1].index(int(expert)), shard))
         self._sums: dict[str, torch.Tensor] = {}
         for layer in engine.fragmented.layers:
-            getattr(layer.module, ATTRIBUTE).deferred = self._deferred
+            getattr(layer.module, ATTRIBUTE).delayed_wgrad = self._deferred
 
     @contextmanager
     def filling_waits(self) -> Iterator[None]:
         """Compute delayed weight gradients during communication waits. Wrap a step's micro-batches in this context."""
-        self._deferred.forget()
+        self._deferred.clear()
         self._sums.clear()
         self._clock.filler = self._deferred
         try:
@@ -63,7 +63,7 @@ class DelayedWgradReducer:
 
     def add_to(self, flats: Sequence[torch.Tensor]) -> None:
         """Finish the delayed gradients, sum them over the cluster and add them to `flats`. Collective."""
-        self._deferred.do_all()
+        self._deferred.run_all()
         if self._engine.local_experts is not None:
             return
         for name, (parameter, experts) in self._stacks.items():

@@ -16,7 +16,7 @@ import torch
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import ClusterBoundary
 from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, run
 from moe_fragment.data.batch import Batch
-from moe_fragment.experts.interleave import in_turns
+from moe_fragment.experts.interleave import run_interleaved
 from moe_fragment.models.loss import auxiliary_loss, batch_options, router_options, token_losses
 
 
@@ -70,7 +70,7 @@ class StageForward:
         count = self._turns if model.training else 1
         parts, part_inputs = batch.parts(count), batch.split(inputs, count)
         with model.fragmented.micro_batch(index, counted=not batch.filler):
-            results = in_turns(
+            results = run_interleaved(
                 [
                     partial(self._run, *chunk, inputs[:1, :1])
                     for chunk in zip(parts, part_inputs, strict=True)
