@@ -31,9 +31,9 @@ def job_of(recipe: Recipe, topology: Topology | None = None) -> Job:
     Raises:
         ConfigError: the model configuration is invalid, or the planner cannot describe its layers.
     """
-    from moe_fragment.data.preview import preview
     from moe_fragment.models.shape import shape_of
     from moe_fragment.train.model_builder import configuration_of
+    from moe_fragment.train.preflight.data_preview import preview
 
     configuration = configuration_of(recipe)
     deepspeed = resolve_config(
