@@ -20,6 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from benchmarks import fleet
+from moe_fragment.diagnosis import diagnose
 from tests.diagnosis.fault_injection import (
     SCENARIOS,
     FaultTarget,
@@ -30,9 +32,6 @@ from tests.diagnosis.fault_injection import (
     sizes_of,
     train_with,
 )
-
-from benchmarks import fleet
-from moe_fragment.diagnosis import diagnose
 from tests.fleet.harness import Fleets, Rank
 from tests.train.runs import run_on
 

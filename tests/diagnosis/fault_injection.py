@@ -131,7 +131,7 @@ def starve(run: Any, target: FaultTarget) -> Iterator[None]:
 
 def delay_push(run: Any, _target: FaultTarget) -> AbstractContextManager[Any]:
     """Delay one asynchronous update for the duration of the fault, while its cluster keeps training."""
-    sync, free = run.fleet._loop.executor.sync.asynchronous, threading.Event()
+    sync, free = run.fleet._loop.executor.sync.client, threading.Event()
     submit = sync._submit
 
     def late(*arguments: Any) -> Future[Any]:
@@ -159,7 +159,7 @@ def slow_the_disk(run: Any, target: FaultTarget) -> AbstractContextManager[Any]:
 
     if target.seed % 4 < 2:
         return mock.patch.object(run.data, "sequences", _delayed(0.3, run.data.sequences))
-    return mock.patch.object(checkpoint, "sync_path", _delayed(0.7, checkpoint.sync_path))
+    return mock.patch.object(checkpoint, "fsync_path", _delayed(0.7, checkpoint.fsync_path))
 
 
 def slow_the_host(run: Any, _target: FaultTarget) -> AbstractContextManager[Any]:

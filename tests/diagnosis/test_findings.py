@@ -10,12 +10,12 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from tests.diagnosis.synthetic_logs import NAMES, Change, during, event, write_log
 
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.diagnosis.render import print_diagnosis
 from moe_fragment.observe import RunLogError, RunWriter
 from tests.damage import DAMAGES, damage
+from tests.diagnosis.synthetic_logs import NAMES, Change, during, event, write_log
 from tests.patience import patient
 
 ROOT = Path(__file__).parents[2]

@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.diagnosis.synthetic_logs import during, event, write_log
 
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.diagnosis.causes import CAUSES
@@ -15,6 +14,7 @@ from moe_fragment.observe import RunLog
 from moe_fragment.viz import DiagnosisView, ViewError
 from moe_fragment.viz.figures import diagnosis as figures
 from moe_fragment.viz.render.interactive import spec
+from tests.diagnosis.synthetic_logs import during, event, write_log
 from tests.diagnosis.test_findings import CASES
 
 RECORDED = Path(__file__).parents[2] / "notebooks" / "recorded" / "eventful"

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from moe_fragment.settings.spelling import to_standard
 from moe_fragment.units import format_duration, format_size
 from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, TableChart
 from moe_fragment.viz.data.comparison import RunSnapshot, differences
@@ -121,7 +122,7 @@ def totals(runs: Mapping[str, RunSnapshot]) -> TableChart:
 
 def recipes(runs: Mapping[str, RunSnapshot]) -> TableChart:
     """Tabulate the recipe fields that differ between the runs."""
-    fields = differences([run.recipe for run in runs.values()])
+    fields = differences([to_standard(run.recipe) for run in runs.values()])
     omitted = len(fields) - _MAX_DIFFERENCES
     return TableChart(
         title="Recipe differences"
