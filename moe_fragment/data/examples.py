@@ -22,13 +22,13 @@ from moe_fragment.data.batch import EXAMPLE_START, NO_LOSS
 from moe_fragment.data.chat import ExampleEncoder
 from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.rows import Conversation, RowError, parse_row, without_nulls
-from moe_fragment.data.shared_cache import made_once
+from moe_fragment.data.shared_cache import get_or_create
 from moe_fragment.data.text_source import ROW
 from moe_fragment.data.token_cache import storage_key
 from moe_fragment.data.tokenizer import tokenizer_fingerprint
 from moe_fragment.schema import ConfigError
 
-_CACHE_VERSION = 2  # raise it when the same row gives other tokens
+_CACHE_VERSION = 2  # Increment when the same row would give different tokens.
 _WRITE_EXAMPLES = 1000
 _PACKING_WINDOW = 1000
 _SCHEMA = pa.schema(
@@ -45,18 +45,10 @@ _SCHEMA = pa.schema(
 
 
 class Examples:
-    """The examples of a dataset, in the encoding of `moe_fragment.data.batch`.
+    """The tokenized examples of a supervised dataset, in the encoding of `moe_fragment.data.batch`.
 
-    Args:
-        dataset: supervised rows from `file_documents` or `hub_documents`.
-        tokenizer: with the chat template to apply.
-        row_format: name of the format, or `auto`.
-        width: longer examples are truncated to this many tokens.
-        where: the recipe's field, for messages.
-        cache: a writable directory.
-
-    Raises:
-        ConfigError: a row is malformed. The message names its file and line.
+    Examples are truncated to `width` tokens. A malformed row raises a `ConfigError` that names the recipe field
+    `where`, the file and the line.
     """
 
     def __init__(
@@ -76,10 +68,10 @@ class Examples:
 
         encoding = [transformers.__version__, tokenizer_fingerprint(tokenizer), tokenizer.chat_template]
         key = stable_hash(_CACHE_VERSION, storage_key(dataset), encoding, row_format, width)
-        table = made_once(cache / f"examples-{key}.arrow", write, _read)
+        table = get_or_create(cache / f"examples-{key}.arrow", write, _read)
         self._tokens = table["tokens"]
         self.lengths: npt.NDArray[np.int64] = table["length"].to_numpy()
-        """Tokens of each example; 0 if none of its tokens has a loss."""
+        """Number of tokens in each example, or 0 if none of its tokens has a loss."""
         self.rows: npt.NDArray[np.int64] = table["row"].to_numpy()
         """The dataset row of each example."""
         self.usable = np.flatnonzero(self.lengths)

@@ -22,7 +22,7 @@ from moe_fragment.schema import (
     locate,
     parse_yaml,
 )
-from moe_fragment.settings.cross_cluster_pipeline import ChainConfig
+from moe_fragment.settings.cross_cluster_pipeline import CrossClusterPipelineConfig
 from moe_fragment.settings.experts import ExpertsConfig, PlacementConfig
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.settings.files import read_recipe
@@ -32,6 +32,7 @@ from moe_fragment.settings.spelling import (
     RecipeSection,
     path_as_written,
     standard_path,
+    to_internal,
     to_standard,
 )
 from moe_fragment.settings.sync import SyncConfig
@@ -58,7 +59,7 @@ class FleetConfig(RecipeSection):
     placement: PlacementConfig = PlacementConfig()
     experts: ExpertsConfig = ExpertsConfig()
     sync: SyncConfig = SyncConfig()
-    chain: ChainConfig | None = None
+    chain: CrossClusterPipelineConfig | None = None
     fabric: FabricConfig = FabricConfig()
     train: TrainConfig = ScriptTrainConfig()
 
@@ -110,7 +111,8 @@ class FleetConfig(RecipeSection):
         """Validate a raw configuration whose referenced files are already inlined. Errors start with `where`."""
         try:
             config = cls(**data)
-            config._written = cls.normalize(data)
+            normalized = cls.normalize(data)
+            config._written = normalized if to_internal(data) == data else to_standard(normalized)
             return config._finalize(Topology.from_dict(config.topology, where=where, within="topology"))
         except ValidationError as error:
             path, message = locate(error)
@@ -306,9 +308,9 @@ class FleetConfig(RecipeSection):
                 placement = adopt(placement, self.placement.adopted)
         except PlacementError as error:
             raise ConfigError(f"placement.{error}") from None
-        staying = self.experts.staying
-        if top_k is not None and staying is not None and (few := placement.too_few(top_k)):
-            raise ConfigError(f"placement: {few} of its own cluster's ({staying})")
+        setting = self.experts.local_routing_setting
+        if top_k is not None and setting is not None and (few := placement.too_few(top_k)):
+            raise ConfigError(f"placement: {few} of its own cluster's ({setting})")
         return placement
 
     def facts(self) -> dict[str, Any]:
@@ -328,7 +330,10 @@ class FleetConfig(RecipeSection):
         return facts
 
     def dump(self) -> str:
-        """Return the given fields as YAML in the standard spelling, with files and overrides inlined."""
+        """Return the given fields as YAML, with files and overrides inlined.
+
+        The output uses the standard spelling, unless the configuration was written entirely in the old one.
+        """
         return dump_yaml(self._written)
 
     def is_in(self, path: Path) -> bool:

@@ -1,47 +1,46 @@
-"""A DeepSpeed engine around a fragmented model, inside one cluster: what runs micro-batches, and takes steps."""
+"""The back end that runs micro-batches and optimizer steps through a DeepSpeed engine."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.backends.base import StageTimes as StageTimes
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.zero import ZeroShards, full_shape
-from moe_fragment.experts.forward_backward_overlap import Ahead
-from moe_fragment.experts.interface import ATTRIBUTE, PAUSES
+from moe_fragment.experts.forward_backward_overlap import ForwardBackwardOverlap
+from moe_fragment.experts.interface import ATTRIBUTE, YIELDS_PER_LAYER
 from moe_fragment.models.loss import Losses
-from moe_fragment.optim.muon_parameters import Matrices
+from moe_fragment.optim.muon_parameters import MatrixLayout
+from moe_fragment.optim.state_layout import StateLayout
+from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import Gather, ShardedState
 
 
 class ClusterEngine(Backend):
-    """What a rank trains with: DeepSpeed's engine around the model, or its part of it.
+    """Trains a fragmented model, or one pipeline stage of it, with the result of `deepspeed.initialize`.
 
     Args:
-        engine: from `deepspeed.initialize`.
-        model: the fragmented transformers model (of a pipeline, this stage of it) that the engine trains.
-        local_experts: what this rank trains besides.
-        matrices: what Muon moves, by parameter name; None under AdamW.
-        turns: parts in which micro-batches take turns (`experts.turns`).
-        ahead: whether a forward runs in the waits of the backward before it (`experts.ahead`).
+        local_experts: this rank's experts under expert parallelism, which DeepSpeed does not manage.
+        matrices: the layout of each parameter that Muon updates, by name; None for other optimizers.
+        turns: number of interleaved chunks per micro-batch (`experts.interleave`).
+        ahead: whether to run the next forward while a backward waits for other clusters.
     """
 
     mirrored: frozenset[str] = frozenset()
-    """Parameters of this rank that count as another stage's."""
+    """Names of the parameters on this rank that another pipeline stage owns (a tied embedding)."""
     is_in_last_backward = False
-    """Whether the backward that runs is of a step's last micro-batch."""
+    """Whether the backward pass of the step's last micro-batch is running."""
 
     def __init__(
         self,
         engine: Any,
         model: Any,
         local_experts: LocalExperts | None,
-        matrices: Mapping[str, Matrices] | None,
+        matrices: Mapping[str, MatrixLayout] | None,
         *,
         turns: int = 1,
         ahead: bool = False,
@@ -51,16 +50,19 @@ class ClusterEngine(Backend):
         self.deepspeed = engine
         self.local_experts = local_experts
         self.turns = turns
-        self._ahead: Ahead[Losses] | None = None
+        self._ahead: ForwardBackwardOverlap[Losses] | None = None
         if ahead:
             for layer in self.fragmented.layers:
-                getattr(layer.module, ATTRIBUTE).own_last = turns > 1
-            pauses = PAUSES * turns * len(self.fragmented.layers)
-            self._ahead = Ahead(self.device, lead=turns // 2, pauses=pauses)
+                getattr(layer.module, ATTRIBUTE).local_last = turns > 1
+            pauses = YIELDS_PER_LAYER * turns * len(self.fragmented.layers)
+            self._ahead = ForwardBackwardOverlap(self.device, lead=turns // 2, pauses=pauses)
         self.matrices = matrices
+        self.optimizer_name = "adamw" if matrices is None else "muon"
+        self.state_layouts: Sequence[StateLayout] = ()
+        """The state layout of each parameter group of a user's optimizer; empty for the built-in optimizers."""
 
     def sharded_state(self, gather: Gather, *, equal_copies: bool = False) -> ShardedState:
-        return ZeroShards(self, self.fragmented, gather, equal_copies=equal_copies)
+        return ZeroShards(self, gather, equal_copies=equal_copies)
 
     def _full_shape(self, parameter: torch.Tensor) -> torch.Size:
         return full_shape(parameter)
@@ -69,15 +71,14 @@ class ClusterEngine(Backend):
         self, count: int, forward: Callable[[int], Losses], backward: Callable[..., None]
     ) -> None:
         # With local routing a forward never yields, so overlapping would only double the activation memory.
-        if self._ahead is not None and not self.fragmented.stays:
+        if self._ahead is not None and not self.fragmented.routes_locally:
             self._ahead.run([partial(forward, index) for index in range(count)], backward)
         else:
             super()._run_passes(count, forward, backward)
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
-        """Of the next micro-batch, whatever forwards have run since its own; after the `last` gradients are reduced."""
         if hasattr(self.deepspeed.optimizer, "clear_backward_seen_flag"):
-            # ZeRO tells one backward from the next by a forward between them.
+            # ZeRO expects a forward between two backward passes, which overlapped schedules do not always have.
             self.deepspeed.optimizer.clear_backward_seen_flag()
         self.is_in_last_backward = last
         self.deepspeed.backward(loss)
@@ -86,11 +87,19 @@ class ClusterEngine(Backend):
             self.deepspeed.step()
 
     def step(self) -> None:
-        """DeepSpeed's optimizer step with the gradients that are set."""
+        """Run DeepSpeed's optimizer step with the current gradients."""
         self.deepspeed.step()
 
     def destroy(self) -> None:
-        """Give up what DeepSpeed holds."""
         if self._ahead is not None:
             self._ahead.close()
         self.deepspeed.destroy()
+
+
+def require_zero_1_or_2(backend: object, field: str) -> ClusterEngine:
+    """Return `backend` if it runs ZeRO stage 1 or 2, and otherwise raise a ConfigError for the setting `field`."""
+    if not isinstance(backend, ClusterEngine) or backend.deepspeed.zero_optimization_stage() not in (1, 2):
+        raise ConfigError(
+            f"{field}: requires DeepSpeed ZeRO stage 1 or 2. Use one of them, or remove the setting."
+        )
+    return backend
