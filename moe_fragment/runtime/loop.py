@@ -139,12 +139,15 @@ class TrainLoop:
             return
         index, rng, attempts = self.progress.step, random_state(), self._config.fabric.max_retries + 1
         for _ in range(attempts):
-            step, totals = self._open_step(index)
-            yield step
-            if step.error is not None:
-                raise step.error
-            if totals.report is None:
-                raise RuntimeError(f"step {index + 1} was not run; run its micro-batches inside `with step:`")
+            with ExitStack() as scope:  # aborts the attempt if the caller never runs it
+                step, totals = self._open_step(index, scope)
+                yield step
+                if step.error is not None:
+                    raise step.error
+                if totals.report is None:
+                    raise RuntimeError(
+                        f"step {index + 1} was not run; run its micro-batches inside `with step:`"
+                    )
             if step.report.outcome != FAILED:
                 return
             restore_random_state(rng)
@@ -155,13 +158,14 @@ class TrainLoop:
             f"step {index + 1} failed {attempts} times in a row (fabric.max_retries): {step.report.reason}"
         )
 
-    def _open_step(self, index: int) -> tuple[Step, StepTotals]:
-        learning_rate, scope = self._lr.seek(index), ExitStack()
-        scope.callback(lambda: self._finish_step(step, totals.report))
+    def _open_step(self, index: int, scope: ExitStack) -> tuple[Step, StepTotals]:
+        learning_rate = self._lr.seek(index)
+        after_vote = scope.enter_context(ExitStack())
         totals = scope.enter_context(self.executor.open_step(index))
         count = self.fleet.batch_shares()[self._rank.index]
         ranges = self._rank.shares(count, self._config.train.accumulation)
         step = Step(index, learning_rate, self.executor, totals, ranges, partial(self._read, count), scope)
+        after_vote.callback(lambda: self._finish_step(step, totals.report))
         return step, totals
 
     def _read(self, count: int, ranges: Ranges) -> list[Any]:

@@ -1,6 +1,7 @@
 """`FleetManager` in a user's loop, compared with the same loop in one process."""
 
 import contextlib
+from itertools import chain
 from unittest import mock
 
 import pytest
@@ -118,7 +119,7 @@ def assert_matches(home, reference):
 
 
 def test_failed_step_is_yielded_again_on_every_rank(fleets, tmp_path, reference):
-    for attempts, calls in fleets(*SIZES).run(train, tmp_path, {}, None, 2):
+    for attempts, calls in chain(*fleets(*SIZES).run(train, tmp_path, {}, None, 2)):
         assert attempts[1:5] == [(1, True), (2, False), (2, True), (3, True)]
         assert [index for kind, index in calls if kind == "step"] == list(range(STEPS))
     assert_matches(tmp_path, reference)
@@ -126,7 +127,7 @@ def test_failed_step_is_yielded_again_on_every_rank(fleets, tmp_path, reference)
 
 def test_resume_restores_weights_optimizer_schedule_and_data(fleets, tmp_path, reference):
     fleets(*SIZES).run(train, tmp_path, {}, 3)
-    for _, calls in fleets(*SIZES).run(train, tmp_path, {}):
+    for _, calls in chain(*fleets(*SIZES).run(train, tmp_path, {})):
         assert calls[:4] == [("start", 2), ("step", 2), ("step", 3), ("checkpoint", "step-00000004")]
     assert_matches(tmp_path, reference)
 
@@ -137,14 +138,14 @@ def test_placeholder_batches_do_not_count(fleets, tmp_path, reference):
     assert set(RunLog(tmp_path / "run").evaluations.step) == {4, STEPS}
 
 
-@pytest.mark.parametrize("strategy", ["diloco", "streaming_diloco", "local_sgd", "decoupled_diloco"])
+@pytest.mark.parametrize("strategy", ["diloco", "streaming_diloco", "local_sgd", "decoupled"])
 def test_outer_steps_reach_callbacks(fleets, tmp_path, strategy):
     sections = {
         "sync": {"strategy": strategy, "every": 4},
         "placement": {"policy": "replicated"},
         "experts": {"exchange": "local"},
     }
-    for attempts, calls in fleets(*SIZES).run(train, tmp_path, sections):
+    for attempts, calls in chain(*fleets(*SIZES).run(train, tmp_path, sections)):
         assert attempts == [(index, True) for index in range(STEPS)]
         assert ("sync", "merged") in calls
 
@@ -177,5 +178,5 @@ def misuse(rank, home, mistake):
     ],
 )
 def test_misuse_raises_on_every_rank(fleets, tmp_path, mistake, message):
-    for error in fleets(*SIZES).run(misuse, tmp_path, mistake):
+    for error in chain(*fleets(*SIZES).run(misuse, tmp_path, mistake)):
         assert message in error
