@@ -106,7 +106,7 @@ CAUSES = {
 """Causes by name, most direct evidence first. If two causes could explain an anomaly, the earlier one wins."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Suspect:
     """A candidate cause for which the run log has evidence over an inclusive range of steps.
 
@@ -121,9 +121,9 @@ class Suspect:
     cause: str
     first_step: int
     last_step: int
+    evidence: tuple[str, ...]
     place: str = ""
     clusters: tuple[str, ...] = ()
-    evidence: tuple[str, ...]
     standalone: bool = True
     anomalies: tuple[Anomaly, ...] = ()
     lost_s: float = 0.0

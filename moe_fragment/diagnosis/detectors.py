@@ -56,12 +56,12 @@ def _memory(evidence: Evidence) -> Iterator[Suspect]:
         how = "more than one bit" if math.isnan(bit) else f"bit {bit:.0f} of one element"
         detail = f"{how} of {first.fields.get('weights')} changed in step {first.step} outside any update"
         yield Suspect(
-            cause="flipped_bit",
-            first_step=first.step,
-            last_step=events[-1].step,
-            place=evidence.rank(cluster, rank_id),
-            clusters=(cluster,),
-            evidence=(detail, *[f"corruption occurred in {len(events)} steps"] * (len(events) > 1)),
+            "flipped_bit",
+            first.step,
+            events[-1].step,
+            (detail, *[f"corruption occurred in {len(events)} steps"] * (len(events) > 1)),
+            evidence.rank(cluster, rank_id),
+            (cluster,),
         )
 
 
@@ -171,14 +171,7 @@ def _arithmetic(evidence: Evidence) -> Iterator[Suspect]:
             first, _, detail = faults.get(rank, (agreed.get(rank, 0) + 1, step, detail))
             faults[rank] = first, step, detail
     for (cluster, rank_id), (first, last, detail) in faults.items():
-        yield Suspect(
-            cause="wrong_arithmetic",
-            first_step=first,
-            last_step=last,
-            place=evidence.rank(cluster, rank_id),
-            clusters=(cluster,),
-            evidence=(detail,),
-        )
+        yield Suspect("wrong_arithmetic", first, last, (detail,), evidence.rank(cluster, rank_id), (cluster,))
 
 
 def _lr_jump(evidence: Evidence) -> Iterator[Suspect]:
@@ -187,9 +180,7 @@ def _lr_jump(evidence: Evidence) -> Iterator[Suspect]:
     for step in true_steps(rate > _RATE_JUMP * earlier):
         detail = f"the learning rate rose from {earlier[step]:.3g} to {rate[step]:.3g} on all clusters"
         detail += ", when the run was resumed" * (step in resumed)
-        yield Suspect(
-            cause="raised_rate", first_step=step, last_step=step, evidence=(detail,), standalone=False
-        )
+        yield Suspect("raised_rate", step, step, (detail,), standalone=False)
 
 
 def _stale(evidence: Evidence) -> Iterator[Suspect]:
@@ -241,13 +232,7 @@ def _codec(evidence: Evidence) -> Iterator[Suspect]:
         else:
             detail.append("error feedback is disabled")
         for first, last in [(steps[0], steps[-1])] if standalone else step_ranges(steps):
-            yield Suspect(
-                cause="coarse_codec",
-                first_step=first,
-                last_step=last,
-                evidence=tuple(detail),
-                standalone=standalone,
-            )
+            yield Suspect("coarse_codec", first, last, tuple(detail), standalone=standalone)
 
 
 def _outer(evidence: Evidence) -> Iterator[Suspect]:
@@ -264,15 +249,13 @@ def _outer(evidence: Evidence) -> Iterator[Suspect]:
             f"to {previous + rise.loc[worst].mean():.3g} at step {worst}",
             f"the relative replica distance was {distance[worst]:.2g} and the pseudo-gradient cosine {cosine:.2f}",
         )
-        yield Suspect(
-            cause="harmful_merge", first_step=steps[0], last_step=steps[-1], evidence=detail, standalone=False
-        )
+        yield Suspect("harmful_merge", steps[0], steps[-1], detail, standalone=False)
     if refused := evidence.events(SYNC_REFUSED):
         yield Suspect(
-            cause="harmful_merge",
-            first_step=refused[0].step,
-            last_step=refused[-1].step,
-            evidence=(f"the divergence guard rejected {len({event.step for event in refused})} outer steps",),
+            "harmful_merge",
+            refused[0].step,
+            refused[-1].step,
+            (f"the divergence guard rejected {len({event.step for event in refused})} outer steps",),
             standalone=False,
         )
 
@@ -291,20 +274,10 @@ def _failures(evidence: Evidence) -> Iterator[Suspect]:
             f"{event.cluster}: {event.message}" for event in events if event.step == events[0].step
         )
         more = [f"failures occurred in steps {join_names(map(str, steps[:8]))}"] * (len(steps) > 1)
-        yield Suspect(
-            cause="failing_link", first_step=steps[0], last_step=steps[-1], evidence=(*detail, *more)
-        )
+        yield Suspect("failing_link", steps[0], steps[-1], (*detail, *more))
 
 
 def _cluster_suspect(
     cluster: str, cause: str, first: int, last: int, *detail: str, standalone: bool = True
 ) -> Suspect:
-    return Suspect(
-        cause=cause,
-        first_step=first,
-        last_step=last,
-        place=f"cluster {cluster}",
-        clusters=(cluster,),
-        evidence=detail,
-        standalone=standalone,
-    )
+    return Suspect(cause, first, last, detail, f"cluster {cluster}", (cluster,), standalone=standalone)

@@ -120,7 +120,7 @@ def _default_suspect(anomaly: Anomaly) -> Suspect:
     """Return the fallback cause for an anomaly that no detector explains."""
     cause = {"starving": "starved_expert", "not_finite": "overflow"}.get(anomaly.kind, "unknown")
     detail = ("no outage or other fault coincided with the onset",) * (cause == "starved_expert")
-    return Suspect(cause=cause, first_step=anomaly.first_step, last_step=anomaly.last_step, evidence=detail)
+    return Suspect(cause, anomaly.first_step, anomaly.last_step, detail)
 
 
 def _severity(suspect: Suspect) -> tuple[int, float]:
@@ -135,19 +135,9 @@ def _severity(suspect: Suspect) -> tuple[int, float]:
 
 def _finding(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]) -> Finding:
     cause = CAUSES[suspect.cause]
-    return Finding(
-        cause=suspect.cause,
-        title=cause.title,
-        place=suspect.place,
-        clusters=suspect.clusters,
-        first_step=suspect.first_step,
-        last_step=suspect.last_step,
-        anomalies=suspect.anomalies,
-        evidence=suspect.evidence,
-        ruled_out=(*_ruled_out(evidence, suspect, candidates),),
-        lost_s=suspect.lost_s,
-        advice=cause.advice,
-    )
+    fields = {name: value for name, value in vars(suspect).items() if name != "standalone"}
+    ruled_out = tuple(_ruled_out(evidence, suspect, candidates))
+    return Finding(**fields, title=cause.title, ruled_out=ruled_out, advice=cause.advice)
 
 
 def _ruled_out(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]) -> Iterator[str]:

@@ -45,8 +45,8 @@ class StepTimes:
             kinds[part] = received_SCCK.any(axis=2) @ 2 ** np.arange(received_SCCK.shape[3])
         absences = evidence.log.absent.groupby("step").size().reindex(evidence.steps, fill_value=0)
         table = pd.DataFrame(kinds, evidence.steps, list(evidence.log.clusters))[list(evidence.clusters)]
-        merges = evidence.table("trunk_distance").notna()
-        self._kinds = (2 * table + merges).add(1024 * absences, axis=0)
+        syncs = evidence.table("trunk_distance").notna()
+        self._kinds = (2 * table + syncs).add(1024 * absences, axis=0)
         self.duration = evidence.table("step_s").copy()
         for start in (0, *(event.step for event in evidence.events("resumed", "joined"))):
             self.duration.loc[start + 1 : start + _COLD_STEPS] = np.nan
@@ -87,9 +87,9 @@ def find_stragglers(evidence: Evidence) -> tuple[list[Suspect], list[Anomaly]]:
     timing = StepTimes(evidence)
     suspects = [suspect for find in (_reading, _saving, _links, _computing) for suspect in find(timing)]
     lost = timing.excess.where(timing.slow).max(axis=1)
-    merges = true_steps(evidence.table("trunk_distance").notna().any(axis=1))
+    syncs = true_steps(evidence.table("trunk_distance").notna().any(axis=1))
     for suspect in suspects:  # with local steps, peers wait for a straggler at the next outer step
-        until = next((step for step in merges if step > suspect.last_step), suspect.last_step + 1)
+        until = next((step for step in syncs if step > suspect.last_step), suspect.last_step + 1)
         lost.loc[suspect.first_step : until] = np.nan
     lost = lost.dropna()
     series = [lost.loc[first:last] for first, last in step_ranges(lost.index)]
@@ -153,8 +153,8 @@ def _links(timing: StepTimes) -> Iterator[Suspect]:
                 links.setdefault(tuple(sorted({source, target}, key=names.index)), []).append(
                     (target, lost, detail)
                 )
-    for pair, suspects in links.items():
-        targets, losses, details = zip(*suspects, strict=True)
+    for pair, directions in links.items():
+        targets, losses, details = zip(*directions, strict=True)
         lost = pd.concat(losses, axis=1).max(axis=1).sort_index()
         place = f"between {pair[0]} and {pair[-1]}"
         yield _suspect("slow_link", place, timing.anomaly(lost, targets), lost, *details, clusters=pair)

@@ -19,14 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
 
-from moe_fragment.observe.layout import (
-    ABSENT,
-    EVALUATIONS_FILE,
-    EVENTS_FILE,
-    METRICS_FILE,
-    Schema,
-    surviving,
-)
+from moe_fragment.observe.layout import ABSENT, EVALUATIONS_FILE, EVENTS_FILE, METRICS_FILE, Schema, surviving
 
 log = logging.getLogger(__name__)
 

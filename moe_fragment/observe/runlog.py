@@ -164,12 +164,11 @@ class RunLog:
 
     def refresh(self) -> bool:
         """Read newly appended log data and return whether there was any."""
-        found = self._discover()
+        discovered = self._discover()
         changed = [log.refresh() for log in self._logs.values()]
-        if found or any(changed):
+        if updated := discovered or any(changed):
             self._cache.clear()
-            return True
-        return False
+        return updated
 
     @property
     def attempts(self) -> int:
@@ -198,14 +197,14 @@ class RunLog:
 
     def _discover(self) -> bool:
         """Open cluster directories that have appeared since the last call, and return whether there were any."""
-        found = False
+        discovered = False
         opened = {log.directory for log in self._logs.values()}
         for path in self.paths:
             for directory in _cluster_directories(path):
                 if directory not in opened:
                     self._add(ClusterLog(directory))
-                    found = True
-        return found
+                    discovered = True
+        return discovered
 
     def _add(self, log: ClusterLog) -> None:
         name = log.schema.cluster

@@ -12,24 +12,13 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Any, BinaryIO
 
 import numpy as np
 import numpy.typing as npt
 
-from moe_fragment.observe.layout import (
-    ABSENT,
-    CHANNELS,
-    EVALUATIONS_FILE,
-    EVENTS_FILE,
-    METRICS_FILE,
-    SAMPLED,
-    SCHEMA_FILE,
-    VERSION,
-    DamagedSchemaError,
-    Schema,
-)
+from moe_fragment.observe import layout
+from moe_fragment.observe.layout import ABSENT, CHANNELS, DamagedSchemaError, Schema
 
 WanBytes = Mapping[str, Mapping[str, Mapping[str, int]]]
 """Payload bytes of one step: peer -> channel -> {"sent": bytes, "received": bytes}."""
@@ -73,7 +62,7 @@ class RunWriter:
         if resume_step is not None and resume_step < 0:
             raise ValueError(f"resume_step: {resume_step} is negative")
         self.schema = Schema(
-            version=VERSION,
+            version=layout.VERSION,
             cluster=cluster,
             clusters=tuple(clusters),
             layers=layers,
@@ -81,7 +70,7 @@ class RunWriter:
             channels=tuple(channels),
             emulated=emulated,
             top_k=top_k,
-            sampled=SAMPLED if top_k else 0,
+            sampled=layout.SAMPLED if top_k else 0,
         )
         self.directory.mkdir(parents=True, exist_ok=True)
         self._schema_error = ""
@@ -92,7 +81,7 @@ class RunWriter:
         with contextlib.ExitStack() as files:
             self._metrics, self._evaluations, self._events = (
                 files.enter_context(_open_lines(self.directory / name))
-                for name in (METRICS_FILE, EVALUATIONS_FILE, EVENTS_FILE)
+                for name in (layout.METRICS_FILE, layout.EVALUATIONS_FILE, layout.EVENTS_FILE)
             )
             self._binary = {
                 name: files.enter_context(_open_records(self.directory / name, dtype.itemsize))
@@ -182,13 +171,11 @@ class RunWriter:
     def __enter__(self) -> RunWriter:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def _check_existing_log(self, resume_step: int | None) -> None:
-        if not (self.directory / SCHEMA_FILE).exists():
+        if not (self.directory / layout.SCHEMA_FILE).exists():
             return
         if resume_step is None:
             raise ValueError(

@@ -81,8 +81,7 @@ def as_json(sweep: Sweep, table: SweepTable) -> dict[str, Any]:
 
 
 def _records(frame: pd.DataFrame) -> list[dict[str, Any]]:
-    result: list[dict[str, Any]] = json.loads(frame.to_json(orient="records", double_precision=12))
-    return result
+    return json.loads(frame.to_json(orient="records", double_precision=12))
 
 
 def _format_cell(value: Any, form: Callable[[Any], str]) -> str:

@@ -104,8 +104,6 @@ class Heatmap:
     unit: str
     """The unit of the values, used as the title of the colour bar."""
     log: bool = False
-    shares: bool = False
-    """Whether to format the values as percentages."""
     texts: tuple[tuple[str, ...], ...] = ()
     """[rows][columns] cell labels to show instead of the values."""
     top: float | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 
 from moe_fragment.schema import FieldError
@@ -34,9 +35,7 @@ def even_fleet(*, clusters: int, size: int, accelerator: str) -> Topology:
         ),
         links=tuple(
             Link(source=a, target=b, bandwidth_bytes_per_s=1e9, one_way_s=0.0)
-            for a in names
-            for b in names
-            if a != b
+            for a, b in itertools.permutations(names, 2)
         ),
     )
 

@@ -61,8 +61,7 @@ class Progress:
 
     def metric(self, name: str) -> Floats:
         """Return the [bins, clusters] sums of one metric, with 0 where it was not measured."""
-        values: Floats = self.sums[..., _NAMES.index(name)]
-        return values
+        return self.sums[..., _NAMES.index(name)]
 
     def __len__(self) -> int:
         return len(self.steps)

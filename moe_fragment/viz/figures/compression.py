@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from moe_fragment.units import format_size
-from moe_fragment.viz.charts import Axis, Line, Lines
-from moe_fragment.viz.data.sweep import SeededRun
+from moe_fragment.viz.charts import Axis, Floats, Line, Lines
+from moe_fragment.viz.data.sweep import SeededRun, SeedSpread
 from moe_fragment.viz.figures.comparison import link_label
 from moe_fragment.viz.render import palette
 
@@ -52,18 +52,15 @@ def loss(runs: Mapping[str, SeededRun], colours: Mapping[str, str], against: str
         x=Axis(label=unit[against], log=against == "wan_bytes"),
         y=Axis(label=LOSS),
         lines=tuple(
-            Line(
-                label=run.label,
-                x=scale * run.at(against),
-                y=run.loss.mean,
-                colour=colours[name],
-                band=(run.loss.low, run.loss.high) if run.seeds > 1 else None,
-                points=len(run.loss.mean) == 1,
-            )
-            for name, run in runs.items()
+            _seed_line(run, scale * run.at(against), run.loss, colours[name]) for name, run in runs.items()
         ),
         empty="choose runs above, or click points",
     )
+
+
+def _seed_line(run: SeededRun, x: Floats, y: SeedSpread, colour: str) -> Line:
+    band = (y.low, y.high) if run.seeds > 1 else None
+    return Line(label=run.label, x=x, y=y.mean, colour=colour, band=band, points=len(x) == 1)
 
 
 def _loss_caption(runs: Sequence[SeededRun]) -> str:
@@ -132,16 +129,7 @@ def outer_step_metric(runs: Mapping[str, SeededRun], colours: Mapping[str, str],
     for name, run in runs.items():
         steps, band = run.outer_step_metric(metric)
         if len(steps) and (metric != "error_feedback_norm" or run.settings.feedback):
-            lines.append(
-                Line(
-                    label=run.label,
-                    x=steps,
-                    y=band.mean,
-                    colour=colours[name],
-                    band=(band.low, band.high) if run.seeds > 1 else None,
-                    points=len(steps) == 1,
-                )
-            )
+            lines.append(_seed_line(run, steps, band, colours[name]))
     return Lines(
         title=title,
         caption=caption if lines else "",

@@ -19,6 +19,7 @@ from moe_fragment.viz.data.traffic import History
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.geometry import circle
 
+Owners = Sequence[Sequence[int]]
 _MAX_CURVES = 6
 """Maximum number of links with their own curve, limited by the palette. The rest are averaged."""
 _SYMMETRY_RTOL = 0.01
@@ -40,21 +41,11 @@ def fleet_map(
         capacity_CC: link bandwidth in bytes per second; NaN if unknown.
     """
     x, y = circle(len(clusters))
-    edges = [
-        Edge(
-            source=source,
-            target=target,
-            use=float(use_CC[source, target]),
-            text=_link(
-                clusters[source],
-                clusters[target],
-                float(sent_CC[source, target]),
-                float(use_CC[source, target]),
-                float(capacity_CC[source, target]),
-            ),
-        )
-        for source, target in busiest(use_CC, sent_CC)[:_MAX_EDGES]
-    ]
+    edges = []
+    for source, target in busiest(use_CC, sent_CC)[:_MAX_EDGES]:
+        sent, use, capacity = (float(matrix[source, target]) for matrix in (sent_CC, use_CC, capacity_CC))
+        text = _link(clusters[source], clusters[target], sent, use, capacity)
+        edges.append(Edge(source=source, target=target, use=use, text=text))
     largest = np.nanmax(tokens_C, initial=0.0)
     sizes = np.nan_to_num(tokens_C / largest) if largest > 0 else np.zeros(len(clusters))
     links = len(clusters) * (len(clusters) - 1)
@@ -115,10 +106,7 @@ def token_matrix(clusters: Sequence[str], traffic_CC: Floats, layer: str | None)
 
 
 def expert_loads(
-    loads_LE: Floats,
-    layer_names: Sequence[str],
-    owners: Sequence[Sequence[Sequence[int]]],
-    clusters: Sequence[str],
+    loads_LE: Floats, layer_names: Sequence[str], owners: Sequence[Owners], clusters: Sequence[str]
 ) -> Heatmap:
     """Plot the load of every expert relative to a balanced load, marking its owner if there is room."""
     marked = bool(owners) and loads_LE.size <= _MAX_OWNER_MARKS
@@ -146,9 +134,7 @@ def _load_caption(loads_LE: Floats, layer_names: Sequence[str]) -> str:
     return f"Expert {expert} of layer {layer_names[layer]} is the busiest, at {times:.2g}x a balanced load."
 
 
-def layer_loads(
-    flows_CE: Floats, owners: Sequence[Sequence[int]], clusters: Sequence[str], layer: str
-) -> Bars:
+def layer_loads(flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer: str) -> Bars:
     """Plot the tokens per step of each expert in one layer, coloured by the cluster that holds the expert."""
     tokens_E = flows_CE.sum(axis=0)
     parts = []
@@ -168,10 +154,7 @@ def layer_loads(
 
 
 def loads_of_layers(
-    flows_CLE: Floats,
-    owners: Sequence[Sequence[Sequence[int]]],
-    clusters: Sequence[str],
-    names: Sequence[str],
+    flows_CLE: Floats, owners: Sequence[Owners], clusters: Sequence[str], names: Sequence[str]
 ) -> Bars:
     """Plot the (token, expert) pairs per step in each layer, split by the cluster that holds the expert."""
     tokens_LE = flows_CLE.sum(axis=0)
@@ -201,9 +184,7 @@ def _owner_caption(parts: Sequence[tuple[str, Floats, str]]) -> str:
     return f"Experts of {label} have the largest share: {float(tokens.sum()) / total:.0%}."
 
 
-def _by_owner(
-    owners: Sequence[Sequence[int]], clusters: Sequence[str], experts: int
-) -> list[tuple[str, str, Floats]]:
+def _by_owner(owners: Owners, clusters: Sequence[str], experts: int) -> list[tuple[str, str, Floats]]:
     """Group experts by owner as (label, colour, [E] mask), with one group for replicated or unknown owners."""
     if not owners:
         return [("owner not recorded", palette.GREY, np.ones(experts, dtype=bool))]
@@ -212,9 +193,7 @@ def _by_owner(
     return [*series, ("several clusters", palette.GREY, np.array([len(holders) > 1 for holders in owners]))]
 
 
-def token_flow(
-    flows_CE: Floats, owners: Sequence[Sequence[int]], clusters: Sequence[str], layer: str | None
-) -> Flow:
+def token_flow(flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer: str | None) -> Flow:
     """Plot the flow of tokens from their source cluster to the clusters that hold their experts.
 
     A replicated expert counts as local if the source has a replica, and under "several clusters" otherwise. If `layer`

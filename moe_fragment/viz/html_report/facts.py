@@ -95,17 +95,12 @@ def fleet(run: Run, summary: Mapping[str, Any]) -> TextTable:
     held = _experts_per_cluster(run)
     rows = []
     for index, name in enumerate(run.clusters):
-        cluster = None
+        accelerator, ranks = "not recorded", ""
         if run.topology is not None and name in run.topology.names:
             cluster = run.topology.clusters[run.topology.index(name)]
-        rows.append(
-            (
-                name if name in summary["per_cluster"] else f"{name} (no log)",
-                "not recorded" if cluster is None else cluster.accelerator,
-                "" if cluster is None else str(cluster.size),
-                held[index],
-            )
-        )
+            accelerator, ranks = cluster.accelerator, str(cluster.size)
+        label = name if name in summary["per_cluster"] else f"{name} (no log)"
+        rows.append((label, accelerator, ranks, held[index]))
     return TextTable(caption="Clusters", headings=tuple(headings), rows=tuple(rows), text_columns=2)
 
 

@@ -79,9 +79,5 @@ def render(run: Run) -> str:
         routing=figures.routing(run),
         progress=figures.progress(run),
         merges=figures.outer_steps(run),
-        dark_colours=palette.DARK,
-        **{
-            name: getattr(palette, name.upper())
-            for name in ("paper", "ink", "quiet", "grid", "shade", "notice")
-        },
+        palette=palette,
     )

@@ -174,11 +174,7 @@ def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
             "x": [mark.x for mark in labelled],
             "y": [_y_min(chart)] * len(labelled),
             "mode": "markers",
-            "marker": {
-                "symbol": "triangle-up",
-                "size": 9,
-                "color": [mark.colour for mark in labelled],
-            },
+            "marker": {"symbol": "triangle-up", "size": 9, "color": [mark.colour for mark in labelled]},
             "text": [mark.label for mark in labelled],
             "hovertemplate": "%{text}<extra></extra>",
             "showlegend": False,
@@ -205,7 +201,7 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
     if not np.isfinite(chart.values).any():
         show_placeholder(layout, chart.empty)
     numbered = chart.values.size <= MAX_LABELLED_CELLS
-    value = f"%{{{'customdata' if chart.log else 'z'}:{'.1%' if chart.shares else ',.4g'}}}"
+    value = f"%{{{'customdata' if chart.log else 'z'}:,.4g}}"
     data.append(
         {
             "type": "heatmap",
@@ -218,7 +214,6 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
             "colorbar": {
                 "title": {"text": chart.unit, "side": "right"},
                 "thickness": 12,
-                "tickformat": ".0%" if chart.shares else "",
                 "tickprefix": "10^" if chart.log else "",
             },
             "customdata": chart.values if chart.log else [],

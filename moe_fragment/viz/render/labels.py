@@ -18,7 +18,7 @@ def cells(chart: Heatmap) -> list[list[str]]:
     """Return the [rows][columns] labels of a heatmap, with empty strings for non-finite values."""
     if chart.texts:
         return [list(row) for row in chart.texts]
-    return [[_cell(value, chart.shares) for value in row] for row in chart.values.tolist()]
+    return [[_cell(value) for value in row] for row in chart.values.tolist()]
 
 
 def corners(chart: Heatmap, owner: int) -> tuple[Floats, Floats]:
@@ -28,11 +28,9 @@ def corners(chart: Heatmap, owner: int) -> tuple[Floats, Floats]:
     return places[:, 1] - offset, places[:, 0] - offset
 
 
-def _cell(value: float, shares: bool) -> str:
+def _cell(value: float) -> str:
     if not math.isfinite(value):
         return ""
-    if shares:
-        return f"{value:.0%}"
     return f"{value:,.3g}" if value < 1e3 else f"{value:,.0f}"
 
 

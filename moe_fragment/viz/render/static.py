@@ -206,9 +206,8 @@ def _heatmap(chart: Heatmap, axes: Axes) -> None:
         return
     norm = Normalize(0, chart.scale_max)
     image = axes.imshow(chart.scaled, cmap=palette.SCALE, norm=norm, aspect="auto", interpolation="nearest")
-    form: Any = mpl.ticker.PercentFormatter(1.0, decimals=0) if chart.shares else None
     if not chart.texts:  # cell labels make the colour bar redundant
-        axes.figure.colorbar(image, ax=axes, label=chart.unit, format="10^%g" if chart.log else form)
+        axes.figure.colorbar(image, ax=axes, label=chart.unit, format="10^%g" if chart.log else None)
     if chart.values.size <= MAX_LABELLED_CELLS:
         _numbers(chart, axes, norm)
     for owner, name in enumerate(chart.owner_names):

@@ -10,11 +10,12 @@ import ipywidgets as widgets
 
 from moe_fragment.observe import RunLogError
 from moe_fragment.viz.charts import Chart
-from moe_fragment.viz.data.comparison import RunSnapshot
+from moe_fragment.viz.data.comparison import AXES, RunSnapshot
 from moe_fragment.viz.data.progress import RunTracker
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import comparison as figures
 from moe_fragment.viz.views.base import View, assign_colours, remove_tag
+from moe_fragment.viz.views.controls import SMOOTHING, dropdown, follow_button
 
 MAX_RUNS = 8
 """Maximum number of runs shown at once, limited by the palette."""
@@ -34,30 +35,17 @@ class CompareView(View):
         self._runs: dict[str, RunTracker] = {}
         self._names: dict[Path, str] = {}
         self._slots: dict[str, int] = {}
-        self._x = widgets.ToggleButtons(
-            options=[
-                ("steps", "step"),
-                ("tokens", "tokens"),
-                ("WAN bytes", "wan_bytes"),
-                ("time", "seconds"),
-            ],
-            style={"button_width": "94px"},
-        )
-        self._loss = widgets.Dropdown(options=["training", "held-out"], description="loss", **_narrow(160))
-        self._smooth = widgets.Dropdown(
-            options=[("1 step", 1), ("10 steps", 10), ("100 steps", 100)],
-            value=10,
-            description="mean of",
-            **_narrow(170),
-        )
+        axes = zip(("steps", "tokens", "WAN bytes", "time"), AXES, strict=True)
+        self._x = widgets.ToggleButtons(options=list(axes), style={"button_width": "94px"})
+        self._loss = dropdown("loss", ["training", "held-out"])
+        self._smooth = dropdown("mean of", SMOOTHING, value=10)
         self._shown = widgets.TagsInput(allow_duplicates=False)
         self._add = widgets.Combobox(
             placeholder="add a run directory", continuous_update=False, layout={"width": "230px"}
         )
-        self._follow = widgets.ToggleButton(description="follow", icon="refresh", layout={"width": "90px"})
-        self._follow.tooltip = "update while the runs train"
+        self._follow = follow_button()
         for run in runs:
-            self._load_run(run)
+            self.add(run)
         super().__init__(
             {
                 "x": self._x,
@@ -71,8 +59,22 @@ class CompareView(View):
         self._add.observe(self._on_path_entered, "value")
 
     def add(self, run: str | Path) -> None:
-        """Add a run directory to the comparison. Raise ViewError if it is unreadable or too many runs are shown."""
-        self._load_run(run)
+        """Add or reload a run directory. Raise ViewError if it is unreadable or too many runs are shown."""
+        tracker = RunTracker(run)
+        with user_errors():
+            tracker.refresh()
+        assert tracker.run is not None
+        path = Path(run).resolve()
+        name = self._names.get(path, tracker.run.log.name)
+        if name in self._runs and path not in self._names:
+            name = f"{path.parent.name}/{name}"
+        if name not in self._shown.value and len(self._shown.value) >= MAX_RUNS:
+            raise ViewError(f"{MAX_RUNS} runs are shown already; remove one first")
+        self._runs[name], self._names[path] = tracker, name
+        self._shown.allowed_tags = list(self._runs)
+        self._add.options = _sibling_runs(path)
+        if name not in self._shown.value:
+            self._shown.value = [*self._shown.value, name]
 
     def remove(self, name: str) -> None:
         """Remove a run from the comparison. Raise ViewError if it is not shown."""
@@ -103,24 +105,6 @@ class CompareView(View):
             raise ViewError(problem)
         return changed
 
-    def _load_run(self, run: str | Path) -> None:
-        """Load a run and show it. A run that was loaded before is reloaded."""
-        tracker = RunTracker(run)
-        with user_errors():
-            tracker.refresh()
-        assert tracker.run is not None
-        path = Path(run).resolve()
-        name = self._names.get(path, tracker.run.log.name)
-        if name in self._runs and path not in self._names:
-            name = f"{path.parent.name}/{name}"
-        if name not in self._shown.value and len(self._shown.value) >= MAX_RUNS:
-            raise ViewError(f"{MAX_RUNS} runs are shown already; remove one first")
-        self._runs[name], self._names[path] = tracker, name
-        self._shown.allowed_tags = list(self._runs)
-        self._add.options = _sibling_runs(path)
-        if name not in self._shown.value:
-            self._shown.value = [*self._shown.value, name]
-
     def _on_path_entered(self, change: Any) -> None:
         if not change["new"]:
             return
@@ -135,7 +119,3 @@ class CompareView(View):
 def _sibling_runs(path: Path) -> list[str]:
     """List the run directories next to `path`, as suggestions for the `add` control."""
     return sorted(str(other) for other in path.parent.iterdir() if any(other.glob("*/schema.json")))
-
-
-def _narrow(width: int) -> dict[str, Any]:
-    return {"style": {"description_width": "initial"}, "layout": {"width": f"{width}px"}}

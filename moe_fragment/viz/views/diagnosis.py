@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-import ipywidgets as widgets
-
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.diagnosis.evidence import Evidence
 from moe_fragment.diagnosis.render import headline
@@ -15,6 +13,7 @@ from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import diagnosis as figures
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.views.base import View
+from moe_fragment.viz.views.controls import dropdown
 
 ALL = 0
 """The value of the `finding` control that selects the overview."""
@@ -37,13 +36,8 @@ class DiagnosisView(View):
         findings = self.diagnosis.findings
         if finding not in range(len(findings) + 1):
             raise ViewError(f"finding: expected 0 (overview) to {len(findings)}, got {finding!r}")
-        self._finding = widgets.Dropdown(
-            options=[("all", ALL), *((f"{i}. {headline(item)}", i) for i, item in enumerate(findings, 1))],
-            value=finding,
-            description="finding",
-            layout={"width": "600px", "max_width": "100%"},
-            style={"description_width": "50px"},
-        )
+        options = [(f"{number}. {headline(item)}", number) for number, item in enumerate(findings, 1)]
+        self._finding = dropdown("finding", [("all", ALL), *options], 550, value=finding)
         super().__init__({"finding": self._finding})
 
     def charts(self) -> dict[str, Chart]:

@@ -20,6 +20,7 @@ from moe_fragment.viz.data.throughput import current_status
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import progress as figures
 from moe_fragment.viz.views.base import View
+from moe_fragment.viz.views.controls import SMOOTHING, dropdown, follow_button
 
 _INACTIVE_S = 60.0
 """A run counts as stopped after this many seconds without a step, or ten step times if that is longer."""
@@ -42,12 +43,9 @@ class LiveView(View):
                 self._read_log()
         except ViewError as error:
             problem = str(error)
-        self._follow = widgets.ToggleButton(
-            value=self._is_training(), description="follow", icon="refresh", layout={"width": "90px"}
-        )
-        self._follow.tooltip = "update while the run trains"
-        self._window = _dropdown("show", {"all steps": 0, "last 1,000": 1000, "last 100": 100}, 0)
-        self._smooth = _dropdown("mean of", {"1 step": 1, "10 steps": 10, "100 steps": 100}, 10)
+        self._follow = follow_button(value=self._is_training())
+        self._window = dropdown("show", [("all steps", 0), ("last 1,000", 1000), ("last 100", 100)])
+        self._smooth = dropdown("mean of", SMOOTHING, value=10)
         self._clusters = widgets.SelectMultiple(options=self._names, layout={"width": "140px"})
         self._clusters.tooltip = "clusters to show; none for all"
         self._headline = widgets.Label()
@@ -68,14 +66,8 @@ class LiveView(View):
 
     def toolbar(self) -> list[Any]:
         """Return the controls followed by a status line."""
-        return [
-            self._follow,
-            self._window,
-            self._smooth,
-            widgets.Label("clusters"),
-            self._clusters,
-            self._headline,
-        ]
+        *controls, clusters = super().toolbar()
+        return [*controls, widgets.Label("clusters"), clusters, self._headline]
 
     def charts(self) -> dict[str, Chart]:
         """Build the loss, step time, throughput, traffic and event charts."""
@@ -156,13 +148,3 @@ class LiveView(View):
             if (run := self.run.run) is not None:
                 return (run.recipe.get("train") or {}).get("steps") or recorded_steps(run.log.directories)
         return None
-
-
-def _dropdown(label: str, options: dict[str, int], value: int) -> widgets.Dropdown:
-    return widgets.Dropdown(
-        options=list(options.items()),
-        value=value,
-        description=label,
-        style={"description_width": "initial"},
-        layout={"width": f"{120 + 7 * len(label)}px"},
-    )

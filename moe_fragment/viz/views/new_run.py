@@ -18,6 +18,7 @@ from moe_fragment.viz.data.codecs import PLAIN
 from moe_fragment.viz.data.sweep import LABELS, SeededRun, Settings
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.training import Training
+from moe_fragment.viz.views.controls import dropdown
 
 _SEEDS = ("model.seed", "data.seed", "train.seed")
 _STEP_DIVISORS = (1, 2, 5)
@@ -56,10 +57,10 @@ class NewRun(widgets.VBox):
         names = {item.strategy: None for item in settings}
         self._codecs = {_codec_label(item): item for item in settings}
         self.controls: dict[str, Any] = {
-            "new_strategy": _dropdown("strategy", [(LABELS.get(n, n), n) for n in names], 130),
-            "new_every": _dropdown("H", sorted({item.every for item in settings}), 70),
-            "new_codec": _dropdown("codec", list(self._codecs), 170),
-            "new_steps": _dropdown("steps", [steps // part for part in _STEP_DIVISORS], 70),
+            "new_strategy": dropdown("strategy", [(LABELS.get(n, n), n) for n in names], 130),
+            "new_every": dropdown("H", sorted({item.every for item in settings}), 70),
+            "new_codec": dropdown("codec", list(self._codecs), 170),
+            "new_steps": dropdown("steps", [steps // part for part in _STEP_DIVISORS], 70),
         }
         self.controls["new_strategy"].value = mode(item.strategy for item in settings)
         self.controls["new_every"].value = mode(item.every for item in settings)
@@ -128,10 +129,3 @@ class _ObservedTraining(Training):
 
 def _codec_label(settings: Settings) -> str:
     return settings.codec.label.replace(PLAIN, "none") + (", feedback" if settings.feedback else "")
-
-
-def _dropdown(label: str, options: list[Any], width: int) -> widgets.Dropdown:
-    style = {"description_width": "initial"}
-    return widgets.Dropdown(
-        options=options, description=label, style=style, layout={"width": f"{width + 7 * len(label)}px"}
-    )

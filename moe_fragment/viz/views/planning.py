@@ -7,6 +7,7 @@ import html
 import shlex
 import threading
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -306,12 +307,9 @@ class PlanView(View):
 
 def _find_plan(selected: PlanRow | None, rows: Sequence[PlanRow]) -> int:
     """Return the index of `selected` in a new ranking, falling back to the same method and then to the best plan."""
-    if selected is not None:
+    for key in (attrgetter("name", "placement"), attrgetter("method", "placement")):
         for index, row in enumerate(rows):
-            if (row.name, row.placement) == (selected.name, selected.placement):
-                return index
-        for index, row in enumerate(rows):
-            if (row.method, row.placement) == (selected.method, selected.placement):
+            if selected is not None and key(row) == key(selected):
                 return index
     return 0
 

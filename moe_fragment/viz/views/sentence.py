@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import ipywidgets as widgets
 
@@ -18,9 +17,8 @@ from moe_fragment.viz.figures import sentence as figures
 from moe_fragment.viz.render.static import png
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.views.base import View
+from moe_fragment.viz.views.controls import ALL_LAYERS, dropdown, layer_dropdown
 
-ALL = -1
-"""Value of the layer control that stands for all layers."""
 _HEIGHT = 300
 """Height of an interactive figure, in pixels."""
 _SIZE = (12.8, 3.0)
@@ -57,12 +55,10 @@ class SentenceView(View):
             layout={"width": "460px"},
             style={"description_width": "36px"},
         )
-        self._home = _choice(
-            "source cluster", [(name, i) for i, name in enumerate(self._placement.clusters)], 90
-        )
+        self._home = dropdown("home cluster", [(name, i) for i, name in enumerate(self._placement.clusters)])
         with user_errors():
-            layers = [(str(layer), index) for index, layer in enumerate(self._route_text().layers)]
-        self._layer = _choice("layer", [("all", ALL), *layers], 40)
+            layers = self._route_text().layers
+        self._layer = layer_dropdown(layers)
         self._first = widgets.BoundedIntText(
             1, min=1, max=10**9, step=figures.WIDTH, description="from token", layout={"width": "170px"}
         )
@@ -75,7 +71,7 @@ class SentenceView(View):
         home = self._home.value
         near = self._topology.near(self._placement.clusters[home]) if self._topology is not None else ()
         routes = trace_routes(routed, self._placement, home, near)
-        layer = None if self._layer.value == ALL else self._layer.value
+        layer = None if self._layer.value == ALL_LAYERS else self._layer.value
         hidden = len(routed.tokens) - figures.WIDTH
         self._first.layout.display = "" if hidden > 0 else "none"
         first = max(0, min(self._first.value - 1, hidden))
@@ -105,13 +101,3 @@ def _load_placement(given: Placement | Run | str | Path) -> tuple[Placement, Top
     if run.placement is None:
         raise ViewError(f"run {run.name} has no placement of its experts (placement.json)")
     return run.placement, run.topology
-
-
-def _choice(name: str, options: list[tuple[str, int]], width: int) -> Any:
-    return widgets.Dropdown(
-        options=options,
-        value=options[0][1],
-        description=name,
-        layout={"width": f"{width + 110}px"},
-        style={"description_width": f"{width}px"},
-    )

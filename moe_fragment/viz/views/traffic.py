@@ -14,9 +14,8 @@ from moe_fragment.viz.errors import user_errors
 from moe_fragment.viz.figures.run_traffic import traffic_charts
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.views.base import View
+from moe_fragment.viz.views.controls import ALL_LAYERS, dropdown, follow_button, layer_dropdown
 
-ALL = -1
-"""Value of the layer control that stands for all layers."""
 _FRAMES = 200
 """Target number of animation frames when playing back a whole run."""
 _HISTORY_STEPS = 10_000
@@ -50,22 +49,9 @@ class TrafficView(View):
         self._play = widgets.Play(
             value=last, min=first, max=last, step=self._stride(), interval=250, description="play"
         )
-        self._layer = widgets.Dropdown(
-            options=[("all", ALL), *((name, index) for index, name in enumerate(names))],
-            value=ALL,
-            description="layer",
-            layout={"width": "150px"},
-            style={"description_width": "40px"},
-        )
-        self._window = widgets.Dropdown(
-            options=[1, 10, 100, 1000],
-            value=10,
-            description="steps averaged",
-            layout={"width": "190px"},
-            style={"description_width": "105px"},
-        )
-        self._follow = widgets.ToggleButton(value=False, description="follow", layout={"width": "90px"})
-        self._follow.tooltip = "stay at the newest step while the run trains"
+        self._layer = layer_dropdown(names)
+        self._window = dropdown("steps averaged", [1, 10, 100, 1000], 90, value=10)
+        self._follow = follow_button()
         super().__init__(
             {"step": self._step, "layer": self._layer, "window": self._window, "follow": self._follow}
         )
@@ -82,7 +68,7 @@ class TrafficView(View):
         return traffic_charts(
             self.run,
             traffic_data.window(self.run.log, step, self._window.value),
-            None if self._layer.value == ALL else self._layer.value,
+            None if self._layer.value == ALL_LAYERS else self._layer.value,
             self._history,
             marked_step=step,
         )
