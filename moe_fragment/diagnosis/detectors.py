@@ -178,6 +178,8 @@ def _lr_jump(evidence: Evidence) -> Iterator[Suspect]:
     rate = evidence.table("learning_rate").median(axis=1).dropna()
     earlier, resumed = rate.shift(), {event.step + 1 for event in evidence.events("resumed")}
     for step in true_steps(rate > _RATE_JUMP * earlier):
+        if step == 2 and earlier[step] == 0:  # a script's warm-up may start from zero
+            continue
         detail = f"the learning rate rose from {earlier[step]:.3g} to {rate[step]:.3g} on all clusters"
         detail += ", when the run was resumed" * (step in resumed)
         yield Suspect("raised_rate", step, step, (detail,), standalone=False)

@@ -177,3 +177,5 @@ def _limitations(evidence: Evidence) -> Iterator[str]:
         yield "Arithmetic was not cross-checked; that needs an evaluation by two ranks with identical trunks."
     if len(evidence.steps) < 20:
         yield "The run has too few steps to distinguish spikes from noise."
+    elif evidence.has("read_s") and not evidence.has("data_surprise"):
+        yield "The training data was not checked, because the log has no token statistics."

@@ -203,3 +203,17 @@ def wait(ready: Callable[[], bool]) -> None:
     while not ready():
         assert time.monotonic() < deadline
         time.sleep(0.05)
+
+
+def test_released_method_names_still_work(
+    tmp_path: Path, record: Callable[..., Recorded], show: Callable[[Path], LiveView]
+) -> None:
+    run = record(tmp_path / "run", clusters=2).write(3)
+    view = show(run.home)
+    run.write(1)
+    assert view.grown()
+    run.write(1)
+    view.look()
+    assert len(chart(view, "loss").lines[0].x) == 5
+    view.say("hello")
+    assert "hello" in view.notice.value
