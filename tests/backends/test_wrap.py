@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from moe_fragment.backends import Backend, wrap
-from moe_fragment.checkpoint.canonical_state import own_ranges, restore, step_counts
+from moe_fragment.checkpoint.canonical_state import owned_ranges, restore, step_counts
 from moe_fragment.models.fragment import fragment
 from moe_fragment.placement import Placement
 from tests.fleet import training
@@ -127,7 +127,7 @@ class Loop:
     def save(self) -> dict[str, Any]:
         """Gather the cluster's state by kind and canonical name, checking that each element has one owner."""
         gather = self.rank.fabric.cluster_gather
-        ranges = gather([(kind, shard, values.tolist()) for kind, shard, values in own_ranges(self.state)])
+        ranges = gather([(kind, shard, values.tolist()) for kind, shard, values in owned_ranges(self.state)])
         saved: dict[str, Any] = {}
         for kind, shard, values in (entry for entries in ranges for entry in entries):
             empty = torch.full((self.state.canonical_sizes[shard.name],), torch.nan)
@@ -236,6 +236,35 @@ def test_ddp_matches_zero_with_dispatch_and_sync(fleets: Fleets, layout: str, sy
     assert first.trunk_hashes[-1] == second.trunk_hashes[-1]
 
 
+def catch_up_while_training(rank: Rank, setup: Setup) -> dict[str, Any]:
+    loop = Loop(rank, setup)
+    scenario = training.Scenario(sizes=(2, 1), layout="replicated", accumulation=2, exchange="local")
+    with mock.patch.object(training, "engine_of", return_value=loop.backend):
+        executor = training.start(rank, scenario)
+    for step in range(3):
+        if step == 1:
+            metadata = executor.catch_up.metadata()
+            if rank.place.cluster == 0:  # loses its weights and optimizer state
+                for flat, master in enumerate(loop.state.masters()):
+                    master.mul_(0.5)
+                    loop.state.set_moments(flat, {})
+                loop.state.publish_masters()
+            executor.catch_up.start([0], step, metadata)
+        executor.step(rank.next_step(), scenario.batches(step, rank.place), learning_rate=0.01)
+        loop.check_replicas()
+    executor.catch_up.finish(rank.next_step(), retries=0)
+    loop.check_replicas()
+    return loop.save()
+
+
+@pytest.mark.parametrize(
+    "setup", [Setup("ddp"), slow(Setup("plain", "momentum", bf16=True)), slow(Setup("ddp", "sgd"))], ids=str
+)
+def test_catch_up_restores_weights_and_optimizer_state(fleets: Fleets, setup: Setup) -> None:
+    (rejoined, _), (donor,) = fleets(2, 1).run(catch_up_while_training, setup)
+    torch.testing.assert_close(rejoined, donor, rtol=0, atol=0)
+
+
 def use_own_objects(rank: Rank) -> None:
     loop = Loop(rank, Setup("ddp"))
     hook = mock.Mock()
@@ -307,6 +336,13 @@ def wrap_unsupported_models(rank: Rank) -> None:
     refuse("outside the fragmented", nn.Sequential(model, nn.Linear(1, 1)))
     refuse("no trainable parameter", fresh().requires_grad_(False))
     refuse("unsupported dtype", fresh().half())
+    backend = wrap(model, torch.optim.AdamW(model.parameters()))
+    for scenario in (training.Scenario(defer=1), training.Scenario(sync={"early": True})):
+        with (
+            mock.patch.object(training, "engine_of", return_value=backend),
+            pytest.raises(ValueError, match="ZeRO"),
+        ):
+            training.start(rank, scenario)
     refuse("static_graph", DistributedDataParallel(model, static_graph=True))
     lora = peft.LoraConfig(target_modules=[], target_parameters=["experts.down_proj"])
     refuse("target_parameters", peft.get_peft_model(fresh(), lora))
