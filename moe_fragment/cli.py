@@ -13,7 +13,7 @@ from moe_fragment import __version__
 from moe_fragment.commands import (
     Json,
     Overrides,
-    Owner,
+    ParentPid,
     Quiet,
     Run,
     print_json,
@@ -42,7 +42,7 @@ app = typer.Typer(
 
 
 _INTERRUPTED = 130
-"""What typer makes of a KeyboardInterrupt."""
+"""The exit code that typer uses for KeyboardInterrupt."""
 
 
 def _print_version(wanted: bool) -> None:
@@ -70,18 +70,18 @@ def moe_fragment(
 
 
 def demo(
-    overrides: Overrides = None, as_json: Json = False, quiet: Quiet = False, owner: Owner = None
+    overrides: Overrides = None, as_json: Json = False, quiet: Quiet = False, parent_pid: ParentPid = None
 ) -> None:
-    """Train the demo: two clusters on this machine, in minutes.
+    """Train a small demo model on two local clusters.
 
-    They are joined by an emulated link, and read help texts and source code that every machine has. The run is in
-    runs/demo. The same as `moe-fragment launch demo`.
+    Takes a few minutes. The clusters are joined by an emulated link and train on help texts and source code found on
+    this machine. Results go to runs/demo. Equivalent to `moe-fragment launch demo`.
 
     \b
       moe-fragment demo
       moe-fragment demo train.steps=20
     """
-    launch(shipped("recipe")["demo"], overrides, as_json, quiet, owner)
+    launch(shipped("recipe")["demo"], overrides, as_json, quiet, parent_pid)
 
 
 def launch(
@@ -97,7 +97,7 @@ def launch(
     overrides: Overrides = None,
     as_json: Json = False,
     quiet: Quiet = False,
-    owner: Owner = None,
+    parent_pid: ParentPid = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Check the recipe, and say what would be started where.")
     ] = False,
@@ -131,17 +131,17 @@ def launch(
     if detach or stop:
         _launch_elsewhere(recipe, overrides or [], ends=stop, as_json=as_json, quiet=quiet)
         return
-    if owner is not None:
-        from moe_fragment.launch.parent_watch import end_with
+    if parent_pid is not None:
+        from moe_fragment.launch.parent_watch import exit_with_parent
 
-        end_with(owner)
+        exit_with_parent(parent_pid)
     with heavy_imports():
         from moe_fragment.launch import launch as start
-        from moe_fragment.launch.attach import GoesOnError
+        from moe_fragment.launch.attach import DetachInterrupt
 
     try:
         outcome = start(recipe, overrides or [], quiet=quiet)
-    except GoesOnError as left:
+    except DetachInterrupt as left:
         sys.stderr.write(f"{left}\n")
         return
     if as_json:
@@ -186,7 +186,7 @@ def sweep(
         Path,
         typer.Argument(
             metavar="SWEEP",
-            help=f"A YAML file, or a shipped one: {', '.join(shipped('sweep'))}.",
+            help=f"A sweep YAML file, or a built-in sweep: {', '.join(shipped('sweep'))}.",
             autocompletion=shipped_or_file("sweep"),
         ),
     ],
@@ -197,10 +197,10 @@ def sweep(
         bool, typer.Option("--table-only", help="Run nothing; rebuild the table from complete runs.")
     ] = False,
 ) -> None:
-    """Run variants of a recipe, and tabulate loss and traffic.
+    """Run variants of a recipe and compare loss and traffic.
 
-    One after another; complete runs are skipped, interrupted ones go on. Writes OUT/NAME/table.csv, curves.csv and
-    merges.csv.
+    Variants run sequentially. Completed runs are skipped and interrupted runs resume. Writes OUT/NAME/table.csv,
+    curves.csv and merges.csv.
 
     \b
       moe-fragment sweep smoke out=/tmp/sweeps
@@ -225,35 +225,33 @@ def sweep(
 
 
 def coordinator(
-    clusters: Annotated[int, typer.Option(min=1, help="How many clusters the fleet has.")],
+    clusters: Annotated[int, typer.Option(min=1, help="Number of clusters in the fleet.")],
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on; 0 takes a free one.")] = 0,
     host: Annotated[
         str,
         typer.Option(
-            help="Name or address under which clusters reach this host; localhost only serves this machine."
+            help="Name or address at which clusters reach this host; localhost accepts local clusters only."
         ),
     ] = "localhost",
     heartbeat_timeout: Annotated[
         str,
-        typer.Option(
-            help="Silence after which a cluster leaves the membership, as fabric.heartbeat_timeout."
-        ),
+        typer.Option(help="Drop a cluster from the fleet after this long without a heartbeat."),
     ] = "5 s",
     as_json: Json = False,
 ) -> None:
-    """Run the meeting point of clusters that are started apart.
+    """Run the rendezvous server for clusters that use `join`.
 
-    It serves a fleet, start after start, until it is interrupted. Training goes on without it: if it dies, start it
-    again with the same command. Clusters prove the secret in the file that MOE_FRAGMENT_SECRET_FILE names; without one
-    it takes in whoever knows the address.
+    It serves one fleet, across restarts, until interrupted. Training continues if it dies; restart it with the same
+    command. Clusters authenticate with the secret in the file named by MOE_FRAGMENT_SECRET_FILE. Without a secret,
+    anyone who knows the address can join.
 
     \b
       moe-fragment coordinator --clusters 2 --host 10.80.1.1 --port 29400
     """
     import signal
 
-    # Waited for, not handled: a handler that sets an Event deadlocks when it comes while the Event is being waited for.
-    # Before the imports, because the threads that some of them start would not know, and be told to end.
+    # Use sigwait: a handler that sets an Event can deadlock while the Event is being waited for. Block the signals
+    # before the imports, so that threads started by those imports inherit the mask.
     stop = {signal.SIGTERM, signal.SIGINT}
     signal.pthread_sigmask(signal.SIG_BLOCK, stop)
     with heavy_imports():
@@ -277,12 +275,12 @@ def report(
         bool,
         typer.Option(
             "--html",
-            help="Write a page with figures instead: report.html in the run directory, or a FILE.html named last.",
+            help="Write an HTML report with figures to RUN/report.html, or to a FILE.html given as the last argument.",
         ),
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Summarise a run: loss, speed, traffic, where the time went.
+    """Summarise a run: loss, throughput, traffic and step time.
 
     \b
       moe-fragment report runs/demo
@@ -290,7 +288,7 @@ def report(
     """
     if html:
         target = run.pop() if len(run) > 1 and run[-1].suffix == ".html" and not run[-1].is_dir() else None
-        _write_page(run, target, as_json=as_json)
+        _write_html(run, target, as_json=as_json)
         return
     from moe_fragment.observe.report import print_report
     from moe_fragment.observe.report import report as summarise
@@ -322,43 +320,43 @@ for _command in (
     app.command()(_command)  # in the order of the help
 
 
-def _write_page(run: list[Path], target: Path | None, *, as_json: bool) -> None:
+def _write_html(run: list[Path], target: Path | None, *, as_json: bool) -> None:
     from moe_fragment.units import format_size
     from moe_fragment.viz.errors import ViewError
 
     try:
         from moe_fragment.viz import write_page
-    except ImportError as error:  # names the package and the extra that has it
+    except ImportError as error:  # the message names the missing library
         raise ViewError(str(error)) from None
     path = write_page(run, target)
     size = path.stat().st_size
     if as_json:
         print_json({"path": path, "size_bytes": size})
     else:
-        print(f"wrote {path} ({format_size(size)}); open it in a browser, or send it on")
+        print(f"wrote {path} ({format_size(size)}); open it in a browser")
 
 
-def _say(error: Exception) -> None:
-    """One sentence for what a person can cause (our own errors, the system's); a mistake of ours keeps its trace."""
+def _print_error(error: Exception) -> None:
+    """Print an OS error or one of this package's errors as a message. Re-raise anything else, which is a bug."""
     if not isinstance(error, OSError) and not type(error).__module__.startswith("moe_fragment."):
         raise error
     sys.stderr.write(f"moe-fragment: {error}\n")
 
 
 def main() -> None:
-    """Run the command; bad input ends with one sentence and code 2, a failed run with code 1."""
+    """Run the CLI. Exit with code 2 for invalid input and with code 1 for a failed run."""
     try:
         app()
     except (ValueError, OSError) as error:
-        _say(error)
+        _print_error(error)
         sys.exit(2)
     except RuntimeError as error:
-        _say(error)
+        _print_error(error)
         sys.exit(1)
-    except SystemExit as ended:
-        if ended.code == _INTERRUPTED:
+    except SystemExit as exit_request:
+        if exit_request.code == _INTERRUPTED:
             sys.stderr.write(
-                "moe-fragment: interrupted; the same command goes on from the last checkpoint, if there is one\n"
+                "moe-fragment: interrupted; rerun the command to resume from the last checkpoint, if there is one\n"
             )
         raise
 

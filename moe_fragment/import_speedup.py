@@ -1,4 +1,4 @@
-"""Faster imports of torch and its like, for commands that wait for them."""
+"""Speed up importing torch and other large libraries."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def heavy_imports() -> Iterator[None]:
-    """Keeps Python's garbage collector away from what is imported inside, now and for the rest of the process.
+    """Exclude everything imported inside the block from garbage collection for the rest of the process.
 
-    Modules are no garbage. Yet it walks through all of them again and again while they are imported, in every later
-    collection, and at the end, which takes a launch seconds.
+    Otherwise the collector scans the modules repeatedly during import, in every later collection and at exit, which
+    costs seconds.
     """
     gc.disable()
     try:

@@ -1,9 +1,8 @@
-"""A cluster's run directory: one writer, and which of its checkpoints are complete, told from files alone.
+"""The files in a cluster's run directory: the writer's lock, checkpoint paths and manifests, and launcher state.
 
-A checkpoint is complete when its directory has a manifest. Where one takes the place of another of the same step, the
-old one waits aside (`.replaced`) and counts until the new one is there. The manifest has a hash of itself, and of every
-other file: what a disk or a person has changed is never taken for what was written. What is in them is read and written
-by `checkpoint/format.py`.
+A checkpoint is complete when its directory has a manifest. When a checkpoint of the same step is rewritten, the old one
+is renamed to `.replaced` and stays valid until the new one is complete. The manifest holds a hash of itself and of
+every other file, so corruption and edits are detected. `checkpoint/format.py` reads and writes the contents.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from moe_fragment.schema import ConfigError
 
 MANIFEST = "manifest.json"
 VERSION = 1
-"""Of checkpoints."""
-_SEAL = "blake2b"
-"""Field of a manifest with the hash of all others; those of the first packages lack it."""
+"""Version of the checkpoint format."""
+_CHECKSUM = "blake2b"
+"""The manifest field that holds the hash of all other fields. Manifests of early releases lack it."""
 _LOCK = ".lock"
 _ADOPTED = "adopted.json"
-_AGAIN = "again"
+_RESTART_REQUEST = "again"
 _PROFILE = "profile.json"
 _TOTAL_STEPS = "total_steps"
 _NAME = re.compile(r"step-(\d{8,})(\.partial|\.replaced)?")
@@ -40,11 +39,7 @@ class CheckpointError(ConfigError):
 
 
 class DamagedError(CheckpointError):
-    """A checkpoint that is not as it was written.
-
-    Args:
-        damage: which file, and what is wrong with it.
-    """
+    """A checkpoint is corrupt. `damage` names the file and what is wrong with it."""
 
     def __init__(self, damage: str) -> None:
         super().__init__(f"{damage}; use an earlier checkpoint")
@@ -52,36 +47,36 @@ class DamagedError(CheckpointError):
 
 
 def checkpoint_path(run: Path, step: int) -> Path:
-    """Directory of the checkpoint after `step` steps in a cluster's run directory."""
-    final, aside = final_path(run, step), replaced_path(run, step)
-    return aside if _is_complete(aside) and not _is_complete(final) else final
+    """Return the directory from which to read the checkpoint of `step` in a cluster's run directory."""
+    final, replaced = final_path(run, step), replaced_path(run, step)
+    return replaced if _is_complete(replaced) and not _is_complete(final) else final
 
 
 def final_path(run: Path, step: int) -> Path:
-    """Where a new checkpoint goes."""
+    """Return the directory that a checkpoint is moved to once it is complete."""
     return run / "checkpoints" / f"step-{step:08d}"
 
 
 def partial_path(run: Path, step: int) -> Path:
-    """Where the files of a checkpoint gather until it is complete."""
+    """Return the directory that holds a checkpoint while it is being written."""
     return final_path(run, step).with_suffix(".partial")
 
 
 def replaced_path(run: Path, step: int) -> Path:
-    """Where a checkpoint waits while another takes its place."""
+    """Return the directory that holds an old checkpoint while a new one of the same step replaces it."""
     return final_path(run, step).with_suffix(".replaced")
 
 
 def saved_steps(run: Path) -> list[int]:
-    """Steps of the complete checkpoints in a cluster's run directory, oldest first."""
+    """Return the steps of the complete checkpoints in a cluster's run directory, oldest first."""
     steps = {step_of(path) for path in (run / "checkpoints").glob("step-*") if path.suffix != ".partial"}
     return sorted(step for step in steps if step is not None and _is_complete(checkpoint_path(run, step)))
 
 
 def step_of(path: Path) -> int | None:
-    """The step of a directory that belongs to a checkpoint, complete or not; None for any other."""
-    found = _NAME.fullmatch(path.name)
-    return int(found[1]) if found else None
+    """Parse the step from the name of a complete or partial checkpoint directory; return None for other names."""
+    match = _NAME.fullmatch(path.name)
+    return int(match[1]) if match else None
 
 
 def _is_complete(path: Path) -> bool:
@@ -89,18 +84,18 @@ def _is_complete(path: Path) -> bool:
 
 
 def write_manifest(checkpoint: Path, fields: dict[str, Any]) -> Path:
-    """Write what a checkpoint says about itself; the file."""
+    """Write a checkpoint's manifest with a version and checksum, and return its path."""
     path = checkpoint / MANIFEST
     fields = {"version": VERSION, **fields}
-    path.write_text(json.dumps({**fields, _SEAL: _hash(fields)}, indent=1), encoding="utf-8")
+    path.write_text(json.dumps({**fields, _CHECKSUM: _hash(fields)}, indent=1), encoding="utf-8")
     return path
 
 
 def read_manifest(checkpoint: Path) -> tuple[dict[str, Any], str]:
-    """What a checkpoint says about itself, and a digest of that.
+    """Return the fields of a checkpoint's manifest and a digest of the file.
 
     Raises:
-        CheckpointError: not there, of another version, or damaged.
+        CheckpointError: the manifest is missing, corrupt or of another version.
     """
     path = checkpoint / MANIFEST
     try:
@@ -118,37 +113,32 @@ def read_manifest(checkpoint: Path) -> tuple[dict[str, Any], str]:
         raise CheckpointError(
             f"{path}: version {fields['version']}, but this package reads version {VERSION}"
         )
-    if _SEAL in fields and fields.pop(_SEAL) != _hash(fields):
+    if _CHECKSUM in fields and fields.pop(_CHECKSUM) != _hash(fields):
         raise DamagedError(f"{path}: damaged since it was written")
     return fields, hashlib.blake2b(text, digest_size=16).hexdigest()
 
 
 def _hash(fields: dict[str, Any]) -> str:
-    """Of fields in their order, which JSON keeps."""
+    """Hash manifest fields. The result depends on their order, which JSON preserves."""
     return hashlib.blake2b(json.dumps(fields).encode(), digest_size=16).hexdigest()
 
 
 def is_merged(run: Path, step: int) -> bool:
-    """Whether a checkpoint is that of a run's end: nothing is left to merge, and no file is missing or cut short."""
+    """Return whether the checkpoint was saved after the run's final sync and has no missing or truncated file."""
     path = checkpoint_path(run, step)
     try:
         manifest, _ = read_manifest(path)
         sizes = {file["name"]: file["bytes"] for file in manifest["files"]}
-        whole = all((path / name).stat().st_size == size for name, size in sizes.items())
-        return whole and bool(manifest["sync"]["ended"])
+        intact = all((path / name).stat().st_size == size for name, size in sizes.items())
+        return intact and bool(manifest["sync"]["ended"])
     except (OSError, ValueError, KeyError, TypeError):
         return False
 
 
 def check_cluster_list(run: Path, clusters: Sequence[str]) -> None:
-    """Refuse to resume a run with a different list of clusters. Writes nothing.
+    """Raise `ConfigError` if clusters were added, removed, renamed or reordered since the run started.
 
-    Args:
-        run: the directory that contains the clusters' run directories; it need not exist.
-        clusters: the names in the recipe's topology, in order.
-
-    Raises:
-        ConfigError: a cluster was added, removed, renamed or moved.
+    `run` is the parent of the clusters' directories and need not exist. Nothing is written.
     """
     for directory in sorted(run.glob("*/")):
         stored = _stored_clusters(directory)
@@ -176,11 +166,7 @@ def _stored_clusters(directory: Path) -> list[str]:
 
 
 def adopted_by(run: Path) -> tuple[str, ...]:
-    """Clusters whose experts the others have taken over, as a cluster's run directory says.
-
-    Raises:
-        ConfigError: it cannot be read.
-    """
+    """Return the lost clusters whose experts have failed over, as recorded in a cluster's run directory."""
     path = run / _ADOPTED
     try:
         names = json.loads(path.read_text(encoding="utf-8"))
@@ -196,34 +182,26 @@ def adopted_by(run: Path) -> tuple[str, ...]:
 
 
 def write_adopted(run: Path, clusters: Sequence[str]) -> None:
-    """Have `adopted_by` give these.
-
-    Raises:
-        OSError: it cannot be written.
-    """
+    """Atomically record the lost clusters whose experts have failed over to other clusters."""
     partial = run / f"{_ADOPTED}.partial"
     partial.write_text(json.dumps([*clusters]), encoding="utf-8")
     partial.replace(run / _ADOPTED)
 
 
-def ask_again(run: Path, why: str) -> None:
-    """Have whoever has started a cluster start it once more, as soon as it has ended.
-
-    Raises:
-        OSError: it cannot be written.
-    """
-    (run / _AGAIN).write_text(why, encoding="utf-8")
+def ask_again(run: Path, reason: str) -> None:
+    """Ask the launcher to restart the cluster as soon as it exits."""
+    (run / _RESTART_REQUEST).write_text(reason, encoding="utf-8")
 
 
 def asked_again(run: Path) -> str:
-    """Why a cluster that has ended is to be started once more, empty if it is not; it is forgotten."""
-    path = run / _AGAIN
+    """Remove a cluster's restart request and return its reason, or an empty string if there is none."""
+    path = run / _RESTART_REQUEST
     try:
-        why = path.read_text(encoding="utf-8")
+        reason = path.read_text(encoding="utf-8")
         path.unlink()
     except (OSError, UnicodeError):
         return ""
-    return why
+    return reason
 
 
 def write_total_steps(cluster_directory: Path, steps: int) -> None:
@@ -236,38 +214,25 @@ def write_total_steps(cluster_directory: Path, steps: int) -> None:
         raise _unusable(cluster_directory, error) from None
 
 
-def write_profile(run: Path, found: dict[str, Any]) -> None:
-    """Keep what a cluster has measured of itself and its links.
-
-    Raises:
-        OSError: it cannot be written.
-    """
-    (run / _PROFILE).write_text(json.dumps(found, indent=1), encoding="utf-8")
+def write_profile(run: Path, profile: dict[str, Any]) -> None:
+    """Save a cluster's compute and network measurements in its run directory."""
+    (run / _PROFILE).write_text(json.dumps(profile, indent=1), encoding="utf-8")
 
 
 def read_profile(run: Path) -> dict[str, Any]:
-    """What `write_profile` has kept.
-
-    Raises:
-        ConfigError: nothing, or it is damaged.
-    """
+    """Load a cluster's compute and network measurements. Raise `ConfigError` if they are missing or corrupt."""
     try:
-        found: dict[str, Any] = json.loads((run / _PROFILE).read_text(encoding="utf-8"))
+        profile: dict[str, Any] = json.loads((run / _PROFILE).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{run / _PROFILE}: cannot be read ({error})") from None
-    return found
+    return profile
 
 
-class HeldError(ConfigError):
-    """Another process holds a lock.
+class LockHeldError(ConfigError):
+    """Another process holds a run directory's lock. `process` is its PID, and `status` the status that it last set."""
 
-    Args:
-        directory: that it is of.
-        said: the process id, and what `RunLock.say` has added.
-    """
-
-    def __init__(self, directory: Path, said: str) -> None:
-        process, _, self.word = said.partition(" ")
+    def __init__(self, directory: Path, contents: str) -> None:
+        process, _, self.status = contents.partition(" ")
         self.process = int(process) if process.isdecimal() else None
         super().__init__(
             f"{directory}: another run is writing here (process {process or 'unknown'}); wait for it, or choose "
@@ -276,12 +241,13 @@ class HeldError(ConfigError):
 
 
 class RunLock:
-    """Held by the first rank of a cluster while it writes its run directory, and by a launch; goes with the process,
-    even a killed one.
+    """An exclusive lock on a run directory, held by a launcher or by a cluster's rank 0.
+
+    The operating system releases the lock when the process exits or is killed.
 
     Raises:
-        HeldError: another process holds it.
-        ConfigError: the directory cannot be written.
+        LockHeldError: another process holds the lock.
+        ConfigError: the directory is not writable.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -292,7 +258,7 @@ class RunLock:
         except BlockingIOError:
             holder = os.read(self._file, 32).decode(errors="replace")
             os.close(self._file)
-            raise HeldError(directory, holder) from None
+            raise LockHeldError(directory, holder) from None
         except OSError as error:
             raise _unusable(directory, error) from None
         try:
@@ -302,24 +268,24 @@ class RunLock:
             os.close(self._file)
             raise _unusable(directory, error) from None
 
-    def say(self, word: str) -> None:
-        """Tell who finds it held; what was said last stays when it is released. A signal handler may."""
+    def set_status(self, status: str) -> None:
+        """Write a status to the lock file, where it remains after release. Safe to call from a signal handler."""
         with contextlib.suppress(OSError):  # the disk is full
             os.ftruncate(self._file, 0)
-            os.pwrite(self._file, f"{os.getpid()} {word}".encode(), 0)
+            os.pwrite(self._file, f"{os.getpid()} {status}".encode(), 0)
 
     def release(self) -> None:
-        """Let another process write."""
+        """Release the lock so that another process can write to the directory."""
         os.close(self._file)
 
 
-def holder_of(run: Path) -> HeldError | None:
+def lock_holder(run: Path) -> LockHeldError | None:
     """Return the process that holds the lock of a directory, without changing the lock file."""
     with contextlib.suppress(OSError), (run / _LOCK).open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            return HeldError(run, file.read(32).decode(errors="replace"))
+            return LockHeldError(run, file.read(32).decode(errors="replace"))
     return None
 
 
@@ -330,13 +296,13 @@ def _lock_exclusively(file: int, directory: Path) -> None:
         try:
             return fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            if holder_of(directory) is not None or time.monotonic() > deadline_s:
+            if lock_holder(directory) is not None or time.monotonic() > deadline_s:
                 raise
         time.sleep(0.01)
 
 
-def last_word(directory: Path) -> str:
-    """What was said last by whoever held the lock."""
+def lock_status(directory: Path) -> str:
+    """Return the status that the current or most recent lock holder set, or an empty string."""
     try:
         return (directory / _LOCK).read_text(encoding="utf-8").partition(" ")[2]
     except (OSError, UnicodeError):
@@ -344,11 +310,7 @@ def last_word(directory: Path) -> str:
 
 
 def make_directory(directory: Path) -> None:
-    """Create a run directory and its parents, if they are not there.
-
-    Raises:
-        ConfigError: that is not possible.
-    """
+    """Create a run directory and its parents if needed. Raise `ConfigError` on failure."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:

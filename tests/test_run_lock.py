@@ -5,18 +5,18 @@ import os
 
 import pytest
 
-from moe_fragment.run_directory import HeldError, RunLock, holder_of, last_word
+from moe_fragment.run_directory import LockHeldError, RunLock, lock_holder, lock_status
 
 
 def test_a_status_check_keeps_the_final_status(tmp_path):
     lock = RunLock(tmp_path)
-    lock.say("complete")
-    assert holder_of(tmp_path).process == os.getpid()
-    with pytest.raises(HeldError):
+    lock.set_status("complete")
+    assert lock_holder(tmp_path).process == os.getpid()
+    with pytest.raises(LockHeldError):
         RunLock(tmp_path)
     lock.release()
-    assert holder_of(tmp_path) is None
-    assert last_word(tmp_path) == "complete"
+    assert lock_holder(tmp_path) is None
+    assert lock_status(tmp_path) == "complete"
 
 
 def test_a_launch_waits_for_a_status_check(tmp_path, monkeypatch):
@@ -24,5 +24,5 @@ def test_a_launch_waits_for_a_status_check(tmp_path, monkeypatch):
         fcntl.flock(check, fcntl.LOCK_SH)
         monkeypatch.setattr("time.sleep", lambda _: check.close())
         lock = RunLock(tmp_path)
-    assert holder_of(tmp_path).process == os.getpid()
+    assert lock_holder(tmp_path).process == os.getpid()
     lock.release()

@@ -1,4 +1,4 @@
-"""What the commands of `moe-fragment` share; the long ones have a module of their own here."""
+"""Arguments, options and helpers shared by the `moe-fragment` commands."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ from moe_fragment.shipped import Kind, shipped
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object on standard output.")]
 Overrides = Annotated[
     list[str] | None,
-    typer.Argument(
-        metavar="FIELD=VALUE", help="Changes to the recipe by dotted name, such as train.steps=100."
+    typer.Argument(metavar="FIELD=VALUE", help="Config overrides by dotted name, such as train.steps=100."),
+]
+ParentPid = Annotated[
+    int | None,
+    typer.Option(
+        "--end-with", metavar="PID", help="Stop the run when the local process with this PID exits."
     ),
 ]
-Owner = Annotated[
-    int | None,
-    typer.Option("--end-with", metavar="PID", help="End the run when this process of this machine is gone."),
-]
-Quiet = Annotated[bool, typer.Option("--quiet", help="No progress bar.")]
+Quiet = Annotated[bool, typer.Option("--quiet", help="Do not show progress.")]
 
 
 def print_json(value: Any) -> None:
-    """The machine-readable answer of a command."""
+    """Print a command's result as JSON on standard output."""
     print(json.dumps(value, indent=2, default=str), flush=True)
 
 
 def shipped_or_file(kind: Kind) -> Callable[[str], list[str]]:
-    """What completes the name of a shipped file; where none begins like that, the shell completes files."""
+    """Return a shell completer for built-in file names. If none matches, the shell completes paths."""
 
-    def complete(incomplete: str) -> list[str]:  # typer looks at the name
+    def complete(incomplete: str) -> list[str]:  # typer requires this parameter name
         return [name for name in shipped(kind) if name.startswith(incomplete)]
 
     return complete
 
 
 def run_directories(incomplete: str) -> list[str]:
-    """What completes a run directory: those in `runs`."""
+    """Return the directories in `runs` that match a prefix, for shell completion."""
     return [str(path) for path in sorted(Path("runs").glob("*/")) if str(path).startswith(incomplete)]
 
 

@@ -1,4 +1,4 @@
-"""`moe-fragment collect`: a run of several machines in one place."""
+"""`moe-fragment collect`: copy the results of remote clusters to this machine."""
 
 from __future__ import annotations
 
@@ -16,22 +16,21 @@ def collect(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="The recipe that was launched.",
+            help="The recipe or fleet config that was launched.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],
     overrides: Overrides = None,
     step: Annotated[
         int | None,
-        typer.Option(metavar="STEP", help="Which checkpoint; default the newest that all clusters have."),
+        typer.Option(metavar="STEP", help="Checkpoint to copy. Default: the latest common to all clusters."),
     ] = None,
     as_json: Json = False,
     quiet: Quiet = False,
 ) -> None:
-    """Copy what clusters elsewhere have written to this machine.
+    """Copy logs and a checkpoint from remote clusters.
 
-    That is their logs and a checkpoint, by ssh, as an export needs them. The run may still train. What is here already
-    is not copied again.
+    Fetches over ssh what `export` needs. The run may still be training. Files that are already here are skipped.
 
     \b
       moe-fragment collect recipe.yaml

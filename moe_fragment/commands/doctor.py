@@ -1,4 +1,4 @@
-"""`moe-fragment doctor`: what is wrong on this host before anything is started, and what to do about it."""
+"""`moe-fragment doctor`: find problems on this host before a run starts, and suggest fixes."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def doctor(
         Path | None,
         typer.Argument(
             metavar="RECIPE",
-            help="What is to run here, as for launch and join. Default: only the machine and the installation are "
-            "looked at.",
+            help="The recipe or fleet config to check. Without one, only the machine and the installation are "
+            "checked.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ] = None,
@@ -30,25 +30,27 @@ def doctor(
     cluster: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME", help="Only this cluster runs here; default those whose `hosts` name this machine."
+            metavar="NAME", help="Cluster to check. Default: those whose `hosts` include this machine."
         ),
     ] = None,
     coordinator: Annotated[
         str | None,
-        typer.Option(
-            metavar="HOST:PORT", help="Where the coordinator is, or will be; default the topology's."
-        ),
+        typer.Option(metavar="HOST:PORT", help="Address of the coordinator. Default: topology.coordinator."),
     ] = None,
     listen: Annotated[
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="Measure the link to another host too: wait here for one `doctor --call`, for two minutes.",
+            help="Also measure the link to another host: wait at this address, for up to two minutes, for `doctor "
+            "--connect`.",
         ),
     ] = None,
     call: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="The other end of that: where the other `doctor` listens."),
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Also measure the link to the host that runs `doctor --listen` at this address.",
+        ),
     ] = None,
     within: Annotated[
         str,
@@ -56,10 +58,10 @@ def doctor(
     ] = "10 min",
     as_json: Json = False,
 ) -> None:
-    """Say what is wrong on this host, and what to do.
+    """Check this host for problems and suggest fixes.
 
-    Starts no ranks. Checks versions, driver and GPUs, memory, disk, ports and addresses, coordinator and
-    clock, text, tokenizer and model, each as the recipe needs it here. Run it on every host before a run.
+    Checks package versions, driver, GPUs, memory, disk, network, coordinator, clock, data, tokenizer and model against
+    the recipe, without starting any rank. Run it on every host before a run.
 
     \b
       moe-fragment doctor my-run
@@ -78,15 +80,17 @@ def doctor(
             except ValueError as error:
                 raise typer.BadParameter(str(error), param_hint=option) from None
     if listen and call:
-        raise typer.BadParameter("one end listens, the other calls", param_hint="--call")
+        raise typer.BadParameter(
+            "cannot be combined with --listen; use one on each host", param_hint="--call"
+        )
     if cluster is not None and recipe is None:
-        raise typer.BadParameter("needs a RECIPE whose topology has it", param_hint="--cluster")
+        raise typer.BadParameter("requires a RECIPE that defines the cluster", param_hint="--cluster")
     within_s = _parse_time_limit(within)
     if listen:
         arguments = [] if recipe is None else [str(recipe), *(overrides or [])]
         command = shlex.join(["moe-fragment", "doctor", *arguments, "--call", listen])
         sys.stderr.write(f"waiting at {listen}; on the other host: {command}\n")
-    found = diagnose(
+    diagnosis = diagnose(
         recipe,
         overrides or [],
         cluster=cluster,
@@ -97,10 +101,10 @@ def doctor(
         call=call,
     )
     if as_json:
-        print_json(found.as_json())
+        print_json(diagnosis.as_json())
     else:
-        _print(found, whole=recipe is None)
-    if not found.can_run:
+        _print(diagnosis, installation_only=recipe is None)
+    if not diagnosis.can_run:
         raise typer.Exit(1)
 
 
@@ -117,13 +121,13 @@ def _parse_time_limit(text: str) -> float:
     return limit_s
 
 
-def _print(found: Diagnosis, *, whole: bool) -> None:
+def _print(diagnosis: Diagnosis, *, installation_only: bool) -> None:
     from moe_fragment.units import format_duration, format_rate, format_size
 
-    facts = found.facts
+    facts = diagnosis.facts
     gpus = [f"{count} {name}" for name, count in Counter(facts["gpus"]).items()]
     versions = [f"{name} {version or 'missing'}" for name, version in facts["versions"].items()]
-    has = [
+    resources = [
         f"Python {facts['python']}",
         f"{facts['cores']} cores",
         f"{format_size(facts['memory_bytes'])} of memory",
@@ -131,29 +135,29 @@ def _print(found: Diagnosis, *, whole: bool) -> None:
         *(gpus or ["no GPU"]),
         *([f"driver {facts['driver']}"] if facts["driver"] else []),
     ]
-    runs = f", which runs {' and '.join(found.clusters)}" if found.clusters else ""
-    print(f"{found.host}{runs}\n  {', '.join(versions)}\n  {', '.join(has)}")
-    if (way := found.way) is not None:
-        rates = f"{format_rate(way.there_bytes_per_s)}, back {format_rate(way.back_bytes_per_s)}"
-        trip = format_duration(way.rtt_s)
-        print(f"  to {way.cluster or 'the other host'}: {rates} (streams: {way.streams}), round trip {trip}")
-    for note in found.notes:
+    runs = f", which runs {' and '.join(diagnosis.clusters)}" if diagnosis.clusters else ""
+    print(f"{diagnosis.host}{runs}\n  {', '.join(versions)}\n  {', '.join(resources)}")
+    if (link := diagnosis.way) is not None:
+        rates = f"{format_rate(link.there_bytes_per_s)}, back {format_rate(link.back_bytes_per_s)}"
+        rtt = format_duration(link.rtt_s)
+        print(f"  to {link.cluster or 'the other host'}: {rates} (streams: {link.streams}), round trip {rtt}")
+    for note in diagnosis.notes:
         print(f"  {note}")
     counts = Counter[str]()
-    for finding in found.findings:
+    for finding in diagnosis.findings:
         label = "not checked" if finding.skipped else finding.severity.replace("unknown", "cannot tell")
         counts[label] += 1
         print(f"\n{label} ({finding.check}): {finding.sentence}\n  -> {finding.cure}")
-    said = [
+    totals = [
         f"{counts[kind]} {kind}{'s' * (counts[kind] > 1)}" for kind in ("error", "warning") if counts[kind]
     ]
-    said += [f"{counts[label]} {label}" for label in ("not checked", "cannot tell") if counts[label]]
-    outcome = ", ".join(said) or "nothing is wrong"
-    what = "the installation can be used" if whole else "the recipe can run here"
+    totals += [f"{counts[label]} {label}" for label in ("not checked", "cannot tell") if counts[label]]
+    outcome = ", ".join(totals) or "nothing is wrong"
+    conclusion = "the installation can be used" if installation_only else "the recipe can run here"
     if counts["error"]:
-        what = what.replace("can ", "cannot ")
-    elif not found.can_run:
-        what = f"the {'installation' if whole else 'recipe'} is not verified"
+        conclusion = conclusion.replace("can ", "cannot ")
+    elif not diagnosis.can_run:
+        conclusion = f"the {'installation' if installation_only else 'recipe'} is not verified"
     elif counts["cannot tell"]:
-        what = "the other checks passed"
-    print(f"\n{found.checks} checks in {format_duration(found.took_s)}: {outcome}; {what}")
+        conclusion = "the other checks passed"
+    print(f"\n{diagnosis.checks} checks in {format_duration(diagnosis.took_s)}: {outcome}; {conclusion}")

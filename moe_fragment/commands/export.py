@@ -36,7 +36,9 @@ def export(
     ],
     step: Annotated[
         int | None,
-        typer.Option(metavar="STEP", help="Checkpoint to export; default the latest that all clusters have."),
+        typer.Option(
+            metavar="STEP", help="Checkpoint to export. Default: the latest common to all clusters."
+        ),
     ] = None,
     dtype: Annotated[
         Dtype,
@@ -83,11 +85,11 @@ def export(
 
 
 def export_command(run: str | Path) -> str:
-    """The shell command that exports this run."""
+    """Return the shell command that exports this run."""
     out = f"exports/{Path(run).name}"
     return shlex.join(["moe-fragment", "export", path_argument(run), "--out", out, "--dtype", "auto"])
 
 
 def path_argument(path: str | Path) -> str:
-    """A path that a command cannot mistake for an option."""
+    """Format a path so that a command cannot mistake it for an option."""
     return f"./{path}" if str(path).startswith("-") else str(path)

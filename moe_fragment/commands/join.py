@@ -1,4 +1,4 @@
-"""`moe-fragment join`: one cluster of a fleet across machines."""
+"""`moe-fragment join`: run one cluster of a multi-machine fleet."""
 
 from __future__ import annotations
 
@@ -15,26 +15,27 @@ def join(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="A recipe, the same for all clusters.",
+            help="The recipe or fleet config; it must be the same on all clusters.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],
-    cluster: Annotated[str, typer.Argument(metavar="CLUSTER", help="Which cluster of its topology.")],
+    cluster: Annotated[str, typer.Argument(metavar="CLUSTER", help="Name of the cluster to run.")],
     overrides: Overrides = None,
     coordinator: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="Where the coordinator is; default the topology's."),
+        typer.Option(metavar="HOST:PORT", help="Address of the coordinator. Default: topology.coordinator."),
     ] = None,
     hostfile: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="The cluster's hosts, as `host slots=8` a line; default the topology's."
+            metavar="FILE",
+            help="The cluster's hosts, one `host slots=8` per line. Default: those in the topology.",
         ),
     ] = None,
     notice: Annotated[
         str,
         typer.Option(
-            metavar="DURATION", help="Time from a signal until every process of the cluster has ended."
+            metavar="DURATION", help="Time allowed to save a checkpoint and exit after a termination signal."
         ),
     ] = "30 s",
     as_json: Json = False,
@@ -42,11 +43,11 @@ def join(
 ) -> None:
     """Run one cluster of a fleet across machines.
 
-    Type it on the cluster's first host; `moe-fragment coordinator` runs already, but for clusters that talk through a
-    store (fabric.through), which need none. If the cluster dies while the others go on, it is started again.
+    Run this on the cluster's first host. Start `moe-fragment coordinator` first, unless the clusters communicate
+    through an object store (fabric.through). If the cluster fails while the others keep training, it is restarted.
 
-    On SIGTERM, SIGHUP or Ctrl-C it finishes its step, saves and leaves, within 30 s or what --notice says; a second
-    signal ends it at once. The others go on, and the same command brings it back.
+    On SIGTERM, SIGHUP or Ctrl-C the cluster finishes its step, saves a checkpoint and leaves within the grace period; a
+    second signal kills it. The other clusters continue. Rerun the command to rejoin.
 
     \b
       moe-fragment join recipe.yaml oregon --coordinator 10.80.1.1:29400
@@ -71,4 +72,4 @@ def join(
         saved = (
             f"its newest checkpoint is of step {outcome['step']}" if outcome["step"] else "nothing was saved"
         )
-        print(f"cluster {cluster} has left; {saved}; the same command brings it back")
+        print(f"cluster {cluster} has left; {saved}; rerun the command to rejoin")

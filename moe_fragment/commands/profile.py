@@ -1,4 +1,4 @@
-"""`moe-fragment profile`: what a fleet was measured to do, in its topology."""
+"""`moe-fragment profile`: benchmark a fleet and record the results in its topology."""
 
 from __future__ import annotations
 
@@ -15,24 +15,22 @@ def profile(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="Whose model and topology are measured: as for launch.",
+            help="The recipe whose model and topology to benchmark.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],
     overrides: Overrides = None,
     write: Annotated[
         bool,
-        typer.Option(
-            "--write", help="Put the figures into the file that has the topology; its remarks stay."
-        ),
+        typer.Option("--write", help="Write the results into the topology file, keeping its comments."),
     ] = False,
     as_json: Json = False,
     quiet: Quiet = False,
 ) -> None:
-    """Measure a fleet, for plans.
+    """Benchmark a fleet's compute and network for the planner.
 
-    It starts as for a launch, takes a few steps of the recipe's model, and measures matrix products, the network of
-    each cluster, and every link both ways. Plans prefer these figures to those of the catalogue.
+    Starts the clusters as `launch` does and measures a few training steps, matmul throughput, the network inside each
+    cluster, and every link in both directions. `plan` prefers these results to its hardware catalogue.
 
     \b
       moe-fragment profile recipe.yaml topology=fleet.yaml --write
@@ -47,6 +45,6 @@ def profile(
     if as_json:
         print_json(measured.to_dict())
     elif write:
-        print(f"wrote what was measured into {file}")
+        print(f"wrote the measurements to {file}")
     else:
         print(dump_yaml(measured.to_dict()), end="")

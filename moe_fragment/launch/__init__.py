@@ -1,7 +1,6 @@
-"""Starts the clusters of a recipe as processes, watches them, and says how far they are.
+"""Start the clusters of a run as processes, supervise them, and report progress.
 
-A launch lives as long as the run, for days, beside the ranks. So it imports nothing that trains; what needs torch is
-done by processes beside it.
+A launcher runs next to the ranks for days, so it does not import torch. Work that needs torch runs in subprocesses.
 """
 
 from moe_fragment.launch.fleet import is_complete, launch, place_ranks, result

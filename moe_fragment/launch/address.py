@@ -1,6 +1,4 @@
-"""Where the coordinator of a fleet is: somebody else's that runs already, or one that a launch starts, here or at a
-cluster's first host.
-"""
+"""Choose where the coordinator runs: on this machine, on a cluster's first host, or outside the launcher's control."""
 
 from __future__ import annotations
 
@@ -9,51 +7,53 @@ import socket
 
 from moe_fragment.coordination.network import address_towards
 from moe_fragment.launch.preflight import CoordinatorProcess
-from moe_fragment.launch.remote.ssh import host_of, name_for_ssh
+from moe_fragment.launch.remote.ssh import host_of, resolve_ssh_alias
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Topology
 
-_LOOK_S = 2.0
 
+def start_coordinator(recipe: Recipe) -> CoordinatorProcess | None:
+    """Start the fleet's coordinator, or return None if the launcher is not responsible for one.
 
-def coordinator_for(recipe: Recipe) -> CoordinatorProcess | None:
-    """One that is started now; None if the topology names one that runs on this machine, or one of a machine where no
-    cluster is started; or if clusters elsewhere talk through a store, and find one among themselves.
+    No coordinator is started if the topology's address is already in use on this machine, if it belongs to a host on
+    which no cluster is started, or if remote clusters use an object store and elect their own coordinator.
     """
     topology = recipe.fleet()
     clusters = len(topology.names)
     if recipe.meeting_place is not None:
-        here = topology.is_local
-        return CoordinatorProcess(clusters, recipe.fabric, store=recipe.meeting_place) if here else None
+        is_local = topology.is_local
+        return CoordinatorProcess(clusters, recipe.fabric, store=recipe.meeting_place) if is_local else None
     if topology.coordinator is None:
-        return CoordinatorProcess(clusters, recipe.fabric, host=own_name(topology))
+        return CoordinatorProcess(clusters, recipe.fabric, host=local_address(topology))
     host, _, port = topology.coordinator.rpartition(":")
-    there = next((cluster for cluster in topology.clusters if _is_started_at(host, cluster)), None)
-    if there is None and not _can_listen(host, int(port)):
+    remote_cluster = next((cluster for cluster in topology.clusters if _is_started_at(host, cluster)), None)
+    if remote_cluster is None and not _can_listen(host, int(port)):
         return None
-    return CoordinatorProcess(clusters, recipe.fabric, host=host, port=int(port), there=there)
+    return CoordinatorProcess(
+        clusters, recipe.fabric, host=host, port=int(port), remote_cluster=remote_cluster
+    )
 
 
 def _is_started_at(host: str, cluster: Cluster) -> bool:
-    """Whether `launch` starts a cluster elsewhere, on the host of this name or address."""
-    started = host_of(cluster)
-    return started is not None and host in (
-        started.rpartition("@")[2],
+    """Return whether `host` is the name or address of the remote host on which the cluster is started."""
+    ssh_host = host_of(cluster)
+    return ssh_host is not None and host in (
+        ssh_host.rpartition("@")[2],
         cluster.address if cluster.hosts else "",
     )
 
 
-def own_name(topology: Topology) -> str:
-    """Under which address other machines of a fleet reach this one: that from which it would call the first of them."""
+def local_address(topology: Topology) -> str:
+    """Return this machine's address as seen by remote clusters, based on the route to the first of them."""
     for cluster in topology.clusters:
         if (host := host_of(cluster)) is not None:
             with contextlib.suppress(OSError):
-                return address_towards(name_for_ssh(host))
+                return address_towards(resolve_ssh_alias(host))
     return "localhost" if topology.is_local else socket.gethostname()
 
 
 def _can_listen(host: str, port: int) -> bool:
-    """Whether this is a free port of this machine."""
+    """Return whether `host:port` is a free TCP port on this machine."""
     try:
         with socket.create_server((socket.gethostbyname(host), port)):
             return True

@@ -1,8 +1,8 @@
-"""`moe-fragment launch`: a coordinator and one deepspeed launcher per cluster, watched until the run is complete.
+"""`moe-fragment launch`: start a coordinator and one deepspeed launcher per cluster, and supervise them.
 
-In a fleet with clusters elsewhere each is held by a `tether` instead, which looks the same from here. Whatever they
-print goes to `launcher.log` in each cluster's run directory; what a person wants to see while it runs is read from
-there and from the run log. When one cluster ends badly, the others are ended too and the end of its log is shown.
+If any cluster is remote, each cluster runs under `remote.supervisor`, which behaves like a local launcher. Output goes
+to `launcher.log` in each cluster's run directory; progress is read from there and from the run log. When the run cannot
+continue after a cluster fails, all clusters are stopped and the end of that cluster's log is shown.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from typing import Any
 
 from moe_fragment.coordination import check_store
 from moe_fragment.doctor import before_start
-from moe_fragment.launch.address import coordinator_for
+from moe_fragment.launch.address import start_coordinator
 from moe_fragment.launch.attach import COMPLETE, ENDING, STARTED, follow
-from moe_fragment.launch.hosts import making_visible, visible_gpus
-from moe_fragment.launch.monitor import RunView
-from moe_fragment.launch.preflight import LaunchError, accept
+from moe_fragment.launch.hosts import gpu_environment, visible_gpus
+from moe_fragment.launch.monitor import RunMonitor
+from moe_fragment.launch.preflight import LaunchError, validate_recipe
 from moe_fragment.launch.processes import (
-    Interruption,
     Launcher,
+    ShutdownHandler,
     environment,
     stop,
     stop_on_signals,
-    tethered,
+    supervisor_command,
 )
 from moe_fragment.launch.progress import ProgressLine
-from moe_fragment.launch.restart_policy import Recovery
+from moe_fragment.launch.restart_policy import RestartPolicy
 from moe_fragment.run_directory import (
-    HeldError,
+    LockHeldError,
     RunLock,
     adopted_by,
     asked_again,
@@ -49,30 +49,29 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 
 _POLL_S = 0.5
-_RECIPE = ".launched.yaml"
-"""In the run directory: what is launched now."""
-_LIVES = 3
-"""How often a fleet is started that has lost a cluster on its last steps."""
+_LAUNCHED_CONFIG = ".launched.yaml"
+"""File in the run directory that holds the config of the current launch."""
+_MAX_ATTEMPTS = 3
+"""Maximum number of times the fleet is started if it keeps losing a cluster during the final steps."""
 
 
 def launch(
     recipe_path: Path, overrides: Sequence[str], *, quiet: bool = False, accepted: bool = False
 ) -> dict[str, Any]:
-    """Run the fleet of a recipe until it is complete; if another launch does, show that.
+    """Run a recipe or script on all clusters until it is complete, or follow it if it is already running.
 
     Args:
-        recipe_path: the recipe.
-        overrides: changes to it, `section.field=value`.
-        quiet: no progress.
-        accepted: the model has been checked already.
+        recipe_path: a recipe, or a fleet config whose `script` is set.
+        overrides: config changes of the form `section.field=value`.
+        quiet: whether to hide progress output.
+        accepted: whether the model has been validated already.
 
     Returns:
-        run_dir, steps, tokens, final_loss, eval_loss, wan_bytes by channel, clusters; and which of them are elsewhere,
-        so that `collect` can fetch their checkpoints; `warnings` if experts are untrained or stale.
+        the summary from `result`, plus `elsewhere`: the remote clusters, whose checkpoints `collect` can fetch.
 
     Raises:
-        ConfigError: the recipe is wrong, or its run directory or the store of `fabric.through` cannot be used.
-        LaunchError: a cluster ended badly.
+        ConfigError: the config is invalid, or its run directory or object store cannot be used.
+        LaunchError: a cluster failed and the run cannot continue.
     """
     recipe = Recipe.load(recipe_path, overrides)
     run = recipe.run_directory
@@ -86,12 +85,12 @@ def launch(
                 RunLock(run).release()
             _launch(recipe_path, overrides, recipe, quiet=quiet, accepted=accepted)
             complete = True
-        except HeldError:
-            if not recipe.is_in(run / _RECIPE):
+        except LockHeldError:
+            if not recipe.is_in(run / _LAUNCHED_CONFIG):
                 raise
             complete = follow(recipe, quiet=quiet)
-    elsewhere = [cluster.name for cluster in recipe.fleet().clusters if not cluster.is_local]
-    return {**result(run), "elsewhere": elsewhere}
+    remote = [cluster.name for cluster in recipe.fleet().clusters if not cluster.is_local]
+    return {**result(run), "elsewhere": remote}
 
 
 def _launch(
@@ -100,46 +99,51 @@ def _launch(
     topology, run = recipe.fleet(), recipe.run_directory
     progress = None if quiet else ProgressLine(lambda: total_steps(recipe), recipe.name)
     with (
-        stop_on_signals() as interruption,
+        stop_on_signals() as shutdown,
         contextlib.closing(progress) if progress else contextlib.nullcontext(),
         contextlib.ExitStack() as stack,
     ):
         before_start(recipe, say=progress.note if progress else None)
-        here = [cluster for cluster in topology.clusters if cluster.is_local]
-        needs_gpus = any(cluster.accelerator != "cpu" for cluster in here)
+        local = [cluster for cluster in topology.clusters if cluster.is_local]
+        needs_gpus = any(cluster.accelerator != "cpu" for cluster in local)
         gpus = 0
-        if needs_gpus or (here and not (accepted or _has_begun(recipe))):
-            gpus = accept(recipe_path, overrides, progress.check if progress else None)
+        if needs_gpus or (local and not (accepted or _was_started_before(recipe))):
+            gpus = validate_recipe(recipe_path, overrides, progress.check if progress else None)
         devices = place_ranks(topology, gpus)
         lock = RunLock(run)
         stack.callback(lock.release)
-        interruption.first = lambda: lock.say(ENDING)
-        (run / _RECIPE).write_text(recipe.dump(), encoding="utf-8")
+        shutdown.on_signal = lambda: lock.set_status(ENDING)
+        (run / _LAUNCHED_CONFIG).write_text(recipe.dump(), encoding="utf-8")
         for name in topology.names:
             make_directory(run / name)
-        lock.say(STARTED)
+        lock.set_status(STARTED)
         if progress is not None:
-            progress.note(_beginning(recipe, topology))
-        lives = 0
-        while lives < _LIVES:
-            whole = _run(recipe_path, overrides, recipe, devices, progress, interruption, _adopted(recipe))
-            said = "not all clusters have seen the end: all go on from what they have together"
-            if whys := [why for name in topology.names if (why := asked_again(run / name))]:
-                said = f"{whys[0]}; all clusters start again"
-            elif whole:
-                lock.say(COMPLETE)
+            progress.note(_start_message(recipe, topology))
+        attempts = 0
+        while attempts < _MAX_ATTEMPTS:
+            all_succeeded = _run_attempt(
+                recipe_path, overrides, recipe, devices, progress, shutdown, _failed_over_clusters(recipe)
+            )
+            message = (
+                "some clusters missed the final step; restarting all from their latest common checkpoint"
+            )
+            if reasons := [reason for name in topology.names if (reason := asked_again(run / name))]:
+                message = f"{reasons[0]}; restarting all clusters"
+            elif all_succeeded:
+                lock.set_status(COMPLETE)
                 return
             else:
-                lives += 1
+                attempts += 1
             if progress is not None:
-                progress.note(said)
+                progress.note(message)
     raise LaunchError(
-        f"run {recipe.name} came to its end {_LIVES} times without all clusters; start it again"
+        f"run {recipe.name} reached its final step {_MAX_ATTEMPTS} times with a cluster missing; check "
+        f"{run}/CLUSTER/launcher.log and launch it again"
     )
 
 
 def result(run: Path) -> dict[str, Any]:
-    """What `launch --json` prints."""
+    """Return the summary of a run that `launch --json` prints. It has `warnings` if experts are untrained or stale."""
     from moe_fragment.observe import RunLog
 
     summary = RunLog(run).summary()
@@ -148,44 +152,43 @@ def result(run: Path) -> dict[str, Any]:
     return {"run_dir": str(run), **{key: summary[key] for key in keys}, **warnings}
 
 
-def _adopted(recipe: Recipe) -> list[str]:
-    """Clusters that the run can do without, as others hold their experts; see `fabric.adopt_after`."""
+def _failed_over_clusters(recipe: Recipe) -> list[str]:
+    """Return the clusters that the run no longer needs because their experts failed over to other clusters."""
     names = recipe.fleet().names
-    known = {one for name in names for one in adopted_by(recipe.run_directory / name)}
+    known = {lost for name in names for lost in adopted_by(recipe.run_directory / name)}
     return [name for name in names if name in known]
 
 
 def is_complete(recipe: Recipe) -> bool:
-    """Whether this very recipe has been run to its end already, so that there is nothing to start."""
-    adopted = _adopted(recipe)
+    """Return whether this exact recipe has already been trained to its final step, so launching can be skipped.
+
+    Always False for a script: the script, or anything that it imports or reads, may have changed.
+    """
+    adopted = _failed_over_clusters(recipe)
     directories = [recipe.run_directory / name for name in recipe.fleet().names if name not in adopted]
     if recipe.train.epochs and any(files_changed(recipe, directory.name) for directory in directories):
         return False
     last = total_steps(recipe)
     saved = all(last in saved_steps(directory) and is_merged(directory, last) for directory in directories)
-    return saved and _has_begun(recipe)
+    return saved and _was_started_before(recipe)
 
 
-def _has_begun(recipe: Recipe) -> bool:
-    """Whether every cluster has trained by this very recipe, so that it is known to be possible."""
+def _was_started_before(recipe: Recipe) -> bool:
+    """Return whether every cluster has already trained with this exact config, which proves it valid."""
     written = [recipe.run_directory / name / "recipe.yaml" for name in recipe.fleet().names]
     return all(recipe.is_in(path) for path in written)
 
 
 def place_ranks(topology: Topology, gpus: int) -> dict[str, list[int | str]]:
-    """A device for each rank of each cluster here: GPUs no other uses, or numbers from 0 for ranks on the CPU.
+    """Assign a device to each rank of each local cluster, given the number of GPUs on this machine.
 
-    GPUs are those that the environment makes visible, by its names.
-
-    Args:
-        topology: clusters whose accelerator is `cpu` need none.
-        gpus: of this machine.
+    GPU ranks get distinct GPUs, named as in `CUDA_VISIBLE_DEVICES`. CPU ranks are numbered from 0 in each cluster.
 
     Raises:
         ConfigError: the machine has fewer GPUs than the topology needs.
     """
-    here = [cluster for cluster in topology.clusters if cluster.is_local]
-    needed = sum(cluster.size for cluster in here if cluster.accelerator != "cpu")
+    local = [cluster for cluster in topology.clusters if cluster.is_local]
+    needed = sum(cluster.size for cluster in local if cluster.accelerator != "cpu")
     if gpus < needed:
         raise ConfigError(
             f"topology.clusters: {needed} ranks need a GPU each, this machine has {gpus}; use fewer processes, "
@@ -196,104 +199,106 @@ def place_ranks(topology: Topology, gpus: int) -> dict[str, list[int | str]]:
         cluster.name: list(
             range(cluster.size) if cluster.accelerator == "cpu" else islice(free, cluster.size)
         )
-        for cluster in here
+        for cluster in local
     }
 
 
-def _send_away(launchers: Sequence[Launcher]) -> None:
-    """Have each cluster elsewhere save and leave, where no coordinator of this launch can tell them all to stop."""
+def _preempt_all(launchers: Sequence[Launcher]) -> None:
+    """Tell each remote cluster to checkpoint and exit. Used when this launcher has no coordinator to stop the fleet."""
     for launcher in launchers:
         if launcher.process.poll() is None:
             launcher.process.send_signal(signal.SIGINT)
 
 
-def _beginning(recipe: Recipe, topology: Topology) -> str:
+def _start_message(recipe: Recipe, topology: Topology) -> str:
     ranks = " and ".join(f"{n} ({size})" for n, size in zip(topology.names, topology.sizes, strict=True))
     links = ", joined by emulated links" if recipe.fabric.emulate else ""
-    return (
-        f"starting clusters {ranks}{links}\nwhat they print is in {recipe.run_directory}/CLUSTER/launcher.log"
-    )
+    return f"starting clusters {ranks}{links}\ntheir output is in {recipe.run_directory}/CLUSTER/launcher.log"
 
 
-def _run(
+def _run_attempt(
     recipe_path: Path,
     overrides: Sequence[str],
     recipe: Recipe,
     devices: dict[str, list[int | str]],
     progress: ProgressLine | None,
-    interruption: Interruption,
-    spares: Sequence[str],
+    shutdown: ShutdownHandler,
+    optional: Sequence[str],
 ) -> bool:
-    """Start all clusters and wait until those that are left have come to the end; nothing of them is left.
-
-    It can do without `spares`.
+    """Start all clusters and wait for them to exit. No process is left running afterwards.
 
     Returns:
-        whether that was all of them.
+        whether every cluster other than the `optional` ones succeeded.
 
     Raises:
-        LaunchError: too few are left, or one can never run.
-        KeyboardInterrupt: it was interrupted; the clusters have saved where they were, if they had begun to train.
+        LaunchError: too few clusters remain, or a cluster cannot start.
+        KeyboardInterrupt: the run was interrupted. Clusters that were training have saved a checkpoint.
     """
-    run, topology, hosted = recipe.run_directory, recipe.fleet(), None
+    run, topology, coordinator = recipe.run_directory, recipe.fleet(), None
     launchers: list[Launcher] = []
-    interruption.listen()
+    shutdown.install()
     try:
-        hosted = coordinator_for(recipe)
-        address = hosted.address if hosted else recipe.meeting_place or topology.coordinator
+        coordinator = start_coordinator(recipe)
+        address = coordinator.address if coordinator else recipe.meeting_place or topology.coordinator
         assert address is not None
-        secret = hosted.secret if hosted else ""
+        secret = coordinator.secret if coordinator else ""
 
-        def begin(name: str) -> Launcher:
+        def start_cluster(name: str) -> Launcher:
             if topology.is_local:
-                return Launcher.begin(
+                return Launcher.start_local(
                     recipe_path, overrides, run / name, name, devices[name], address, secret
                 )
-            own = topology.clusters[topology.index(name)]
-            variables = {**environment(secret=secret), **making_visible(own, devices.get(name, ()))}
-            command = tethered(recipe_path, overrides, name, address)
-            return Launcher.run(command, run / name, name, own.size, variables)
+            cluster = topology.clusters[topology.index(name)]
+            variables = {**environment(secret=secret), **gpu_environment(cluster, devices.get(name, ()))}
+            command = supervisor_command(recipe_path, overrides, name, address)
+            return Launcher.run(command, run / name, name, cluster.size, variables)
 
-        launchers.extend(map(begin, topology.names))
-        recovery = Recovery(
+        launchers.extend(map(start_cluster, topology.names))
+        policy = RestartPolicy(
             launchers,
-            begin,
+            start_cluster,
             recipe.least_clusters,
-            spares=spares,
+            optional=optional,
             needs_all=recipe.chain is not None and recipe.fabric.adopt_after_s is None,
             frozen_s=recipe.fabric.heartbeat_timeout_s,
-            say=progress.note if progress else lambda _: None,
+            report=progress.note if progress else lambda _: None,
         )
-        view = RunView(run, topology.names, progress) if progress else None
-        failed, told = None, False
+        monitor = RunMonitor(run, topology.names, progress) if progress else None
+        failed, stop_announced = None, False
         while failed is None and any(launcher.process.poll() is None for launcher in launchers):
-            if hosted is not None and (happened := hosted.check()):
+            if coordinator is not None and (event := coordinator.check()):
                 for launcher in launchers:
-                    launcher.note(happened)
+                    launcher.note(event)
                 if progress is not None:
-                    progress.note(happened)
-            if view is not None:
-                view.refresh(launchers)
+                    progress.note(event)
+            if monitor is not None:
+                monitor.refresh(launchers)
             time.sleep(_POLL_S)
-            if interruption.asked_at_s is None:
-                failed = recovery.look()
-                if recovery.has_begun and (hosted is not None or not topology.is_local):
-                    interruption.politely = hosted.stop if hosted else partial(_send_away, launchers)
-            elif time.monotonic() - interruption.asked_at_s > recipe.fabric.quorum_timeout_s:
+            if shutdown.requested_at_s is None:
+                failed = policy.poll()
+                if policy.has_begun and (coordinator is not None or not topology.is_local):
+                    shutdown.graceful_stop = (
+                        coordinator.stop if coordinator else partial(_preempt_all, launchers)
+                    )
+            elif time.monotonic() - shutdown.requested_at_s > recipe.fabric.quorum_timeout_s:
                 raise KeyboardInterrupt
-            elif progress is not None and not told:
-                progress.note("the clusters finish their step and save; interrupt again to end them at once")
-                told = True
-        if interruption.asked_at_s is not None:
+            elif progress is not None and not stop_announced:
+                progress.note(
+                    "waiting for the clusters to finish their step and save; interrupt again to kill them"
+                )
+                stop_announced = True
+        if shutdown.requested_at_s is not None:
             raise KeyboardInterrupt
-        if failed is None and view is not None:
-            view.refresh(launchers)
-        whole = not any(launcher.process.poll() for launcher in launchers if launcher.cluster not in spares)
+        if failed is None and monitor is not None:
+            monitor.refresh(launchers)
+        all_succeeded = not any(
+            launcher.process.poll() for launcher in launchers if launcher.cluster not in optional
+        )
     finally:
-        interruption.politely = None
+        shutdown.graceful_stop = None
         stop(launchers)
-        if hosted is not None:
-            hosted.close()
+        if coordinator is not None:
+            coordinator.close()
     if failed is not None:
-        raise LaunchError(failed.story())
-    return whole
+        raise LaunchError(failed.failure_report())
+    return all_succeeded

@@ -1,4 +1,4 @@
-"""By which command the ranks of one cluster start on its hosts, or on this one."""
+"""Build the command that starts one cluster's ranks on this machine or on several hosts."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from moe_fragment.launch.processes import on_this_machine
-from moe_fragment.launch.remote.slurm import on_nodes
+from moe_fragment.launch.processes import local_launcher_command
+from moe_fragment.launch.remote.slurm import srun_command
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster, Host
 from moe_fragment.topology.hostfile import HostfileError, read_hostfile
@@ -18,14 +18,9 @@ _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def hosts_of(cluster: Cluster, hostfile: Path | None) -> tuple[Host, ...]:
-    """Where its ranks run; nothing if that is this machine alone.
+    """Return the hosts of a multi-node cluster, or an empty tuple for a single-node cluster.
 
-    Args:
-        cluster: as the topology has it.
-        hostfile: what holds instead, with as many slots.
-
-    Raises:
-        ConfigError: the file cannot be used.
+    A `hostfile` replaces the hosts in the topology and must have the same total number of slots.
     """
     hosts = cluster.hosts
     if hostfile is not None:
@@ -41,45 +36,41 @@ def hosts_of(cluster: Cluster, hostfile: Path | None) -> tuple[Host, ...]:
     return hosts if len(hosts) > 1 else ()
 
 
-def launcher_for(cluster: Cluster, hosts: Sequence[Host]) -> Callable[[], list[str]]:
-    """What makes the command, up to what the ranks are; each start has a port of its own.
-
-    Args:
-        cluster: see `hosts_of`.
-        hosts: see there.
+def launcher_command_factory(cluster: Cluster, hosts: Sequence[Host]) -> Callable[[], list[str]]:
+    """Return a factory for the cluster's launcher command, without the rank program. Each call picks a new port.
 
     Raises:
-        ConfigError: the environment gives it fewer GPUs than it has ranks.
+        ConfigError: fewer GPUs are visible than the cluster has ranks.
     """
     if cluster.start is not None and cluster.start.slurm is not None and cluster.start.slurm.nodes > 1:
-        return lambda: on_nodes(cluster)
+        return lambda: srun_command(cluster)
     if not hosts:
         devices = _devices(cluster)
-        return lambda: on_this_machine(devices)
-    moved = cluster.model_copy(update={"hosts": tuple(hosts), "processes": None})
+        return lambda: local_launcher_command(devices)
+    with_hosts = cluster.model_copy(update={"hosts": tuple(hosts), "processes": None})
     return lambda: [
         sys.executable,
         "-u",
         "-m",
         "moe_fragment.launch.remote.multinode",
-        json.dumps(moved.write()),
+        json.dumps(with_hosts.write()),
     ]
 
 
 def visible_gpus() -> list[str]:
-    """What the environment calls the GPUs that it makes visible; empty if it says nothing."""
-    named = os.environ.get(_VISIBLE, "")
-    return named.split(",") if named else []
+    """Return the entries of `CUDA_VISIBLE_DEVICES`, or an empty list if it is unset."""
+    value = os.environ.get(_VISIBLE, "")
+    return value.split(",") if value else []
 
 
-def making_visible(cluster: Cluster, devices: Sequence[int | str]) -> dict[str, str]:
-    """The variable that gives a cluster these GPUs of this machine; none if it computes on the CPU or elsewhere."""
-    wants = cluster.is_local and cluster.accelerator != "cpu"
-    return {_VISIBLE: ",".join(map(str, devices))} if wants else {}
+def gpu_environment(cluster: Cluster, devices: Sequence[int | str]) -> dict[str, str]:
+    """Return the `CUDA_VISIBLE_DEVICES` setting for a local GPU cluster, or an empty dict for any other cluster."""
+    uses_local_gpus = cluster.is_local and cluster.accelerator != "cpu"
+    return {_VISIBLE: ",".join(map(str, devices))} if uses_local_gpus else {}
 
 
 def _devices(cluster: Cluster) -> list[int | str]:
-    """Which devices of this machine its ranks get: those that the environment names, or the first ones."""
+    """Return one local device per rank, taken from `CUDA_VISIBLE_DEVICES` if that is set."""
     visible = visible_gpus()
     if cluster.accelerator == "cpu" or not visible:
         return list(range(cluster.size))

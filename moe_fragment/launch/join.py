@@ -1,7 +1,7 @@
-"""`moe-fragment join`: one cluster of a fleet whose others run elsewhere, watched until the run is complete.
+"""`moe-fragment join`: run and supervise one cluster of a fleet whose other clusters are started separately.
 
-It stands around the deepspeed launcher of the cluster: starts it again when it dies and the others go on, and on
-SIGTERM, SIGHUP or Ctrl-C has the cluster save and leave, which that launcher cannot; see `notice`.
+This wraps the cluster's deepspeed launcher to add two features. A failed cluster is restarted while the rest of the
+fleet keeps training. On SIGTERM, SIGHUP or Ctrl-C the cluster checkpoints and leaves the fleet (see `preemption`).
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from typing import Any
 from moe_fragment.coordination import FleetError, check_store, fleet_trains, store_trains
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.doctor import before_start
-from moe_fragment.launch.hosts import hosts_of, launcher_for
-from moe_fragment.launch.monitor import RunView
+from moe_fragment.launch.hosts import hosts_of, launcher_command_factory
+from moe_fragment.launch.monitor import RunMonitor
 from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import (
-    Interruption,
     Launcher,
+    ShutdownHandler,
     environment,
-    sheltered,
+    rank_arguments,
     stop,
     stop_on_signals,
-    training,
+    termination_signals_blocked,
 )
 from moe_fragment.launch.progress import ProgressLine
-from moe_fragment.launch.restart_policy import BAD_INPUT, Recovery
+from moe_fragment.launch.restart_policy import BAD_INPUT, RestartPolicy
 from moe_fragment.run_directory import RunLock, asked_again, check_cluster_list, is_merged, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import total_steps
@@ -40,8 +40,8 @@ from moe_fragment.topology.topology import check_address
 from moe_fragment.units import format_duration
 
 _POLL_S = 0.5
-_KILL_S, _FAREWELL_S = 1.0, 10.0
-"""Part of the notice that is kept for ending what has not left, on this machine and on several hosts."""
+_KILL_S, _MULTINODE_KILL_S = 1.0, 10.0
+"""Seconds of the grace period reserved for killing remaining processes, on one host and on several hosts."""
 
 
 def join(
@@ -54,34 +54,33 @@ def join(
     notice_s: float = 30.0,
     quiet: bool = False,
 ) -> dict[str, Any]:
-    """Run one cluster until the run is complete, or until it is told to leave.
+    """Run one cluster until the run is complete or the cluster is preempted.
 
     Args:
-        recipe_path: the recipe, the same for all clusters.
-        cluster: which one.
-        overrides: changes to the recipe.
-        coordinator: its `host:port`; default the topology's.
-        hostfile: the cluster's hosts; default the topology's.
-        notice_s: longest time from a signal to the end of all processes.
-        quiet: no progress.
+        recipe_path: the recipe or fleet config, which must be the same on all clusters.
+        cluster: name of the cluster to run.
+        overrides: config changes of the form `section.field=value`.
+        coordinator: `host:port` of the coordinator; defaults to the one in the topology.
+        hostfile: the cluster's hosts; defaults to those in the topology.
+        notice_s: grace period between a termination signal and the exit of all processes.
+        quiet: whether to hide progress output.
 
     Returns:
-        run_dir, cluster, step (the newest checkpoint's), complete.
+        `run_dir`, `cluster`, `step` (of the latest checkpoint) and `complete`.
 
     Raises:
-        ConfigError: the recipe is wrong, or does not fit the cluster, the hosts or the run directory; the cluster
-            trains there already; or the store of `fabric.through` cannot be used.
-        FleetError: no coordinator answers.
-        LaunchError: the cluster ended badly and is not started again, or could not leave in time.
-        KeyboardInterrupt: Ctrl-C, after the cluster has left; or a second signal.
+        ConfigError: the config, hosts, run directory or object store are unusable, or the cluster is already running.
+        FleetError: the coordinator does not respond.
+        LaunchError: the cluster failed and is not restarted, or it exceeded the grace period.
+        KeyboardInterrupt: the cluster left after Ctrl-C, or a second signal arrived.
     """
     recipe = Recipe.load(recipe_path, overrides)
     topology = recipe.fleet()
-    own = topology.clusters[topology.index(cluster)]
+    spec = topology.clusters[topology.index(cluster)]
     address = coordinator or recipe.meeting_place or topology.coordinator
     if coordinator is not None and recipe.meeting_place is not None:
         raise ConfigError(
-            "--coordinator: the clusters of this recipe meet in a store (fabric.through), and connect to none"
+            "--coordinator: this fleet uses an object store (fabric.through) instead; remove the option"
         )
     if address is None:
         raise ConfigError(
@@ -93,34 +92,34 @@ def join(
             check_address(address)
     except ValueError as error:
         raise ConfigError(f"--coordinator: {error}") from None
-    hosts = hosts_of(own, hostfile)
-    reserve_s = _FAREWELL_S if hosts else _KILL_S
+    hosts = hosts_of(spec, hostfile)
+    reserve_s = _MULTINODE_KILL_S if hosts else _KILL_S
     if notice_s <= reserve_s:
         raise ConfigError(
-            f"--notice: expected more than {format_duration(reserve_s)}, which are kept for ending what has not left, "
-            f"got {format_duration(notice_s)}"
+            f"--grace-period: expected more than {format_duration(reserve_s)}, which is reserved for killing "
+            f"remaining processes, got {format_duration(notice_s)}"
         )
     directory = recipe.run_directory / cluster
     check_cluster_list(recipe.run_directory, topology.names)
-    RunLock(directory).release()  # who trains there already would be refused too late, and in the other's log
-    launcher = launcher_for(own, hosts)
-    words = training(recipe_path, overrides, cluster, address)
+    RunLock(directory).release()  # fail now if it is already running, before writing to its log
+    launcher = launcher_command_factory(spec, hosts)
+    arguments = rank_arguments(recipe_path, overrides, cluster, address)
 
-    def begin(_name: str) -> Launcher:
-        with sheltered():
-            return Launcher.run([*launcher(), *words], directory, cluster, own.size, environment())
+    def start_cluster(_name: str) -> Launcher:
+        with termination_signals_blocked():
+            return Launcher.run([*launcher(), *arguments], directory, cluster, spec.size, environment())
 
     progress = None if quiet else ProgressLine(lambda: total_steps(recipe), recipe.name)
     with (
-        stop_on_signals() as interruption,
+        stop_on_signals() as shutdown,
         contextlib.closing(progress) if progress else contextlib.nullcontext(),
     ):
         before_start(recipe, cluster, hosts, say=progress.note if progress else None)
-        watch = _Watch(recipe, cluster, address, progress, notice_s, spread=bool(hosts))
+        supervisor = _ClusterSupervisor(recipe, cluster, address, progress, notice_s, multinode=bool(hosts))
         had_recipe_file = recipe_path.is_file()
         try:
-            while watch.run(begin, interruption):
-                watch.wait_for_the_others()
+            while supervisor.run(start_cluster, shutdown):
+                supervisor.wait_for_fleet_exit()
         except ConfigError:
             if had_recipe_file and not recipe_path.exists():
                 # Not bad input: a remote launch keeps the recipe in the run directory, and rewrites it when it retries.
@@ -129,29 +128,20 @@ def join(
                 ) from None
             raise
         except KeyboardInterrupt:
-            if interruption.asked_at_s is not None:
+            if shutdown.requested_at_s is not None:
                 raise
-        if interruption.number == signal.SIGINT:
+        if shutdown.number == signal.SIGINT:
             raise KeyboardInterrupt
     return {
         "run_dir": str(recipe.run_directory),
         "cluster": cluster,
         "step": max(saved_steps(directory), default=0),
-        "complete": watch.is_complete,
+        "complete": supervisor.is_complete,
     }
 
 
-class _Watch:
-    """Over one cluster, from its first start to its end.
-
-    Args:
-        recipe: the run.
-        cluster: its name.
-        address: of the coordinator.
-        progress: shows it; None for nothing.
-        notice_s: see `join`.
-        spread: whether it has several hosts.
-    """
+class _ClusterSupervisor:
+    """Starts, restarts and preempts one cluster. `address` is the coordinator's address or the object store URL."""
 
     def __init__(
         self,
@@ -161,77 +151,73 @@ class _Watch:
         progress: ProgressLine | None,
         notice_s: float,
         *,
-        spread: bool,
+        multinode: bool,
     ) -> None:
         self._recipe, self._cluster, self._address = recipe, cluster, address
-        self._progress, self._notice_s, self._spread = progress, notice_s, spread
+        self._progress, self._notice_s, self._multinode = progress, notice_s, multinode
         self._directory = recipe.run_directory / cluster
-        self._notice, self._told = Notice(self._directory), STAY
+        self._notice, self._request = Notice(self._directory), STAY
 
     @property
     def is_complete(self) -> bool:
-        """Whether the cluster has seen the end of the run."""
+        """Whether the cluster has finished the run."""
         steps = total_steps(self._recipe, self._cluster)
         return steps > 0 and is_merged(self._directory, steps)
 
-    def wait_for_the_others(self) -> None:
-        """All clusters end, to start again together."""
-        patience_s = time.monotonic() + self._recipe.fabric.quorum_timeout_s
-        while self._fleet_goes_on() and time.monotonic() < patience_s:
+    def wait_for_fleet_exit(self) -> None:
+        """Wait until the other clusters have exited too, so that the whole fleet restarts together."""
+        deadline_s = time.monotonic() + self._recipe.fabric.quorum_timeout_s
+        while self._is_fleet_running() and time.monotonic() < deadline_s:
             time.sleep(_POLL_S)
 
-    def run(self, begin: Callable[[str], Launcher], interruption: Interruption) -> bool:
-        """Start the cluster, and watch it until it is through or has left; no process of it is left then.
-
-        Returns:
-            whether it is to be started once more, like all others.
-        """
+    def run(self, start_cluster: Callable[[str], Launcher], shutdown: ShutdownHandler) -> bool:
+        """Run the cluster until all its processes have exited, and return whether it requested a fleet restart."""
         recipe, name = self._recipe, self._cluster
-        interruption.listen()
+        shutdown.install()
         if is_store(self._address):
             check_store(self._address)
         else:
             if self._progress is not None:
-                self._progress.wait(f"calling the coordinator at {self._address}")
-            fleet_trains(self._address, recipe.fabric.exchange_timeout_s)  # it answers
-        self._say(f"starting cluster {name}; what it prints is in {self._directory}/launcher.log")
-        launchers = [begin(name)]
+                self._progress.wait(f"connecting to the coordinator at {self._address}")
+            fleet_trains(self._address, recipe.fabric.exchange_timeout_s)  # raises if unreachable
+        self._report(f"starting cluster {name}; its output is in {self._directory}/launcher.log")
+        launchers = [start_cluster(name)]
         frozen_s = recipe.fabric.heartbeat_timeout_s
-        recovery = Recovery(launchers, begin, 0, frozen_s=frozen_s, say=self._say)
-        view = RunView(recipe.run_directory, (name,), self._progress) if self._progress else None
+        policy = RestartPolicy(launchers, start_cluster, 0, frozen_s=frozen_s, report=self._report)
+        monitor = RunMonitor(recipe.run_directory, (name,), self._progress) if self._progress else None
         ended = None
         try:
             while launchers[0].process.poll() != 0:
                 time.sleep(_POLL_S)
-                if view is not None:
-                    view.refresh(launchers)
+                if monitor is not None:
+                    monitor.refresh(launchers)
                 launcher = launchers[0]
-                if interruption.asked_at_s is not None:
-                    self._send_away(launcher, time.monotonic() - interruption.asked_at_s)
+                if shutdown.requested_at_s is not None:
+                    self._preempt(launcher, time.monotonic() - shutdown.requested_at_s)
                     continue
                 if launcher.process.poll() and launcher is not ended:
                     ended = launcher
-                    if not self._fleet_goes_on():
-                        raise _bad_end(launcher)
-                if (failed := recovery.look()) is not None:
-                    raise _bad_end(failed)
+                    if not self._is_fleet_running():
+                        raise _failure(launcher)
+                if (failed := policy.poll()) is not None:
+                    raise _failure(failed)
                 # Before its first step there is nothing to save.
-                interruption.politely = (lambda: None) if _trains(launchers[0]) else None
+                shutdown.graceful_stop = (lambda: None) if _is_training(launchers[0]) else None
         finally:
-            interruption.politely = None
-            self._end(launchers[0])
-        if interruption.asked_at_s is None and not (self.is_complete or recipe.train.is_trial):
-            if why := asked_again(self._directory):
-                self._say(f"{why}; all clusters start again")
+            shutdown.graceful_stop = None
+            self._terminate(launchers[0])
+        if shutdown.requested_at_s is None and not (self.is_complete or recipe.train.is_trial):
+            if reason := asked_again(self._directory):
+                self._report(f"{reason}; restarting all clusters")
                 return True
             raise LaunchError(
-                f"run {recipe.name} has stopped before its end: another cluster has left, and the others cannot go on "
-                f"without it; start every cluster again with the same command"
+                f"run {recipe.name} stopped early: another cluster has left, and the fleet cannot continue without "
+                "it; restart every cluster with the same command"
             )
         return False
 
-    def _fleet_goes_on(self) -> bool:
-        """Whether there is a fleet for the cluster to come back to; a coordinator that is away does not tell."""
+    def _is_fleet_running(self) -> bool:
+        """Return whether there is a running fleet to rejoin. Assume that there is if the coordinator is unreachable."""
         if self._is_needed:
             return False
         try:
@@ -243,60 +229,58 @@ class _Watch:
 
     @property
     def _is_needed(self) -> bool:
-        """Whether the others cannot go on without it."""
+        """Whether the fleet cannot continue without this cluster."""
         return self._recipe.least_clusters == len(self._recipe.fleet().names)
 
-    def _send_away(self, launcher: Launcher, since_s: float) -> None:
-        """Have the cluster leave; called until it has.
+    def _preempt(self, launcher: Launcher, elapsed_s: float) -> None:
+        """Ask the cluster to checkpoint and leave, more urgently as time passes. Call repeatedly until it exits.
 
         Raises:
-            LaunchError: it has ended in another way, or has no time left.
+            LaunchError: the cluster failed, or the grace period has expired.
         """
         if launcher.process.poll():
-            raise _bad_end(launcher)
-        if since_s > self._notice_s - (_FAREWELL_S if self._spread else _KILL_S):
+            raise _failure(launcher)
+        if elapsed_s > self._notice_s - (_MULTINODE_KILL_S if self._multinode else _KILL_S):
             raise LaunchError(
-                f"cluster {self._cluster} had not saved after {format_duration(since_s)} and was ended (--notice); it "
-                f"comes back from its last checkpoint"
+                f"cluster {self._cluster} had not saved after {format_duration(elapsed_s)} and was killed; it will "
+                "resume from its last checkpoint. Raise --grace-period to give it more time"
             )
-        what = NOW if since_s > self._notice_s / 2 else AFTER_A_MERGE
-        if what == self._told:
+        request = NOW if elapsed_s > self._notice_s / 2 else AFTER_A_MERGE
+        if request == self._request:
             return
         try:
-            self._notice.give(what)
+            self._notice.give(request)
         except OSError:
-            return  # the disk is full; perhaps there is room at the next look
-        if self._told == STAY:
-            others = (
-                "; the run ends with it, as the others cannot go on without it" if self._is_needed else ""
+            return  # the disk is full; retry at the next poll
+        if self._request == STAY:
+            consequence = "; the run cannot continue without it and stops too" if self._is_needed else ""
+            self._report(
+                f"cluster {self._cluster} will finish its step, save and leave within "
+                f"{format_duration(self._notice_s)}{consequence}; a second signal kills it"
             )
-            self._say(
-                f"cluster {self._cluster} finishes its step, saves and leaves, within "
-                f"{format_duration(self._notice_s)}{others}; another signal ends it at once"
-            )
-        self._told = what
+        self._request = request
 
-    def _end(self, launcher: Launcher) -> None:
-        """End what is left of the cluster."""
-        if self._spread and launcher.process.poll() is None:
-            launcher.process.send_signal(signal.SIGINT)  # it ends the ranks on all hosts
+    def _terminate(self, launcher: Launcher) -> None:
+        """Kill the cluster's remaining processes."""
+        if self._multinode and launcher.process.poll() is None:
+            launcher.process.send_signal(signal.SIGINT)  # stops the ranks on all hosts
             with contextlib.suppress(subprocess.TimeoutExpired):
-                launcher.process.wait(_FAREWELL_S)
+                launcher.process.wait(_MULTINODE_KILL_S)
         launcher.kill()
         stop([launcher])
-        if self._told != STAY:  # it may have ended before it was told
+        if self._request != STAY:  # the ranks may have exited before the request was written
             self._notice.end()
 
-    def _say(self, sentence: str) -> None:
+    def _report(self, message: str) -> None:
         if self._progress is not None:
-            self._progress.note(sentence)
+            self._progress.note(message)
 
 
-def _trains(launcher: Launcher) -> bool:
-    return launcher.process.poll() is None and launcher.trains
+def _is_training(launcher: Launcher) -> bool:
+    return launcher.process.poll() is None and launcher.started_training
 
 
-def _bad_end(launcher: Launcher) -> Exception:
-    """What a cluster has ended of."""
+def _failure(launcher: Launcher) -> Exception:
+    """Return the exception that describes why a cluster failed."""
     kind = ConfigError if launcher.process.returncode == BAD_INPUT else LaunchError
-    return kind(launcher.story())
+    return kind(launcher.failure_report())

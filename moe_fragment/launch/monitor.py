@@ -1,4 +1,4 @@
-"""What a launch shows of the fleet that it started: first what its ranks are about, then steps, as their logs tell."""
+"""Report the progress of a launched fleet from its logs: first the startup phase, then training steps."""
 
 from __future__ import annotations
 
@@ -12,33 +12,27 @@ from moe_fragment.launch.startup_phases import PHASES
 from moe_fragment.observe.follow import Follower
 
 
-class RunView:
-    """Progress of a run.
-
-    Args:
-        run: the run directory.
-        clusters: names of all.
-        progress: where it is shown.
-    """
+class RunMonitor:
+    """Reads the logs in a run directory and shows new events and steps on a progress line."""
 
     def __init__(self, run: Path, clusters: Sequence[str], progress: ProgressLine) -> None:
-        self._begun = time.time()
-        self._follower = Follower(run, clusters, since=self._begun)
+        self._start_time = time.time()
+        self._follower = Follower(run, clusters, since=self._start_time)
         self._progress = progress
-        self._shown = -1
-        self._trains: dict[str, Launcher] = {}
-        """Under which launcher each cluster trains, or did when it was lost."""
+        self._shown_step = -1
+        self._training_launchers: dict[str, Launcher] = {}
+        """For each cluster, the launcher under which it is training or last trained."""
 
     def refresh(self, launchers: Sequence[Launcher]) -> None:
-        """Show what is new; none of the launchers are known to whoever has not started them."""
+        """Show new events and progress. `launchers` is empty when following a run that another process started."""
         now = self._follower.now(lost=self._lost(launchers))
         for line in self._follower.news():
             self._progress.note(line)
-        if now is None or now.time < self._begun:
+        if now is None or now.time < self._start_time:
             slowest = min((launcher.phase for launcher in launchers), default=-1)
             self._progress.wait(PHASES[slowest])
-        elif now.step != self._shown:
-            self._shown = now.step
+        elif now.step != self._shown_step:
+            self._shown_step = now.step
             self._progress.show(
                 now.step,
                 loss=now.loss,
@@ -50,13 +44,13 @@ class RunView:
             )
 
     def _lost(self, launchers: Sequence[Launcher]) -> list[str]:
-        """Clusters that have ended before the run did, or are on their way back."""
+        """Return the clusters that have failed, or were restarted and are not training yet."""
         for launcher in launchers:
-            known = self._trains.setdefault(launcher.cluster, launcher)
-            if known is not launcher and launcher.trains:
-                self._trains[launcher.cluster] = launcher
+            known = self._training_launchers.setdefault(launcher.cluster, launcher)
+            if known is not launcher and launcher.started_training:
+                self._training_launchers[launcher.cluster] = launcher
         return [
             launcher.cluster
             for launcher in launchers
-            if launcher.process.poll() or self._trains[launcher.cluster] is not launcher
+            if launcher.process.poll() or self._training_launchers[launcher.cluster] is not launcher
         ]

@@ -1,4 +1,4 @@
-"""A launch that ends with the process that wanted it, such as a notebook's kernel, however that one ends."""
+"""Stop a launcher when the process that requested it, such as a notebook kernel, exits or is killed."""
 
 from __future__ import annotations
 
@@ -12,31 +12,27 @@ import psutil
 from moe_fragment.schema import ConfigError
 
 LAUNCH_PID = "MOE_FRAGMENT_LAUNCH_PID"
-"""Environment variable of ranks: process id of the `moe-fragment launch` on their host that wants them."""
-_LOOK_S = 0.5
+"""Environment variable that gives ranks the PID of the launcher that supervises them on their host."""
+_POLL_S = 0.5
 
 
-def end_with(pid: int) -> None:
-    """From now on, SIGTERM comes to this process when process `pid` of this host is gone.
-
-    Raises:
-        ConfigError: it is gone already.
-    """
+def exit_with_parent(pid: int) -> None:
+    """Start a thread that sends SIGTERM to this process when the local process `pid` exits."""
     try:
-        owner = psutil.Process(pid)
+        parent_pid = psutil.Process(pid)
     except (psutil.NoSuchProcess, ValueError):
-        raise ConfigError(f"--end-with: there is no process {pid} on this machine") from None
+        raise ConfigError(f"--parent-pid: there is no process {pid} on this machine") from None
 
     def watch() -> None:
-        while is_alive(owner):
-            time.sleep(_LOOK_S)
+        while is_alive(parent_pid):
+            time.sleep(_POLL_S)
         os.kill(os.getpid(), signal.SIGTERM)
 
     threading.Thread(target=watch, name="owner", daemon=True).start()
 
 
 def is_alive(process: psutil.Process) -> bool:
-    """Whether a process runs. A zombie does not: who should collect it, as process 1 of a container, may never do."""
+    """Return whether a process is running. Zombies count as dead, because PID 1 of a container may never reap them."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

@@ -1,4 +1,4 @@
-"""What a launch needs torch for, done by processes beside it, so that it stays small itself however long it lives."""
+"""The launcher's helper processes: model validation, which needs torch, and the coordinator."""
 
 from __future__ import annotations
 
@@ -18,32 +18,26 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Cluster
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 _GRACE_S = 5.0
-_CLEANS_UP_S = 60.0
-"""The same for one that has files to remove from a store."""
-_REPLACED = 3
-"""How many coordinators may die within `_SHORTLY_S` and be replaced."""
-_SHORTLY_S = 60.0
+_STORE_GRACE_S = 60.0
+"""Time that a coordinator gets to exit when it must first delete its files from an object store."""
+_MAX_RESTARTS = 3
+"""Maximum number of coordinator restarts within `_RESTART_WINDOW_S`."""
+_RESTART_WINDOW_S = 60.0
 
 
 class LaunchError(RuntimeError):
-    """What was started ended badly; the message names it and shows the end of its log."""
+    """A launched process failed. The message names the process and quotes the end of its log."""
 
 
-def accept(recipe: Path, overrides: Sequence[str], meanwhile: Callable[[], None] | None = None) -> int:
-    """Have the model and its placement checked, which takes some seconds.
+def validate_recipe(recipe: Path, overrides: Sequence[str], on_poll: Callable[[], None] | None = None) -> int:
+    """Validate a recipe's model and placement in a subprocess, and return the number of GPUs on this machine.
 
-    Args:
-        recipe: path of the file.
-        overrides: changes to it.
-        meanwhile: called now and then.
-
-    Returns:
-        how many GPUs this machine has.
+    This takes a few seconds, during which `on_poll` is called periodically.
 
     Raises:
-        ConfigError: they cannot be; one sentence that names the file, the field and what was expected.
+        ConfigError: the model or placement is invalid.
     """
     with subprocess.Popen(
         [sys.executable, "-m", "moe_fragment.train.preflight.validate", str(recipe), *overrides],
@@ -52,38 +46,38 @@ def accept(recipe: Path, overrides: Sequence[str], meanwhile: Callable[[], None]
         stderr=subprocess.PIPE,
         text=True,
         env=environment(),
-    ) as asked:
+    ) as process:
         try:
             while True:
-                if meanwhile is not None:
-                    meanwhile()
+                if on_poll is not None:
+                    on_poll()
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    out, err = asked.communicate(timeout=_LOOK_S)
+                    out, err = process.communicate(timeout=_POLL_S)
                     break
         except BaseException:
-            asked.kill()
+            process.kill()
             raise
-    if asked.returncode == 2 and err.strip():
+    if process.returncode == 2 and err.strip():
         raise ConfigError(err.strip().splitlines()[-1])
-    if asked.returncode:
-        raise LaunchError(f"{recipe} could not be checked (code {asked.returncode}):\n{err.strip()}")
+    if process.returncode:
+        raise LaunchError(f"{recipe} could not be checked (code {process.returncode}):\n{err.strip()}")
     gpus: int = json.loads(out.splitlines()[-1])["gpus"]
     return gpus
 
 
 class CoordinatorProcess:
-    """The coordinator of one start of a fleet; another takes its place when it dies.
+    """Runs the fleet's coordinator in a subprocess and restarts it if it dies.
 
-    It ends when its standard input does, so also with a launch that was killed. Gateways call the next one by
-    themselves, at the same address, and tell it what it has to know.
+    The coordinator exits when its stdin closes, so it cannot outlive a killed launcher. After a restart, gateways
+    reconnect to the same address and restore its state.
 
     Args:
-        clusters: how many there are.
-        config: its time-outs.
-        host: name or address under which the clusters reach this machine.
-        port: 0 for a free one.
-        store: folder of the run in the store through which its clusters talk, if they do.
-        there: a cluster on whose first host it runs instead; see `lend`.
+        clusters: number of clusters in the fleet.
+        config: supplies the heartbeat timeout.
+        host: name or address at which the clusters reach the coordinator.
+        port: TCP port; 0 picks a free one.
+        store: the run's folder in the object store, if the clusters communicate through one.
+        remote_cluster: run the coordinator on this cluster's first host instead of locally.
     """
 
     def __init__(
@@ -94,67 +88,64 @@ class CoordinatorProcess:
         host: str = "localhost",
         port: int = 0,
         store: str | None = None,
-        there: Cluster | None = None,
+        remote_cluster: Cluster | None = None,
     ) -> None:
         if store is None:
-            place = str(port or free_port())
-            self.address = f"{host}:{place}"
-        else:  # a folder of its own: nobody has to find out that an earlier start has ended
-            self.address = place = f"{store}/{secrets.token_hex(8)}"
-        self._grace_s = _GRACE_S if store is None else _CLEANS_UP_S
+            endpoint = str(port or free_port())
+            self.address = f"{host}:{endpoint}"
+        else:  # a fresh folder, so that no cluster has to detect that an earlier attempt has ended
+            self.address = endpoint = f"{store}/{secrets.token_hex(8)}"
+        self._grace_s = _GRACE_S if store is None else _STORE_GRACE_S
         self.secret = fleet_secret() or secrets.token_hex(16)
-        """Of the fleet, for its ranks."""
+        """The shared secret with which the fleet's ranks authenticate."""
         program = ["moe_fragment.coordination"]
-        if there is not None:
-            program = ["moe_fragment.launch.remote.coordinator", json.dumps(there.write())]
-        self._words = [*program, str(clusters), place, str(config.heartbeat_timeout_s), host]
+        if remote_cluster is not None:
+            program = ["moe_fragment.launch.remote.coordinator", json.dumps(remote_cluster.write())]
+        self._arguments = [*program, str(clusters), endpoint, str(config.heartbeat_timeout_s), host]
         self._died_at_s: list[float] = []
-        self._begin()
+        self._start()
 
-    def _begin(self) -> None:
-        self._said = tempfile.TemporaryFile()  # noqa: SIM115 (`close` closes it)
+    def _start(self) -> None:
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115 (`close` closes it)
         self._process = subprocess.Popen(
-            [sys.executable, "-m", *self._words],
+            [sys.executable, "-m", *self._arguments],
             stdin=subprocess.PIPE,
-            stdout=self._said,
+            stdout=self._output,
             stderr=subprocess.STDOUT,
             env=environment(secret=self.secret),
-            start_new_session=True,  # Ctrl-C is for the launch, which ends clusters first
+            start_new_session=True,  # only the launcher gets Ctrl-C, and it stops the clusters first
         )
 
     def check(self) -> str:
-        """Look whether the coordinator still runs, and start another if it does not.
-
-        Returns:
-            what happened, a sentence; empty while it runs.
+        """Restart the coordinator if it has died. Return a message about the restart, or an empty string.
 
         Raises:
-            LaunchError: it has ended too often, and why.
+            LaunchError: the coordinator has died too often.
         """
         if self._process.poll() is None:
             return ""
-        how = f"the coordinator ended with code {self._process.returncode}"
-        self._said.seek(0)
-        said = self._said.read().decode(errors="replace").strip().splitlines()
-        if said and self._process.returncode > 0:  # who is killed has not said why
-            how += f": {said[-1]}"
+        message = f"the coordinator ended with code {self._process.returncode}"
+        self._output.seek(0)
+        lines = self._output.read().decode(errors="replace").strip().splitlines()
+        if lines and self._process.returncode > 0:  # the output of a killed process gives no cause
+            message += f": {lines[-1]}"
         now_s = time.monotonic()
-        self._died_at_s = [at_s for at_s in self._died_at_s if now_s - at_s < _SHORTLY_S] + [now_s]
-        if len(self._died_at_s) > _REPLACED:
-            raise LaunchError(how)
+        self._died_at_s = [at_s for at_s in self._died_at_s if now_s - at_s < _RESTART_WINDOW_S] + [now_s]
+        if len(self._died_at_s) > _MAX_RESTARTS:
+            raise LaunchError(message)
         self.close()
-        self._begin()
-        return f"{how}; it is started again"
+        self._start()
+        return f"{message}; restarting it"
 
     def stop(self) -> None:
-        """Have all clusters save where they are and end."""
+        """Tell all clusters to checkpoint and exit."""
         assert self._process.stdin is not None
-        with contextlib.suppress(OSError):  # if it has died, the next one does not know
+        with contextlib.suppress(OSError):  # the request is lost if the coordinator has died
             self._process.stdin.write(b"stop\n")
             self._process.stdin.flush()
 
     def close(self) -> None:
-        """End the coordinator."""
+        """Shut down the coordinator process, killing it if it does not exit in time."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         try:
@@ -162,4 +153,4 @@ class CoordinatorProcess:
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
-        self._said.close()
+        self._output.close()

@@ -1,4 +1,4 @@
-"""The launcher of a cluster and all that it starts: begun with a log of its own, and ended to the last process."""
+"""Start a cluster's deepspeed launcher with its own log, handle signals, and terminate all of its processes."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from moe_fragment.launch.parent_watch import LAUNCH_PID, is_alive
 from moe_fragment.launch.startup_phases import PHASES, phase_of
 
 LAUNCHER = (sys.executable, "-u", "-m", "deepspeed.launcher.launch")
-"""What the `deepspeed` command starts on every host once it has found out where ranks go, which is known here."""
+"""DeepSpeed's per-node launcher. It is called directly because the placement of ranks is already known."""
 _GRACE_S = 10.0
 _SHOWN_LINES = 25
-_OUR_LINES = 3
-_OURS = "moe-fragment: "
-"""What ranks write before a sentence for people."""
-_CAUSE_LETTERS = 160
-_AT_ONCE_S = 1.0
-"""Signals that come so soon after the first are part of it: a shutdown sends SIGTERM and SIGHUP."""
+_MAX_ERROR_LINES = 3
+ERROR_PREFIX = "moe-fragment: "
+"""Prefix of the one-line error messages that ranks write to the launcher log."""
+_MAX_CAUSE_CHARS = 160
+_DEBOUNCE_S = 1.0
+"""Signals this soon after the first count as one, because a shutdown sends both SIGTERM and SIGHUP."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -47,11 +47,11 @@ class Launcher:
     process: subprocess.Popen[bytes]
     log: Path
     start: int
-    """Where in the log this launch begins; earlier ones wrote before it."""
+    """Byte offset in the log at which the output of this attempt begins."""
     _reached: int = 0
 
     @staticmethod
-    def begin(
+    def start_local(
         recipe: Path,
         overrides: Sequence[str],
         directory: Path,
@@ -60,27 +60,22 @@ class Launcher:
         coordinator: str,
         secret: str = "",
     ) -> Launcher:
-        """Start one on this machine; what it and its ranks print goes to `launcher.log` in `directory`.
-
-        `secret` is the fleet's; without one the environment's holds.
-        """
-        command = [*on_this_machine(devices), *training(recipe, overrides, cluster, coordinator)]
+        """Start a single-node cluster on this machine. An empty `secret` keeps the one in the environment."""
+        command = [*local_launcher_command(devices), *rank_arguments(recipe, overrides, cluster, coordinator)]
         return Launcher.run(command, directory, cluster, len(devices), environment(secret=secret))
 
     @staticmethod
     def run(
         command: Sequence[str], directory: Path, cluster: str, ranks: int, variables: Mapping[str, str]
     ) -> Launcher:
-        """Start it by this command and with this environment; see `begin`."""
+        """Run a launcher command with the environment `variables`, appending its output to `directory`/launcher.log."""
         directory.mkdir(parents=True, exist_ok=True)  # a restarted cluster may have lost its disk
         log = directory / "launcher.log"
         with log.open("ab", buffering=0) as output:
-            with contextlib.suppress(
-                OSError
-            ):  # the disk is full, and may not be when the cluster has started
+            with contextlib.suppress(OSError):  # a full disk may have space again later
                 output.write(f"{shlex.join(command)}\n".encode())
-            # A session of its own: Ctrl-C reaches this process only, which then ends the others in order, and the group
-            # of the launcher is the list of its ranks even when the launcher itself is gone.
+            # In a new session, Ctrl-C reaches only this process, which then stops the others in order. The session also
+            # identifies the ranks after their launcher has died.
             process = subprocess.Popen(
                 command,
                 stdout=output,
@@ -91,24 +86,24 @@ class Launcher:
             )
             return Launcher(cluster, ranks, process, log, output.tell())
 
-    def note(self, sentence: str) -> None:
-        """Add what this launch has to say to the log."""
+    def note(self, message: str) -> None:
+        """Append a message from the supervising process to the cluster's log."""
         # A full disk is no reason to end a run.
         with contextlib.suppress(OSError), self.log.open("ab") as file:
-            file.write(f"launch: {sentence}\n".encode())
+            file.write(f"launch: {message}\n".encode())
 
     def processes(self) -> list[psutil.Process]:
-        """All that it has started, and itself last."""
+        """Return all processes of the cluster, with the launcher last."""
         return _sessions([self])
 
-    def is_full(self) -> bool:
-        """Whether there is no room left on the disk of its run directory."""
+    def is_disk_full(self) -> bool:
+        """Return whether the disk that holds the run directory is full."""
         with contextlib.suppress(OSError):
             return os.statvfs(self.log.parent).f_bavail == 0
         return False
 
     def is_frozen(self) -> bool:
-        """Whether one of its processes is stopped, by a signal or a debugger."""
+        """Return whether a signal or a debugger has suspended one of the cluster's processes."""
         for process in self.processes():
             with contextlib.suppress(psutil.NoSuchProcess):
                 if process.status() == psutil.STATUS_STOPPED:
@@ -116,13 +111,13 @@ class Launcher:
         return False
 
     def kill(self) -> None:
-        """End all of its processes at once."""
+        """Send SIGKILL to all processes of the cluster."""
         for process in self.processes():
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
 
-    def said(self) -> str:
-        """What the launcher and its ranks have printed, as far as the log still has it: people move and empty logs."""
+    def output(self) -> str:
+        """Return this attempt's output from the log, which the user may have moved or truncated."""
         with contextlib.suppress(OSError), self.log.open("rb") as file:
             emptied = file.seek(0, os.SEEK_END) < self.start
             file.seek(0 if emptied else self.start)
@@ -131,77 +126,83 @@ class Launcher:
 
     @property
     def phase(self) -> int:
-        """Index of the phase that its first rank has come to; see `PHASES`."""
-        self._reached = max(self._reached, phase_of(self.said()))
+        """Index in `PHASES` of the latest startup phase that the cluster has reached."""
+        self._reached = max(self._reached, phase_of(self.output()))
         return self._reached
 
     @property
-    def trains(self) -> bool:
-        """Whether its ranks have begun to train, even if they have ended since."""
+    def started_training(self) -> bool:
+        """Whether the ranks have started training, even if they have exited since."""
         return self.phase == len(PHASES) - 1
 
-    def story(self) -> str:
-        """A sentence on how the cluster ended, and why as far as its log tells."""
-        lines = self.said().splitlines()
-        why = self._known_cause()
-        ended = f"because {why}" if why else f"with code {self.process.returncode}"
-        ours = [line for line in lines if line.startswith(_OURS)]
-        shown = "\n  ".join(dict.fromkeys(ours[:_OUR_LINES] or lines[-_SHOWN_LINES:]))
+    def failure_report(self) -> str:
+        """Describe how the cluster failed, quoting its error messages or the end of its log."""
+        lines = self.output().splitlines()
+        cause = self._known_cause()
+        ended = f"because {cause}" if cause else f"with code {self.process.returncode}"
+        errors = [line for line in lines if line.startswith(ERROR_PREFIX)]
+        shown = "\n  ".join(dict.fromkeys(errors[:_MAX_ERROR_LINES] or lines[-_SHOWN_LINES:]))
         return f"cluster {self.cluster} ended {ended}; {self.log} says:\n  {shown}"
 
     def cause(self) -> str:
-        """Why the cluster ended, in a few words."""
-        if why := self._known_cause():
-            return why
-        ours = (line.removeprefix(_OURS) for line in self.said().splitlines() if line.startswith(_OURS))
-        said = next(ours, f"it ended with code {self.process.returncode}")
-        return textwrap.shorten(said, _CAUSE_LETTERS, placeholder=" …")
+        """Return a one-line reason for the cluster's failure."""
+        if cause := self._known_cause():
+            return cause
+        errors = (
+            line.removeprefix(ERROR_PREFIX)
+            for line in self.output().splitlines()
+            if line.startswith(ERROR_PREFIX)
+        )
+        message = next(errors, f"it ended with code {self.process.returncode}")
+        return textwrap.shorten(message, _MAX_CAUSE_CHARS, placeholder=" …")
 
     def _known_cause(self) -> str:
-        """What its log cannot tell: that there was no room to write it, or which signal has ended which rank."""
-        if self.is_full():
+        """Return a cause of failure that the log cannot show (a full disk or a killed rank), or an empty string."""
+        if self.is_disk_full():
             return f"the disk of {self.log.parent} is full"
-        number = 256 - self.process.returncode  # as the deepspeed launcher passes on a rank's -9
+        number = (
+            256 - self.process.returncode
+        )  # the deepspeed launcher exits with the rank's code, such as -9
         if not 0 < number < 128 or number not in set(signal.Signals):
             return ""
         return f"{'its rank 0' if self.ranks == 1 else 'a rank'} was killed ({signal.Signals(number).name})"
 
 
-def on_this_machine(devices: Sequence[int | str]) -> list[str]:
-    """What starts the ranks of a cluster that is on this machine alone."""
+def local_launcher_command(devices: Sequence[int | str]) -> list[str]:
+    """Return the deepspeed launcher command for a single-node cluster on this machine."""
     return [*LAUNCHER, world_info({"localhost": devices}), f"--master_port={free_port()}"]
 
 
 def world_info(devices: Mapping[str, Sequence[int | str]]) -> str:
-    """Which devices the ranks on each host get, in order, as deepspeed's launcher wants to be told."""
-    world = {host: [*each] for host, each in devices.items()}
+    """Encode the devices of each host, in rank order, as the deepspeed launcher's `--world_info` argument."""
+    world = {host: [*ids] for host, ids in devices.items()}
     return f"--world_info={base64.urlsafe_b64encode(json.dumps(world).encode()).decode()}"
 
 
-def training(recipe: Path, overrides: Sequence[str], cluster: str, coordinator: str) -> list[str]:
-    """What any launcher of a cluster is to start as its ranks."""
+def rank_arguments(recipe: Path, overrides: Sequence[str], cluster: str, coordinator: str) -> list[str]:
+    """Return the deepspeed launcher arguments that run the recipe trainer, or the user's script, on each rank."""
     return [
         *("--module", "moe_fragment.train", "--recipe", str(recipe)),
         *("--cluster", cluster, "--coordinator", coordinator, *overrides),
     ]
 
 
-def tethered(recipe: Path, overrides: Sequence[str], cluster: str, coordinator: str) -> list[str]:
-    """What holds a cluster of a fleet across machines; see `tether`."""
-    tether = (sys.executable, "-u", "-m", "moe_fragment.launch.remote.supervisor")
-    return [*tether, str(recipe), cluster, coordinator, *overrides]
+def supervisor_command(recipe: Path, overrides: Sequence[str], cluster: str, coordinator: str) -> list[str]:
+    """Return the command that runs one cluster of a multi-machine fleet under `remote.supervisor`."""
+    supervisor = (sys.executable, "-u", "-m", "moe_fragment.launch.remote.supervisor")
+    return [*supervisor, str(recipe), cluster, coordinator, *overrides]
 
 
 def environment(*, secret: str = "") -> dict[str, str]:
-    """Variables for what a launch starts: it finds the interpreter's own commands, and ranks share the cores fairly.
+    """Return the environment for child processes: this interpreter's commands on PATH, and one thread by default.
 
-    `secret` goes to a fleet of its own; without one the environment's holds.
+    A non-empty `secret` replaces the fleet secret in the environment.
     """
-    beside = os.path.dirname(sys.executable)
+    bin_directory = os.path.dirname(sys.executable)
     return {
         "OMP_NUM_THREADS": "1",
         **os.environ,
-        "PATH": os.pathsep.join([beside, os.environ.get("PATH", "")]),
+        "PATH": os.pathsep.join([bin_directory, os.environ.get("PATH", "")]),
         "PYTHONUNBUFFERED": "1",
         LAUNCH_PID: str(os.getpid()),
         **({SECRET: secret, SECRET_FILE: ""} if secret else {}),
@@ -209,7 +210,7 @@ def environment(*, secret: str = "") -> dict[str, str]:
 
 
 def stop(launchers: Sequence[Launcher]) -> None:
-    """End every process that is left: all of the launchers' sessions."""
+    """Terminate all processes of these launchers, and kill those that outlast the grace period."""
     _ignore_signals()
     processes = _sessions(launchers)
     for process in processes:
@@ -226,10 +227,10 @@ def stop(launchers: Sequence[Launcher]) -> None:
 
 
 def _sessions(launchers: Sequence[Launcher]) -> list[psutil.Process]:
-    """All processes of their sessions; the launchers last, as they kill hard whom they see dying."""
+    """Return all processes in the launchers' sessions. Launchers come last, as they kill all ranks once one exits."""
     groups = {launcher.process.pid for launcher in launchers}
     processes = []
-    # Not `process_iter`: it remembers who had a number at the last look, and would hand out the dead for the living.
+    # `process_iter` caches processes by PID, and could return a dead one whose PID has been reused.
     for pid in psutil.pids():
         with contextlib.suppress(OSError, psutil.Error):
             if os.getsid(pid) in groups:
@@ -237,73 +238,69 @@ def _sessions(launchers: Sequence[Launcher]) -> list[psutil.Process]:
     return sorted(processes, key=lambda process: process.pid in groups)
 
 
-class Interruption:
-    """Ctrl-C, SIGTERM and a closed terminal, which all end a launch through its clean-up.
+class ShutdownHandler:
+    """Signal handler that shuts a launcher down cleanly on Ctrl-C, SIGTERM or a closed terminal."""
 
-    Args:
-        heard: numbers of the signals.
-    """
-
-    def __init__(self, heard: Sequence[int] = ()) -> None:
-        self._heard = heard
-        self.first: Callable[[], None] = lambda: None
-        """Called at once, whatever follows."""
-        self.politely: Callable[[], None] | None = None
-        """What the first of them does instead, if there is anything; the next one ends the launch at once."""
-        self.asked_at_s: float | None = None
-        """When that was."""
+    def __init__(self, signals: Sequence[int] = ()) -> None:
+        self._signals = signals
+        self.on_signal: Callable[[], None] = lambda: None
+        """Called immediately on every signal, before any other handling."""
+        self.graceful_stop: Callable[[], None] | None = None
+        """If set, the first signal calls this instead of raising KeyboardInterrupt; a second signal still raises."""
+        self.requested_at_s: float | None = None
+        """Monotonic time at which a graceful stop was requested."""
         self.number = 0
-        """The last signal."""
+        """Number of the most recent signal."""
         self._terminals = [stream for stream in (1, 2) if os.isatty(stream)]
 
     def __call__(self, number: int, _frame: FrameType | None) -> None:
         self.number = number
-        self.first()
+        self.on_signal()
         if number == signal.SIGHUP:
-            self._forget_the_terminal()
-        if self.asked_at_s is not None and time.monotonic() - self.asked_at_s < _AT_ONCE_S:
+            self._detach_terminal()
+        if self.requested_at_s is not None and time.monotonic() - self.requested_at_s < _DEBOUNCE_S:
             return
-        if self.politely is not None and self.asked_at_s is None:
-            self.asked_at_s = time.monotonic()
-            self.politely()
+        if self.graceful_stop is not None and self.requested_at_s is None:
+            self.requested_at_s = time.monotonic()
+            self.graceful_stop()
             return
         _ignore_signals()
         raise KeyboardInterrupt
 
-    def listen(self) -> None:
-        """Take them in; also after a clean-up, which none may interrupt, if more is to be started."""
-        for number in self._heard:
+    def install(self) -> None:
+        """Install the handler. Call this again before another attempt, because cleanup ignores signals."""
+        for number in self._signals:
             signal.signal(number, self)
 
-    def _forget_the_terminal(self) -> None:
-        """It is closed: whatever is written there from now on would fail, and end the launch before its clean-up."""
-        nowhere = os.open(os.devnull, os.O_WRONLY)
+    def _detach_terminal(self) -> None:
+        """Redirect output from a closed terminal to /dev/null, so that a failing write cannot prevent cleanup."""
+        devnull = os.open(os.devnull, os.O_WRONLY)
         for stream in self._terminals:
-            os.dup2(nowhere, stream)
-        os.close(nowhere)
+            os.dup2(devnull, stream)
+        os.close(devnull)
 
 
 @contextlib.contextmanager
-def stop_on_signals() -> Iterator[Interruption]:
-    """See `Interruption`."""
-    hangs_up = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN  # not under nohup
-    heard = [number for number in _SIGNALS if number != signal.SIGHUP or hangs_up]
-    interruption = Interruption(heard)
-    before = {number: signal.getsignal(number) for number in heard}
-    interruption.listen()
+def stop_on_signals() -> Iterator[ShutdownHandler]:
+    """Handle SIGINT, SIGTERM and SIGHUP with a `ShutdownHandler` inside the block."""
+    handles_sighup = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN  # not under nohup
+    signals = [number for number in _SIGNALS if number != signal.SIGHUP or handles_sighup]
+    shutdown = ShutdownHandler(signals)
+    before = {number: signal.getsignal(number) for number in signals}
+    shutdown.install()
     try:
-        yield interruption
+        yield shutdown
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
 
 
 @contextlib.contextmanager
-def sheltered() -> Iterator[None]:
-    """What is started inside does not hear SIGTERM and SIGHUP until it asks to.
+def termination_signals_blocked() -> Iterator[None]:
+    """Block SIGTERM and SIGHUP in processes started inside the block, until they unblock the signals themselves.
 
-    Schedulers and shutdowns send them to all processes of a job at once; only the one that started the others knows in
-    which order they are to end. See `PeerWatch`.
+    Schedulers and shutdowns signal all processes of a job at once, but only their supervisor knows the order in which
+    they must exit. See `fault_tolerance.watchdog`.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
     try:
@@ -313,23 +310,20 @@ def sheltered() -> Iterator[None]:
 
 
 def _ignore_signals() -> None:
-    """Nothing may interrupt the clean-up: whoever is not ended there trains on alone."""
+    """Ignore termination signals, because an interrupted cleanup would leave orphaned ranks training."""
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
 
 def free_port() -> int:
-    """A TCP port that is free now, and likely to be when somebody listens on it.
+    """Return a TCP port that is free now and likely to stay free until it is used.
 
-    It lies below those that Linux gives to outgoing connections, any of which could take it meanwhile, and is drawn at
-    random, so that launches in the same instant do not agree on one.
-
-    Raises:
-        OSError: none of a hundred was free.
+    The port is below Linux's ephemeral range, so no outgoing connection can take it. It is chosen at random, so
+    simultaneous launches are unlikely to collide.
     """
-    draw = random.SystemRandom()
+    rng = random.SystemRandom()
     for _ in range(100):
-        port = draw.randrange(20_000, 32_768)
+        port = rng.randrange(20_000, 32_768)
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("", port))
             return port

@@ -1,8 +1,4 @@
-"""What a person sees of a run while it runs, on standard error.
-
-In a terminal one line is rewritten, and no longer than the terminal is wide; elsewhere, such as in a log file, a new
-line comes now and then.
-"""
+"""Progress output on stderr: a progress bar in a terminal, and periodic lines in a log file or pipe."""
 
 from __future__ import annotations
 
@@ -16,18 +12,15 @@ from tqdm import tqdm
 from moe_fragment.units import format_size
 
 _EVERY_S = 30.0
-"""Time between two lines where there is no terminal."""
-_BAR = 8
-"""Columns that are left to the bar at least."""
+"""Seconds between progress lines when stderr is not a terminal."""
+_MIN_BAR_COLUMNS = 8
 _FORMAT = "{desc} {percentage:3.0f}%|{bar}| {n_fmt}/{total_fmt}, {remaining} left{postfix}"
 
 
 class ProgressLine:
-    """A line for what happens before the first step, then for steps.
+    """Shows the startup phase of a run, and then its training progress.
 
-    Args:
-        steps: of the whole run, or a function that returns them once training has begun.
-        name: of the run.
+    `steps` is the total number of steps, or a function that returns it once training has begun.
     """
 
     def __init__(self, steps: int | Callable[[], int], name: str) -> None:
@@ -35,29 +28,29 @@ class ProgressLine:
         self._steps, self._name = 0, name
         self._waiting: tqdm | None = None
         self._bar: tqdm | None = None
-        self._said = ""
+        self._activity = ""
         self._written = -_EVERY_S
 
     @property
     def _terminal(self) -> bool:
-        return sys.stderr.isatty()  # it may close meanwhile
+        return sys.stderr.isatty()  # not cached: the terminal may close
 
     def check(self) -> None:
-        """The recipe is being checked; where lines stay there are none until something begins."""
+        """Show that the recipe is being validated, if stderr is a terminal."""
         if self._terminal:
             self.wait("checking the recipe")
 
-    def wait(self, what: str) -> None:
-        """Say what keeps the first step waiting; call it often, it counts the seconds."""
-        doing = f"{self._name}: {what}"
+    def wait(self, activity: str) -> None:
+        """Show the current startup activity. Call repeatedly to update the elapsed time."""
+        description = f"{self._name}: {activity}"
         if self._terminal:
             if self._waiting is None:
-                form = "{desc} ({elapsed})"
-                self._waiting = tqdm(desc=doing, bar_format=form, leave=False, dynamic_ncols=True)
-            self._waiting.set_description_str(doing)
-        elif what != self._said:
-            self._said = what
-            self.note(doing)
+                bar_format = "{desc} ({elapsed})"
+                self._waiting = tqdm(desc=description, bar_format=bar_format, leave=False, dynamic_ncols=True)
+            self._waiting.set_description_str(description)
+        elif activity != self._activity:
+            self._activity = activity
+            self.note(description)
 
     def show(
         self,
@@ -70,15 +63,15 @@ class ProgressLine:
         missing: Mapping[str, int] | None = None,
         exchange_every: int = 1,
     ) -> None:
-        """Move on to `step` (committed steps so far).
+        """Advance the display to `step` committed steps.
 
-        `missing` has the first step without each cluster that takes no part. Where tokens travel in one of
-        `exchange_every` steps only, `tokens_per_s`, `remote_fraction` and `wan_bytes` are means over so many.
+        `missing` maps each absent cluster to the first step that it missed. If tokens are dispatched across clusters
+        only every `exchange_every` steps, `tokens_per_s`, `remote_fraction` and `wan_bytes` are means over that period.
         """
         self._steps = self._steps or self._total()
         figures = [
             *(f"without {name} since {first}" for name, first in (missing or {}).items()),
-            # One cluster alone may read none, such as while its trunk is on the way.
+            # A cluster reads no data while it is catching up, for example.
             *([f"loss {loss:.3f}", f"{tokens_per_s:,.0f} tok/s"] if tokens_per_s else ["reads no data"]),
             f"{format_size(wan_bytes)}/step",
             f"{remote_fraction:.0%} remote"
@@ -95,7 +88,7 @@ class ProgressLine:
             self._bar = tqdm(
                 total=self._steps, initial=step, desc=self._name, bar_format=_FORMAT, dynamic_ncols=True
             )
-        room = os.get_terminal_size(sys.stderr.fileno()).columns - _BAR
+        room = os.get_terminal_size(sys.stderr.fileno()).columns - _MIN_BAR_COLUMNS
         room -= len(f"{self._name} 100%|| {self._steps}/{self._steps}, 00:00 left")
         while figures and len(", ".join(["", *figures])) > room:
             figures.pop()
@@ -103,11 +96,11 @@ class ProgressLine:
         self._bar.update(step - self._bar.n)
 
     def note(self, message: str) -> None:
-        """A line that stays, above the one that is rewritten."""
-        tqdm.write(message, file=sys.stderr)  # tqdm's own choice, standard output, belongs to --json
+        """Print a permanent line above the progress bar."""
+        tqdm.write(message, file=sys.stderr)  # tqdm defaults to stdout, which is reserved for --json
 
     def close(self) -> None:
-        """Leave the bar as it is."""
+        """Stop updating the progress bar and leave its final state on screen."""
         self._end_waiting()
         if self._bar is not None:
             self._bar.refresh()

@@ -1,4 +1,4 @@
-"""Has a run's fleet take one of its steps again, as a run beside it; `train/replay.py` is the ranks' part."""
+"""Replay one step of a run in a separate run directory. `train/replay.py` implements the rank side."""
 
 from __future__ import annotations
 
@@ -21,35 +21,33 @@ if TYPE_CHECKING:
 
 
 def replay(log: RunLog, step: int, how: How, *, quiet: bool = False) -> Path:
-    """Take a step of a run again, from the last checkpoint before it; returns the directory of the replay.
+    """Replay a step from the last checkpoint before it, and return the replay's run directory.
 
     Raises:
-        ConfigError: the run has no such step, or cannot take it again like that.
-        LaunchError: a cluster ended badly.
+        ConfigError: the run has no such step, or does not support this replay mode.
+        LaunchError: a cluster failed.
     """
     path, directory, launches = replay_launches(log, step, how)
     for overrides in launches[:-1]:
-        with contextlib.suppress(
-            RunLogError
-        ):  # clusters elsewhere had the checkpoint: there is no step to sum up
+        with contextlib.suppress(RunLogError):  # no step is logged if remote clusters had the checkpoint
             launch(path, overrides, quiet=quiet, accepted=True)
     launch(path, launches[-1], quiet=quiet, accepted=True)
     return directory
 
 
 def replay_launches(log: RunLog, step: int, how: How) -> tuple[Path, Path, list[list[str]]]:
-    """The run's recipe, the directory of a replay, and the overrides of each launch that it takes; see `replay`."""
+    """Return the run's recipe path, the replay's directory, and the overrides for each launch that the replay needs."""
     path, run = log.directories[0] / "recipe.yaml", log.directories[0].resolve().parent
     recipe = Recipe.load(path)
     _check(recipe, log, step, how)
     names = (f"{run.name}-replay-{number}" for number in count(1))
     name = next(name for name in names if not run.with_name(name).exists())
-    own = [f"name={name}", "train.trackers={}", "train.tensorboard=false", "fabric.copy_share=0"]
+    common = [f"name={name}", "train.trackers={}", "train.tensorboard=false", "fabric.copy_share=0"]
     if recipe.run_directory.resolve() != run:
-        own.append(f"out={json.dumps(str(run.parent))}")
+        common.append(f"out={json.dumps(str(run.parent))}")
 
     def replaying(**more: bool) -> list[str]:
-        return [*own, f"train.replay={json.dumps({'of': run.name, 'step': step, **more})}"]
+        return [*common, f"train.replay={json.dumps({'of': run.name, 'step': step, **more})}"]
 
     if how != "uncompressed":
         return path, run.with_name(name), [replaying(elsewhere=how == "elsewhere")]
@@ -59,13 +57,13 @@ def replay_launches(log: RunLog, step: int, how: How) -> tuple[Path, Path, list[
 
 
 def _uncompressed(recipe: Recipe) -> list[str]:
-    """Overrides that leave out whatever the recipe compresses."""
+    """Return overrides that turn off all lossy compression in the recipe."""
     overrides = ["experts.rows=exact"] * (recipe.experts.rows != "exact")
     if recipe.chain is not None and recipe.chain.rows != "exact":
         overrides.append("chain.rows=exact")
     if not read_codec(recipe.sync.codec).lossless:
-        left_out = {"preset", "codec", "error_feedback", "divide_by"}
-        sync = recipe.sync.model_dump(mode="json", include=recipe.sync.model_fields_set - left_out)
+        excluded = {"preset", "codec", "error_feedback", "divide_by"}
+        sync = recipe.sync.model_dump(mode="json", include=recipe.sync.model_fields_set - excluded)
         overrides.append(f"sync={json.dumps(sync)}")
     return overrides
 
@@ -75,8 +73,8 @@ def _check(recipe: Recipe, log: RunLog, step: int, how: How) -> None:
         raise ConfigError(f"--replay: expected a step of run {log.name}, up to {log.whole}, got {step}")
     if recipe.sync.is_asynchronous:
         raise ConfigError(
-            f"--replay: under sync.strategy {recipe.sync.strategy} what is merged depends on who comes when, so that "
-            f"no step comes again"
+            f"--replay: steps of sync.strategy {recipe.sync.strategy} cannot be reproduced, because its outer steps "
+            "depend on the order in which clusters arrive"
         )
     if how == "uncompressed" and not _uncompressed(recipe):
         raise ConfigError(f"--how uncompressed: run {log.name} compresses nothing (sync.codec, experts.rows)")
@@ -86,17 +84,17 @@ def _check(recipe: Recipe, log: RunLog, step: int, how: How) -> None:
         raise ConfigError(f"--how elsewhere: run {log.name} has only one cluster")
     if recipe.chain is not None:
         raise ConfigError(
-            f"--how elsewhere: run {log.name} is a chain, in which only one cluster has each layer"
+            f"--how elsewhere: run {log.name} is a cross-cluster pipeline, in which only one cluster has each layer"
         )
     experts = recipe.experts
-    everywhere = recipe.placement.policy == "replicated"
+    replicated = recipe.placement.policy == "replicated"
     if (
         not recipe.sync.is_gradient
         or experts.is_limited
         or experts.home_bias
-        or (experts.staying and not everywhere)
+        or (experts.staying and not replicated)
     ):
         raise ConfigError(
-            f"--how elsewhere: the clusters of run {log.name} do not compute the same model, as they train apart or "
-            f"prefer their own experts; every evaluation compares those ranks that have the same trunk"
+            f"--how elsewhere: the clusters of run {log.name} do not compute the same model, as they take local steps "
+            "or prefer local experts; rely on evaluation, which compares ranks that have the same trunk"
         )

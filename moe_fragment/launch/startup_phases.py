@@ -1,4 +1,4 @@
-"""What a rank does before its first step. The first rank of a cluster says it; whoever reads its log can show it."""
+"""The startup phases of a rank. Local rank 0 writes them to the launcher log, from which progress is displayed."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ PHASES = (
     "building the model",
     "taking the first step",
 )
-"""What a rank says it is doing until it trains, in this order; the first is where every rank begins."""
-_MARK = "phase: "
+"""The phases before training, in order. Every rank starts in the first one."""
+_PREFIX = "phase: "
 
 
 def tell(phase: str) -> None:
-    """Write into the log of this rank's launcher what begins now."""
+    """Record that a startup phase begins; local rank 0 also writes it to the launcher log."""
     assert phase in PHASES
     if os.environ.get("LOCAL_RANK", "0") == "0":
-        write_log(f"{_MARK}{phase}")
+        write_log(f"{_PREFIX}{phase}")
 
 
 def write_log(text: str) -> None:
-    """Add lines to the log of this rank's launcher, if its disk has room; a rank has to end without it too."""
+    """Write a line to the launcher log (stderr). Errors are ignored so that a rank can still exit on a full disk."""
     with contextlib.suppress(OSError):
         sys.stderr.write(f"{text}\n")
         sys.stderr.flush()
 
 
 def phase_of(lines: str) -> int:
-    """Index of the phase that a log ends in."""
-    told = [line.removeprefix(_MARK) for line in lines.splitlines() if line.startswith(_MARK)]
-    return max((PHASES.index(phase) for phase in told if phase in PHASES), default=0)
+    """Return the index of the furthest startup phase that a launcher log mentions."""
+    reported = [line.removeprefix(_PREFIX) for line in lines.splitlines() if line.startswith(_PREFIX)]
+    return max((PHASES.index(phase) for phase in reported if phase in PHASES), default=0)

@@ -42,7 +42,7 @@ def run(home: Path, monkeypatch: pytest.MonkeyPatch, steps: int) -> dict[str, An
             process = subprocess.Popen(words, stdout=log, stderr=log, start_new_session=True)
         return Launcher(cluster, 1, process, directory / "launcher.log", 0)
 
-    monkeypatch.setattr(Launcher, "begin", begin)
+    monkeypatch.setattr(Launcher, "start_local", begin)
     # They save no checkpoints, which say whether all have come to the end.
     monkeypatch.setattr(
         fleet, "is_complete", lambda recipe: (recipe.run_directory / "bob/schema.json").exists()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from moe_fragment.launch.hosts import hosts_of, launcher_for
+from moe_fragment.launch.hosts import hosts_of, launcher_command_factory
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster, Host
 from tests.damage import DAMAGES, damage, ran
@@ -18,7 +18,7 @@ HERE = Cluster(name="bob", hosts=(Host(host="three", slots=2),), accelerator="h1
 
 
 def test_several_hosts_are_told_to_what_reaches_them() -> None:
-    command = launcher_for(TWO, hosts_of(TWO, None))()
+    command = launcher_command_factory(TWO, hosts_of(TWO, None))()
     assert command[3] == "moe_fragment.launch.remote.multinode"
     assert Cluster.read(json.loads(command[4])) == TWO
 
@@ -35,7 +35,7 @@ def test_other_hosts_must_have_as_many_slots(tmp_path: Path) -> None:
 
 def test_one_host_gets_the_gpus_that_the_environment_names(monkeypatch: pytest.MonkeyPatch) -> None:
     def devices() -> object:
-        (world,) = (word for word in launcher_for(HERE, ())() if word.startswith("--world_info="))
+        (world,) = (word for word in launcher_command_factory(HERE, ())() if word.startswith("--world_info="))
         return json.loads(base64.urlsafe_b64decode(world.partition("=")[2]))["localhost"]
 
     assert hosts_of(HERE, None) == ()

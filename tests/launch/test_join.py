@@ -19,7 +19,7 @@ import yaml
 from moe_fragment.coordination import Coordinator
 from moe_fragment.launch import LaunchError
 from moe_fragment.launch import join as joining
-from moe_fragment.launch import restart_policy as recovery
+from moe_fragment.launch import restart_policy as policy
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.run_directory import RunLock
@@ -63,7 +63,7 @@ def run(
         return launcher
 
     def send(launcher: Launcher) -> None:
-        while "phase" not in launcher.said() and launcher.process.poll() is None:
+        while "phase" not in launcher.output() and launcher.process.poll() is None:
             time.sleep(0.01)
         for number in signals:
             time.sleep(1.2)  # longer than `join` takes to look, and than signals that belong together
@@ -72,7 +72,7 @@ def run(
 
     monkeypatch.setattr(Launcher, "run", begin)
     monkeypatch.setattr(joining, "fleet_trains", lambda *_: trains)
-    monkeypatch.setattr(recovery, "_FIRST_WAIT_S", 0.01)
+    monkeypatch.setattr(policy, "_FIRST_WAIT_S", 0.01)
     with keep_handlers():
         try:
             return join(recipe, "ada", coordinator="localhost:1", **options)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.launch.monitor import RunView
+from moe_fragment.launch.monitor import RunMonitor
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.startup_phases import PHASES
@@ -43,15 +43,15 @@ def test_steps_are_counted_while_a_cluster_starts_again(tmp_path: Path, told: bo
     """Also if the others train apart, and write nothing about it before they merge."""
     shown = Shown()
     launchers = [launcher(tmp_path, cluster, 1) for cluster in CLUSTERS]
-    view = RunView(tmp_path, CLUSTERS, shown)
-    view.refresh(launchers)
+    monitor = RunMonitor(tmp_path, CLUSTERS, shown)
+    monitor.refresh(launchers)
     writers = [open_writer(tmp_path, cluster) for cluster in CLUSTERS]
 
     def train(step: int, *there: int) -> None:
         absent = tuple(CLUSTERS[index] for index in range(3) if index not in there) if told else ()
         for index in there:
             write_step(writers[index], step, absent=absent)
-        view.refresh(launchers)
+        monitor.refresh(launchers)
 
     train(1, 0, 1, 2)
     launchers[1].process.code = 247  # type: ignore[attr-defined]
@@ -61,7 +61,7 @@ def test_steps_are_counted_while_a_cluster_starts_again(tmp_path: Path, told: bo
     writers[1].close()
     writers[1] = open_writer(tmp_path, CLUSTERS[1], resume_step=3)
     launchers[1].log.write_text(f"phase: {PHASES[-1]}\n")
-    train(4, 0, 2) if told else view.refresh(launchers)
+    train(4, 0, 2) if told else monitor.refresh(launchers)
     train(5, 0, 1, 2)
     for writer in writers:
         writer.close()

@@ -52,7 +52,7 @@ def test_ranks_that_ignore_the_end_are_killed(
 ) -> None:
     monkeypatch.setattr("moe_fragment.launch.processes._GRACE_S", 0.5)
     launcher = start(tmp_path / "log", LAUNCHER, ranks=2)
-    while launcher.said().count("ready") < 2:
+    while launcher.output().count("ready") < 2:
         time.sleep(0.05)
     ranks = psutil.Process(launcher.process.pid).children()
     assert len(ranks) == 2
@@ -81,7 +81,7 @@ def test_the_story_of_an_end(tmp_path: Path, code: str, ranks: int, story: str) 
     log.write_text("moe-fragment: of an earlier launch\n")
     launcher = start(log, code, ranks)
     launcher.process.wait()
-    assert launcher.story() == f"cluster ada {story.replace('LOG', str(log))}"
+    assert launcher.failure_report() == f"cluster ada {story.replace('LOG', str(log))}"
 
 
 def test_the_phase_is_the_last_that_was_told() -> None:
@@ -97,10 +97,10 @@ def test_a_log_may_be_taken_away(tmp_path: Path, emptied: bool) -> None:
     log.write_text("of an earlier launch\n" * 9)
     launcher = start(log, f"print('phase: {PHASES[-1]}')")
     launcher.process.wait()
-    assert launcher.trains
+    assert launcher.started_training
     if emptied:
         log.write_text("moe-fragment: no room\n")
     else:
         log.rename(tmp_path / "log.1")
-    assert launcher.trains
+    assert launcher.started_training
     assert launcher.cause() == ("no room" if emptied else "it ended with code 0")

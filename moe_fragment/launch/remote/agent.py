@@ -1,9 +1,9 @@
-"""The far end of a launch: runs one cluster where its machines are, for as long as the launch wants it.
+"""The remote side of a launch: runs a cluster, node, coordinator or file transfer on the launcher's request.
 
-`tether` starts it there, `python -m moe_fragment.launch.remote.agent`, and says on its standard input what is to be done. That
-is its lifeline too: when it ends, or is silent for a minute, the cluster saves and leaves the fleet, as after SIGTERM.
-To its standard output goes what the run directory gains, unless the launch can see it itself. So a cluster needs no
-port that the launch could call, and nothing trains on that nobody watches.
+The launcher starts this module over ssh and sends a JSON request, then commands and heartbeats, on stdin. If stdin
+closes or is silent for a minute, the cluster checkpoints and leaves as on SIGTERM. Changes to the run directory are
+streamed to stdout unless the file system is shared. A cluster therefore needs no open port for the launcher, and never
+keeps training unsupervised.
 """
 
 from __future__ import annotations
@@ -31,102 +31,94 @@ from moe_fragment.launch.processes import (
     stop_on_signals,
 )
 from moe_fragment.launch.remote.connection import READY
-from moe_fragment.launch.remote.file_sync import Sender, held, is_marked, log_files, results
+from moe_fragment.launch.remote.file_sync import Sender, has_token, inventory, log_files, result_files
 from moe_fragment.launch.remote.slurm import run_jobs
 from moe_fragment.run_directory import RunLock, make_directory, saved_steps
 from moe_fragment.schema import ConfigError, parse_yaml
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 
-RUN, COPY, RANKS, LEAD = "run", "copy", "ranks", "lead"
-"""What may be ordered."""
+RUN, COPY, RANKS, COORDINATE = "run", "copy", "ranks", "lead"
+"""The request types, given in a request's `do` field."""
 LEAVE, END = b"leave\n", b"end\n"
-"""Orders: the cluster is to save and leave, or to end at once."""
+"""Commands on stdin: checkpoint and leave the fleet, or exit immediately."""
 LOG = "launcher.log"
-_PATIENCE_S = 60.0
-_SILENCE_S = 15.0
-"""The same for the coordinator, as the next one needs its port."""
+_HEARTBEAT_TIMEOUT_S = 60.0
+_COORDINATOR_TIMEOUT_S = 15.0
+"""The heartbeat timeout for a coordinator. It is shorter because a replacement needs the same port."""
 _EVERY_S = 0.5
-_TWICE_S = 1.2
-"""A second signal is one that comes so long after the first."""
+_SECOND_SIGNAL_DELAY_S = 1.2
+"""Delay between two signals, long enough that the handler does not treat them as one."""
 
 
-def run(order: dict[str, Any], pieces: IO[bytes]) -> None:
-    """Run a cluster to its end; see `moe_fragment.launch.join.join` for what is raised.
+def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
+    """Run a cluster with `join` or as Slurm jobs, and stream changes of its run directory to `output`.
 
-    Args:
-        order: `recipe` (its text), `cluster`, `coordinator`, `secret`, `token`, `notice_s`, and what the other side has
-            (`held`).
-        pieces: where news of the run directory go.
+    The request holds the config's text (`recipe`) and the files that the launcher already has (`held`).
     """
-    if order["secret"]:
-        os.environ.update({SECRET: order["secret"], SECRET_FILE: ""})
-    cluster = order["cluster"]
-    recipe = Recipe.from_dict(parse_yaml(order["recipe"]))
+    if request["secret"]:
+        os.environ.update({SECRET: request["secret"], SECRET_FILE: ""})
+    cluster = request["cluster"]
+    recipe = Recipe.from_dict(parse_yaml(request["recipe"]))
     directory = recipe.run_directory / cluster
     make_directory(directory)
     path = directory / ".launched.yaml"
-    path.write_text(order["recipe"], encoding="utf-8")
+    path.write_text(request["recipe"], encoding="utf-8")
     ended = threading.Event()
-    feeder = None
-    if not is_marked(directory, order["token"]):
-        earlier = held(directory, lambda _: [log] if (log := directory / LOG).is_file() else [])
-        sender = Sender(directory, log_files, {**order["held"], LOG: (0, ""), **earlier})
-        feeder = threading.Thread(target=_feed, args=(sender, pieces, ended), name="feed")
-        feeder.start()
-    threading.Thread(target=_listen, name="lifeline", daemon=True).start()
+    streamer = None
+    if not has_token(directory, request["token"]):
+        earlier = inventory(directory, lambda _: [log] if (log := directory / LOG).is_file() else [])
+        sender = Sender(directory, log_files, {**request["held"], LOG: (0, ""), **earlier})
+        streamer = threading.Thread(target=_stream_files, args=(sender, output, ended), name="feed")
+        streamer.start()
+    threading.Thread(target=_watch_stdin, name="lifeline", daemon=True).start()
     try:
-        _wait_for_an_earlier_life(directory)
-        address = None if recipe.meeting_place else order["coordinator"]
+        _wait_for_previous_attempt(directory)
+        address = None if recipe.meeting_place else request["coordinator"]
         start = recipe.fleet().clusters[recipe.fleet().index(cluster)].start
         if start is not None and start.slurm is not None:
-            run_jobs(path, recipe, cluster, address, notice_s=order["notice_s"])
+            run_jobs(path, recipe, cluster, address, notice_s=request["notice_s"])
         else:
-            join(path, cluster, coordinator=address, notice_s=order["notice_s"], quiet=True)
+            join(path, cluster, coordinator=address, notice_s=request["notice_s"], quiet=True)
     finally:
         ended.set()
-        if feeder is not None:
-            feeder.join()
+        if streamer is not None:
+            streamer.join()
 
 
-def copy(order: dict[str, Any], pieces: IO[bytes]) -> None:
-    """Say which checkpoints a cluster has, and send its log and the one that is asked for then.
-
-    Args:
-        order: `directory`, `token`, and what the other side has (`held`).
-        pieces: where they go.
-    """
-    directory = Path(order["directory"]).expanduser()
-    pieces.write(json.dumps(saved_steps(directory)).encode() + b"\n")
-    pieces.flush()
+def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
+    """List a cluster's checkpoints on `output`, then send its logs and the checkpoint whose step arrives on stdin."""
+    directory = Path(request["directory"]).expanduser()
+    output.write(json.dumps(saved_steps(directory)).encode() + b"\n")
+    output.flush()
     step = int(_read_line())
-    seen = is_marked(directory, order["token"])
-    sender = Sender(directory, lambda _: [] if seen else results(directory, step), order["held"])
-    pieces.write(b"%d\n" % sender.missing_bytes())
-    for piece, data in sender.news():
-        pieces.write(piece.encode() + data)
-    pieces.flush()
+    is_shared = has_token(directory, request["token"])
+    sender = Sender(directory, lambda _: [] if is_shared else result_files(directory, step), request["held"])
+    output.write(b"%d\n" % sender.missing_bytes())
+    for chunk, data in sender.new_chunks():
+        output.write(chunk.encode() + data)
+    output.flush()
 
 
-def ranks(order: dict[str, Any], pieces: IO[bytes]) -> None:
-    """Run the ranks that a cluster of several hosts has on this one; see `spread`.
+def run_node(request: dict[str, Any], output: IO[bytes]) -> None:
+    """Run this host's ranks of a multi-node cluster, as requested by `multinode`.
 
-    Args:
-        order: the `cluster`, as a topology has it; which `host` of it this is; `towards`, an address of another one;
-            `world`, `words` and `environment` for the launcher.
-        pieces: the first host says there where the ranks meet, and all are told.
+    Host 0 writes the master address to `output`, choosing the interface that leads to the peer `towards`. Every host
+    then reads that address from stdin.
     """
-    os.environ.update(order["environment"])
-    if order["host"] == 0:
-        own = address_in(Cluster.read(order["cluster"]), "inner_network") or address_towards(order["towards"])
-        pieces.write(f"{own}:{free_port()}\n".encode())
-        pieces.flush()
+    os.environ.update(request["environment"])
+    if request["host"] == 0:
+        address = address_in(Cluster.read(request["cluster"]), "inner_network") or address_towards(
+            request["towards"]
+        )
+        output.write(f"{address}:{free_port()}\n".encode())
+        output.flush()
     master, _, port = _read_line().decode().strip().rpartition(":")
-    where = (f"--node_rank={order['host']}", f"--master_addr={master}", f"--master_port={port}")
+    node_arguments = (f"--node_rank={request['host']}", f"--master_addr={master}", f"--master_port={port}")
     with stop_on_signals():
-        threading.Thread(target=_listen, name="lifeline", daemon=True).start()
+        threading.Thread(target=_watch_stdin, name="lifeline", daemon=True).start()
         process = subprocess.Popen(
-            [*LAUNCHER, order["world"], *where, *order["words"]],
+            [*LAUNCHER, request["world"], *node_arguments, *request["words"]],
             stdin=subprocess.DEVNULL,
             env=environment(),
             start_new_session=True,
@@ -134,115 +126,109 @@ def ranks(order: dict[str, Any], pieces: IO[bytes]) -> None:
         try:
             sys.exit(process.wait())
         finally:
-            stop([Launcher(order["cluster"]["name"], 0, process, Path(os.devnull), 0)])
+            stop([Launcher(request["cluster"]["name"], 0, process, Path(os.devnull), 0)])
 
 
-def lead(order: dict[str, Any], _pieces: IO[bytes]) -> None:
-    """Be the fleet's coordinator, for a launch on a machine that clusters do not reach; `LEAVE` is for all of them.
-
-    Args:
-        order: the fleet's `secret`; `clusters`, `port`, `heartbeat_timeout_s` and `host` of the coordinator.
-    """
-    os.environ.update({SECRET: order["secret"], SECRET_FILE: ""})
-    until_s = time.monotonic() + 2 * _SILENCE_S
+def run_coordinator(request: dict[str, Any], _pieces: IO[bytes]) -> None:
+    """Run the coordinator here because clusters cannot reach the launcher's machine. `LEAVE` stops the whole fleet."""
+    os.environ.update({SECRET: request["secret"], SECRET_FILE: ""})
+    until_s = time.monotonic() + 2 * _COORDINATOR_TIMEOUT_S
     while True:
         try:
             coordinator = Coordinator(
-                order["clusters"],
-                host=order["host"],
-                port=order["port"],
-                heartbeat_timeout_s=order["heartbeat_timeout_s"],
+                request["clusters"],
+                host=request["host"],
+                port=request["port"],
+                heartbeat_timeout_s=request["heartbeat_timeout_s"],
             )
             break
-        except FleetError:  # an earlier one whose lifeline broke may not have noticed yet
+        except FleetError:  # a previous coordinator that lost its connection may still hold the port
             if time.monotonic() > until_s:
                 raise
             time.sleep(_EVERY_S)
-    while select.select([0], [], [], _SILENCE_S)[0] and (said := os.read(0, 1024)):
-        if LEAVE in said:
+    while select.select([0], [], [], _COORDINATOR_TIMEOUT_S)[0] and (data := os.read(0, 1024)):
+        if LEAVE in data:
             coordinator.stop()
     coordinator.close()
 
 
-def _wait_for_an_earlier_life(directory: Path) -> None:
-    """One whose lifeline broke may not have noticed yet.
-
-    Raises:
-        ConfigError: it goes on.
-    """
-    patience_s = time.monotonic() + 2 * _PATIENCE_S
+def _wait_for_previous_attempt(directory: Path) -> None:
+    """Wait for the run lock, which a previous attempt may hold until it notices that its connection is lost."""
+    deadline_s = time.monotonic() + 2 * _HEARTBEAT_TIMEOUT_S
     while True:
         try:
             RunLock(directory).release()
             return
         except ConfigError:
-            if time.monotonic() > patience_s:
+            if time.monotonic() > deadline_s:
                 raise
             time.sleep(_EVERY_S)
 
 
-def _feed(sender: Sender, pieces: IO[bytes], ended: threading.Event) -> None:
-    """Send news until the cluster has ended, and what it wrote last."""
+def _stream_files(sender: Sender, output: IO[bytes], ended: threading.Event) -> None:
+    """Stream file changes until the cluster has exited, including its final writes."""
     last = False
     try:
         while not last:
             last = ended.wait(_EVERY_S)
-            for piece, data in sender.news():
-                pieces.write(piece.encode() + data)
-            pieces.flush()
-    except OSError:  # nobody listens, which ends the lifeline too
+            for chunk, data in sender.new_chunks():
+                output.write(chunk.encode() + data)
+            output.flush()
+    except OSError:  # the connection is closed, which `_watch_stdin` handles
         return
 
 
-def _listen() -> None:
-    """Take orders; when there are none any more, the cluster leaves."""
-    heard, told = b"", False
-    while END not in heard:
-        ready, _, _ = select.select([0], [], [], _PATIENCE_S)
-        said = os.read(0, 1024) if ready else b""
-        heard = heard[-len(LEAVE) :] + said
-        if not told and (not said or LEAVE in heard):
+def _watch_stdin() -> None:
+    """Turn commands on stdin into signals. Preempt the cluster if stdin closes or heartbeats stop."""
+    received, signalled = b"", False
+    while END not in received:
+        ready, _, _ = select.select([0], [], [], _HEARTBEAT_TIMEOUT_S)
+        data = os.read(0, 1024) if ready else b""
+        received = received[-len(LEAVE) :] + data
+        if not signalled and (not data or LEAVE in received):
             os.kill(os.getpid(), signal.SIGTERM)
-            told = True
-        if not said:
+            signalled = True
+        if not data:
             return
-    for _ in range(1 if told else 2):
+    for _ in range(1 if signalled else 2):
         os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(_TWICE_S)
+        time.sleep(_SECOND_SIGNAL_DELAY_S)
 
 
 def main() -> None:
-    """Do what the first line of standard input says; 0 when the run is complete or the cluster has left, else as
-    `moe-fragment join`.
-    """
-    pieces = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # whatever is printed goes to the launch's log
-    pieces.write(READY)
-    pieces.flush()
-    order = json.loads(_read_line() or b"{}")
+    """Serve the JSON request on the first line of stdin. Exit codes are those of `moe-fragment join`."""
+    output = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # printed output goes to the launcher log, not into the file stream
+    output.write(READY)
+    output.flush()
+    request = json.loads(_read_line() or b"{}")
     try:
-        {RUN: run, COPY: copy, RANKS: ranks, LEAD: lead, None: lambda *_: None}[order.get("do")](
-            order, pieces
-        )
+        {
+            RUN: run_cluster,
+            COPY: send_results,
+            RANKS: run_node,
+            COORDINATE: run_coordinator,
+            None: lambda *_: None,
+        }[request.get("do")](request, output)
     except (ValueError, OSError) as error:
-        _end(error, 2)
+        _exit_with(error, 2)
     except RuntimeError as error:
-        _end(error, 1)
+        _exit_with(error, 1)
     except KeyboardInterrupt:
         sys.exit(130)
 
 
 def _read_line() -> bytes:
-    """From standard input, and not through a buffer, which would keep the orders after it; empty if it ends."""
+    """Read a non-blank line from stdin, unbuffered so that later commands are not consumed. Return b"" at EOF."""
     line = b""
     while not line.endswith(b"\n"):
-        if not (said := os.read(0, 1)):
+        if not (data := os.read(0, 1)):
             return b""
-        line += said
+        line += data
     return line if line.strip() else _read_line()
 
 
-def _end(error: Exception, code: int) -> None:
+def _exit_with(error: Exception, code: int) -> None:
     sys.stderr.write(f"moe-fragment: {str(error).splitlines()[0]}\n")
     sys.exit(code)
 

@@ -1,4 +1,4 @@
-"""A connection to our own program on a cluster's first machine; see `far`."""
+"""The launcher's connection to the agent (`remote.agent`) on a cluster's first host."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ from collections.abc import Callable, Mapping
 from typing import IO, Any, Self
 
 from moe_fragment.launch.preflight import LaunchError
-from moe_fragment.launch.remote.ssh import host_of, python_there
+from moe_fragment.launch.remote.ssh import host_of, python_command
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.remote_launch import Start
 
 READY = b"moe_fragment is here\n"
-"""Said first; whatever a login shell has printed comes before it."""
-_BEAT_S = 5.0
+"""The agent's first line of output. Anything before it was printed by the login shell."""
+_HEARTBEAT_S = 5.0
 _UNREACHABLE = 255
-"""What ssh ends with if it could not do what it was asked to."""
+"""The exit code of ssh when the connection fails."""
 
 
-class Reached:
-    """Begun when it is made; `closing` it ends our program there.
+class AgentConnection:
+    """Starts the agent on a cluster's first host and sends it a request. Leaving the context stops the agent.
 
-    Args:
-        cluster: which one.
-        order: what is to be done there.
-        complain: told each line that the program or ssh complains of.
+    `on_stderr` receives each line that the agent or ssh writes to stderr.
 
     Raises:
-        LaunchError: the machine cannot be reached, or has no moe_fragment.
+        LaunchError: the host is unreachable, or moe_fragment is not installed there.
     """
 
     def __init__(
-        self, cluster: Cluster, order: Mapping[str, Any], complain: Callable[[bytes], None] = lambda _: None
+        self,
+        cluster: Cluster,
+        request: Mapping[str, Any],
+        on_stderr: Callable[[bytes], None] = lambda _: None,
     ) -> None:
-        self._cluster, self._where = cluster, host_of(cluster) or "this machine"
-        self._complain, self._complained = complain, ""
-        # A session of its own: who ends this process and all that it has started would cut the line before it can say
-        # so.
+        self._cluster, self._host = cluster, host_of(cluster) or "this machine"
+        self._on_stderr, self._last_error = on_stderr, ""
+        # Use a new session, so that terminating this process's session does not cut the connection before the agent has
+        # been told to stop.
         self._process = subprocess.Popen(
-            python_there(cluster, "moe_fragment.launch.remote.agent"),
+            python_command(cluster, "moe_fragment.launch.remote.agent"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -51,19 +51,19 @@ class Reached:
         )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._orders = self._process.stdin.fileno()
-        self.news: IO[bytes] = self._process.stdout
-        """What our program there says."""
-        self._listener = threading.Thread(target=self._listen, name="complaints", daemon=True)
+        self._stdin = self._process.stdin.fileno()
+        self.stdout: IO[bytes] = self._process.stdout
+        """The agent's standard output."""
+        self._listener = threading.Thread(target=self._read_stderr, name="stderr", daemon=True)
         self._listener.start()
-        self.tell(json.dumps(order).encode() + b"\n")
-        if not any(line == READY for line in iter(lambda: self.news.readline(1 << 16), b"")):
+        self.send(json.dumps(request).encode() + b"\n")
+        if not any(line == READY for line in iter(lambda: self.stdout.readline(1 << 16), b"")):
             code = self._process.wait()
             python = "" if code == _UNREACHABLE else f"; start.python is {(cluster.start or Start()).python}"
             raise LaunchError(
-                f"cluster {cluster.name} cannot be started on {self._where}: {self._why(code)}{python}"
+                f"cluster {cluster.name} cannot be started on {self._host}: {self._failure_reason(code)}{python}"
             )
-        threading.Thread(target=self._beat, name="beat", daemon=True).start()
+        threading.Thread(target=self._send_heartbeats, name="beat", daemon=True).start()
 
     def __enter__(self) -> Self:
         return self
@@ -73,37 +73,32 @@ class Reached:
         with contextlib.suppress(OSError):
             self._process.stdin.close()
         self._process.wait()
-        self.news.close()
+        self.stdout.close()
 
-    def tell(self, said: bytes) -> None:
-        """Send a line; a signal handler may."""
-        with contextlib.suppress(OSError):  # it has ended
-            while said:
-                said = said[os.write(self._orders, said) :]
+    def send(self, data: bytes) -> None:
+        """Write to the agent's stdin. Safe to call from a signal handler."""
+        with contextlib.suppress(OSError):  # the agent has exited
+            while data:
+                data = data[os.write(self._stdin, data) :]
 
-    def end(self) -> int:
-        """Wait until our program there has ended; with which code.
-
-        Raises:
-            LaunchError: the connection broke.
-        """
+    def wait(self) -> int:
+        """Wait for the agent to exit and return its exit code. Raise `LaunchError` if the connection was lost."""
         code = self._process.wait()
         if code in (_UNREACHABLE, -9):
-            raise LaunchError(f"the connection to {self._where} is gone: {self._why(code)}")
+            raise LaunchError(f"the connection to {self._host} is gone: {self._failure_reason(code)}")
         return code
 
-    def _why(self, code: int) -> str:
-        self._listener.join(_BEAT_S)
-        return self._complained or f"code {code}"
+    def _failure_reason(self, code: int) -> str:
+        self._listener.join(_HEARTBEAT_S)
+        return self._last_error or f"code {code}"
 
-    def _listen(self) -> None:
+    def _read_stderr(self) -> None:
         assert self._process.stderr is not None
         for line in self._process.stderr:
-            self._complained = line.decode(errors="replace").strip() or self._complained
-            self._complain(line)
+            self._last_error = line.decode(errors="replace").strip() or self._last_error
+            self._on_stderr(line)
 
-    def _beat(self) -> None:
-        """Show that this end is alive."""
+    def _send_heartbeats(self) -> None:
         while self._process.poll() is None:
-            time.sleep(_BEAT_S)
-            self.tell(b"\n")
+            time.sleep(_HEARTBEAT_S)
+            self.send(b"\n")

@@ -1,6 +1,6 @@
-"""The coordinator at a cluster's first host: `python -m moe_fragment.launch.remote.coordinator CLUSTER CLUSTERS PORT SECONDS HOST`.
+"""Run the coordinator on a cluster's first host. Arguments: `CLUSTER_JSON CLUSTERS PORT HEARTBEAT_TIMEOUT_S HOST`.
 
-To the launch that starts it, it is like `python -m moe_fragment.coordination`, whose arguments come after the cluster.
+Towards the launcher, this process behaves like `python -m moe_fragment.coordination`.
 """
 
 from __future__ import annotations
@@ -12,49 +12,47 @@ import threading
 
 from moe_fragment.coordination import fleet_secret
 from moe_fragment.launch.preflight import LaunchError
-from moe_fragment.launch.remote.agent import LEAD, LEAVE
-from moe_fragment.launch.remote.connection import Reached
+from moe_fragment.launch.remote.agent import COORDINATE, LEAVE
+from moe_fragment.launch.remote.connection import AgentConnection
 from moe_fragment.topology import Cluster
 
 
-def lend(cluster: Cluster, clusters: int, port: int, heartbeat_timeout_s: float, host: str) -> None:
-    """Have it serve a fleet there until standard input ends; a line there tells the fleet to stop.
-
-    Raises:
-        LaunchError: the host cannot be reached.
-    """
-    order = {
-        "do": LEAD,
+def run_remote_coordinator(
+    cluster: Cluster, clusters: int, port: int, heartbeat_timeout_s: float, host: str
+) -> None:
+    """Run a coordinator on the cluster's first host until stdin closes. Any line on stdin stops the fleet."""
+    request = {
+        "do": COORDINATE,
         "secret": fleet_secret(),
         "clusters": clusters,
         "port": port,
         "heartbeat_timeout_s": heartbeat_timeout_s,
         "host": host,
     }
-    with Reached(cluster, order, lambda line: _say(line.decode(errors="replace"))) as line:
-        threading.Thread(target=_end_with, args=(line,), name="end", daemon=True).start()
+    with AgentConnection(cluster, request, lambda line: _print(line.decode(errors="replace"))) as connection:
+        threading.Thread(target=_exit_with_agent, args=(connection,), name="end", daemon=True).start()
         for _ in sys.stdin:
-            line.tell(LEAVE)
+            connection.send(LEAVE)
 
 
-def _end_with(line: Reached) -> None:
-    """End this process when the coordinator has, which may not have been told to."""
+def _exit_with_agent(connection: AgentConnection) -> None:
+    """Exit this process when the remote coordinator exits or crashes."""
     try:
-        code = line.end()
+        code = connection.wait()
     except LaunchError as error:
-        _say(f"{error}\n")
+        _print(f"{error}\n")
         code = 1
     os._exit(code)
 
 
-def _say(words: str) -> None:
-    sys.stderr.write(words)
+def _print(text: str) -> None:
+    sys.stderr.write(text)
     sys.stderr.flush()
 
 
 if __name__ == "__main__":
     try:
-        lend(
+        run_remote_coordinator(
             Cluster.read(json.loads(sys.argv[1])),
             int(sys.argv[2]),
             int(sys.argv[3]),

@@ -1,8 +1,8 @@
-"""Files of a cluster's run directory on their way to another machine, while they grow.
+"""Incrementally copy the files of a cluster's run directory to another machine while they are being written.
 
-A file there is a beginning of the one here, or it is sent anew: whoever receives says how long its files are, with a
-digest of their last bytes. So both a log that grows and a transfer that broke off go on where they were. Files that say
-that others are complete come last.
+The receiver reports the size of each file and a digest of its last bytes. If that matches a prefix of the sender's
+file, only the rest is sent; otherwise the whole file is. This handles both growing logs and interrupted transfers.
+Files that mark other files as complete, such as manifests, are sent last.
 """
 
 from __future__ import annotations
@@ -19,67 +19,61 @@ from moe_fragment.observe.layout import METRICS_FILE
 from moe_fragment.run_directory import MANIFEST, checkpoint_path, make_directory
 from moe_fragment.schema import ConfigError
 
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _TAIL_BYTES = 1 << 12
 _HEAD_BYTES = 1 << 12
 _TOKEN = ".launch"
-_PASSING = ("notice", "again")
-"""What a cluster and its launcher say to each other."""
-Held = Mapping[str, tuple[int, str]]
-"""Size of each file, and a digest of its end."""
+_CONTROL_FILES = ("notice", "again")
+"""Files through which a cluster and its local launcher communicate. They are not copied."""
+Inventory = Mapping[str, tuple[int, str]]
+"""Maps each file's relative path to its size and a digest of its last bytes."""
 
 
-class MirrorError(ValueError):
-    """What came is no piece of a file."""
+class FileSyncError(ValueError):
+    """The stream contained an invalid chunk header."""
 
 
 @dataclass(frozen=True)
-class Piece:
-    """Bytes of a file, and where they belong; whatever the receiver has from there on is outdated."""
+class Chunk:
+    """The header of `size` bytes at offset `at` of a file. The receiver discards what it has from that offset on."""
 
     file: str
-    """Path inside the directory."""
+    """Path relative to the cluster's run directory."""
     at: int
     size: int
 
     def encode(self) -> bytes:
-        """The line before the bytes."""
+        """Serialize the header as the JSON line that precedes the data."""
         return json.dumps(asdict(self)).encode() + b"\n"
 
     @staticmethod
-    def decode(line: bytes) -> Piece:
-        """The reverse.
-
-        Raises:
-            MirrorError: it is none, or leads out of the directory.
-        """
+    def decode(line: bytes) -> Chunk:
+        """Parse a header line. Raise `FileSyncError` if it is malformed or its path leaves the directory."""
         try:
-            piece = Piece(**json.loads(line))
-            path = PurePosixPath(piece.file)
-            sound = 0 <= piece.size <= _PIECE_BYTES and piece.at >= 0 and "\0" not in piece.file
+            chunk = Chunk(**json.loads(line))
+            path = PurePosixPath(chunk.file)
+            valid = 0 <= chunk.size <= _CHUNK_BYTES and chunk.at >= 0 and "\0" not in chunk.file
         except (ValueError, TypeError, RecursionError):
-            raise MirrorError(f"expected a piece of a file, got {line[:80]!r}") from None
-        if not sound or path.is_absolute() or ".." in path.parts or not path.name:
-            raise MirrorError(f"expected a piece of a file of a run, got {line[:80]!r}")
-        return piece
+            raise FileSyncError(f"expected a file chunk header, got {line[:80]!r}") from None
+        if not valid or path.is_absolute() or ".." in path.parts or not path.name:
+            raise FileSyncError(f"expected a file chunk inside the run directory, got {line[:80]!r}")
+        return chunk
 
 
 def log_files(directory: Path) -> list[Path]:
-    """What a run is watched by: its log and what lies beside it."""
-    return _in_order(path for path in directory.glob("[!.]*") if path.name not in _PASSING and path.is_file())
+    """List the files needed to monitor a run: the logs and other top-level files of a cluster's directory."""
+    return _in_order(
+        path for path in directory.glob("[!.]*") if path.name not in _CONTROL_FILES and path.is_file()
+    )
 
 
-def whole(directory: Path) -> list[Path]:
-    """All that is there."""
+def all_files(directory: Path) -> list[Path]:
+    """List all non-hidden files below a directory, in transfer order."""
     return _in_order(path for path in directory.rglob("[!.]*") if path.is_file())
 
 
-def mark(directory: Path) -> str:
-    """Leave a word in a run directory, made if it is not there, by which the other side can tell that it sees it too.
-
-    Raises:
-        ConfigError: it cannot be written.
-    """
+def write_token(directory: Path) -> str:
+    """Write and return a random token with which the remote side can detect that it shares this directory."""
     make_directory(directory)
     token = uuid.uuid4().hex
     try:
@@ -89,16 +83,16 @@ def mark(directory: Path) -> str:
     return token
 
 
-def is_marked(directory: Path, token: str) -> bool:
-    """Whether this is the directory in which the other side has left that word."""
+def has_token(directory: Path, token: str) -> bool:
+    """Return whether the directory holds the launcher's token, which means that both sides share it."""
     try:
         return (directory / _TOKEN).read_text(encoding="utf-8") == token
     except (OSError, UnicodeError):
         return False
 
 
-def results(directory: Path, step: int) -> list[Path]:
-    """What an export and a report of a run need: its log, its tokenizer and the checkpoint of this step, if any."""
+def result_files(directory: Path, step: int) -> list[Path]:
+    """List the files that `export` and `report` need: the logs, the tokenizer and the checkpoint of `step`, if any."""
     folders = (directory / "tokenizer", checkpoint_path(directory, step))
     inside = [path for folder in folders for path in folder.rglob("[!.]*") if path.is_file()]
     return _in_order([*log_files(directory), *inside])
@@ -109,47 +103,42 @@ def _in_order(paths: Iterable[Path]) -> list[Path]:
     return sorted(paths, key=lambda path: (path.name in last, path))
 
 
-def held(directory: Path, files: Callable[[Path], list[Path]]) -> dict[str, tuple[int, str]]:
-    """What the receiver has."""
-    found = {}
+def inventory(directory: Path, files: Callable[[Path], list[Path]]) -> dict[str, tuple[int, str]]:
+    """Return the size and tail digest of each listed file, so that a sender can skip data that is already here."""
+    entries = {}
     for path in files(directory):
         size = path.stat().st_size
         with path.open("rb") as file:
-            found[str(path.relative_to(directory))] = size, _digest(file, size)
-    return found
+            entries[str(path.relative_to(directory))] = size, _digest(file, size)
+    return entries
 
 
 class Sender:
-    """Knows what the other side has, and hands out what it lacks.
+    """Tracks which data the receiver has and yields the missing chunks.
 
-    Args:
-        directory: of a cluster's run; it may not be there yet.
-        files: which of its files.
-        held: what the other side has.
+    `files` lists the files to send from `directory`, which need not exist yet.
     """
 
-    def __init__(self, directory: Path, files: Callable[[Path], list[Path]], held: Held) -> None:
-        self._directory, self._files, self._held = directory, files, {**held}
+    def __init__(self, directory: Path, files: Callable[[Path], list[Path]], received: Inventory) -> None:
+        self._directory, self._files, self._received = directory, files, {**received}
         self._seen: dict[str, tuple[int, int]] = {}
-        """Size and time of the last change of each file that has been sent."""
+        """Size and modification time of each file when it was last sent."""
 
     def missing_bytes(self) -> int:
-        """About how much that is."""
+        """Estimate the number of bytes that remain to be sent."""
         sizes = {
             str(path.relative_to(self._directory)): path.stat().st_size
             for path in self._files(self._directory)
         }
-        return sum(max(0, size - self._held.get(name, (0, ""))[0]) for name, size in sizes.items())
+        return sum(max(0, size - self._received.get(name, (0, ""))[0]) for name, size in sizes.items())
 
-    def news(self) -> Iterator[tuple[Piece, bytes]]:
-        """Pieces of what is new."""
+    def new_chunks(self) -> Iterator[tuple[Chunk, bytes]]:
+        """Yield the header and data of each chunk that the receiver does not have yet."""
         sizes = {}
-        for path in reversed(
-            self._files(self._directory)
-        ):  # what says that others are complete is measured first
+        for path in reversed(self._files(self._directory)):  # stat completion markers first
             try:
                 stat = path.stat()
-            except FileNotFoundError:  # a checkpoint that is not kept
+            except FileNotFoundError:  # an old checkpoint was deleted
                 continue
             sizes[path] = stat.st_size, stat.st_mtime_ns
         for path, seen in reversed(sizes.items()):
@@ -163,56 +152,48 @@ class Sender:
                 continue
             self._seen[name] = seen
 
-    def _send(self, name: str, file: IO[bytes], size: int) -> Iterator[tuple[Piece, bytes]]:
-        at, digest = self._held.get(name, (0, ""))
+    def _send(self, name: str, file: IO[bytes], size: int) -> Iterator[tuple[Chunk, bytes]]:
+        at, digest = self._received.get(name, (0, ""))
         if at > size or (at and digest != _digest(file, at)):
             at = 0
-        begins = at == 0
-        while at < size or begins:
+        is_first = at == 0
+        while at < size or is_first:
             file.seek(at)
-            data = file.read(min(_PIECE_BYTES, size - at))
-            yield Piece(name, at, len(data)), data
-            at, begins = at + len(data), False
+            data = file.read(min(_CHUNK_BYTES, size - at))
+            yield Chunk(name, at, len(data)), data
+            at, is_first = at + len(data), False
             if not data:
                 break
-        self._held[name] = at, _digest(file, at)
+        self._received[name] = at, _digest(file, at)
 
 
 def _digest(file: IO[bytes], end: int) -> str:
-    """Of the last bytes before `end`."""
+    """Hash the last `_TAIL_BYTES` of the file before offset `end`."""
     start = max(0, end - _TAIL_BYTES)
     file.seek(start)
     return hashlib.blake2b(file.read(end - start), digest_size=16).hexdigest()
 
 
-def receive(stream: IO[bytes]) -> tuple[Piece, bytes] | None:
-    """The next piece of a stream; None at its end.
-
-    Raises:
-        MirrorError: something else came.
-    """
+def receive(stream: IO[bytes]) -> tuple[Chunk, bytes] | None:
+    """Read the next chunk's header and data, or return None at the end of the stream."""
     line = stream.readline(_HEAD_BYTES)
     if not line:
         return None
-    piece = Piece.decode(line)
-    data = stream.read(piece.size)
-    return (piece, data) if len(data) == piece.size else None
+    chunk = Chunk.decode(line)
+    data = stream.read(chunk.size)
+    return (chunk, data) if len(data) == chunk.size else None
 
 
-def write(directory: Path, piece: Piece, data: bytes) -> None:
-    """Put a piece where it belongs.
-
-    Raises:
-        OSError: it cannot be written.
-    """
-    path = directory / piece.file
+def write(directory: Path, chunk: Chunk, data: bytes) -> None:
+    """Write a chunk into its file and truncate the file after it."""
+    path = directory / chunk.file
     path.parent.mkdir(parents=True, exist_ok=True)
-    if piece.at == 0:  # a small file changes at once, for whoever reads it now
-        begun = path.with_name(f".{path.name}.partial")
-        begun.write_bytes(data)
-        begun.replace(path)
+    if chunk.at == 0:  # replace atomically, so that readers never see half of a small file
+        partial = path.with_name(f".{path.name}.partial")
+        partial.write_bytes(data)
+        partial.replace(path)
         return
     with path.open("r+b") as file:
-        file.seek(piece.at)
+        file.seek(chunk.at)
         file.write(data)
         file.truncate()

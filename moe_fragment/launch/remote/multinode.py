@@ -1,8 +1,8 @@
-"""Runs the ranks of one cluster on its hosts: `python -m moe_fragment.launch.remote.multinode CLUSTER WORDS`.
+"""Run one cluster's ranks on several hosts: `python -m moe_fragment.launch.remote.multinode CLUSTER_JSON ARGS`.
 
-A launch or `join` on one of these hosts starts it, and watches it like deepspeed's launcher on a single one. By ssh it
-starts that launcher on every host, with its own environment; see `far.ranks`. When one of them ends badly, or this
-process does, all end.
+`launch` or `join` starts this on one of the hosts and supervises it like a single-node deepspeed launcher. It starts
+the deepspeed launcher on every host over ssh, passing on its environment (see `agent.run_node`). If any of them fails,
+or this process exits, all are stopped.
 """
 
 from __future__ import annotations
@@ -18,47 +18,43 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import world_info
 from moe_fragment.launch.remote.agent import END, RANKS
-from moe_fragment.launch.remote.connection import Reached
-from moe_fragment.launch.remote.ssh import name_for_ssh
+from moe_fragment.launch.remote.connection import AgentConnection
+from moe_fragment.launch.remote.ssh import resolve_ssh_alias
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.remote_launch import Start
 
 
-def spread(cluster: Cluster, words: Sequence[str]) -> int:
-    """Run them to their end; with which code that of the first host that has ended badly did.
-
-    Raises:
-        LaunchError: a host cannot be reached, or not any more.
-    """
-    order = {
+def run_on_hosts(cluster: Cluster, arguments: Sequence[str]) -> int:
+    """Run the ranks on all hosts, and return the exit code of the first host that fails, or 0."""
+    request = {
         "do": RANKS,
         "cluster": cluster.write(),
-        "towards": name_for_ssh(cluster.hosts[1].host),
+        "towards": resolve_ssh_alias(cluster.hosts[1].host),
         "world": world_info({host.host: range(host.slots) for host in cluster.hosts}),
-        "words": words,
+        "words": arguments,
         "environment": {name: value for name, value in os.environ.items() if not name.startswith("SSH_")},
     }
 
-    def reach(number: int) -> Reached:
+    def connect(number: int) -> AgentConnection:
         host = cluster.hosts[number]
-        alone = Cluster(name=cluster.name, hosts=(host,), start=_as_here(cluster))
-        return Reached(alone, {**order, "host": number}, _print)
+        single_host = Cluster(name=cluster.name, hosts=(host,), start=_start_settings(cluster))
+        return AgentConnection(single_host, {**request, "host": number}, _print)
 
     with ThreadPoolExecutor(len(cluster.hosts)) as pool, contextlib.ExitStack() as stack:
-        hosts = [stack.enter_context(host) for host in pool.map(reach, range(len(cluster.hosts)))]
+        hosts = [stack.enter_context(host) for host in pool.map(connect, range(len(cluster.hosts)))]
         try:
-            meeting_place = hosts[0].news.readline()
+            master_address = hosts[0].stdout.readline()
             for host in hosts:
-                host.tell(meeting_place)
-            ends = as_completed([pool.submit(host.end) for host in hosts])
-            return next((code for end in ends if (code := end.result())), 0)
+                host.send(master_address)
+            exits = as_completed([pool.submit(host.wait) for host in hosts])
+            return next((code for future in exits if (code := future.result())), 0)
         finally:
             for host in hosts:
-                host.tell(END)
+                host.send(END)
 
 
-def _as_here(cluster: Cluster) -> Start:
-    """How python starts on the other hosts, which have the same paths."""
+def _start_settings(cluster: Cluster) -> Start:
+    """Return settings that start Python on the other hosts with this process's interpreter and paths."""
     path = os.environ.get("PYTHONPATH")
     setup = [f"export PYTHONPATH={shlex.quote(path)}"] if path else []
     if cluster.start is not None and cluster.start.setup.strip():
@@ -72,9 +68,9 @@ def _print(line: bytes) -> None:
 
 
 def main() -> int:
-    """See the module docstring."""
+    """Run the cluster given on the command line and return the exit code."""
     try:
-        return spread(Cluster.read(json.loads(sys.argv[1])), sys.argv[2:])
+        return run_on_hosts(Cluster.read(json.loads(sys.argv[1])), sys.argv[2:])
     except LaunchError as error:
         _print(f"moe-fragment: {error}\n".encode())
         return 1

@@ -1,4 +1,4 @@
-"""The fleet's secret for processes on other hosts, whose command lines and schedulers everybody can read."""
+"""Pass the fleet secret to other hosts in a file, because command lines and scheduler records are public."""
 
 from __future__ import annotations
 
@@ -12,11 +12,7 @@ from moe_fragment.coordination import SECRET, SECRET_FILE
 
 @contextlib.contextmanager
 def secret_in_file(directory: Path) -> Iterator[None]:
-    """Inside, the environment names a file with the secret, in a directory that these hosts share.
-
-    Raises:
-        OSError: it cannot be written.
-    """
+    """Move the secret from the environment to a private file in a shared directory for the duration of the block."""
     secret = os.environ.pop(SECRET, "")
     if os.environ.get(SECRET_FILE) or not secret:
         yield

@@ -1,7 +1,7 @@
-"""A cluster whose machines a Slurm scheduler gives: a job that runs `moe-fragment join`.
+"""Run a cluster as a sequence of Slurm jobs, each of which runs `moe-fragment join`.
 
-Slurm sends the job SIGTERM before its time is over, or when somebody else's job takes its place; then the cluster saves
-and leaves, and another job, or the same one once it runs again, brings it back.
+Slurm sends SIGTERM before a job reaches its time limit or is preempted. The cluster then checkpoints and leaves the
+fleet, and rejoins in the requeued job or in a new one.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.remote_launch import Start
 
-_LOOK_S = 2.0
+_POLL_S = 2.0
 _GRACE_S = 15.0
-"""How much longer than its notice a job gets before it is cancelled."""
-_TRIES = 3
-"""How often a job is submitted again that Slurm could not start on its nodes, and holds for ever."""
+"""Extra seconds that a job gets after its grace period before it is cancelled."""
+_MAX_HELD_JOBS = 3
+"""Give up after this many consecutive jobs that Slurm failed to launch and put on hold."""
 _HELD = "HELD"
-_LIVES = (
+_ACTIVE_STATES = (
     "PENDING",
     "RUNNING",
     "CONFIGURING",
@@ -48,18 +48,18 @@ _LIVES = (
 def run_jobs(
     recipe_path: Path, recipe: Recipe, cluster: str, coordinator: str | None, *, notice_s: float
 ) -> None:
-    """Submit jobs, one after another, until the run is complete or this process is told to leave.
+    """Submit jobs one after another until the run is complete or this process receives a termination signal.
 
     Raises:
-        ConfigError: Slurm refuses the job.
-        LaunchError: a job ended badly.
-        KeyboardInterrupt: a second signal came; the job is cancelled.
+        ConfigError: Slurm rejected the job.
+        LaunchError: a job failed.
+        KeyboardInterrupt: a second signal arrived, and the job was cancelled.
     """
     topology = recipe.fleet()
-    own = topology.clusters[topology.index(cluster)]
+    spec = topology.clusters[topology.index(cluster)]
     directory = recipe.run_directory / cluster
     script = directory / "job.sh"
-    script.write_text(job_script(recipe_path, recipe, own, coordinator, notice_s=notice_s), encoding="utf-8")
+    script.write_text(job_script(recipe_path, recipe, spec, coordinator, notice_s=notice_s), encoding="utf-8")
     previous_record_ns = recorded_at_ns(directory)
 
     def is_complete() -> bool:
@@ -69,31 +69,31 @@ def run_jobs(
         steps = total_steps(recipe, cluster)
         return steps > 0 and is_merged(directory, steps)
 
-    held = 0
-    with secret_in_file(directory), stop_on_signals() as interruption:
+    held_jobs = 0
+    with secret_in_file(directory), stop_on_signals() as shutdown:
         while not is_complete():
-            job = _ask(["sbatch", "--parsable", str(script)]).partition(";")[0].strip()
-            sys.stderr.write(f"Slurm job {job} is to run cluster {cluster}\n")
+            job = _run_slurm(["sbatch", "--parsable", str(script)]).partition(";")[0].strip()
+            sys.stderr.write(f"submitted Slurm job {job} for cluster {cluster}\n")
             sys.stderr.flush()
             try:
-                interruption.politely = lambda job=job: _send_away(job)
-                while (state := _state(job)).partition(" ")[0] in _LIVES:
-                    time.sleep(_LOOK_S)
-                    asked_s = interruption.asked_at_s
-                    if asked_s is not None and time.monotonic() - asked_s > notice_s + _GRACE_S:
-                        raise LaunchError(f"Slurm job {job} did not end within its notice and is cancelled")
+                shutdown.graceful_stop = lambda job=job: _preempt_job(job)
+                while (state := _state(job)).partition(" ")[0] in _ACTIVE_STATES:
+                    time.sleep(_POLL_S)
+                    requested_s = shutdown.requested_at_s
+                    if requested_s is not None and time.monotonic() - requested_s > notice_s + _GRACE_S:
+                        raise LaunchError(f"Slurm job {job} exceeded its grace period and was cancelled")
             finally:
-                interruption.politely = None
+                shutdown.graceful_stop = None
                 subprocess.run(["scancel", job], capture_output=True, check=False)
-            if interruption.asked_at_s is not None:
+            if shutdown.requested_at_s is not None:
                 return
-            held = held + 1 if state == _HELD else 0
-            if 0 < held < _TRIES:
+            held_jobs = held_jobs + 1 if state == _HELD else 0
+            if 0 < held_jobs < _MAX_HELD_JOBS:
                 sys.stderr.write(f"Slurm could not start job {job} on its nodes\n")
                 continue
             if state == _HELD:
                 raise LaunchError(
-                    f"Slurm could not start {held} jobs on their nodes; slurmd.log there says why"
+                    f"Slurm could not start {held_jobs} jobs on their nodes; slurmd.log there says why"
                 )
             if not state.startswith(("COMPLETED", "TIMEOUT", "PREEMPTED", "NODE_FAIL")):
                 raise LaunchError(f"Slurm job {job} ended ({state}); {directory}/slurm.log says why")
@@ -104,7 +104,7 @@ def run_jobs(
 def job_script(
     recipe_path: Path, recipe: Recipe, cluster: Cluster, coordinator: str | None, *, notice_s: float
 ) -> str:
-    """What sbatch gets: options first, then the command of the cluster."""
+    """Return the sbatch script that runs `moe-fragment join` for the cluster."""
     start = cluster.start or Start()
     assert start.slurm is not None
     directory = (recipe.run_directory / cluster.name).absolute()
@@ -135,8 +135,8 @@ def job_script(
     )
 
 
-def on_nodes(cluster: Cluster) -> list[str]:
-    """What starts the ranks of a cluster on all nodes of the job that this process is in."""
+def srun_command(cluster: Cluster) -> list[str]:
+    """Return the srun command that starts a deepspeed launcher on every node of the current job."""
     assert cluster.start is not None
     assert cluster.start.slurm is not None
     nodes = cluster.start.slurm.nodes
@@ -144,50 +144,50 @@ def on_nodes(cluster: Cluster) -> list[str]:
     return [
         *("srun", f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1", "--kill-on-bad-exit=1"),
         *(sys.executable, "-u", "-m", "moe_fragment.launch.remote.slurm_node", world_info(world)),
-        *(f"--master_addr={_meeting_place(cluster)}", f"--master_port={free_port()}"),
+        *(f"--master_addr={_master_address(cluster)}", f"--master_port={free_port()}"),
     ]
 
 
-def _meeting_place(cluster: Cluster) -> str:
-    """Where the other nodes of this process's job reach this one, which is the first."""
+def _master_address(cluster: Cluster) -> str:
+    """Return the address at which the job's other nodes reach this node, which is the first."""
     if address := address_in(cluster, "inner_network"):
         return address
-    nodes, own = os.environ.get("SLURM_JOB_NODELIST", ""), socket.gethostname()
-    told = subprocess.run(
+    nodes, hostname = os.environ.get("SLURM_JOB_NODELIST", ""), socket.gethostname()
+    output = subprocess.run(
         ["scontrol", "show", "node", "--oneliner", nodes], capture_output=True, text=True, check=False
     ).stdout
-    others = [word.partition("=")[2] for word in told.split() if word.startswith("NodeAddr=")][1:]
+    others = [word.partition("=")[2] for word in output.split() if word.startswith("NodeAddr=")][1:]
     with contextlib.suppress(OSError):
-        return address_towards(others[-1]) if others else own
-    return own
+        return address_towards(others[-1]) if others else hostname
+    return hostname
 
 
-def _ask(command: list[str]) -> str:
+def _run_slurm(command: list[str]) -> str:
     try:
-        asked = subprocess.run(command, capture_output=True, text=True, check=False)
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
     except FileNotFoundError:
         raise ConfigError(f"there is no Slurm on {socket.gethostname()}: no command {command[0]}") from None
-    if asked.returncode:
-        said = asked.stderr.strip().splitlines() or [f"code {asked.returncode}"]
-        raise ConfigError(f"{command[0]} refuses the job: {said[0]}")
-    return asked.stdout
+    if result.returncode:
+        lines = result.stderr.strip().splitlines() or [f"code {result.returncode}"]
+        raise ConfigError(f"{command[0]} refuses the job: {lines[0]}")
+    return result.stdout
 
 
 def _state(job: str) -> str:
-    """Of a job, and how it ended; `RUNNING` while the scheduler does not answer, `HELD` if it could not start it."""
-    asked = subprocess.run(
+    """Return a job's state and exit code: `RUNNING` if Slurm does not respond, `HELD` if the job failed to launch."""
+    result = subprocess.run(
         ["scontrol", "show", "job", "--oneliner", job], capture_output=True, text=True, check=False
     )
-    if asked.returncode:
-        return "UNKNOWN" if "Invalid job id" in asked.stderr else "RUNNING"
-    facts = dict(fact.partition("=")[::2] for fact in asked.stdout.split())
-    if facts.get("Reason", "").startswith("launch_failed"):
+    if result.returncode:
+        return "UNKNOWN" if "Invalid job id" in result.stderr else "RUNNING"
+    fields = dict(field.partition("=")[::2] for field in result.stdout.split())
+    if fields.get("Reason", "").startswith("launch_failed"):
         return _HELD
-    return f"{facts.get('JobState', 'RUNNING')} with code {facts.get('ExitCode', '?')}"
+    return f"{fields.get('JobState', 'RUNNING')} with code {fields.get('ExitCode', '?')}"
 
 
-def _send_away(job: str) -> None:
-    """Have the cluster leave; a job that has not begun is not to begin."""
+def _preempt_job(job: str) -> None:
+    """Signal a running job to checkpoint and exit, or cancel a pending one."""
     if _state(job).startswith("PENDING"):
         subprocess.run(["scancel", job], capture_output=True, check=False)
     else:

@@ -1,4 +1,4 @@
-"""What srun starts on each node of a job: deepspeed's launcher, told which node it is on."""
+"""The program that srun starts on each node. It executes the deepspeed launcher with the node's rank."""
 
 from __future__ import annotations
 

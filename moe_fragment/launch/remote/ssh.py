@@ -1,4 +1,4 @@
-"""Commands on machines that are reached by ssh, with the names, keys, users and ports of `~/.ssh/config`."""
+"""Build ssh commands. Host aliases, keys, users and ports come from `~/.ssh/config`."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from moe_fragment.topology import Cluster
 from moe_fragment.topology.remote_launch import Start
 
 _OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3")
-"""Nobody is there to type a password; and a host that does not answer for 15 s is gone."""
+"""Never prompt for a password, and disconnect from a host that has not responded for 15 s."""
 
 
 def host_of(cluster: Cluster) -> str | None:
-    """The machine on which a cluster is started; None for this one."""
+    """Return the ssh host on which a cluster is started, or None for this machine."""
     if cluster.start is not None and cluster.start.ssh is not None:
         return cluster.start.ssh
     return cluster.hosts[0].host if cluster.hosts else None
 
 
-def name_for_ssh(host: str) -> str:
-    """What `~/.ssh/config` calls a host on the network."""
-    asked = subprocess.run(["ssh", "-G", host], capture_output=True, text=True, check=False)
-    names = (line.partition(" ")[2] for line in asked.stdout.splitlines() if line.startswith("hostname "))
+def resolve_ssh_alias(host: str) -> str:
+    """Resolve an ssh host alias to its network host name, using `~/.ssh/config`."""
+    result = subprocess.run(["ssh", "-G", host], capture_output=True, text=True, check=False)
+    names = (line.partition(" ")[2] for line in result.stdout.splitlines() if line.startswith("hostname "))
     return next(names, host.rpartition("@")[2])
 
 
-def python_there(cluster: Cluster, module: str) -> list[str]:
-    """What runs a module of ours where a cluster is started, in its directory and after its set-up."""
+def python_command(cluster: Cluster, module: str) -> list[str]:
+    """Return the command that runs a Python module on the cluster's host, using its `start` directory and setup."""
     host, start = host_of(cluster), cluster.start or Start()
     python = sys.executable if host is None and start.python == Start().python else start.python
     lines = [f"cd {_quoted(start.directory)}"] if start.directory else []
@@ -36,12 +36,12 @@ def python_there(cluster: Cluster, module: str) -> list[str]:
     script = " || exit\n".join([*lines, f"exec {_quoted(python)} -m {module}"])
     if host is None:
         return ["bash", "-c", script]
-    # A login shell, as only that knows modules on many clusters.
+    # On many clusters, `module load` only works in a login shell.
     return ["ssh", *_OPTIONS, host, f"bash -lc {shlex.quote(script)}"]
 
 
 def _quoted(path: str) -> str:
-    """For a shell, which still knows whose home directory `~` is."""
+    """Quote a path for the shell, leaving a leading `~` or `~user` to be expanded."""
     home, slash, rest = path.partition("/")
     if home == "~" or (home.startswith("~") and home[1:].isidentifier()):
         return f"{home}{slash}{shlex.quote(rest) if rest else ''}"

@@ -8,23 +8,23 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.launch.remote.file_sync import (
-    MirrorError,
-    Piece,
+    Chunk,
+    FileSyncError,
     Sender,
-    held,
-    is_marked,
+    all_files,
+    has_token,
+    inventory,
     log_files,
-    mark,
     receive,
-    results,
-    whole,
+    result_files,
     write,
+    write_token,
 )
 
 
 def copy(sender: Sender, there: Path) -> int:
     """Send what is new, through a stream; how many bytes."""
-    stream = io.BytesIO(b"".join(piece.encode() + data for piece, data in sender.news()))
+    stream = io.BytesIO(b"".join(chunk.encode() + data for chunk, data in sender.new_chunks()))
     sent = 0
     while (news := receive(stream)) is not None:
         write(there, *news)
@@ -33,7 +33,7 @@ def copy(sender: Sender, there: Path) -> int:
 
 
 def contents(directory: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(directory)): path.read_bytes() for path in whole(directory)}
+    return {str(path.relative_to(directory)): path.read_bytes() for path in all_files(directory)}
 
 
 def test_a_log_grows_and_files_change(tmp_path: Path) -> None:
@@ -43,7 +43,7 @@ def test_a_log_grows_and_files_change(tmp_path: Path) -> None:
     (here / "metrics.jsonl").write_bytes(b"1\n" * 5000)
     (here / "empty.bin").touch()
     (here / "notice").write_text("now")
-    sender = Sender(here, log_files, held(there, log_files))
+    sender = Sender(here, log_files, inventory(there, log_files))
     assert copy(sender, there) == 10_000
     assert contents(there) == {name: data for name, data in contents(here).items() if name != "notice"}
     assert copy(sender, there) == 0
@@ -55,7 +55,7 @@ def test_a_log_grows_and_files_change(tmp_path: Path) -> None:
     assert copy(sender, there) == 2
     # Another sender, as after a connection that broke; and a file that was begun anew in the meantime.
     (here / "metrics.jsonl").write_bytes(b"3\n" * 5002)
-    assert copy(Sender(here, log_files, held(there, log_files)), there) == 10_004
+    assert copy(Sender(here, log_files, inventory(there, log_files)), there) == 10_004
     assert contents(there) == {name: data for name, data in contents(here).items() if name != "notice"}
 
 
@@ -67,11 +67,11 @@ def test_a_checkpoint_is_whole_before_it_says_so(tmp_path: Path) -> None:
         (checkpoint / "manifest.json").write_text("{}")
         (checkpoint / "rank-00000.safetensors").write_bytes(bytes(3_000_000))
     there.mkdir()
-    sender = Sender(here, lambda directory: results(directory, 2), held(there, whole))
+    sender = Sender(here, lambda directory: result_files(directory, 2), inventory(there, all_files))
     assert sender.missing_bytes() == 3_000_002
-    pieces = [piece for piece, _ in sender.news()]
-    assert [Path(piece.file).name for piece in pieces] == ["rank-00000.safetensors"] * 3 + ["manifest.json"]
-    assert {Path(piece.file).parent.name for piece in pieces} == {"step-00000002"}
+    pieces = [chunk for chunk, _ in sender.new_chunks()]
+    assert [Path(chunk.file).name for chunk in pieces] == ["rank-00000.safetensors"] * 3 + ["manifest.json"]
+    assert {Path(chunk.file).parent.name for chunk in pieces} == {"step-00000002"}
 
 
 @pytest.mark.parametrize(
@@ -81,18 +81,18 @@ def test_a_checkpoint_is_whole_before_it_says_so(tmp_path: Path) -> None:
         b"[]\n",
         b"[" * 4000,
         b'{"file": "a", "at": 0}\n',
-        *(Piece(name, 0, 1).encode() for name in ("/etc/passwd", "../other", "a/../../b", "", ".", "a\0")),
-        Piece("a", -1, 1).encode(),
-        Piece("a", 0, 1 << 40).encode(),
+        *(Chunk(name, 0, 1).encode() for name in ("/etc/passwd", "../other", "a/../../b", "", ".", "a\0")),
+        Chunk("a", -1, 1).encode(),
+        Chunk("a", 0, 1 << 40).encode(),
     ],
 )
 def test_what_is_no_piece_of_a_run_is_refused(line: bytes) -> None:
-    with pytest.raises(MirrorError, match=r"^expected a piece of a file"):
+    with pytest.raises(FileSyncError, match=r"^expected a piece of a file"):
         receive(io.BytesIO(line + b"x"))
 
 
 def test_both_ends_notice_that_they_see_the_same_directory(tmp_path: Path) -> None:
-    word = mark(tmp_path / "run")
-    assert is_marked(tmp_path / "run", word)
-    assert not is_marked(tmp_path, word)
-    assert not is_marked(tmp_path / "run", mark(tmp_path / "other"))
+    word = write_token(tmp_path / "run")
+    assert has_token(tmp_path / "run", word)
+    assert not has_token(tmp_path, word)
+    assert not has_token(tmp_path / "run", write_token(tmp_path / "other"))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from moe_fragment.launch.remote.ssh import host_of, python_there
+from moe_fragment.launch.remote.ssh import host_of, python_command
 from moe_fragment.topology import Cluster, Host
 from moe_fragment.topology.remote_launch import Slurm, Start
 
@@ -24,7 +24,7 @@ def test_a_shell_there_comes_to_python_in_the_right_place(tmp_path: Path, direct
     module = tmp_path / "it's here" / "where.py"
     module.write_text("import os; print(os.getcwd(), os.environ['SAID'])")
     (tmp_path / "where.py").write_text(module.read_text())
-    words = python_there(
+    words = python_command(
         cluster(directory=directory, python=sys.executable, setup="export SAID='a  b'"), "where"
     )
     assert words[0] == "ssh"
@@ -44,7 +44,7 @@ def test_a_shell_there_comes_to_python_in_the_right_place(tmp_path: Path, direct
 
 def test_a_missing_directory_ends_it() -> None:
     asked = subprocess.run(
-        ["sh", "-c", python_there(cluster(directory="/none"), "this")[-1]], capture_output=True, check=False
+        ["sh", "-c", python_command(cluster(directory="/none"), "this")[-1]], capture_output=True, check=False
     )
     assert asked.returncode
     assert b"/none" in asked.stderr
@@ -54,7 +54,7 @@ def test_where_a_cluster_is_started() -> None:
     assert host_of(cluster()) == "me@oregon"
     assert host_of(cluster(ssh="jump")) == "jump"
     assert host_of(Cluster(name="ada", processes=2, start=Start(slurm=Slurm()))) is None
-    assert python_there(Cluster(name="ada", processes=2, start=Start(slurm=Slurm())), "this") == [
+    assert python_command(Cluster(name="ada", processes=2, start=Start(slurm=Slurm())), "this") == [
         "bash",
         "-c",
         f"exec {sys.executable} -m this",
