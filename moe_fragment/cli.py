@@ -61,11 +61,11 @@ def moe_fragment(
     """Train mixture-of-experts transformers across fragmented GPU clusters.
 
     \b
-      moe-fragment demo                 a first run on this machine, in minutes
-      moe-fragment init my-run          a recipe of your own
-      moe-fragment doctor my-run        whether it can run here
-      moe-fragment launch my-run        its training
-      moe-fragment COMMAND -h           more about a command
+      moe-fragment demo                 train a small model on this machine
+      moe-fragment init my-run          create a starter recipe
+      moe-fragment doctor my-run        check that it can run on this host
+      moe-fragment launch my-run        start or resume training
+      moe-fragment COMMAND -h           show help for a command
     """
 
 

@@ -19,7 +19,10 @@ Overrides = Annotated[
 ParentPid = Annotated[
     int | None,
     typer.Option(
-        "--end-with", metavar="PID", help="Stop the run when the local process with this PID exits."
+        "--parent-pid",
+        "--end-with",
+        metavar="PID",
+        help="Stop the run when the local process with this PID exits.",
     ),
 ]
 Quiet = Annotated[bool, typer.Option("--quiet", help="Do not show progress.")]

@@ -48,13 +48,20 @@ def doctor(
     call: Annotated[
         str | None,
         typer.Option(
+            "--connect",
+            "--call",
             metavar="HOST:PORT",
             help="Also measure the link to the host that runs `doctor --listen` at this address.",
         ),
     ] = None,
     within: Annotated[
         str,
-        typer.Option(metavar="DURATION", help="Time limit for all checks, such as 90 (seconds) or 5min."),
+        typer.Option(
+            "--timeout",
+            "--within",
+            metavar="DURATION",
+            help="Time limit for all checks, such as 90 (seconds) or 5min.",
+        ),
     ] = "10 min",
     as_json: Json = False,
 ) -> None:
@@ -65,15 +72,15 @@ def doctor(
 
     \b
       moe-fragment doctor my-run
-      moe-fragment doctor recipe.yaml --cluster oregon --listen 10.80.1.1:29401
-      moe-fragment doctor recipe.yaml --cluster frankfurt --call 10.80.1.1:29401
+      moe-fragment doctor my-run --cluster east --listen 10.80.1.1:29401
+      moe-fragment doctor my-run --cluster west --connect 10.80.1.1:29401
 
     Exits with 1 if a check found an error or did not complete, and with 0 otherwise.
     """
     from moe_fragment.doctor import diagnose
     from moe_fragment.topology.topology import check_address
 
-    for option, address in (("--coordinator", coordinator), ("--listen", listen), ("--call", call)):
+    for option, address in (("--coordinator", coordinator), ("--listen", listen), ("--connect", call)):
         if address is not None:
             try:
                 check_address(address)
@@ -81,14 +88,14 @@ def doctor(
                 raise typer.BadParameter(str(error), param_hint=option) from None
     if listen and call:
         raise typer.BadParameter(
-            "cannot be combined with --listen; use one on each host", param_hint="--call"
+            "cannot be combined with --listen; use one on each host", param_hint="--connect"
         )
     if cluster is not None and recipe is None:
         raise typer.BadParameter("requires a RECIPE that defines the cluster", param_hint="--cluster")
     within_s = _parse_time_limit(within)
     if listen:
         arguments = [] if recipe is None else [str(recipe), *(overrides or [])]
-        command = shlex.join(["moe-fragment", "doctor", *arguments, "--call", listen])
+        command = shlex.join(["moe-fragment", "doctor", *arguments, "--connect", listen])
         sys.stderr.write(f"waiting at {listen}; on the other host: {command}\n")
     diagnosis = diagnose(
         recipe,
@@ -109,15 +116,15 @@ def doctor(
 
 
 def _parse_time_limit(text: str) -> float:
-    """Parse `--within`; a number without a unit means seconds."""
+    """Parse `--timeout`; a number without a unit means seconds."""
     from moe_fragment.units import UnitError, parse_duration
 
     try:
         limit_s = parse_duration(f"{text} s" if text.replace(".", "", 1).isdecimal() else text)
     except UnitError as error:
-        raise typer.BadParameter(str(error), param_hint="--within") from None
+        raise typer.BadParameter(str(error), param_hint="--timeout") from None
     if limit_s == 0:
-        raise typer.BadParameter(f"expected a duration above zero, got {text!r}", param_hint="--within")
+        raise typer.BadParameter(f"expected a duration above zero, got {text!r}", param_hint="--timeout")
     return limit_s
 
 
@@ -137,7 +144,7 @@ def _print(diagnosis: Diagnosis, *, installation_only: bool) -> None:
     ]
     runs = f", which runs {' and '.join(diagnosis.clusters)}" if diagnosis.clusters else ""
     print(f"{diagnosis.host}{runs}\n  {', '.join(versions)}\n  {', '.join(resources)}")
-    if (link := diagnosis.way) is not None:
+    if (link := diagnosis.link) is not None:
         rates = f"{format_rate(link.there_bytes_per_s)}, back {format_rate(link.back_bytes_per_s)}"
         rtt = format_duration(link.rtt_s)
         print(f"  to {link.cluster or 'the other host'}: {rates} (streams: {link.streams}), round trip {rtt}")
@@ -147,7 +154,7 @@ def _print(diagnosis: Diagnosis, *, installation_only: bool) -> None:
     for finding in diagnosis.findings:
         label = "not checked" if finding.skipped else finding.severity.replace("unknown", "cannot tell")
         counts[label] += 1
-        print(f"\n{label} ({finding.check}): {finding.sentence}\n  -> {finding.cure}")
+        print(f"\n{label} ({finding.check}): {finding.message}\n  -> {finding.fix}")
     totals = [
         f"{counts[kind]} {kind}{'s' * (counts[kind] > 1)}" for kind in ("error", "warning") if counts[kind]
     ]

@@ -35,7 +35,10 @@ def join(
     notice: Annotated[
         str,
         typer.Option(
-            metavar="DURATION", help="Time allowed to save a checkpoint and exit after a termination signal."
+            "--grace-period",
+            "--notice",
+            metavar="DURATION",
+            help="Time allowed to save a checkpoint and exit after a termination signal.",
         ),
     ] = "30 s",
     as_json: Json = False,
@@ -44,7 +47,7 @@ def join(
     """Run one cluster of a fleet across machines.
 
     Run this on the cluster's first host. Start `moe-fragment coordinator` first, unless the clusters communicate
-    through an object store (fabric.through). If the cluster fails while the others keep training, it is restarted.
+    through an object store (fabric.object_store). If the cluster fails while the others keep training, it is restarted.
 
     On SIGTERM, SIGHUP or Ctrl-C the cluster finishes its step, saves a checkpoint and leaves within the grace period; a
     second signal kills it. The other clusters continue. Rerun the command to rejoin.

@@ -1,7 +1,7 @@
-"""Whether a recipe can run on this host: found in seconds, before anything is started, with what to do about it.
+"""Check whether a run can work on this host before starting it, and suggest a fix for each problem.
 
-Every check is a function of a module in `checks`. They run side by side, each with a time limit, and say so when they
-cannot tell. Nothing is repaired here, and no other host is looked at but for whether it answers.
+Each check is a function in `checks`. Checks run concurrently under a time limit and report when they are inconclusive.
+They repair nothing, and test other hosts only for reachability.
 """
 
 from moe_fragment.doctor.cross_host import compare

@@ -1,4 +1,4 @@
-"""Work beside other work, in threads that never keep the process from ending, whatever they wait for."""
+"""Run functions in daemon threads, so that a blocked check cannot keep the process from exiting."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-def begin(act: Callable[[], T]) -> Future[T]:
-    """What `act` returns, once it has."""
-    outcome: Future[T] = Future()
+def run_in_thread(function: Callable[[], T]) -> Future[T]:
+    """Call a function in a daemon thread and return a future for its result."""
+    future: Future[T] = Future()
 
     def run() -> None:
         try:
-            outcome.set_result(act())
+            future.set_result(function())
         except BaseException as error:
-            outcome.set_exception(error)
+            future.set_exception(error)
 
-    threading.Thread(target=run, name="beside", daemon=True).start()
-    return outcome
+    threading.Thread(target=run, name="doctor", daemon=True).start()
+    return future
 
 
-def at_once(act: Callable[[S], T], items: Iterable[S]) -> list[T]:
-    """What `act` returns for each."""
-    return [outcome.result() for outcome in [begin(partial(act, item)) for item in items]]
+def map_in_threads(function: Callable[[S], T], items: Iterable[S]) -> list[T]:
+    """Apply a function to all items concurrently and return the results in order."""
+    return [future.result() for future in [run_in_thread(partial(function, item)) for item in items]]

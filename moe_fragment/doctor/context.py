@@ -1,4 +1,4 @@
-"""What is examined: this host, and what a recipe wants of it."""
+"""The information shared by all checks: this host, and what the run's config requires of it."""
 
 from __future__ import annotations
 
@@ -7,43 +7,39 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
-from moe_fragment.doctor.background import at_once
+from moe_fragment.doctor.background import map_in_threads
 from moe_fragment.doctor.gpus import Gpus, find_gpus
 from moe_fragment.doctor.machine import is_this_machine
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Host, Topology
 
 T = TypeVar("T")
-_PROGRAM_S = 60.0
+_SUBPROCESS_TIMEOUT_S = 60.0
 
 
 class Once(Generic[T]):
-    """An answer that several checks want, side by side, and that is looked for once.
+    """A thread-safe lazy value: the first call computes it, and later calls reuse it."""
 
-    Args:
-        find: finds it.
-    """
-
-    def __init__(self, find: Callable[[], T]) -> None:
-        self._find, self._lock, self._found = find, threading.Lock(), list[T]()
+    def __init__(self, compute: Callable[[], T]) -> None:
+        self._compute, self._lock, self._result = compute, threading.Lock(), list[T]()
 
     def __call__(self) -> T:
         with self._lock:
-            if not self._found:
-                self._found.append(self._find())
-            return self._found[0]
+            if not self._result:
+                self._result.append(self._compute())
+            return self._result[0]
 
 
-class Subject:
-    """This host and a recipe.
+class CheckContext:
+    """The host and config that the checks examine.
 
     Args:
-        recipe: None for the host and the installation alone.
-        clusters: names of those that run here; None for those whose hosts say so.
-        hosts: where the ranks of each of them run, if not as the topology says; nothing for this machine alone.
-        coordinator: `host:port`; default the topology's.
-        limit_s: how long checks may take.
-        told: what processes with torch say on a topic, see `Probe`; None where there is no time for them.
+        config: a recipe or fleet config; None checks only the host and the installation.
+        clusters: names of the clusters that run here; None matches this machine against the topology's hosts.
+        hosts: replaces those clusters' hosts in the topology; empty means this machine only.
+        coordinator: `host:port`; defaults to the one in the topology.
+        limit_s: time limit for all checks.
+        probe: returns the result of a `Probe` by topic; None if there is no time to import torch.
     """
 
     def __init__(
@@ -54,77 +50,77 @@ class Subject:
         hosts: Sequence[Host] | None = None,
         coordinator: str | None = None,
         limit_s: float = 10.0,
-        told: Callable[[str], Mapping[str, Any] | None] | None = None,
+        probe: Callable[[str], Mapping[str, Any] | None] | None = None,
     ) -> None:
         self.recipe = recipe
         self.topology: Topology | None = recipe.fleet() if recipe else None
         self._named, self._hosts = clusters, hosts
         self.coordinator = coordinator or (self.topology.coordinator if self.topology else None)
         self._until_s = time.monotonic() + limit_s
-        self._told = told
-        self.gpus: Once[Gpus] = Once(lambda: find_gpus(self.left_s))
-        """What the NVIDIA driver says."""
-        self._here: Once[tuple[Cluster, ...]] = Once(self._find_clusters)
-        self._places: dict[str, int] = {}
+        self._probe = probe
+        self.gpus: Once[Gpus] = Once(lambda: find_gpus(self.timeout_s))
+        """Returns the GPUs that the NVIDIA driver reports, querying it only once."""
+        self._local_clusters: Once[tuple[Cluster, ...]] = Once(self._find_clusters)
+        self._host_indices: dict[str, int] = {}
 
     @property
-    def left_s(self) -> float:
+    def timeout_s(self) -> float:
         """How long a check may wait for an external program, such as ssh or nvidia-smi."""
-        return min(_PROGRAM_S, max(0.1, self._until_s - time.monotonic()))
+        return min(_SUBPROCESS_TIMEOUT_S, max(0.1, self._until_s - time.monotonic()))
 
     @property
-    def is_hurried(self) -> bool:
-        """Whether a launch waits, so that torch cannot be asked."""
-        return self._told is None
+    def is_quick(self) -> bool:
+        """Whether only the quick pre-launch checks run, without importing torch."""
+        return self._probe is None
 
-    def told(self, topic: str) -> Mapping[str, Any] | None:
-        """What torch, transformers and DeepSpeed say on a topic; None if nobody was asked, or nobody has answered."""
-        return None if self._told is None else self._told(topic)
+    def probe(self, topic: str) -> Mapping[str, Any] | None:
+        """Return the probe's result for `torch`, `model` or `trainer`, or None if it is unavailable."""
+        return None if self._probe is None else self._probe(topic)
 
     @property
     def clusters(self) -> tuple[Cluster, ...]:
-        """Those that run on this host, as far as that can be told."""
-        return self._here()
+        """The clusters that are known to run on this host."""
+        return self._local_clusters()
 
     def _find_clusters(self) -> tuple[Cluster, ...]:
         if self.topology is None:
             return ()
         if self._named is not None:
             named = tuple(self.topology.clusters[self.topology.index(name)] for name in self._named)
-            return named if self._hosts is None else tuple(map(self._moved, named))
-        found = []
-        for cluster, place in zip(
-            self.topology.clusters, at_once(_place, self.topology.clusters), strict=True
+            return named if self._hosts is None else tuple(map(self._with_hosts, named))
+        local = []
+        for cluster, index in zip(
+            self.topology.clusters, map_in_threads(_local_host_index, self.topology.clusters), strict=True
         ):
-            if cluster.is_local or place is not None:
-                self._places[cluster.name] = place or 0
-                found.append(cluster)
-        return tuple(found)
+            if cluster.is_local or index is not None:
+                self._host_indices[cluster.name] = index or 0
+                local.append(cluster)
+        return tuple(local)
 
-    def _moved(self, cluster: Cluster) -> Cluster:
+    def _with_hosts(self, cluster: Cluster) -> Cluster:
         hosts = tuple(self._hosts or ())
         processes = None if hosts else cluster.size
         return cluster.model_copy(update={"hosts": hosts, "processes": processes, "start": None})
 
     def host_index(self, cluster: Cluster) -> int:
-        """Which of the cluster's hosts this is; the first if none has its name."""
-        if cluster.name not in self._places:
-            self._places[cluster.name] = _place(cluster) or 0
-        return self._places[cluster.name]
+        """Return this machine's index among the cluster's hosts, or 0 if none of them matches."""
+        if cluster.name not in self._host_indices:
+            self._host_indices[cluster.name] = _local_host_index(cluster) or 0
+        return self._host_indices[cluster.name]
 
     def ranks(self, cluster: Cluster) -> int:
-        """How many ranks of a cluster run on this host."""
+        """Return the number of the cluster's ranks that run on this host."""
         if not cluster.hosts:
             return cluster.ranks_per_host
         return cluster.hosts[self.host_index(cluster)].slots
 
     @property
     def on_accelerators(self) -> tuple[Cluster, ...]:
-        """Clusters here that do not train on the CPU."""
+        """The clusters on this host that train on accelerators rather than on the CPU."""
         return tuple(cluster for cluster in self.clusters if cluster.accelerator != "cpu")
 
 
-def _place(cluster: Cluster) -> int | None:
-    """Which of the cluster's hosts this machine is; None if none has its name or address."""
-    own = at_once(is_this_machine, [host.host for host in cluster.hosts])
-    return own.index(True) if True in own else None
+def _local_host_index(cluster: Cluster) -> int | None:
+    """Return this machine's index among the cluster's hosts, or None if it is not one of them."""
+    is_local = map_in_threads(is_this_machine, [host.host for host in cluster.hosts])
+    return is_local.index(True) if True in is_local else None

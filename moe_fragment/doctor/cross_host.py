@@ -1,4 +1,4 @@
-"""What only shows when the diagnoses of several hosts lie side by side: versions that differ, clocks that are apart."""
+"""Compare the doctor reports of several hosts to find version mismatches and clock skew."""
 
 from __future__ import annotations
 
@@ -9,41 +9,41 @@ from typing import Any
 from moe_fragment.doctor.finding import Finding, error, warning
 from moe_fragment.units import format_duration
 
-_CLOCKS_S = 2.0
-"""How far apart clocks may seem: an answer takes a moment from the host to whoever reads it."""
+_MAX_CLOCK_SKEW_S = 2.0
+"""Tolerated clock skew, which includes the time that a report takes to reach its reader."""
 
 
 def compare(answers: Sequence[Mapping[str, Any]], heard_at_s: Sequence[float]) -> list[Finding]:
-    """Problems between hosts.
+    """Find package version mismatches and clock skew between hosts.
 
     Args:
-        answers: what `moe-fragment doctor --json` printed on each.
-        heard_at_s: `time.time()` of the reader when each answer had come; hosts are compared by how far they are ahead
-            of that.
+        answers: the output of `moe-fragment doctor --json` on each host.
+        heard_at_s: the caller's `time.time()` on receiving each report, used as the reference for that host's clock.
     """
-    found = []
-    for one, other in pairwise(answers):
-        for package, version in one["facts"]["versions"].items():
-            theirs = other["facts"]["versions"].get(package)
-            if _release(theirs) != _release(version):
-                found.append(
+    findings = []
+    for first_report, second_report in pairwise(answers):
+        for package, version in first_report["facts"]["versions"].items():
+            other_version = second_report["facts"]["versions"].get(package)
+            if _release(other_version) != _release(version):
+                findings.append(
                     error(
-                        f"{one['host']} has {package} {version}, {other['host']} has {theirs}; they refuse each other",
+                        f"{first_report['host']} has {package} {version}, {second_report['host']} has "
+                        f"{other_version}; they cannot join the same fleet",
                         f"install the same {package} on all hosts",
                     )
                 )
     ahead_s = [answer["time_s"] - heard_s for answer, heard_s in zip(answers, heard_at_s, strict=True)]
-    if answers and max(ahead_s) - min(ahead_s) > _CLOCKS_S:
+    if answers and max(ahead_s) - min(ahead_s) > _MAX_CLOCK_SKEW_S:
         first, last = (answers[ahead_s.index(end)]["host"] for end in (max(ahead_s), min(ahead_s)))
-        found.append(
+        findings.append(
             warning(
                 f"the clock of {first} is {format_duration(max(ahead_s) - min(ahead_s))} ahead of that of {last}",
-                "have both set by NTP: timedatectl set-ntp true",
+                "synchronize both clocks with NTP: timedatectl set-ntp true",
             )
         )
-    return found
+    return findings
 
 
 def _release(version: str | None) -> str | None:
-    """Without what tells builds for other devices apart, as clusters compare them too."""
+    """Strip the local version suffix, such as `+cu128`, which clusters also ignore when they compare versions."""
     return version and version.partition("+")[0]

@@ -1,4 +1,4 @@
-"""All checks on one host: with a recipe what that needs here, without one the machine and the installation."""
+"""Run all checks on this host, against a config or only for the machine and the installation."""
 
 from __future__ import annotations
 
@@ -16,43 +16,48 @@ from typing import Any
 
 import psutil
 
-from moe_fragment.doctor.background import begin
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.background import run_in_thread
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, skipped
 from moe_fragment.doctor.link_comparison import measure
-from moe_fragment.doctor.link_measurement import LinkTest
+from moe_fragment.doctor.link_measurement import LinkMeasurement
 from moe_fragment.doctor.probe import Probe
 from moe_fragment.doctor.registry import all_checks, quick_checks
-from moe_fragment.doctor.runner import by_severity, examine
+from moe_fragment.doctor.runner import by_severity, run_checks
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Host
 
-COMPARED = ("moe_fragment", "torch", "transformers", "deepspeed")
+_COMPARED_PACKAGES = ("moe_fragment", "torch", "transformers", "deepspeed")
 """Packages whose versions clusters compare when they join."""
 _QUICK_S = 5.0
-_LAST_WORDS_S = 0.5
-"""What is left to checks once torch is given up."""
+_WRAP_UP_S = 0.5
+"""Time reserved for checks to finish after the torch probe has timed out."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Diagnosis:
-    """What was found on a host."""
+    """The result of running all checks on one host."""
 
     host: str
     clusters: tuple[str, ...]
-    """Those of the recipe that run here."""
+    """Names of the clusters that run on this host."""
     facts: dict[str, Any]
-    """Versions, and what the host has."""
+    """Package versions and hardware resources of the host."""
     findings: tuple[Finding, ...]
-    """The worst first."""
-    way: LinkTest | None
-    """To another host, if that was asked for."""
+    """The problems found, most severe first."""
+    way: LinkMeasurement | None
+    """The measured link to another host, if a measurement was requested. Also available as `link`."""
     checks: int
-    """How many were made."""
+    """Number of checks that were run."""
     took_s: float
     notes: tuple[str, ...] = ()
     """Settings that were resolved automatically."""
+
+    @property
+    def link(self) -> LinkMeasurement | None:
+        """The measured link to another host, if a measurement was requested."""
+        return self.way
 
     @property
     def can_run(self) -> bool:
@@ -60,7 +65,7 @@ class Diagnosis:
         return not any(finding.severity == "error" or finding.skipped for finding in self.findings)
 
     def as_json(self) -> dict[str, Any]:
-        """Plain data; the time is that of the host when this is called, see `together`."""
+        """Return the report as JSON data, with the host's current time so that `compare` can detect clock skew."""
         return {**asdict(self), "can_run": self.can_run, "time_s": time.time()}
 
 
@@ -76,20 +81,20 @@ def diagnose(
     wait_s: float = 120.0,
     progress: Callable[[str], None] | None = None,
 ) -> Diagnosis:
-    """Look at this host.
+    """Run all checks on this host and return the findings.
 
     Args:
-        path: the recipe; None for the host and the installation alone.
-        overrides: changes to it.
-        cluster: which one runs here; default those whose hosts say so.
-        coordinator: `host:port`; default the topology's.
-        within_s: longest time for all checks.
-        listen, call: `host:port` to measure the way to another host at, see `link`.
-        wait_s: longest wait for a call.
+        path: a recipe or fleet config; None checks only the host and the installation.
+        overrides: config changes of the form `section.field=value`.
+        cluster: the cluster that runs here; defaults to those whose hosts include this machine.
+        coordinator: `host:port`; defaults to the one in the topology.
+        within_s: time limit for all checks.
+        listen, call: `host:port` to listen at or connect to, to measure the link to a `doctor` on another host.
+        wait_s: how long `listen` waits for a connection.
         progress: called periodically with a message that names the unfinished checks.
 
     Raises:
-        ConfigError: the recipe is wrong, or has no such cluster.
+        ConfigError: the config is invalid or has no such cluster.
     """
     began_s = time.monotonic()
     recipe = None if path is None else Recipe.load(path, overrides)
@@ -97,31 +102,33 @@ def diagnose(
         recipe.fleet().index(cluster)
     chosen = None if cluster is None else [cluster]
     names = chosen or (list(recipe.fleet().names) if recipe else [])
-    limit_s = within_s - _LAST_WORDS_S
+    limit_s = within_s - _WRAP_UP_S
     probe = Probe(path, overrides, names, limit_s)
-    subject = Subject(recipe, clusters=chosen, coordinator=coordinator, limit_s=limit_s, told=probe.told)
+    context = CheckContext(
+        recipe, clusters=chosen, coordinator=coordinator, limit_s=limit_s, probe=probe.result
+    )
     way, checks = None, all_checks()
-    # Beside the checks: whoever is at the other end waits.
-    link = partial(measure, subject, at=listen, to=call, wait_s=wait_s)
-    measured = begin(link) if listen or call else None
+    # Measure concurrently with the checks, because the other host is waiting.
+    link = partial(measure, context, at=listen, to=call, wait_s=wait_s)
+    measured = run_in_thread(link) if listen or call else None
     try:
-        findings = examine(subject, checks, within_s, progress)
+        findings = run_checks(context, checks, within_s, progress)
     finally:
         probe.close()
     if measured is not None:
-        way, more = measured.result()
-        findings = by_severity([*more, *findings])
-    if recipe is not None and not subject.clusters:
-        findings.append(_nobody_here(recipe))
+        way, link_findings = measured.result()
+        findings = by_severity([*link_findings, *findings])
+    if recipe is not None and not context.clusters:
+        findings.append(_no_cluster_finding(recipe))
     return Diagnosis(
         host=socket.gethostname(),
-        clusters=tuple(each.name for each in subject.clusters),
-        facts=_facts(subject),
+        clusters=tuple(spec.name for spec in context.clusters),
+        facts=_facts(context),
         findings=tuple(findings),
         way=way,
         checks=len(checks) + bool(listen or call),
         took_s=time.monotonic() - began_s,
-        notes=tuple((probe.told("model") or {}).get("notes", ())),
+        notes=tuple((probe.result("model") or {}).get("notes", ())),
     )
 
 
@@ -132,46 +139,48 @@ def before_start(
     *,
     say: Callable[[str], None] | None,
 ) -> None:
-    """The quick checks, for whoever is about to start clusters on this host; it imports nothing large.
+    """Run the quick checks before starting clusters on this host, without importing torch.
 
     Args:
-        recipe: what is started.
-        cluster: which one; None for those that are processes of this machine.
-        hosts: where its ranks run, if not as the topology says; nothing for this machine alone.
-        say: told what only warns; None to keep it quiet.
+        recipe: the recipe or fleet config to be started.
+        cluster: the cluster to check; None checks all local clusters.
+        hosts: replaces the cluster's hosts in the topology; empty means this machine only.
+        say: receives warnings; None discards them.
 
     Raises:
-        ConfigError: it cannot work; what is wrong, and what to do.
+        ConfigError: a check failed. The message lists each problem and its fix.
     """
-    # Whoever starts the others makes these checks there, and no name of theirs is looked up here.
-    local = [each.name for each in recipe.fleet().clusters if each.is_local]
-    subject = Subject(recipe, clusters=local if cluster is None else [cluster], hosts=hosts, limit_s=_QUICK_S)
-    found = examine(subject, quick_checks(), _QUICK_S)
-    if errors := [f"{one.sentence}; {one.cure}" for one in found if one.severity == "error"]:
+    # Remote clusters are checked on their own hosts, so their names are not resolved here.
+    local = [spec.name for spec in recipe.fleet().clusters if spec.is_local]
+    context = CheckContext(
+        recipe, clusters=local if cluster is None else [cluster], hosts=hosts, limit_s=_QUICK_S
+    )
+    findings = run_checks(context, quick_checks(), _QUICK_S)
+    if errors := [f"{finding.message}; {finding.fix}" for finding in findings if finding.severity == "error"]:
         raise ConfigError("\n".join(errors))
-    for one in found:
-        if one.severity == "warning" and say is not None:
-            say(f"warning: {one.sentence}; {one.cure}")
+    for finding in findings:
+        if finding.severity == "warning" and say is not None:
+            say(f"warning: {finding.message}; {finding.fix}")
 
 
-def _nobody_here(recipe: Recipe) -> Finding:
+def _no_cluster_finding(recipe: Recipe) -> Finding:
     names = ", ".join(recipe.fleet().names)
     host = socket.gethostname()
-    found = skipped(
-        f"none of the topology's hosts is {host}, so that nothing says which cluster runs here",
-        f"name it: --cluster, one of {names}",
+    finding = skipped(
+        f"none of the topology's hosts is {host}, so it is unknown which cluster runs here",
+        f"pass --cluster with one of {names}",
     )
-    return replace(found, check="cluster", host=host)
+    return replace(finding, check="cluster", host=host)
 
 
-def _facts(subject: Subject) -> dict[str, Any]:
+def _facts(context: CheckContext) -> dict[str, Any]:
     versions: dict[str, str | None] = {}
-    for name in COMPARED:
+    for name in _COMPARED_PACKAGES:
         try:
             versions[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
             versions[name] = None
-    gpus = subject.gpus()
+    gpus = context.gpus()
     return {
         "versions": versions,
         "python": platform.python_version(),

@@ -1,4 +1,4 @@
-"""What a check has found, as plain data that programs can merge from many hosts."""
+"""The result of a check, as plain data that can be merged across hosts."""
 
 from __future__ import annotations
 
@@ -6,42 +6,52 @@ from dataclasses import dataclass
 from typing import Literal
 
 Severity = Literal["error", "warning", "unknown"]
-MORE_TIME = "run doctor again with a longer --within"
+MORE_TIME = "run doctor again with a longer --timeout"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Finding:
-    """A problem, and what to do about it."""
+    """A problem that a check found, with a suggested fix."""
 
     severity: Severity
-    """`error`: the recipe cannot run here; `warning`: it can, but not as it should; `unknown`: nobody can tell."""
+    """`error`: the run cannot work here. `warning`: it works but is degraded. `unknown`: the check was inconclusive."""
     sentence: str
-    """What is wrong."""
+    """Description of the problem. Also available as `message`."""
     cure: str
-    """What to do."""
+    """The suggested fix. Also available as `fix`."""
     check: str = ""
-    """Name of the check."""
+    """Name of the check that found the problem."""
     host: str = ""
-    """Name of the host that it was found on."""
+    """Name of the host on which the problem was found."""
     skipped: bool = False
     """Whether a required check did not complete, so that the host is not verified."""
 
+    @property
+    def message(self) -> str:
+        """Description of the problem."""
+        return self.sentence
 
-def error(sentence: str, cure: str) -> Finding:
-    """The recipe cannot run here."""
-    return Finding(severity="error", sentence=sentence, cure=cure)
+    @property
+    def fix(self) -> str:
+        """The suggested fix for the problem."""
+        return self.cure
 
 
-def warning(sentence: str, cure: str) -> Finding:
-    """It can run, but not as it should."""
-    return Finding(severity="warning", sentence=sentence, cure=cure)
+def error(message: str, fix: str) -> Finding:
+    """Report a problem that prevents the run from working on this host."""
+    return Finding(severity="error", sentence=message, cure=fix)
 
 
-def skipped(sentence: str, cure: str) -> Finding:
+def warning(message: str, fix: str) -> Finding:
+    """Report a problem that degrades the run but does not prevent it."""
+    return Finding(severity="warning", sentence=message, cure=fix)
+
+
+def skipped(message: str, fix: str) -> Finding:
     """Report a required check that did not complete; the diagnosis then does not pass."""
-    return Finding(severity="unknown", sentence=sentence, cure=cure, skipped=True)
+    return Finding(severity="unknown", sentence=message, cure=fix, skipped=True)
 
 
-def unknown(sentence: str, cure: str) -> Finding:
-    """The check cannot tell, which is no error."""
-    return Finding(severity="unknown", sentence=sentence, cure=cure)
+def unknown(message: str, fix: str) -> Finding:
+    """Report an inconclusive check, which does not count as an error."""
+    return Finding(severity="unknown", sentence=message, cure=fix)

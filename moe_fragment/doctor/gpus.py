@@ -1,4 +1,4 @@
-"""What the NVIDIA driver says about this host's GPUs, by `nvidia-smi`, which needs no torch."""
+"""Query this host's GPUs with `nvidia-smi`, without importing torch."""
 
 from __future__ import annotations
 
@@ -15,68 +15,69 @@ _FIELDS = ("index", "uuid", "name", "driver_version", "memory.total", "memory.us
 
 @dataclass(frozen=True, kw_only=True)
 class Gpu:
-    """One device."""
+    """One GPU as reported by `nvidia-smi`."""
 
     index: str
     uuid: str
     name: str
     memory_bytes: int
     used_bytes: int
-    """By whatever processes run on it."""
+    """GPU memory in use by all processes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Gpus:
-    """What there is."""
+    """The NVIDIA driver version and all GPUs of this host."""
 
-    asked: bool = False
-    """Whether there is an `nvidia-smi` to ask."""
-    trouble: str = ""
-    """Why it does not answer."""
+    has_nvidia_smi: bool = False
+    error: str = ""
+    """Why `nvidia-smi` failed; empty if it succeeded."""
     driver: str = ""
-    """Version of the driver."""
     devices: tuple[Gpu, ...] = ()
-    """All of the host's."""
 
     @property
-    def parted(self) -> bool:
-        """Whether the environment names parts of devices (MIG), which are not listed here."""
+    def uses_mig(self) -> bool:
+        """Whether `CUDA_VISIBLE_DEVICES` names MIG instances, which `devices` does not list."""
         return "MIG-" in os.environ.get(VISIBLE, "")
 
     @property
     def visible(self) -> tuple[Gpu, ...]:
-        """Those that the environment lets processes see, as CUDA reads it: up to the first that does not exist."""
+        """The GPUs in `CUDA_VISIBLE_DEVICES`. As in CUDA, the list ends at the first invalid entry."""
         named = os.environ.get(VISIBLE)
         if named is None:
             return self.devices
-        found: list[Gpu] = []
-        for word in map(str.strip, named.split(",")):
-            match = [gpu for gpu in self.devices if word == gpu.index or (word and gpu.uuid.startswith(word))]
+        visible: list[Gpu] = []
+        for entry in map(str.strip, named.split(",")):
+            match = [
+                gpu for gpu in self.devices if entry == gpu.index or (entry and gpu.uuid.startswith(entry))
+            ]
             if not match:
                 break
-            found.append(match[0])
-        return tuple(found)
+            visible.append(match[0])
+        return tuple(visible)
 
 
 def find_gpus(limit_s: float) -> Gpus:
-    """Ask the driver, which may take seconds where nothing keeps it loaded."""
+    """Run `nvidia-smi` and parse its output. This can take seconds if the driver is not in persistence mode."""
     program = shutil.which("nvidia-smi")
     if program is None:
         return Gpus()
-    question = [program, f"--query-gpu={','.join(_FIELDS)}", "--format=csv,noheader,nounits"]
+    command = [program, f"--query-gpu={','.join(_FIELDS)}", "--format=csv,noheader,nounits"]
     try:
-        answer = subprocess.run(question, capture_output=True, text=True, timeout=limit_s, errors="replace")
+        result = subprocess.run(command, capture_output=True, text=True, timeout=limit_s, errors="replace")
     except subprocess.TimeoutExpired:
-        return Gpus(asked=True, trouble="it does not answer")
+        return Gpus(has_nvidia_smi=True, error="it does not answer")
     except OSError as error:
-        return Gpus(asked=True, trouble=error.strerror or str(error))
-    said = (answer.stdout.strip() or answer.stderr.strip()).splitlines()
-    if answer.returncode:
-        return Gpus(asked=True, trouble=said[0] if said else f"it ended with code {answer.returncode}")
-    rows = [[word.strip() for word in line.split(",")] for line in answer.stdout.splitlines()]
-    rows = [row for row in rows if len(row) == len(_FIELDS)]  # "No devices were found" is no row
+        return Gpus(has_nvidia_smi=True, error=error.strerror or str(error))
+    lines = (result.stdout.strip() or result.stderr.strip()).splitlines()
+    if result.returncode:
+        return Gpus(
+            has_nvidia_smi=True, error=lines[0] if lines else f"it ended with code {result.returncode}"
+        )
+    rows = [[entry.strip() for entry in line.split(",")] for line in result.stdout.splitlines()]
+    rows = [row for row in rows if len(row) == len(_FIELDS)]  # skips "No devices were found"
     return Gpus(
-        asked=True,
+        has_nvidia_smi=True,
         driver=rows[0][3] if rows else "",
         devices=tuple(
             Gpu(
@@ -88,5 +89,5 @@ def find_gpus(limit_s: float) -> Gpus:
 
 
 def _mebibytes(text: str) -> int:
-    """Bytes; none where the driver says `[N/A]`, as for memory that is the host's."""
+    """Convert MiB to bytes. Return 0 for `[N/A]`, which the driver reports for unified memory."""
     return parse_size(f"{text} MiB") if text.isdigit() else 0

@@ -1,8 +1,8 @@
-"""Rate and delay of the way between two hosts, measured by a `doctor` on each: one listens, the other calls.
+"""Measure bandwidth and latency between two hosts, with one `doctor` listening and the other connecting.
 
-Both prove the fleet's secret on every connection before anything else is read. Then they send each other noise for a
-few seconds, both ways at once and over as many connections as a run has, and tell each other how much arrived.
-The first part is left out, in which TCP is still finding out how much the way carries. Nothing is left listening.
+Every connection is authenticated with the fleet secret before anything else is read. Both sides then send for a few
+seconds at once, over as many TCP streams as a run uses, and report how much they received. TCP slow start is excluded.
+The listening socket is closed afterwards.
 """
 
 from __future__ import annotations
@@ -19,55 +19,45 @@ from moe_fragment.coordination import fleet_secret, prove
 from moe_fragment.coordination.protocol import Line, Message
 from moe_fragment.doctor.machine import split_address
 
-_CALL_S = 5.0
-"""Longest wait for the other end to listen."""
-_MOST_STREAMS = 64
-_PART_S = 3.0
-"""Longest wait for a part of the conversation."""
+_CONNECT_TIMEOUT_S = 5.0
+"""How long to retry until the other host is listening."""
+_MAX_STREAMS = 64
+_REPLY_TIMEOUT_S = 3.0
 _SEND_S = 3.0
-_LEFT_OUT = 0.4
-"""Share of that time which is not counted."""
+_WARMUP_FRACTION = 0.4
+"""Fraction of the sending time that is excluded from the measurement as TCP warm-up."""
 _PINGS, _PING_S = 20, 0.5
-"""How many small messages at most, and for how long."""
-_PIECE = 1 << 20
+"""Maximum number of pings, and maximum total time spent on them."""
+_CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class LinkTest:
-    """What was measured between this host and another."""
+class LinkMeasurement:
+    """The measured bandwidth and latency between this host and a peer."""
 
     cluster: str
-    """Of the other end; empty if it has not said."""
+    """Name of the peer's cluster; empty if unknown."""
     rtt_s: float
-    """Shortest round trip of a small message."""
+    """Minimum round-trip time of a small message."""
     there_bytes_per_s: float
-    """What arrived at the other end."""
+    """Throughput from this host to the peer."""
     back_bytes_per_s: float
-    """What arrived here."""
+    """Throughput from the peer to this host."""
     streams: int
-    """Connections at the same time."""
+    """Number of parallel TCP connections."""
 
 
-def listen(address: str, cluster: str, wait_s: float) -> LinkTest | None:
-    """Wait for one call, at this address only.
+def listen(address: str, cluster: str, wait_s: float) -> LinkMeasurement | None:
+    """Accept one authenticated peer at `address` and measure the link. Return None if none connects in `wait_s`.
 
-    Args:
-        address: `host:port` of this host.
-        cluster: name of the one here, for the other end.
-        wait_s: longest wait.
-
-    Returns:
-        what was measured; None if nobody of this fleet has called.
-
-    Raises:
-        OSError: it is not this host's address, the port is taken, or the connection broke.
+    `cluster` is this host's cluster name, which is sent to the peer.
     """
     secret, until_s = fleet_secret(), time.monotonic() + wait_s
     host, port = split_address(address)
-    family, _, _, _, own = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    with socket.create_server(own[:2], family=family) as listener:
+    family, _, _, _, local_address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    with socket.create_server(local_address[:2], family=family) as listener:
 
-        def welcome() -> socket.socket | None:
+        def accept_peer() -> socket.socket | None:
             while (left_s := until_s - time.monotonic()) > 0:
                 listener.settimeout(left_s)
                 try:
@@ -75,31 +65,31 @@ def listen(address: str, cluster: str, wait_s: float) -> LinkTest | None:
                 except TimeoutError:
                     break
                 try:
-                    connection.settimeout(_PART_S)
+                    connection.settimeout(_REPLY_TIMEOUT_S)
                     prove(connection, secret, connecting=False)
-                except OSError:  # a stranger; the next may be the right one
+                except OSError:  # authentication failed; keep waiting for the real peer
                     connection.close()
                 else:
                     return connection
             return None
 
-        if (connection := welcome()) is None:
+        if (connection := accept_peer()) is None:
             return None
         with _line(connection) as line:
-            hello = _hear(line)
-            streams = min(_MOST_STREAMS, max(1, int(hello["streams"])))
+            hello = _receive(line)
+            streams = min(_MAX_STREAMS, max(1, int(hello["streams"])))
             line.send({"cluster": cluster})
-            while "ping" in _hear(line):
+            while "ping" in _receive(line):
                 line.send({})
-            until_s = time.monotonic() + 2 * _PART_S
+            until_s = time.monotonic() + 2 * _REPLY_TIMEOUT_S
             with contextlib.ExitStack() as stack:
-                others = [
-                    stack.enter_context(other) for _ in range(streams) if (other := welcome()) is not None
+                data_sockets = [
+                    stack.enter_context(other) for _ in range(streams) if (other := accept_peer()) is not None
                 ]
-                back = _exchange(others, lambda: line.send({}))
+                back = _exchange(data_sockets, lambda: line.send({}))
             line.send({"arrived": back})
-            last = _hear(line)
-            return LinkTest(
+            last = _receive(line)
+            return LinkMeasurement(
                 cluster=str(hello["cluster"]),
                 rtt_s=float(last["rtt_s"]),
                 there_bytes_per_s=float(last["arrived"]),
@@ -108,23 +98,17 @@ def listen(address: str, cluster: str, wait_s: float) -> LinkTest | None:
             )
 
 
-def call(address: str, cluster: str, streams: int) -> LinkTest:
-    """Call a `doctor` that listens, or is about to.
+def call(address: str, cluster: str, streams: int) -> LinkMeasurement:
+    """Connect to a listening `doctor` and measure the link over `streams` parallel connections.
 
-    Args:
-        address: its `host:port`.
-        cluster: name of the one here, for the other end.
-        streams: connections at the same time.
-
-    Raises:
-        StrangerError: what answers there is something else, or has another secret.
-        OSError: nobody answers, or the connection broke.
+    `cluster` is this host's cluster name, which is sent to the peer. Raises `OSError` if the connection or
+    authentication fails.
     """
-    secret, there = fleet_secret(), split_address(address)
-    streams = min(_MOST_STREAMS, streams)
+    secret, peer_address = fleet_secret(), split_address(address)
+    streams = min(_MAX_STREAMS, streams)
 
     def dial() -> socket.socket:
-        connection = socket.create_connection(there, timeout=_PART_S)
+        connection = socket.create_connection(peer_address, timeout=_REPLY_TIMEOUT_S)
         try:
             prove(connection, secret, connecting=True)
         except BaseException:
@@ -132,23 +116,23 @@ def call(address: str, cluster: str, streams: int) -> LinkTest:
             raise
         return connection
 
-    with _line(_patiently(dial)) as line:
+    with _line(_connect_with_retry(dial)) as line:
         line.send({"cluster": cluster, "streams": streams})
-        theirs = str(_hear(line)["cluster"])
+        peer_cluster = str(_receive(line)["cluster"])
         trips: list[float] = []
         while len(trips) < _PINGS and sum(trips) < _PING_S:
             asked_at_s = time.perf_counter()
             line.send({"ping": True})
-            _hear(line)
+            _receive(line)
             trips.append(time.perf_counter() - asked_at_s)
         line.send({})
         with contextlib.ExitStack() as stack:
-            others = [stack.enter_context(dial()) for _ in range(streams)]
-            back = _exchange(others, lambda: _hear(line))
-        arrived = float(_hear(line)["arrived"])
+            data_sockets = [stack.enter_context(dial()) for _ in range(streams)]
+            back = _exchange(data_sockets, lambda: _receive(line))
+        arrived = float(_receive(line)["arrived"])
         line.send({"arrived": back, "rtt_s": min(trips)})
-        return LinkTest(
-            cluster=theirs,
+        return LinkMeasurement(
+            cluster=peer_cluster,
             rtt_s=min(trips),
             there_bytes_per_s=arrived,
             back_bytes_per_s=back,
@@ -156,9 +140,9 @@ def call(address: str, cluster: str, streams: int) -> LinkTest:
         )
 
 
-def _patiently(dial: Callable[[], socket.socket]) -> socket.socket:
-    """A connection as soon as somebody listens."""
-    until_s = time.monotonic() + _CALL_S
+def _connect_with_retry(dial: Callable[[], socket.socket]) -> socket.socket:
+    """Connect, retrying for a few seconds while the connection is refused."""
+    until_s = time.monotonic() + _CONNECT_TIMEOUT_S
     while True:
         try:
             return dial()
@@ -177,45 +161,45 @@ def _line(connection: socket.socket) -> Iterator[Line]:
         line.close()
 
 
-def _hear(line: Line) -> Message:
-    message = line.receive(_SEND_S + _PART_S)
+def _receive(line: Line) -> Message:
+    message = line.receive(_SEND_S + _REPLY_TIMEOUT_S)
     if message is None:
         raise TimeoutError("the other end has stopped answering")
     return message
 
 
 def _exchange(connections: Sequence[socket.socket], ready: Callable[[], Any]) -> float:
-    """Send and receive on all of them at once, as soon as the other end is ready too; bytes per second that arrive."""
+    """Wait for `ready`, then send and receive on all connections at once. Return the received bytes per second."""
     ready()
     begun_s = time.monotonic()
-    counted_from_s, until_s = begun_s + _LEFT_OUT * _SEND_S, begun_s + _SEND_S
+    counted_from_s, until_s = begun_s + _WARMUP_FRACTION * _SEND_S, begun_s + _SEND_S
     arrived = [0] * len(connections)
 
     def send(connection: socket.socket) -> None:
-        piece = bytes(_PIECE)
-        with contextlib.suppress(OSError):  # the other end was through first
+        chunk = bytes(_CHUNK_BYTES)
+        with contextlib.suppress(OSError):  # the peer finished first
             while time.monotonic() < until_s:
-                connection.send(piece)
+                connection.send(chunk)
 
-    def receive(at: int) -> None:
-        piece = bytearray(_PIECE)
+    def receive(index: int) -> None:
+        chunk = bytearray(_CHUNK_BYTES)
         with contextlib.suppress(OSError):
-            while time.monotonic() < until_s and (size := connections[at].recv_into(piece)):
+            while time.monotonic() < until_s and (size := connections[index].recv_into(chunk)):
                 if counted_from_s < time.monotonic() < until_s:
-                    arrived[at] += size
+                    arrived[index] += size
 
     for connection in connections:
         connection.settimeout(_SEND_S)
     threads = [
         *(threading.Thread(target=send, args=(connection,), daemon=True) for connection in connections),
-        *(threading.Thread(target=receive, args=(at,), daemon=True) for at in range(len(connections))),
+        *(threading.Thread(target=receive, args=(index,), daemon=True) for index in range(len(connections))),
     ]
     for thread in threads:
         thread.start()
     time.sleep(max(0.0, until_s - time.monotonic()))
     for connection in connections:
         with contextlib.suppress(OSError):
-            connection.shutdown(socket.SHUT_RDWR)  # wakes whoever waits on it
+            connection.shutdown(socket.SHUT_RDWR)  # unblocks the sending and receiving threads
     for thread in threads:
         thread.join()
     return sum(arrived) / (until_s - counted_from_s)

@@ -1,4 +1,4 @@
-"""Which names and addresses are this machine's."""
+"""Resolve host names and determine which names and addresses belong to this machine."""
 
 from __future__ import annotations
 
@@ -8,57 +8,55 @@ from functools import partial
 
 import psutil
 
-from moe_fragment.doctor.background import begin
+from moe_fragment.doctor.background import run_in_thread
 
 _RESOLVE_S = 3.0
-"""Longest wait for the address of a name."""
+"""Timeout for a DNS lookup."""
 
 
-def own_addresses() -> set[str]:
-    """IPv4 and IPv6 addresses of this machine's interfaces."""
+def local_addresses() -> set[str]:
+    """Return the IPv4 and IPv6 addresses of this machine's interfaces."""
     return {
-        found.address.partition("%")[0]
+        entry.address.partition("%")[0]
         for interface in psutil.net_if_addrs().values()
-        for found in interface
-        if found.family in (socket.AF_INET, socket.AF_INET6)
+        for entry in interface
+        if entry.family in (socket.AF_INET, socket.AF_INET6)
     }
 
 
 def resolve(name: str) -> str:
-    """The first address of a name.
-
-    Raises:
-        OSError: it has none, or nobody says so in time; the message is part of a sentence.
-    """
+    """Return the first IP address of a host name. Raise `OSError` if the lookup fails or times out."""
     try:
-        found = begin(partial(socket.getaddrinfo, name, None, type=socket.SOCK_STREAM)).result(_RESOLVE_S)
-        return str(found[0][4][0])
+        results = run_in_thread(partial(socket.getaddrinfo, name, None, type=socket.SOCK_STREAM)).result(
+            _RESOLVE_S
+        )
+        return str(results[0][4][0])
     except TimeoutError:
         raise OSError(f"{name} cannot be resolved (the name server does not answer)") from None
     except OSError as error:
         raise OSError(f"{name} cannot be resolved ({error.strerror or error})") from None
-    except UnicodeError:  # what no name can be
-        raise OSError(f"{name!r} is no name of a host") from None
+    except UnicodeError:  # not encodable as a DNS name
+        raise OSError(f"{name!r} is not a valid host name") from None
 
 
-def is_own(address: str) -> bool:
-    """Whether packets to an address stay on this machine."""
-    return ipaddress.ip_address(address.partition("%")[0]).is_loopback or address in own_addresses()
+def is_local_address(address: str) -> bool:
+    """Return whether an IP address belongs to this machine."""
+    return ipaddress.ip_address(address.partition("%")[0]).is_loopback or address in local_addresses()
 
 
 def is_this_machine(host: str) -> bool:
-    """Whether a host of a topology is this machine; a name that cannot be resolved is another's."""
+    """Return whether a topology host is this machine. A name that cannot be resolved counts as remote."""
     name = host.rpartition("@")[2]
     short = socket.gethostname().partition(".")[0].casefold()
     if name.partition(".")[0].casefold() == short:
         return True
     try:
-        return is_own(resolve(name))
+        return is_local_address(resolve(name))
     except OSError:
         return False
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of `host:port`, the brackets of an IPv6 address taken off."""
+    """Split `host:port` into host and port, removing the brackets of an IPv6 address."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)

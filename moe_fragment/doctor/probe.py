@@ -1,7 +1,4 @@
-"""A process that imports what ranks import, and says line by line what it finds: `moe_fragment.train.preflight.probe`.
-
-Checks wait for the topic that they need; what has not been said when time is up is not known.
-"""
+"""Run the checks that need torch in a subprocess (`train.preflight.probe`), which prints one JSON line per topic."""
 
 from __future__ import annotations
 
@@ -16,30 +13,26 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-_LAST_WORDS_S = 1.0
-"""How long what the process has written may take to arrive once it has ended."""
+_DRAIN_S = 1.0
+"""How long to wait for remaining output after the subprocess has exited."""
 
 
 class Probe:
-    """Starts the process; `close` ends it.
+    """Starts the probe subprocess and collects its results for up to `limit_s`. Call `close` to stop it.
 
-    Args:
-        recipe: its path; None to look at the installation alone.
-        overrides: changes to it.
-        clusters: names of those that run here.
-        limit_s: how long it may take.
+    If `recipe` is None, only the installation is probed. `clusters` names the clusters that run on this host.
     """
 
     def __init__(
         self, recipe: Path | None, overrides: Sequence[str], clusters: Sequence[str], limit_s: float
     ) -> None:
         self._until_s = time.monotonic() + min(limit_s, threading.TIMEOUT_MAX / 2)
-        self._heard: dict[str, Mapping[str, Any]] = {}
+        self._results: dict[str, Mapping[str, Any]] = {}
         self._changed = threading.Condition()
         self._ended = False
-        of_recipe = [] if recipe is None else [",".join(clusters), str(recipe), *overrides]
+        arguments = [] if recipe is None else [",".join(clusters), str(recipe), *overrides]
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "moe_fragment.train.preflight.probe", *of_recipe],
+            [sys.executable, "-m", "moe_fragment.train.preflight.probe", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -47,51 +40,52 @@ class Probe:
             errors="replace",
             env={"OMP_NUM_THREADS": "1", **os.environ},
         )
-        self._last_words = ""
+        self._last_error = ""
         self._threads = [
-            threading.Thread(target=hear, name="probe", daemon=True) for hear in (self._listen, self._collect)
+            threading.Thread(target=reader, name="probe", daemon=True)
+            for reader in (self._read_stdout, self._read_stderr)
         ]
         for thread in self._threads:
             thread.start()
 
-    def _listen(self) -> None:
+    def _read_stdout(self) -> None:
         assert self._process.stdout is not None
         with self._process.stdout as lines:
             for line in lines:
                 with contextlib.suppress(ValueError):
-                    said = json.loads(line)
-                    if not isinstance(said, dict) or "topic" not in said:  # libraries print too
+                    record = json.loads(line)
+                    if not isinstance(record, dict) or "topic" not in record:  # libraries print too
                         continue
                     with self._changed:
-                        self._heard[said.pop("topic")] = said
+                        self._results[record.pop("topic")] = record
                         self._changed.notify_all()
         code = self._process.wait()
-        self._threads[1].join(_LAST_WORDS_S)
+        self._threads[1].join(_DRAIN_S)
         with self._changed:
             if code:
-                self._heard.setdefault(
-                    "trainer", {"refused": self._last_words or f"it ended with code {code}"}
+                self._results.setdefault(
+                    "trainer", {"refused": self._last_error or f"it ended with code {code}"}
                 )
             self._ended = True
             self._changed.notify_all()
 
-    def _collect(self) -> None:
+    def _read_stderr(self) -> None:
         assert self._process.stderr is not None
         with self._process.stderr as lines:
             for line in lines:
-                self._last_words = line.strip() or self._last_words
+                self._last_error = line.strip() or self._last_error
 
-    def told(self, topic: str) -> Mapping[str, Any] | None:
-        """What it says on a topic; None if time is up or it has ended before."""
+    def result(self, topic: str) -> Mapping[str, Any] | None:
+        """Wait for the result on a topic. Return None if the subprocess times out or exits without one."""
         with self._changed:
             self._changed.wait_for(
-                lambda: topic in self._heard or self._ended, max(0.0, self._until_s - time.monotonic())
+                lambda: topic in self._results or self._ended, max(0.0, self._until_s - time.monotonic())
             )
-            return self._heard.get(topic)
+            return self._results.get(topic)
 
     def close(self) -> None:
-        """End it."""
+        """Kill the probe subprocess and wait for its output to be read."""
         self._process.kill()
         self._process.wait()
         for thread in self._threads:
-            thread.join(_LAST_WORDS_S)
+            thread.join(_DRAIN_S)

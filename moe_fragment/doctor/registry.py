@@ -1,4 +1,4 @@
-"""The checks: functions of the modules in `checks`, which are found by themselves."""
+"""The registry of checks, which are discovered automatically in the modules of `checks`."""
 
 from __future__ import annotations
 
@@ -8,45 +8,45 @@ import pkgutil
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding
 
-Look = Callable[[Subject], Iterable[Finding]]
+CheckFunction = Callable[[CheckContext], Iterable[Finding]]
 
 
 @dataclass(frozen=True)
 class Check:
-    """One thing to look at."""
+    """A named function that examines the host and yields findings."""
 
     name: str
-    look: Look
+    run: CheckFunction
     quick: bool
-    """Whether it takes milliseconds, imports nothing large and waits for no other host: a launch has time for it."""
+    """Whether the check runs before every launch. It must take milliseconds, without large imports or remote calls."""
 
 
-_FOUND: list[Check] = []
+_REGISTRY: list[Check] = []
 
 
-def check(*, quick: bool = False) -> Callable[[Look], Look]:
-    """Makes a check of a function, which is named after it."""
+def check(*, quick: bool = False) -> Callable[[CheckFunction], CheckFunction]:
+    """Return a decorator that registers a function as a check under the function's name."""
 
-    def add(look: Look) -> Look:
-        _FOUND.append(Check(getattr(look, "__name__", "").replace("_", " "), look, quick))
-        return look
+    def add(run: CheckFunction) -> CheckFunction:
+        _REGISTRY.append(Check(getattr(run, "__name__", "").replace("_", " "), run, quick))
+        return run
 
     return add
 
 
 @functools.cache
 def all_checks() -> tuple[Check, ...]:
-    """Every check there is, module by module in alphabetical order."""
+    """Import the check modules in alphabetical order and return all registered checks."""
     from moe_fragment.doctor import checks
 
     for module in pkgutil.iter_modules(checks.__path__):
         importlib.import_module(f"{checks.__name__}.{module.name}")
-    return tuple(_FOUND)
+    return tuple(_REGISTRY)
 
 
 def quick_checks() -> Iterator[Check]:
-    """Those that a launch has time for."""
-    return (each for each in all_checks() if each.quick)
+    """Return the checks that are fast enough to run before every launch."""
+    return (entry for entry in all_checks() if entry.quick)

@@ -80,7 +80,7 @@ def join(
     address = coordinator or recipe.meeting_place or topology.coordinator
     if coordinator is not None and recipe.meeting_place is not None:
         raise ConfigError(
-            "--coordinator: this fleet uses an object store (fabric.through) instead; remove the option"
+            "--coordinator: this fleet uses an object store (fabric.object_store) instead; remove the option"
         )
     if address is None:
         raise ConfigError(

@@ -77,7 +77,9 @@ def _check(recipe: Recipe, log: RunLog, step: int, how: How) -> None:
             "depend on the order in which clusters arrive"
         )
     if how == "uncompressed" and not _uncompressed(recipe):
-        raise ConfigError(f"--how uncompressed: run {log.name} compresses nothing (sync.codec, experts.rows)")
+        raise ConfigError(
+            f"--how uncompressed: run {log.name} compresses nothing (sync.codec, experts.dispatch_quantization)"
+        )
     if how != "elsewhere":
         return
     if len(log.clusters) == 1:

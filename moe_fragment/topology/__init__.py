@@ -1,4 +1,4 @@
-"""What a fleet is: its clusters, and the links between them."""
+"""The topology of a fleet: its clusters and the network links between them."""
 
 from moe_fragment.topology.cluster import Cluster, Host
 from moe_fragment.topology.link import Link

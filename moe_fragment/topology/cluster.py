@@ -13,7 +13,7 @@ from moe_fragment.schema import NAME, NAME_RULE, Count, FieldError, NonNegative
 from moe_fragment.topology.host import Host, NetworkName, check_host_name, check_hosts
 from moe_fragment.topology.link import Network
 from moe_fragment.topology.measurements import MeasuredCompute
-from moe_fragment.topology.quantities import Form, Written, duration_as, rate_as, size_as
+from moe_fragment.topology.quantities import UnitFormat, UnitSection, duration_as, rate_as, size_as
 from moe_fragment.topology.remote_launch import Start
 from moe_fragment.units import exact_duration, parse_duration
 
@@ -32,7 +32,7 @@ def _check_name(name: str) -> str:
 
 
 Name = Annotated[str, AfterValidator(_check_name)]
-"""Goes into file names, environment variables and command lines, so it is kept plain."""
+"""A cluster name. Its characters are restricted because it appears in paths, environment variables and commands."""
 
 
 def _read_latency(form: object) -> float:
@@ -51,56 +51,56 @@ def _read_latency(form: object) -> float:
         raise FieldError(field, str(error)) from None
 
 
-_LATENCY = Written("latency", _read_latency, lambda one_way_s: {"one_way": exact_duration(one_way_s)})
+_LATENCY = UnitFormat("latency", _read_latency, lambda one_way_s: {"one_way": exact_duration(one_way_s)})
 
 
-class Cluster(Form):
-    """Ranks that reach each other fast. Either ``processes`` on this machine or ``hosts``, never both."""
+class Cluster(UnitSection):
+    """A group of ranks on a fast network, given either as a number of ``processes`` or as ``hosts``."""
 
     keywords: ClassVar = {"accelerator": ("cpu",)}
 
     name: Name
-    """Unique in the fleet."""
+    """Name of the cluster, unique within the fleet."""
     processes: Count | None = None
-    """Ranks started on the machine that launches."""
+    """Number of ranks to start on the launching machine, or through Slurm."""
     hosts: tuple[Host, ...] = ()
-    """Its machines, in rank order; each counts as many ranks as its slots."""
+    """The cluster's machines in rank order. Each runs one rank per slot."""
     accelerator: str = Field(default="cpu", min_length=1)
-    """What a rank computes on: ``cpu``, or the accelerator's name in the planner's table such as ``h100``."""
+    """Device type of the ranks: ``cpu``, or a name from the planner's catalogue such as ``h100``."""
     bandwidth_bytes_per_s: Annotated[float | None, rate_as("bandwidth")] = None
-    """Bandwidth between two ranks of the cluster, each way; None where nobody said."""
+    """Bandwidth between two ranks of the cluster, per direction; None if unspecified."""
     one_way_s: Annotated[float | None, _LATENCY] = None
-    """Latency between two ranks of the cluster, one way; None where nobody said."""
+    """One-way latency between two ranks of the cluster; None if unspecified."""
     start: Start | None = None
-    """How ``launch`` starts it; None for processes of this machine, or by ssh on its first host."""
+    """The ssh or Slurm settings for ``launch``. By default it starts local processes, or uses ssh to the first host."""
     address: str = ""
-    """Where other clusters reach its gateways; left empty, it becomes localhost or the first host."""
+    """Address at which other clusters reach this cluster's gateways. Defaults to the first host, or localhost."""
     inner_network: NetworkName | None = None
-    """On which its hosts reach each other: an interface or a subnet; None for that which leads to the first host."""
+    """Interface or subnet for traffic within the cluster. Defaults to the one that routes to the first host."""
     outer_network: NetworkName | None = None
-    """On which other clusters reach its gateways, likewise; None for that of ``address``."""
+    """Interface or subnet for traffic to other clusters. Defaults to the one that has ``address``."""
     region: str | None = Field(default=None, min_length=1)
-    """For plans: where it is, as the planner's catalogue of links names it, such as ``aws:us-east-1``."""
+    """Planner only: the cloud region, as named in the link catalogue, such as ``aws:us-east-1``."""
     network: Network | None = None
-    """For plans: kind of network whose nominal rate ``bandwidth`` is; None if it is what is really reached."""
+    """Planner only: the network type if ``bandwidth`` is a nominal rate; None if it is the achieved rate."""
     ranks_per_node: Count | None = None
-    """For plans: ranks that share a machine; None for as many as its hosts have slots (or all, if local)."""
+    """Planner only: ranks per machine. Defaults to the hosts' slots, or to all ranks of a local cluster."""
     node_bytes_per_s: Annotated[float | None, rate_as("node_bandwidth")] = None
-    """For plans: each rank to the others of its machine when all talk, one direction; None for the catalogue's."""
+    """Planner only: intra-node bandwidth per rank and direction with all ranks sending. Default: from the catalogue."""
     egress_bytes_per_s: Annotated[float | None, rate_as("egress_bandwidth")] = None
-    """For plans: what all links out of the cluster carry together; None for as much as they can."""
+    """Planner only: limit on the combined bandwidth of all outgoing links; None for no limit."""
     memory_bytes: Annotated[Count | None, size_as("memory")] = None
-    """For plans: of one accelerator; None for the catalogue's."""
+    """Planner only: memory of one accelerator. Defaults to the catalogue value."""
     host_memory_bytes: Annotated[Count | None, size_as("host_memory")] = None
-    """For plans: of the host, per rank; None where nobody said."""
+    """Planner only: host memory per rank; None if unspecified."""
     usd_per_hour: NonNegative | None = None
-    """For plans: rent of one rank; None for the catalogue's lowest price on demand."""
+    """Planner only: hourly price per rank. Defaults to the catalogue's lowest on-demand price."""
     interruptions_per_hour: NonNegative | None = None
-    """For plans: how often the cluster is reclaimed or fails; None for never."""
+    """Planner only: how often the cluster is preempted or fails; None for never."""
     recovery_s: Annotated[float | None, duration_as("recovery")] = None
-    """For plans: from an interruption until the cluster trains again; None for the planner's default."""
+    """Planner only: time from an interruption until the cluster trains again; None for the planner's default."""
     measured: MeasuredCompute | None = None
-    """For plans: what a rank was measured to compute; None where nobody did."""
+    """Planner only: the measured compute speed of one rank, as written by ``moe-fragment profile``."""
 
     @model_validator(mode="after")
     def _check(self) -> Cluster:
@@ -134,9 +134,9 @@ class Cluster(Form):
         if self.ranks_per_node is not None and self.ranks_per_node > self.size:
             raise FieldError("ranks_per_node", f"expected at most the {self.size} ranks of the cluster")
         if self.network is not None and self.bandwidth_bytes_per_s is None:
-            raise FieldError("network", "expected bandwidth beside it, which it is about")
-        if self.inner_network is not None and not self.is_spread:
-            raise FieldError("inner_network", "expected several hosts beside it, which it joins")
+            raise FieldError("network", "requires bandwidth; set bandwidth, or remove network")
+        if self.inner_network is not None and not self.is_multinode:
+            raise FieldError("inner_network", "applies only to a cluster with several hosts; remove it")
         if self.address:
             try:
                 check_host_name(self.address)
@@ -151,20 +151,20 @@ class Cluster(Form):
         slurm = self.start and self.start.slurm
         if slurm and self.hosts:
             raise FieldError(
-                "start.slurm", "expected processes beside it, as the scheduler chooses the hosts"
+                "start.slurm", "requires processes instead of hosts, because Slurm chooses the hosts"
             )
         if slurm and self.size % slurm.nodes:
             raise FieldError(
-                "start.slurm.nodes", f"{self.size} processes cannot be spread evenly over {slurm.nodes}"
+                "start.slurm.nodes", f"{self.size} processes cannot be spread evenly over {slurm.nodes} nodes"
             )
         if self.start and not slurm and not self.hosts:
             raise FieldError(
-                "start", "expected hosts (or slurm in it) for a cluster that is not on this machine"
+                "start", "requires hosts or start.slurm; remove it for a cluster on this machine"
             )
 
     @property
     def size(self) -> int:
-        """Ranks in the cluster."""
+        """Number of ranks in the cluster."""
         return self.processes or sum(host.slots for host in self.hosts)
 
     @property
@@ -174,17 +174,19 @@ class Cluster(Form):
 
     @property
     def is_local(self) -> bool:
-        """Whether its ranks run on the machine that launches."""
+        """Whether the cluster's ranks run on the launching machine."""
         return self.processes is not None and self.start is None
 
     @property
-    def is_spread(self) -> bool:
-        """Whether it has several machines."""
+    def is_multinode(self) -> bool:
+        """Whether the cluster spans several machines."""
         return len(self.hosts) > 1 or bool(self.start and self.start.slurm and self.start.slurm.nodes > 1)
+
+    is_spread = is_multinode
 
     @property
     def ranks_per_host(self) -> int:
-        """Ranks on each of its machines, on the smallest if they differ."""
+        """Number of ranks per machine; the minimum if the machines differ."""
         if self.hosts:
             return min(host.slots for host in self.hosts)
         return self.size // (self.start.slurm.nodes if self.start and self.start.slurm else 1)

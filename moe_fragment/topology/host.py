@@ -1,4 +1,4 @@
-"""Machines by name, as ssh and DeepSpeed's hostfiles know them."""
+"""Host names, slots and network names, in the form that ssh and DeepSpeed hostfiles use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def check_host_name(host: str) -> str:
 
 
 HostName = Annotated[str, AfterValidator(check_host_name)]
-"""A host as ssh takes it, ``user@`` included."""
+"""An ssh destination, optionally with a ``user@`` prefix."""
 
 
 def check_network(network: str) -> str:
@@ -34,20 +34,20 @@ def check_network(network: str) -> str:
 
 
 NetworkName = Annotated[str, AfterValidator(check_network)]
-"""A network by what a host calls its interface to it, or by its subnet, which is the same on all hosts."""
+"""An interface name such as ``eth1``, or a subnet, which also works if interface names differ between hosts."""
 
 
 class Host(Section):
     """A machine and how many ranks it runs."""
 
     host: HostName
-    """Name or address that ssh reaches it under."""
+    """Host name or address for ssh."""
     slots: Count
-    """Ranks on it, usually one per accelerator."""
+    """Number of ranks on this host, usually one per accelerator."""
 
 
 def check_hosts(hosts: Sequence[Host]) -> None:
-    """No host twice: DeepSpeed would start one launcher on it per entry, with the same ports."""
+    """Reject duplicate hosts, on which DeepSpeed would start two launchers with the same ports."""
     seen: set[str] = set()
     for index, host in enumerate(hosts):
         if host.host in seen:

@@ -1,6 +1,6 @@
-"""DeepSpeed's hostfile: one ``host slots=8`` a line, ``#`` starts a comment.
+"""Parse DeepSpeed hostfiles: one ``host slots=8`` per line, with ``#`` comments.
 
-Read here and not by DeepSpeed's own reader, which takes a missing file for "this machine only".
+DeepSpeed's own parser is not used because it treats a missing file as "this machine only".
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class HostfileError(ValueError):
 
 
 def read_hostfile(path: Path) -> tuple[Host, ...]:
-    """The hosts of a hostfile, in its order."""
+    """Return the hosts of a hostfile in file order."""
     if not path.exists():
         raise HostfileError(f"{path}: no such hostfile")
     try:

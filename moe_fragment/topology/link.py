@@ -10,35 +10,36 @@ from pydantic import model_validator
 
 from moe_fragment.schema import FieldError, NonNegative, suggestion
 from moe_fragment.topology.measurements import MeasuredLink
-from moe_fragment.topology.quantities import Form, duration_as, fraction_as, rate_as, written_names
+from moe_fragment.topology.quantities import UnitSection, duration_as, fraction_as, rate_as, yaml_names
 from moe_fragment.units import fibre_delay, parse_distance, parse_duration, parse_rate
 
 Network = Literal["distance_aware", "ethernet"]
-"""What balances load and limits congestion: a network made for collectives at its distance (Spectrum-X, InfiniBand),
-or ordinary Ethernet."""
+"""Network type: ``distance_aware`` has load balancing and congestion control designed for collectives at its distance
+(Spectrum-X, InfiniBand); ``ethernet`` is ordinary Ethernet.
+"""
 
 
-class Link(Form):
-    """What ``source`` can send to ``target``. The way back is a link of its own."""
+class Link(UnitSection):
+    """The network path from cluster ``source`` to cluster ``target``. The reverse direction is a separate link."""
 
     source: str
     """Name of the sending cluster."""
     target: str
     """Name of the receiving cluster."""
     bandwidth_bytes_per_s: Annotated[float, rate_as("bandwidth")]
-    """Shared by all that travels this way at the same time; ``inf`` for a link that is never the limit."""
+    """Bandwidth shared by all concurrent traffic in this direction; ``inf`` for unlimited."""
     one_way_s: Annotated[float, duration_as("one_way")]
-    """Delay of the first byte, one way; half the round trip that ping shows, if both ways are alike."""
+    """One-way latency; half the round-trip time on a symmetric path."""
     jitter_s: Annotated[float, duration_as("jitter")] = 0.0
-    """How far the delay of single packets strays from ``one_way_s``."""
+    """Variation of packet latency around ``one_way_s``."""
     loss: Annotated[float, fraction_as("loss")] = 0.0
     """Fraction of the packets that are lost, 0 to 1 (1 excluded)."""
     network: Network | None = None
-    """For plans: kind of network whose nominal rate ``bandwidth`` is; None if it is what is really reached."""
+    """Planner only: the network type if ``bandwidth`` is a nominal rate; None if it is the achieved rate."""
     usd_per_gb: NonNegative | None = None
-    """For plans: price of 10^9 bytes that leave this way; None where nobody said."""
+    """Planner only: egress price per 10^9 bytes; None if unspecified."""
     measured: MeasuredLink | None = None
-    """For plans: what was measured; None where nobody did."""
+    """Planner only: measured bandwidth and latency, as written by ``moe-fragment profile``."""
 
     @model_validator(mode="after")
     def _check(self) -> Link:
@@ -58,16 +59,12 @@ class Link(Form):
 
 
 def is_for_all(entry: object) -> bool:
-    """Whether an entry of a topology says `between: all`, and stands for every link that has none of its own."""
+    """Return whether a link entry is `between: all`, the default for cluster pairs without their own entry."""
     return isinstance(entry, Mapping) and str(entry.get("between")).lower() == "all"
 
 
 def read_for_all(entry: Mapping[str, Any]) -> tuple[Link, float | None]:
-    """What `between: all` says: a link between made-up clusters, and the bytes per second out of each cluster.
-
-    Raises:
-        FieldError: as `read_entry`.
-    """
+    """Parse a `between: all` entry into a template link and the optional egress bandwidth of each cluster."""
     form = {**entry, "between": ("one", "other")}
     egress = form.pop("egress_bandwidth", None)
     if egress is None:
@@ -82,11 +79,7 @@ def read_for_all(entry: Mapping[str, Any]) -> tuple[Link, float | None]:
 
 
 def read_entry(entry: object) -> tuple[Link, ...]:
-    """The links that an entry of a topology says: both ways for `between`, one for `from` and `to`.
-
-    Raises:
-        FieldError: it says none.
-    """
+    """Parse a YAML link entry into two links for `between`, or one for `from` and `to`."""
     if not isinstance(entry, Mapping):
         return (Link.read(entry),)
     if "latency" in entry:
@@ -95,7 +88,11 @@ def read_entry(entry: object) -> tuple[Link, ...]:
         )
     if unknown := sorted(map(str, entry.keys() - _FIELDS)):
         raise FieldError(unknown[0], f"unknown field{suggestion(unknown[0], _FIELDS)}")
-    form = {field: value for field, value in entry.items() if field not in _PLACES and field not in _DELAYS}
+    form = {
+        field: value
+        for field, value in entry.items()
+        if field not in _ENDPOINT_FIELDS and field not in _DELAYS
+    }
     one_way_s = _one_way(entry)
     return tuple(
         Link.read(form, source=source, target=target, one_way_s=one_way_s)
@@ -103,18 +100,18 @@ def read_entry(entry: object) -> tuple[Link, ...]:
     )
 
 
-_PLACES = ("between", "from", "to")
+_ENDPOINT_FIELDS = ("between", "from", "to")
 _DELAYS: Mapping[str, Callable[[object], float]] = {
     "rtt": lambda text: parse_duration(text) / 2,
     "one_way": parse_duration,
     "distance": lambda text: fibre_delay(parse_distance(text)),
 }
-"""Ways to write a delay, with the seconds one way."""
-_FIELDS = {*_PLACES, *_DELAYS, *written_names(Link)} - {"source", "target"}
+"""The fields that can specify latency, each with a parser that returns one-way seconds."""
+_FIELDS = {*_ENDPOINT_FIELDS, *_DELAYS, *yaml_names(Link)} - {"source", "target"}
 
 
 def _directions(entry: Mapping[str, Any]) -> tuple[tuple[Any, Any], ...]:
-    between, source, target = (entry.get(field) for field in _PLACES)
+    between, source, target = (entry.get(field) for field in _ENDPOINT_FIELDS)
     if between is not None:
         if source is not None or target is not None:
             raise FieldError("between", "expected either between, or from and to, got both")
@@ -147,12 +144,7 @@ def _one_way(entry: Mapping[str, Any]) -> float:
 
 
 def check_pairs(names: Sequence[str], pairs: Iterable[tuple[str, str, str]]) -> None:
-    """Every ordered pair of clusters has exactly one link.
-
-    Args:
-        names: the clusters.
-        pairs: (field to blame, source, target) of every link.
-    """
+    """Check that each ordered pair of clusters has exactly one link, given (field path, source, target) per link."""
     given: dict[tuple[str, str], str] = {}
     for field, source, target in pairs:
         for name in (source, target):

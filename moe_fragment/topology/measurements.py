@@ -1,4 +1,4 @@
-"""What was measured on a cluster or a link, with the date. The planner prefers it to its catalogues and models."""
+"""Dated measurements of clusters and links. The planner prefers them to its catalogues and cost models."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, model_validator
 
 from moe_fragment.schema import Count, FieldError, Positive
-from moe_fragment.topology.quantities import Form, duration_as, rate_as, size_as
+from moe_fragment.topology.quantities import UnitSection, duration_as, rate_as, size_as
 
 MeasuredDtype = Literal["bf16", "fp16", "fp32"]
 
@@ -24,44 +24,44 @@ def _check_day(text: str) -> str:
 
 
 Day = Annotated[str, AfterValidator(_check_day)]
-"""``2026-11-30``; what is measured ages, so it says when."""
+"""An ISO date such as ``2026-11-30``, which shows how old a measurement is."""
 
 
-class MeasuredCompute(Form):
-    """What one rank of a cluster computed, alone or with all ranks of its machine busy as in training."""
+class MeasuredCompute(UnitSection):
+    """The measured compute speed of one rank, either alone or with all ranks of its machine busy."""
 
     as_of: Day
-    """When it was measured."""
+    """Date of the measurement."""
     dtype: MeasuredDtype | None = None
-    """Number format of the measurement; None if it holds for the one that is trained in."""
+    """Data type of the measurement; None means the training data type."""
     matmul_tflops: Positive | None = None
-    """TFLOP/s of one rank in large matrix products."""
+    """TFLOP/s of one rank in large matrix multiplications."""
     step_s_per_token: Positive | None = None
-    """Compute seconds of one rank per token of its batch: forward, backward and optimizer, nothing waited for."""
+    """Compute seconds per token on one rank for forward, backward and optimizer, excluding communication waits."""
     step_model: str | None = Field(default=None, min_length=1)
-    """The model that ``step_s_per_token`` was measured with; None if it is the one to be planned."""
+    """The model that ``step_s_per_token`` was measured with; None means the model being planned."""
     step_recomputed: bool | None = None
-    """Whether layers were recomputed in that step; None if as in the recipe that is planned for."""
+    """Whether the measured step used activation checkpointing; None means the same as in the recipe being planned."""
 
     @model_validator(mode="after")
     def _check(self) -> MeasuredCompute:
         if self.matmul_tflops is None and self.step_s_per_token is None:
-            raise FieldError("matmul_tflops", "expected it or step_s_per_token, got neither")
+            raise FieldError("matmul_tflops", "expected matmul_tflops or step_s_per_token, got neither")
         for field in ("step_model", "step_recomputed"):
             if getattr(self, field) is not None and self.step_s_per_token is None:
-                raise FieldError(field, "expected it only beside step_s_per_token")
+                raise FieldError(field, "requires step_s_per_token; set that, or remove this field")
         return self
 
 
-class MeasuredRate(Form):
-    """What crossed a link in one direction."""
+class MeasuredRate(UnitSection):
+    """The measured one-directional throughput of a link for one message size and number of streams."""
 
     size_bytes: Annotated[Count, size_as("size")]
     """Size of one message."""
     streams: Count
-    """Connections that sent at the same time."""
+    """Number of parallel TCP connections."""
     bytes_per_s: Annotated[float, rate_as("rate")]
-    """Rate of all streams together."""
+    """Combined throughput of all streams."""
 
     @model_validator(mode="after")
     def _check(self) -> MeasuredRate:
@@ -70,19 +70,19 @@ class MeasuredRate(Form):
         return self
 
 
-class MeasuredLink(Form):
-    """What was measured on one direction of a link."""
+class MeasuredLink(UnitSection):
+    """The measured bandwidth and latency of one direction of a link."""
 
     as_of: Day
-    """When it was measured."""
+    """Date of the measurement."""
     bandwidth: tuple[MeasuredRate, ...] = ()
-    """Rates by message size and number of streams."""
+    """Throughput by message size and number of streams."""
     rtt_s: Annotated[float | None, duration_as("rtt")] = None
-    """Round trip."""
+    """Measured round-trip time."""
     jitter_s: Annotated[float | None, duration_as("jitter")] = None
-    """How far delays stray from half the round trip."""
+    """Variation of the one-way latency around half the round-trip time."""
     message_s: Annotated[float | None, duration_as("message")] = None
-    """Fixed seconds per message, on top of delay and serialisation."""
+    """Fixed overhead per message, in addition to latency and transmission time."""
 
     @model_validator(mode="after")
     def _check(self) -> MeasuredLink:
@@ -95,6 +95,6 @@ class MeasuredLink(Form):
         seen: set[tuple[int, int]] = set()
         for index, rate in enumerate(self.bandwidth):
             if (rate.size_bytes, rate.streams) in seen:
-                raise FieldError(f"bandwidth[{index}]", "this size with these streams was given before")
+                raise FieldError(f"bandwidth[{index}]", "duplicates the size and streams of an earlier entry")
             seen.add((rate.size_bytes, rate.streams))
         return self

@@ -1,6 +1,6 @@
-"""Sections that people write with units and that are held in bytes and seconds, declared once for both.
+"""Config sections whose values have units in YAML and are stored in bytes and seconds.
 
-A quantity says beside its type how it is written (`Written`); all other fields are written as they are held.
+A field with a unit is annotated with a `UnitFormat`. All other fields are read and written unchanged.
 """
 
 from __future__ import annotations
@@ -26,131 +26,129 @@ from moe_fragment.units import (
 
 
 @dataclass(frozen=True)
-class Written:
-    """How a quantity is written."""
+class UnitFormat:
+    """Describes how a numeric field is named, parsed and formatted in YAML."""
 
     name: str
-    """Name of the field in a file, which leaves the unit to the value."""
+    """The field's name in YAML. It has no unit suffix because the value carries the unit."""
     parse: Callable[[object], float]
     exact: Callable[[float], Any]
-    """The reverse, which reads back as the same number."""
+    """Formats a number so that `parse` returns exactly the same number."""
 
 
-def rate_as(name: str) -> Written:
-    """Bytes per second, such as `5 Gbit/s`."""
-    return Written(name, parse_rate, exact_rate)
+def rate_as(name: str) -> UnitFormat:
+    """Annotate a field in bytes per second that YAML gives under `name` as a rate, such as `5 Gbit/s`."""
+    return UnitFormat(name, parse_rate, exact_rate)
 
 
-def duration_as(name: str) -> Written:
-    """Seconds, such as `30 ms`."""
-    return Written(name, parse_duration, exact_duration)
+def duration_as(name: str) -> UnitFormat:
+    """Annotate a field in seconds that YAML gives under `name` as a duration, such as `30 ms`."""
+    return UnitFormat(name, parse_duration, exact_duration)
 
 
-def size_as(name: str) -> Written:
-    """Bytes, such as `64 MiB`; never none."""
+def size_as(name: str) -> UnitFormat:
+    """Annotate a field in bytes that YAML gives under `name` as a nonzero size, such as `64 MiB`."""
 
     def parse(text: object) -> float:
-        found = parse_size(text)
-        if found == 0:
+        size = parse_size(text)
+        if size == 0:
             raise ValueError("expected a size above zero")
-        return found
+        return size
 
-    return Written(name, parse, exact_size)
-
-
-def fraction_as(name: str) -> Written:
-    """A part of one, such as `0.1 %`."""
-    return Written(name, parse_fraction, exact_fraction)
+    return UnitFormat(name, parse, exact_size)
 
 
-class Form(Section):
-    """A section with quantities; `read` and `write` translate between it and its mapping in a file."""
+def fraction_as(name: str) -> UnitFormat:
+    """Annotate a field between 0 and 1 that YAML gives under `name` as a fraction, such as `0.1 %`."""
+    return UnitFormat(name, parse_fraction, exact_fraction)
+
+
+class UnitSection(Section):
+    """A config section with unit-carrying fields. `read` and `write` convert from and to its YAML mapping."""
 
     @classmethod
     def read(cls, form: object, **known: Any) -> Self:
-        """The section that a mapping says.
-
-        Args:
-            form: as parsed from YAML.
-            known: fields that are not in it, as they are held.
+        """Build the section from a parsed YAML mapping. `known` supplies additional, already converted field values.
 
         Raises:
-            FieldError: it says no such section; with the path inside it and what was expected.
+            FieldError: the mapping is invalid. The error holds the field's path.
         """
-        held = dict(zip(written_names(cls), cls.model_fields, strict=True))
+        attributes = dict(zip(yaml_names(cls), cls.model_fields, strict=True))
         values: Any = form
         if isinstance(form, Mapping):
             values = dict(known)
             for key, value in form.items():
-                if key not in held:
-                    raise FieldError(str(key), f"unknown field{suggestion(key, set(held))}")
-                values[held[key]] = _read(value, cls.model_fields[held[key]], key)
+                if key not in attributes:
+                    raise FieldError(str(key), f"unknown field{suggestion(key, set(attributes))}")
+                values[attributes[key]] = _read(value, cls.model_fields[attributes[key]], key)
         try:
             return cls.model_validate(values)
         except ValidationError as error:
             path, message = locate(error)
-            raise FieldError({name: key for key, name in held.items()}.get(path, path), message) from None
+            raise FieldError(
+                {name: key for key, name in attributes.items()}.get(path, path), message
+            ) from None
 
     def write(self) -> dict[str, Any]:
-        """The mapping, which reads back as an equal section; what is at its default is left out."""
+        """Return the section as a YAML mapping that `read` accepts, omitting default values."""
         form: dict[str, Any] = {}
         for name, field in type(self).model_fields.items():
             value = getattr(self, name)
             if field.is_required() or value != field.get_default(call_default_factory=True):
-                form[_written(name, field)] = _write(value, field)
+                form[_yaml_name(name, field)] = _write(value, field)
         return form
 
 
-def written_names(form: type[Form]) -> list[str]:
-    """The fields of a form, as people write them."""
-    return [_written(name, field) for name, field in form.model_fields.items()]
+def yaml_names(form: type[UnitSection]) -> list[str]:
+    """Return the YAML names of a section's fields."""
+    return [_yaml_name(name, field) for name, field in form.model_fields.items()]
 
 
-def inside(place: str, error: FieldError) -> FieldError:
-    """The same error, seen from the section around it."""
+def prefix_error(prefix: str, error: FieldError) -> FieldError:
+    """Return the error with its field path prefixed by the enclosing section's path."""
     inner = f".{error.field}" if error.field and not error.field.startswith("[") else error.field
-    return FieldError(f"{place}{inner}", error.message)
+    return FieldError(f"{prefix}{inner}", error.message)
 
 
-def _written(name: str, field: FieldInfo) -> str:
+def _yaml_name(name: str, field: FieldInfo) -> str:
     quantity = _quantity(field)
     return quantity.name if quantity else name
 
 
-def _quantity(field: FieldInfo) -> Written | None:
-    return next((found for found in field.metadata if isinstance(found, Written)), None)
+def _quantity(field: FieldInfo) -> UnitFormat | None:
+    return next((item for item in field.metadata if isinstance(item, UnitFormat)), None)
 
 
-def _part(annotation: Any) -> type[Form] | None:
-    """The class of forms inside a field, alone or in a tuple."""
-    if isinstance(annotation, type) and issubclass(annotation, Form):
+def _nested_section(annotation: Any) -> type[UnitSection] | None:
+    """Return the `UnitSection` class within a type annotation, such as an optional or a tuple, if there is one."""
+    if isinstance(annotation, type) and issubclass(annotation, UnitSection):
         return annotation
-    return next((part for inner in get_args(annotation) if (part := _part(inner))), None)
+    return next((section for inner in get_args(annotation) if (section := _nested_section(inner))), None)
 
 
 def _read(value: Any, field: FieldInfo, key: str) -> Any:
-    quantity, part = _quantity(field), _part(field.annotation)
+    quantity, section = _quantity(field), _nested_section(field.annotation)
     if value is None:
         return None
     if quantity is not None:
         try:
             return quantity.parse(value)
         except FieldError as error:
-            raise inside(key, error) from None
+            raise prefix_error(key, error) from None
         except ValueError as error:
             raise FieldError(key, str(error)) from None
-    if part is None:
+    if section is None:
         return value
     if not isinstance(value, list):
-        return _read_part(part, value, key)
-    return tuple(_read_part(part, entry, f"{key}[{index}]") for index, entry in enumerate(value))
+        return _read_section(section, value, key)
+    return tuple(_read_section(section, entry, f"{key}[{index}]") for index, entry in enumerate(value))
 
 
-def _read_part(part: type[Form], value: Any, place: str) -> Form:
+def _read_section(section: type[UnitSection], value: Any, prefix: str) -> UnitSection:
     try:
-        return part.read(value)
+        return section.read(value)
     except FieldError as error:
-        raise inside(place, error) from None
+        raise prefix_error(prefix, error) from None
 
 
 def _write(value: Any, field: FieldInfo) -> Any:
@@ -159,6 +157,6 @@ def _write(value: Any, field: FieldInfo) -> Any:
         return quantity.exact(value)
     if isinstance(value, tuple):
         return [_write(entry, field) for entry in value]
-    if isinstance(value, Form):
+    if isinstance(value, UnitSection):
         return value.write()
     return value.model_dump(exclude_none=True) if isinstance(value, Section) else value

@@ -1,4 +1,4 @@
-"""How `launch` starts a cluster that is not on its own machine: by ssh, or through a Slurm scheduler."""
+"""Settings for starting a remote cluster over ssh or through Slurm."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Field
 
 from moe_fragment.schema import Count
 from moe_fragment.topology.host import HostName
-from moe_fragment.topology.quantities import Form, duration_as
+from moe_fragment.topology.quantities import UnitSection, duration_as
 
 
 def _check_option(option: str) -> str:
@@ -18,27 +18,27 @@ def _check_option(option: str) -> str:
     return option
 
 
-class Slurm(Form):
-    """Machines that a scheduler gives a cluster, for as long as it trains."""
+class Slurm(UnitSection):
+    """The Slurm allocation to request for a cluster."""
 
     nodes: Count = 1
-    """How many; the cluster's processes are spread evenly over them."""
+    """Number of nodes. The cluster's processes are divided evenly among them."""
     time_s: Annotated[float | None, duration_as("time")] = None
-    """Longest time of a job, after which another one goes on; None for the scheduler's."""
+    """Time limit of a job, after which a new job resumes training. Defaults to the scheduler's limit."""
     options: tuple[Annotated[str, AfterValidator(_check_option)], ...] = ()
-    """More options of sbatch, such as ``[--partition=gpu, --gres=gpu:8]``."""
+    """Additional sbatch options, such as ``[--partition=gpu, --gres=gpu:8]``."""
 
 
-class Start(Form):
-    """Where a cluster is started, and what its machines call things."""
+class Start(UnitSection):
+    """The host, working directory and Python environment in which ``launch`` starts a remote cluster."""
 
     ssh: HostName | None = None
-    """Host that ``launch`` reaches by ssh; None for the cluster's first one, or for Slurm commands on this machine."""
+    """Host to connect to over ssh. Defaults to the cluster's first host, or to this machine for Slurm."""
     directory: str = ""
-    """Where it works there, and relative paths of the recipe begin; empty for the home directory."""
+    """Remote working directory, against which relative paths are resolved. Defaults to the home directory."""
     python: str = Field(default="python3", min_length=1)
-    """Python there that has moe_fragment."""
+    """Remote Python interpreter that has moe_fragment installed."""
     setup: str = ""
-    """Shell commands before it, such as ``module load cuda``."""
+    """Shell commands to run before starting Python, such as ``module load cuda``."""
     slurm: Slurm | None = None
-    """Have a Slurm scheduler start it; None for ssh alone."""
+    """Submit the cluster as a Slurm job with these settings; None starts it directly over ssh."""

@@ -1,42 +1,16 @@
-"""A fleet: clusters, the links between them, rails, and where its coordinator runs.
+"""The topology of a fleet: its clusters, the links between them, and the coordinator's address.
 
-Written as YAML with units, held in bytes and seconds. Unequal clusters are ordinary. Not here: which expert lives where
-(placement), and how anything is started (launch).
+Quantities have units in YAML and are stored in bytes and seconds. Clusters may differ in size and hardware. `Cluster`
+and `Link` document all fields. For example:
 
-clusters:
-  - name: alpha
-    processes: 2                # or hosts: [{host: node1, slots: 8}], or hostfile: alpha.hosts
-    start: {directory: /data, python: env/bin/python} # for launch, where hosts are others; or {slurm: {nodes: 2}}
-    accelerator: h100
-    bandwidth: 400 Gbit/s       # between two ranks of the cluster
-    latency: {rtt: 20 us}       # or {one_way: 10 us}
-    address: alpha.example      # where other clusters reach it
-    inner_network: 10.0.1.0/24  # on which its hosts reach each other; or an interface, eth1
-    outer_network: wg0          # on which other clusters reach it
-    region: aws:us-east-1       # this and all below: for plans only, docs/topologies.md says more
-    network: ethernet           # bandwidth is nominal, of ordinary Ethernet; or distance_aware
-    ranks_per_node: 8
-    node_bandwidth: 450 GB/s    # each rank to the others of its machine
-    egress_bandwidth: 20 Gbit/s # of all links out of the cluster
-    memory: 80 GB               # of an accelerator
-    host_memory: 200 GB         # of the host, per rank
-    usd_per_hour: 2.5           # rent of a rank
-    interruptions_per_hour: 0.02
-    recovery: 5 min
-    measured: {as_of: 2026-11-30, dtype: bf16, matmul_tflops: 650, step_s_per_token: 0.0002, step_model: OLMoE}
-links:
-  - between: [alpha, beta]      # both ways alike; or from: alpha, to: beta for one way
-    bandwidth: 5 Gbit/s         # each way
-    rtt: 30 ms                  # or one_way: 15 ms, or distance: 3000 km
-    jitter: 2 ms
-    loss: 0.01 %
-    network: ethernet           # these and all below: for plans only
-    usd_per_gb: 0.02
-    measured:                   # and jitter, message (a fixed time per message)
-      {as_of: 2026-11-30, rtt: 31 ms, bandwidth: [{size: 64 MiB, streams: 8, rate: 4.2 Gbit/s}]}
-  - {between: all, bandwidth: 1 Gbit/s, rtt: 50 ms} # every link without an entry; egress_bandwidth: of each cluster
-rails: 2
-coordinator: alpha.example:29400
+    clusters:
+      - {name: alpha, accelerator: h100, hosts: [{host: node1, slots: 8}]}  # or hostfile: alpha.hosts
+      - {name: beta, processes: 2, bandwidth: 400 Gbit/s, latency: {rtt: 20 us}}
+    links:
+      - between: [alpha, beta]  # or `from` and `to` for one direction, or `between: all` as a default
+        bandwidth: 5 Gbit/s     # per direction
+        rtt: 30 ms              # or one_way: 15 ms, or distance: 3000 km
+    coordinator: node1:29400
 """
 
 from __future__ import annotations
@@ -54,20 +28,16 @@ from moe_fragment.shipped import find
 from moe_fragment.topology.cluster import Cluster, Host
 from moe_fragment.topology.hostfile import HostfileError, read_hostfile
 from moe_fragment.topology.link import Link, check_pairs, is_for_all, read_entry, read_for_all
-from moe_fragment.topology.quantities import inside
+from moe_fragment.topology.quantities import prefix_error
 
 MAX_CLUSTERS = 256
-"""The limit for a topology file; the number of links grows with its square."""
+"""Maximum number of clusters in a topology file; the number of links grows quadratically."""
 _T = TypeVar("_T")
 _ADDRESS = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^\s:/]+):(?P<port>\d{1,5})")
 
 
 def check_address(text: str) -> None:
-    """Refuse what is no `host:port`, with part of a sentence.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Raise `ValueError` unless the text is a valid `host:port` address."""
     match = _ADDRESS.fullmatch(text)
     if match is None or not 0 < int(match["port"]) < 65536:
         raise ValueError(f"expected 'host:port', got {text!r}")
@@ -78,16 +48,16 @@ class TopologyError(ConfigError):
 
 
 class Topology(Section):
-    """What the fleet is. Built from a file by ``load``, or from ``Cluster`` and ``Link`` objects."""
+    """The clusters of a fleet and their links. Build it with ``load``, or from ``Cluster`` and ``Link`` objects."""
 
     clusters: tuple[Cluster, ...] = Field(min_length=1)
-    """The clusters, in the order that numbers them everywhere."""
+    """The fleet's clusters. Their order defines the cluster indices used everywhere else."""
     links: tuple[Link, ...] = ()
-    """One per ordered pair of clusters; kept sorted by source and target."""
+    """One link per ordered pair of clusters, sorted by source and target."""
     rails: Count | None = None
-    """Rails between the clusters, each with a gateway rank in every cluster; None for as many as fit."""
+    """Number of parallel paths between clusters, each with one gateway rank per cluster. Default: as many as fit."""
     coordinator: str | None = None
-    """``host:port`` of a coordinator that already runs; None starts one with the fleet."""
+    """``host:port`` of the coordinator; None starts one together with the fleet."""
 
     @model_validator(mode="after")
     def _check(self) -> Topology:
@@ -114,10 +84,10 @@ class Topology(Section):
 
     @classmethod
     def load(cls, path: str | Path) -> Topology:
-        """Read a YAML file, or a shipped topology by its name; a ``hostfile`` in it is looked up beside it.
+        """Load a YAML file, or a built-in topology by name. A ``hostfile`` path is relative to that file.
 
         Raises:
-            TopologyError: one sentence that names the file, the field and what was expected.
+            TopologyError: the file is missing or invalid.
         """
         try:
             file = find(path, "topology")
@@ -135,16 +105,13 @@ class Topology(Section):
         within: str = "",
         base: Path | None = None,
     ) -> Topology:
-        """What the YAML form says, already parsed.
+        """Build a topology from parsed YAML, raising `TopologyError` if it is invalid.
 
         Args:
-            data: the mapping, quantities as text with their units.
-            where: the file that errors name.
+            data: the mapping, with quantities as strings that include units.
+            where: file name to use in errors.
             within: dotted path of the topology inside that file, for errors; empty if it is the whole file.
-            base: folder that a relative ``hostfile`` is looked up in; default the current one.
-
-        Raises:
-            TopologyError: one sentence that names ``where``, the field and what was expected.
+            base: directory for a relative ``hostfile``; defaults to the working directory.
         """
         try:
             return cls.model_validate(_read(data, base or Path()))
@@ -155,19 +122,19 @@ class Topology(Section):
             raise TopologyError(f"{where}: {field}: {error.message}") from None
 
     def to_dict(self) -> dict[str, Any]:
-        """The YAML form, self-contained (no hostfile); ``from_dict`` gives back an equal topology."""
+        """Return a YAML mapping with hostfiles inlined, from which ``from_dict`` rebuilds an equal topology."""
         links = {(link.source, link.target): link for link in self.links}
         entries = []
         for link in self.links:
-            ways = link.source, link.target
-            if links.pop(ways, None) is None:
+            endpoints = link.source, link.target
+            if links.pop(endpoints, None) is None:
                 continue
             form = link.write()
             del form["source"], form["target"]
             back = links.get((link.target, link.source))
             if back == link.model_copy(update={"source": link.target, "target": link.source}):
                 del links[link.target, link.source]
-                entries.append({"between": [*ways], **form})
+                entries.append({"between": [*endpoints], **form})
             else:
                 entries.append({"from": link.source, "to": link.target, **form})
         form = {"clusters": [cluster.write() for cluster in self.clusters]}
@@ -180,24 +147,24 @@ class Topology(Section):
         return tuple(cluster.name for cluster in self.clusters)
 
     def index(self, name: str) -> int:
-        """Position of the cluster called ``name``."""
+        """Return the index of the cluster called ``name``."""
         if name not in self.names:
             raise TopologyError(f"unknown cluster '{name}', expected one of {', '.join(self.names)}")
         return self.names.index(name)
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """Ranks per cluster."""
+        """Number of ranks in each cluster."""
         return tuple(cluster.size for cluster in self.clusters)
 
     @property
     def world_size(self) -> int:
-        """Ranks in the fleet."""
+        """Total number of ranks in the fleet."""
         return sum(self.sizes)
 
     @property
     def num_rails(self) -> int:
-        """How many rails the fleet has: ``rails`` where given, otherwise the size of the smallest cluster."""
+        """Number of parallel paths between clusters: ``rails`` if set, otherwise the size of the smallest cluster."""
         return self.rails or min(self.sizes)
 
     @property
@@ -206,12 +173,12 @@ class Topology(Section):
         return all(cluster.is_local for cluster in self.clusters)
 
     def address(self, index: int) -> str:
-        """Where clusters elsewhere reach the first host of one; empty where nobody said and they have to find out."""
-        own = self.clusters[index]
-        return "" if own.address == "localhost" and not self.is_local else own.address
+        """Return the address at which other clusters reach this cluster, or "" if it must be discovered at run time."""
+        cluster = self.clusters[index]
+        return "" if cluster.address == "localhost" and not self.is_local else cluster.address
 
     def near(self, name: str) -> tuple[int, ...]:
-        """Positions of all clusters by latency from the cluster called ``name`` and back, that cluster first."""
+        """Return all cluster indices sorted by round-trip time from cluster ``name``, starting with itself."""
 
         def round_trip_s(other: str) -> float:
             if other == name:
@@ -222,7 +189,7 @@ class Topology(Section):
         return tuple(sorted(range(len(self.names)), key=lambda index: round_trip_s(self.names[index])))
 
     def only(self, names: Collection[str]) -> Topology:
-        """The topology of these clusters, in its own order, with as many rails as the smallest of them carries."""
+        """Return the topology restricted to these clusters, in their original order, with no more rails than fit."""
         chosen = tuple(cluster for cluster in self.clusters if cluster.name in names)
         return Topology(
             clusters=chosen,
@@ -232,7 +199,7 @@ class Topology(Section):
         )
 
     def link(self, source: str, target: str) -> Link:
-        """The link from ``source`` to ``target``, by name; this direction only."""
+        """Return the directed link from the cluster named ``source`` to the one named ``target``."""
         source_index, target_index = self.index(source), self.index(target)
         if source_index == target_index:
             raise TopologyError(f"there is no link from '{source}' to itself")
@@ -241,7 +208,7 @@ class Topology(Section):
 
 
 def _read(data: Any, base: Path) -> Any:
-    """The arguments of `Topology` in the YAML form; what is of the wrong kind is left to it."""
+    """Convert parsed YAML to `Topology` arguments. Values of the wrong type are left for pydantic to reject."""
     if not isinstance(data, Mapping):
         return data
     values, clusters = dict(data), []
@@ -250,7 +217,7 @@ def _read(data: Any, base: Path) -> Any:
             raise FieldError(
                 "clusters", f"expected at most {MAX_CLUSTERS} clusters, got {len(data['clusters'])}"
             )
-        clusters = _each("clusters", data["clusters"], lambda entry: _read_cluster(entry, base))
+        clusters = _read_entries("clusters", data["clusters"], lambda entry: _read_cluster(entry, base))
         values["clusters"] = tuple(clusters)
     if isinstance(data.get("links"), list):
         values["links"], egress = _read_links(data["links"], [cluster.name for cluster in clusters])
@@ -263,20 +230,20 @@ def _read(data: Any, base: Path) -> Any:
 
 
 def _read_links(entries: Sequence[Any], names: Sequence[str]) -> tuple[tuple[Link, ...], float | None]:
-    """The links between these clusters, and the bytes per second out of each if `between: all` says them."""
-    read = _each("links", entries, lambda entry: () if is_for_all(entry) else read_entry(entry))
+    """Parse link entries. Return all directed links, and the per-cluster egress bandwidth from `between: all`."""
+    read = _read_entries("links", entries, lambda entry: () if is_for_all(entry) else read_entry(entry))
     links = [(f"links[{index}]", link) for index, entry in enumerate(read) for link in entry]
     for_all, egress = [index for index, entry in enumerate(entries) if is_for_all(entry)], None
     if len(for_all) > 1:
         raise FieldError(f"links[{for_all[1]}].between", f"all was given before, in links[{for_all[0]}]")
     for index in for_all:
         try:
-            like, egress = read_for_all(entries[index])
+            template, egress = read_for_all(entries[index])
         except FieldError as error:
-            raise inside(f"links[{index}]", error) from None
+            raise prefix_error(f"links[{index}]", error) from None
         given = {(link.source, link.target) for _, link in links}
         links += [
-            (f"links[{index}]", like.model_copy(update={"source": source, "target": target}))
+            (f"links[{index}]", template.model_copy(update={"source": source, "target": target}))
             for source, target in itertools.permutations(names, 2)
             if (source, target) not in given
         ]
@@ -285,26 +252,18 @@ def _read_links(entries: Sequence[Any], names: Sequence[str]) -> tuple[tuple[Lin
     return tuple(link for _, link in links), egress
 
 
-def _each(field: str, entries: Sequence[object], read: Callable[[object], _T]) -> list[_T]:
-    found = []
+def _read_entries(field: str, entries: Sequence[object], read: Callable[[object], _T]) -> list[_T]:
+    parsed = []
     for index, entry in enumerate(entries):
         try:
-            found.append(read(entry))
+            parsed.append(read(entry))
         except FieldError as error:
-            raise inside(f"{field}[{index}]", error) from None
-    return found
+            raise prefix_error(f"{field}[{index}]", error) from None
+    return parsed
 
 
 def _read_cluster(entry: object, base: Path) -> Cluster:
-    """The cluster that an entry of a topology says.
-
-    Args:
-        entry: as parsed from YAML.
-        base: folder that a relative `hostfile` is looked up in.
-
-    Raises:
-        FieldError: it says none.
-    """
+    """Parse a YAML cluster entry, resolving a relative `hostfile` against `base`."""
     if not isinstance(entry, Mapping):
         return Cluster.read(entry)
     given = [field for field in ("processes", "hosts", "hostfile") if entry.get(field) is not None]

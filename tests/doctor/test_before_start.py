@@ -97,8 +97,8 @@ def test_hosts_are_compared() -> None:
     assert compare(alike, [100.1, 107.3]) == []
     found = compare([*alike, answer("three", 40.0, torch="2.12.1")], [100.1, 107.3, 100.0])
     assert [finding.severity for finding in found] == ["error", "warning"]
-    assert found[0].sentence.startswith("two has torch 2.13.0, three has 2.12.1")
-    assert found[1].sentence.startswith("the clock of one is 59.9 s ahead of that of three")
+    assert found[0].message.startswith("two has torch 2.13.0, three has 2.12.1")
+    assert found[1].message.startswith("the clock of one is 59.9 s ahead of that of three")
 
 
 def test_the_host_is_named(bed: Bed) -> None:

@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 from moe_fragment.cli import app
 from moe_fragment.coordination import SECRET_FILE
 from moe_fragment.doctor import Finding
-from moe_fragment.doctor import runner as examine
+from moe_fragment.doctor import runner as run_checks
 from moe_fragment.doctor.checks.coordinator import secret
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import error
 from moe_fragment.doctor.registry import Check
 from tests.doctor.bed import Bed
@@ -22,10 +22,10 @@ from tests.train.runs import load
 
 
 def test_a_slow_check_is_awaited_and_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(examine, "_PROGRESS_S", 0.01)
+    monkeypatch.setattr(run_checks, "_PROGRESS_S", 0.01)
     reported, messages = threading.Event(), []
 
-    def slow_check(_subject: Subject) -> list[Finding]:
+    def slow_check(_context: CheckContext) -> list[Finding]:
         reported.wait()
         return [error("found late", "fix it")]
 
@@ -33,17 +33,17 @@ def test_a_slow_check_is_awaited_and_named(monkeypatch: pytest.MonkeyPatch) -> N
         messages.append(message)
         reported.set()
 
-    (finding,) = examine.examine(Subject(), [Check("model", slow_check, False)], 600, progress)
-    assert (finding.sentence, messages[0]) == ("found late", "still checking: model")
+    (finding,) = run_checks.examine(CheckContext(), [Check("model", slow_check, False)], 600, progress)
+    assert (finding.message, messages[0]) == ("found late", "still checking: model")
 
 
 def test_a_check_that_raises_counts_as_skipped() -> None:
-    def broken_check(_subject: Subject) -> list[Finding]:
+    def broken_check(_context: CheckContext) -> list[Finding]:
         raise OSError("stale file handle")
 
-    (finding,) = examine.examine(Subject(), [Check("disk", broken_check, False)], 600)
+    (finding,) = run_checks.examine(CheckContext(), [Check("disk", broken_check, False)], 600)
     assert finding.skipped
-    assert "stale file handle" in finding.sentence
+    assert "stale file handle" in finding.message
 
 
 def test_a_time_out_does_not_pass(bed: Bed) -> None:
@@ -71,5 +71,5 @@ def test_suggested_command_quotes_the_path(bed: Bed) -> None:
     path.chmod(0o644)
     bed.patch.setenv(SECRET_FILE, str(path))
     bed.on_hosts("127.0.0.1")
-    (finding,) = secret(Subject(load(bed.recipe)))
-    assert shlex.split(finding.cure) == ["chmod", "600", str(path)]
+    (finding,) = secret(CheckContext(load(bed.recipe)))
+    assert shlex.split(finding.fix) == ["chmod", "600", str(path)]

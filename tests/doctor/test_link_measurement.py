@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from moe_fragment.doctor import link_measurement as link
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.link_comparison import measure
 from moe_fragment.launch.processes import free_port
 from tests.doctor.bed import Bed
@@ -29,7 +29,7 @@ def both(bed: Bed, **stated: Any) -> list[Any]:
     bed.recipe["topology"]["links"] = [
         {"between": [*ENDS], "bandwidth": "1 Mbit/s", "rtt": "20 ms", **stated}
     ]
-    listening, calling = (Subject(load(bed.recipe), clusters=[name]) for name in ENDS)
+    listening, calling = (CheckContext(load(bed.recipe), clusters=[name]) for name in ENDS)
     address = f"127.0.0.1:{free_port()}"
     with ThreadPoolExecutor(2) as threads:
         first = threads.submit(measure, listening, at=address, to=None, wait_s=patient(20.0))
@@ -50,35 +50,35 @@ def test_a_link_slower_than_stated_is_found(bed: Bed) -> None:
     for way, found in both(bed, bandwidth="900 Tbit/s"):
         assert way is not None
         assert [finding.severity for finding in found] == ["warning", "warning"]
-        assert "the topology states 900 Tbit/s" in found[0].sentence
-        assert "correct `bandwidth`" in found[0].cure
+        assert "the topology states 900 Tbit/s" in found[0].message
+        assert "correct `bandwidth`" in found[0].fix
 
 
 def test_strangers_measure_nothing(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
     """The listener waits on for somebody who knows the secret."""
     address, answers = f"127.0.0.1:{free_port()}", iter(["ours", "theirs"])
     monkeypatch.setattr(link, "fleet_secret", lambda: next(answers))
-    subject = Subject(load(bed.recipe), clusters=["ada"])
+    context = CheckContext(load(bed.recipe), clusters=["ada"])
     with ThreadPoolExecutor(1) as threads:
-        listening = threads.submit(measure, subject, at=address, to=None, wait_s=2.0)
+        listening = threads.submit(measure, context, at=address, to=None, wait_s=2.0)
         while not listening.running():
             pass
-        way, (found,) = measure(subject, at=None, to=address, wait_s=0.0)
+        way, (found,) = measure(context, at=None, to=address, wait_s=0.0)
         assert way is None
-        assert (found.severity, "secret" in found.sentence) == ("error", True)
+        assert (found.severity, "secret" in found.message) == ("error", True)
         way, (found,) = listening.result()
         assert (way, found.severity) == (None, "unknown")
-        assert f"--call {address}" in found.cure
+        assert f"--call {address}" in found.fix
 
 
 def test_what_cannot_be_called_or_listened_at(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link, "_CALL_S", 0.2)
-    subject = Subject(load(bed.recipe), clusters=["ada"])
+    context = CheckContext(load(bed.recipe), clusters=["ada"])
     address = f"127.0.0.1:{free_port()}"
-    _, (found,) = measure(subject, at=None, to=address, wait_s=0.0)
-    assert (found.severity, f"--listen {address}" in found.cure) == ("error", True)
+    _, (found,) = measure(context, at=None, to=address, wait_s=0.0)
+    assert (found.severity, f"--listen {address}" in found.fix) == ("error", True)
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        _, (found,) = measure(subject, at=f"127.0.0.1:{taken.getsockname()[1]}", to=None, wait_s=0.0)
-    assert (found.severity, found.cure) == ("error", "listen on another one")
-    _, (found,) = measure(subject, at="203.0.113.7:4000", to=None, wait_s=0.0)
-    assert "name an address of this host" in found.cure
+        _, (found,) = measure(context, at=f"127.0.0.1:{taken.getsockname()[1]}", to=None, wait_s=0.0)
+    assert (found.severity, found.fix) == ("error", "listen on another one")
+    _, (found,) = measure(context, at="203.0.113.7:4000", to=None, wait_s=0.0)
+    assert "name an address of this host" in found.fix

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from moe_fragment.coordination import Coordinator, coordinator
-from moe_fragment.doctor import context as subject
+from moe_fragment.doctor import context as context
 from moe_fragment.doctor.checks import files, limits
 from moe_fragment.run_directory import RunLock, checkpoint_path, write_manifest
 from tests.doctor.bed import Bed
@@ -325,7 +325,7 @@ def no_ssh(bed: Bed) -> None:
     "unknown", "none of the topology's hosts is .*, so that nothing says which cluster runs here", "--cluster"
 )
 def a_host_of_no_cluster(bed: Bed) -> None:
-    bed.patch.setattr(subject, "is_this_machine", lambda _: False)
+    bed.patch.setattr(context, "is_this_machine", lambda _: False)
     bed.on_hosts("127.0.0.1")
     del bed.options["cluster"]
 
@@ -338,10 +338,10 @@ def test_it_is_found(bed: Bed, problem: str) -> None:
     plant, severity, sentence, cure = PLANTED[problem]
     plant(bed)
     found = bed.diagnose()
-    named = [finding for finding in found.findings if re.search(sentence, finding.sentence)]
+    named = [finding for finding in found.findings if re.search(sentence, finding.message)]
     assert named, found.findings
     assert named[0].severity == severity
-    assert re.search(cure, named[0].cure), named[0]
+    assert re.search(cure, named[0].fix), named[0]
     assert found.can_run == all(
         finding.severity != "error" and not finding.skipped for finding in found.findings
     )

@@ -1,1 +1,1 @@
-"""One module per topic; every function that is marked with `check` is found by itself."""
+"""The doctor's checks, one module per topic. Functions decorated with `check` are discovered automatically."""

@@ -1,4 +1,4 @@
-"""Whether the system gives ranks enough: host memory, shared memory, file descriptors."""
+"""Check that ranks have enough host memory, shared memory and file descriptors."""
 
 from __future__ import annotations
 
@@ -10,36 +10,35 @@ from pathlib import Path
 
 import psutil
 
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, error, warning
 from moe_fragment.doctor.registry import check
 from moe_fragment.units import format_size
 
 SHARED = Path("/dev/shm")
 _SHARED_BYTES = 2**30
-"""Of shared memory that NCCL may want between the GPUs of a host; containers have 64 MB unless told otherwise."""
+"""Shared memory that NCCL may need between the GPUs of a host. Containers default to 64 MB."""
 _LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
-"""Where a container says how much memory it may use, by version of control groups."""
+"""The files that hold a container's memory limit under cgroup v2 and v1."""
 _FILES, _FILES_PER_PEER = 64, 16
-"""Descriptors of a rank alone, and at most for each rank and cluster that it talks to: every group of ranks has
-connections of its own."""
+"""File descriptors that a rank needs by itself, and at most per peer; each process group has its own connections."""
 
 
 @check()
-def host_memory(subject: Subject) -> Iterator[Finding]:
-    """Whether the model can be built, and trained where the CPU does it."""
-    needed, least, ranks = 0.0, 0.0, 0
-    for cluster in subject.clusters:
-        needs = (subject.told("model") or {}).get("needs", {}).get(cluster.name)
+def host_memory(context: CheckContext) -> Iterator[Finding]:
+    """Check that the host has enough RAM to build the model, and to train it on a CPU cluster."""
+    needed, minimum, ranks = 0.0, 0.0, 0
+    for cluster in context.clusters:
+        needs = (context.probe("model") or {}).get("needs", {}).get(cluster.name)
         if needs is not None:
-            ranks += subject.ranks(cluster)
-            needed += subject.ranks(cluster) * needs["host"]
-            least += subject.ranks(cluster) * needs["least"]
+            ranks += context.ranks(cluster)
+            needed += context.ranks(cluster) * needs["host"]
+            minimum += context.ranks(cluster) * needs["least"]
     memory = psutil.virtual_memory()
-    total = min([memory.total, *_allowed()])
-    if least > total:
+    total = min([memory.total, *_cgroup_memory_limits()])
+    if minimum > total:
         yield error(
-            f"this host has {format_size(total)} of memory, and {ranks} ranks take {format_size(least)} "
+            f"this host has {format_size(total)} of memory, and {ranks} ranks take {format_size(minimum)} "
             f"for the model alone",
             "run fewer ranks on a host, or use one with more memory",
         )
@@ -47,20 +46,20 @@ def host_memory(subject: Subject) -> Iterator[Finding]:
         yield warning(
             f"this host has {format_size(min(total, memory.available))} of memory free, and {ranks} ranks are expected "
             f"to need {format_size(needed)}",
-            "end what else runs here, run fewer ranks, or raise train.accumulation for smaller micro-batches",
+            "stop other processes, run fewer ranks, or raise train.gradient_accumulation_steps",
         )
 
 
 @check(quick=True)
-def shared_memory(subject: Subject) -> Iterator[Finding]:
-    """Whether GPUs of this host can meet in it."""
-    if sum(map(subject.ranks, subject.on_accelerators)) < 2:
+def shared_memory(context: CheckContext) -> Iterator[Finding]:
+    """Check that /dev/shm is large enough for NCCL if this host uses several GPUs."""
+    if sum(map(context.ranks, context.on_accelerators)) < 2:
         return
     try:
         free = shutil.disk_usage(SHARED).free
-    except OSError as failed:
+    except OSError as failure:
         yield warning(
-            f"{SHARED} cannot be used ({failed.strerror}), and NCCL needs it", f"mount a tmpfs at {SHARED}"
+            f"{SHARED} cannot be used ({failure.strerror}), and NCCL needs it", f"mount a tmpfs at {SHARED}"
         )
         return
     if free < _SHARED_BYTES:
@@ -72,11 +71,11 @@ def shared_memory(subject: Subject) -> Iterator[Finding]:
 
 
 @check(quick=True)
-def open_files(subject: Subject) -> Iterator[Finding]:
-    """Whether a rank may have as many as it has connections."""
+def open_files(context: CheckContext) -> Iterator[Finding]:
+    """Check that the open-file limit allows all connections of a rank."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    others = len(subject.topology.clusters) if subject.topology else 0
-    peers = max((cluster.size for cluster in subject.clusters), default=0) + others
+    others = len(context.topology.clusters) if context.topology else 0
+    peers = max((cluster.size for cluster in context.clusters), default=0) + others
     needed = _FILES + _FILES_PER_PEER * peers
     if soft != resource.RLIM_INFINITY and soft < needed:
         first = (
@@ -90,10 +89,10 @@ def open_files(subject: Subject) -> Iterator[Finding]:
         )
 
 
-def _allowed() -> list[int]:
-    """What a container may use."""
-    found = []
+def _cgroup_memory_limits() -> list[int]:
+    """Return the memory limits of this container in bytes, if it has any."""
+    limits = []
     for path in _LIMITS:
         with contextlib.suppress(OSError, ValueError):
-            found.append(int(Path(path).read_text()))
-    return found
+            limits.append(int(Path(path).read_text()))
+    return limits

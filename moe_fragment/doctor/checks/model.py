@@ -1,49 +1,51 @@
-"""Whether there can be such a model: its architecture, placement, tokenizer, weights, and the run's checkpoints."""
+"""Check a recipe's model architecture, expert placement, tokenizer, weights and existing checkpoints."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown
 from moe_fragment.doctor.registry import check
 
-_CURES = {
+_FIXES = {
     "data.domains": "correct the data, or that field of the recipe",
     "data.tokenizer": "copy the tokenizer to this path on every host, or name one that fits the model",
     "model.pretrained": "copy the whole checkpoint to this path on every host",
     "data.cache_dir": "set data.cache_dir to a folder that can be written",
 }
-"""What to do, by the field that is to blame."""
+"""The suggested fix for an error, keyed by the recipe field that the error mentions."""
 
 
 @check()
-def model(subject: Subject) -> Iterator[Finding]:
-    """Whether a rank would take it."""
-    if subject.recipe is None:
+def model(context: CheckContext) -> Iterator[Finding]:
+    """Check that the ranks would accept the recipe's model, tokenizer and data."""
+    if context.recipe is None:
         return
-    told = subject.told("model")
-    if told is None:
-        crashed = (subject.told("trainer") or {}).get("refused")
+    probed = context.probe("model")
+    if probed is None:
+        crashed = (context.probe("trainer") or {}).get("refused")
         yield skipped(
             "the model, tokenizer, checkpoints and memory were not checked",
             "fix the error of the trainer check first" if crashed else MORE_TIME,
         )
         return
-    if told.get("why"):
+    if probed.get("why"):
         yield unknown(
-            f"memory and disk use cannot be estimated for this model: {told['why']}",
+            f"memory and disk use cannot be estimated for this model: {probed['why']}",
             "watch both during the first steps",
         )
-    for refused in told["refused"]:
-        cure = next(
-            (cure for field, cure in _CURES.items() if field in refused), "correct that field of the recipe"
+    for problem in probed["refused"]:
+        fix = next(
+            (fix for field, fix in _FIXES.items() if field in problem), "correct that field of the recipe"
         )
-        yield error(refused, cure)
+        yield error(problem, fix)
 
 
 @check()
-def checkpoint(subject: Subject) -> Iterator[Finding]:
-    """Whether the run directory has one that this recipe can go on from."""
-    for other in (subject.told("model") or {}).get("others", ()) if subject.recipe else ():
-        yield error(other, "choose another `name` to begin anew, or use the recipe that the run began with")
+def checkpoint(context: CheckContext) -> Iterator[Finding]:
+    """Check that the recipe is compatible with any checkpoints in the run directory."""
+    for mismatch in (context.probe("model") or {}).get("others", ()) if context.recipe else ():
+        yield error(
+            mismatch, "choose another `name` for a new run, or use the recipe that the run began with"
+        )

@@ -1,4 +1,4 @@
-"""Whether other hosts find this one, and it them: names, addresses, interfaces, ports."""
+"""Check the host names, addresses, interfaces and ports through which clusters reach each other."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from typing import Literal
 import psutil
 
 from moe_fragment.coordination.network import address_in
-from moe_fragment.doctor.background import at_once
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.background import map_in_threads
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, error, warning
-from moe_fragment.doctor.machine import is_own, resolve
+from moe_fragment.doctor.machine import is_local_address, resolve
 from moe_fragment.doctor.registry import check
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster
 
 GATEWAY_PORT = 40000
-"""One of those that Linux gives to gateways. Nobody listens there, and a host that can be reached says so."""
+"""A port in the ephemeral range that gateways use. A refused connection there proves that the host is reachable."""
 _GLOO, _NCCL = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
-_KNOCK_S = 3.0
+_CONNECT_TIMEOUT_S = 3.0
 
 
 @check(quick=True)
-def networks(subject: Subject) -> Iterator[Finding]:
-    """Whether this host is in those that the topology names."""
+def networks(context: CheckContext) -> Iterator[Finding]:
+    """Check that this host is in the `inner_network` and `outer_network` of its clusters."""
     fields: tuple[Literal["inner_network", "outer_network"], ...] = ("inner_network", "outer_network")
-    for cluster in subject.clusters:
+    for cluster in context.clusters:
         for field in fields:
             try:
                 address_in(cluster, field)
@@ -40,102 +40,105 @@ def networks(subject: Subject) -> Iterator[Finding]:
 
 
 @check(quick=True)
-def network_interfaces(subject: Subject) -> Iterator[Finding]:
-    """Whether those that the environment names are there."""
-    there = psutil.net_if_addrs()
-    known = f"name one of {', '.join(there)}, or unset it"
+def network_interfaces(context: CheckContext) -> Iterator[Finding]:
+    """Check that the interfaces in `GLOO_SOCKET_IFNAME` and `NCCL_SOCKET_IFNAME` exist."""
+    interfaces = psutil.net_if_addrs()
+    fix = f"name one of {', '.join(interfaces)}, or unset it"
     named = os.environ.get(_GLOO, "")
-    if named and any(cluster.is_spread and cluster.inner_network is None for cluster in subject.clusters):
+    if named and any(cluster.is_multinode and cluster.inner_network is None for cluster in context.clusters):
         for name in named.split(","):
-            if not any(found.family == socket.AF_INET for found in there.get(name, ())):
-                yield error(f"{_GLOO}: this host has no interface {name} with an IPv4 address", known)
+            if not any(entry.family == socket.AF_INET for entry in interfaces.get(name, ())):
+                yield error(f"{_GLOO}: this host has no interface {name} with an IPv4 address", fix)
     named = os.environ.get(_NCCL, "")
-    if named and not named.startswith("^") and subject.on_accelerators:
+    if named and not named.startswith("^") and context.on_accelerators:
         exact, names = named.startswith("="), named.removeprefix("=").split(",")
         if not any(
-            name == wanted if exact else name.startswith(wanted) for wanted in names for name in there
+            name == wanted if exact else name.startswith(wanted) for wanted in names for name in interfaces
         ):
-            yield error(f"{_NCCL}: this host has no interface {named.removeprefix('=')}", known)
+            yield error(f"{_NCCL}: this host has no interface {named.removeprefix('=')}", fix)
 
 
 @check()
-def address(subject: Subject) -> Iterator[Finding]:
-    """Whether other clusters reach the clusters here where the topology says."""
-    if subject.topology is None or len(subject.topology.clusters) == 1:
+def address(context: CheckContext) -> Iterator[Finding]:
+    """Check that the topology's address for each cluster on this host belongs to this host."""
+    if context.topology is None or len(context.topology.clusters) == 1:
         return
-    for cluster in subject.clusters:
-        if cluster.is_local or subject.host_index(cluster):
+    for cluster in context.clusters:
+        if cluster.is_local or context.host_index(cluster):
             continue
-        where = f"topology.clusters: address of cluster {cluster.name}"
+        label = f"topology.clusters: address of cluster {cluster.name}"
         try:
-            own = resolve(cluster.address)
-        except OSError as failed:
+            ip = resolve(cluster.address)
+        except OSError as failure:
             yield error(
-                f"{where}: {failed}", "correct it, or add the name to the DNS or /etc/hosts of all clusters"
+                f"{label}: {failure}", "correct it, or add the name to the DNS or /etc/hosts of all clusters"
             )
             continue
-        if is_own(own):
+        if is_local_address(ip):
             continue
         yield warning(
-            f"{where}: {cluster.address} is not an address of this host; other clusters are told the one from which it "
-            f"calls the coordinator instead, which leads nowhere if that is behind a router",
+            f"{label}: {cluster.address} is not an address of this host; other clusters will use the address from "
+            "which it connects to the coordinator, which is unreachable behind NAT",
             "correct it, or run the cluster on the host that has it; behind a router use a VPN, and the address in it",
         )
 
 
 @check()
-def other_clusters(subject: Subject) -> Iterator[Finding]:
-    """Whether the gateways that clusters here call can be reached: those of clusters that come earlier."""
-    if subject.topology is None or not subject.clusters:
+def other_clusters(context: CheckContext) -> Iterator[Finding]:
+    """Check that this host reaches the clusters that it connects to, which are those earlier in the topology."""
+    if context.topology is None or not context.clusters:
         return
-    last = max(subject.topology.index(cluster.name) for cluster in subject.clusters)
-    called = [
+    last = max(context.topology.index(cluster.name) for cluster in context.clusters)
+    peers = [
         cluster
-        for cluster in subject.topology.clusters[:last]
-        if not cluster.is_local and cluster not in subject.clusters
+        for cluster in context.topology.clusters[:last]
+        if not cluster.is_local and cluster not in context.clusters
     ]
-    for found in at_once(_knock, called):
-        yield from found
+    for findings in map_in_threads(_check_reachable, peers):
+        yield from findings
 
 
-def _knock(cluster: Cluster) -> list[Finding]:
-    where = f"cluster {cluster.name} at {cluster.address}"
+def _check_reachable(cluster: Cluster) -> list[Finding]:
+    label = f"cluster {cluster.name} at {cluster.address}"
     try:
-        there = resolve(cluster.address)
-    except OSError as failed:
+        ip = resolve(cluster.address)
+    except OSError as failure:
         return [
-            error(f"{where}: {failed}", "correct `address` in the topology, or add the name to /etc/hosts")
+            error(f"{label}: {failure}", "correct `address` in the topology, or add the name to /etc/hosts")
         ]
     try:
-        socket.create_connection((there, GATEWAY_PORT), timeout=_KNOCK_S).close()
+        socket.create_connection((ip, GATEWAY_PORT), timeout=_CONNECT_TIMEOUT_S).close()
     except ConnectionRefusedError:
         return []
     except TimeoutError:
         return [
             warning(
-                f"{where} does not answer: it is down, or a firewall drops what goes to its gateways",
+                f"{label} does not answer: it is down, or a firewall drops traffic to its gateways",
                 f"start it, or open TCP ports 32768 to 60999 between hosts with gateways; tried port {GATEWAY_PORT}",
             )
         ]
-    except OSError as failed:
+    except OSError as failure:
         return [
-            warning(
-                f"{where} cannot be reached: {failed.strerror or failed}", "see to the route, or to the VPN"
-            )
+            warning(f"{label} cannot be reached: {failure.strerror or failure}", "check the route or the VPN")
         ]
     return []
 
 
-def listener(port: int) -> str:
-    """Who listens on a port of this machine."""
+def port_owner(port: int) -> str:
+    """Describe the local process that listens on a TCP port."""
     try:
-        found = psutil.net_connections("tcp")
+        connections = psutil.net_connections("tcp")
     except psutil.AccessDenied:
-        found = []
-    for one in found:
-        if one.laddr and one.laddr.port == port and one.status == psutil.CONN_LISTEN and one.pid:
+        connections = []
+    for connection in connections:
+        if (
+            connection.laddr
+            and connection.laddr.port == port
+            and connection.status == psutil.CONN_LISTEN
+            and connection.pid
+        ):
             try:
-                return f"{psutil.Process(one.pid).name()} (process {one.pid})"
+                return f"{psutil.Process(connection.pid).name()} (process {connection.pid})"
             except psutil.Error:
-                return f"process {one.pid}"
+                return f"process {connection.pid}"
     return "another program"

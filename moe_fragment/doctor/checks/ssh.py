@@ -1,4 +1,4 @@
-"""Whether the first host of a cluster can start ranks on the others."""
+"""Check that a cluster's first host can start ranks on its other hosts."""
 
 from __future__ import annotations
 
@@ -7,44 +7,46 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 
-from moe_fragment.doctor.background import at_once
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.background import map_in_threads
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, error
 from moe_fragment.doctor.registry import check
 
 _CONNECT_S = 4
-_CURES = {
+_FIXES = {
     "Host key verification failed": "connect once to accept its key with `ssh {host}`, or on a trusted network run "
     "`ssh-keyscan {name} >> ~/.ssh/known_hosts`",
-    "Permission denied": "let this host's key in there: ssh-copy-id {host}",
+    "Permission denied": "authorize this host's key: ssh-copy-id {host}",
     "Could not resolve hostname": "correct the name in the topology, or add it to /etc/hosts",
 }
-"""What to do, by what ssh says."""
+"""The suggested fix for each known ssh error message."""
 
 
 @check()
-def ssh(subject: Subject) -> Iterator[Finding]:
-    """Whether ssh gets there without a password."""
-    for cluster in subject.clusters:
-        if len(cluster.hosts) < 2 or subject.host_index(cluster):
+def ssh(context: CheckContext) -> Iterator[Finding]:
+    """Check that passwordless ssh works from a multi-node cluster's first host to all of its hosts."""
+    for cluster in context.clusters:
+        if len(cluster.hosts) < 2 or context.host_index(cluster):
             continue
         if shutil.which("ssh") is None:
             yield error(
-                f"ssh is missing, by which ranks start on the other hosts of cluster {cluster.name}",
-                "run `apt-get install openssh-client`, or start every host by itself (docs/running.md, --no_ssh)",
+                f"ssh is missing; it is needed to start ranks on the other hosts of cluster {cluster.name}",
+                "run `apt-get install openssh-client`, or run `deepspeed --no_ssh` on every host",
             )
             continue
         hosts = [host.host for host in cluster.hosts]
-        for host, why in zip(hosts, at_once(lambda host: _try(host, subject.left_s), hosts), strict=True):
-            if why:
-                yield _explained(host, why)
+        for host, reason in zip(
+            hosts, map_in_threads(lambda host: _ssh_error(host, context.timeout_s), hosts), strict=True
+        ):
+            if reason:
+                yield _ssh_finding(host, reason)
 
 
-def _try(host: str, limit_s: float) -> str:
-    """Why ssh does not get to a host; empty if it does."""
+def _ssh_error(host: str, limit_s: float) -> str:
+    """Try to ssh to a host. Return the error message, or an empty string on success."""
     command = ["ssh", "-o", "BatchMode=yes", "-o", f"ConnectTimeout={_CONNECT_S}", host, "true"]
     try:
-        found = subprocess.run(
+        result = subprocess.run(
             command,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -54,15 +56,16 @@ def _try(host: str, limit_s: float) -> str:
         )
     except subprocess.TimeoutExpired:
         return "it does not answer"
-    lines = found.stderr.strip().splitlines()
-    return (lines[-1] if lines else f"it ended with code {found.returncode}") if found.returncode else ""
+    lines = result.stderr.strip().splitlines()
+    return (lines[-1] if lines else f"it ended with code {result.returncode}") if result.returncode else ""
 
 
-def _explained(host: str, why: str) -> Finding:
-    cure = next(
-        (cure for said, cure in _CURES.items() if said in why), "see to it until `ssh {host} true` works"
+def _ssh_finding(host: str, reason: str) -> Finding:
+    fix = next(
+        (fix for pattern, fix in _FIXES.items() if pattern in reason),
+        "fix the ssh setup until `ssh {host} true` works",
     )
     return error(
-        f"ssh from this host to {host} fails: {why.strip()}",
-        cure.format(host=shlex.quote(host), name=shlex.quote(host.rpartition("@")[2])),
+        f"ssh from this host to {host} fails: {reason.strip()}",
+        fix.format(host=shlex.quote(host), name=shlex.quote(host.rpartition("@")[2])),
     )

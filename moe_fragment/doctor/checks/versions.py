@@ -1,4 +1,4 @@
-"""Whether the packages are those that this one was made for."""
+"""Check that the installed dependencies have supported versions and can be imported."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ import re
 from collections.abc import Iterator
 from importlib import metadata
 
-from moe_fragment.doctor.context import Subject
+from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown, warning
 from moe_fragment.doctor.registry import check
 
 _WATCHED = ("torch", "deepspeed", "transformers", "datasets", "safetensors", "tokenizers")
-"""Whose insides ranks use, or whose files they read."""
+"""Dependencies whose versions matter because ranks use their internals or file formats."""
 
 
 @check(quick=True)
-def versions(_subject: Subject) -> Iterator[Finding]:
-    """Each within its range."""
+def versions(_context: CheckContext) -> Iterator[Finding]:
+    """Check that each key dependency is installed in a version that moe_fragment supports."""
     try:
         ranges = metadata.requires("moe_fragment") or []
     except metadata.PackageNotFoundError:
         yield unknown(
-            "moe_fragment is not installed, so that nothing says which versions it needs",
+            "moe_fragment is not installed, so its required versions are unknown",
             "in its source directory, run: pip install -e .",
         )
         return
@@ -29,42 +29,42 @@ def versions(_subject: Subject) -> Iterator[Finding]:
         name, bounds = re.fullmatch(r"([\w.-]+)\s*([^;]*).*", line, flags=re.DOTALL).groups()  # type: ignore[union-attr]
         if name not in _WATCHED or "extra ==" in line:
             continue
-        cure = f"pip install '{name}{bounds.strip()}'"
+        fix = f"pip install '{name}{bounds.strip()}'"
         try:
             version = metadata.version(name)
         except metadata.PackageNotFoundError:
-            yield error(f"{name} is not installed", cure)
+            yield error(f"{name} is not installed", fix)
             continue
         if not _is_within(version, bounds):
             yield warning(
-                f"{name} {version} is not among the versions that moe_fragment was made for ({bounds.strip()}), and "
-                f"ranks use what may have changed",
-                cure,
+                f"{name} {version} is outside the supported range ({bounds.strip()}), and internals that moe_fragment "
+                "uses may have changed",
+                fix,
             )
 
 
 @check()
-def trainer(subject: Subject) -> Iterator[Finding]:
-    """Whether ranks can import what they are made of: names that DeepSpeed and transformers keep to themselves too."""
-    told = subject.told("trainer")
-    if told is None:
+def trainer(context: CheckContext) -> Iterator[Finding]:
+    """Check that the trainer can be imported, including the private DeepSpeed and transformers names that it uses."""
+    probed = context.probe("trainer")
+    if probed is None:
         yield skipped(
-            "importing torch, transformers and DeepSpeed has not ended in time; a first import after a start of the "
-            "machine, or from a network drive, may take a minute",
+            "importing torch, transformers and DeepSpeed timed out; the first import after a reboot, or from a "
+            "network drive, may take a minute",
             MORE_TIME,
         )
-    elif told["refused"]:
+    elif probed["refused"]:
         yield error(
-            f"ranks cannot start: {told['refused']}",
-            "install moe_fragment anew, which brings what it needs; `pip check` names packages that do not fit",
+            f"ranks cannot start: {probed['refused']}",
+            "reinstall moe_fragment with its dependencies; `pip check` lists conflicting packages",
         )
 
 
 def _is_within(version: str, bounds: str) -> bool:
-    """Whether a version satisfies all `>=` and `<` in a requirement."""
-    own = _numbers(version.partition("+")[0])
-    lower = all(own >= _numbers(bound) for bound in re.findall(r">=\s*([\d.]+)", bounds))
-    return lower and all(own < _numbers(bound) for bound in re.findall(r"<\s*([\d.]+)", bounds))
+    """Return whether a version satisfies all `>=` and `<` bounds of a requirement."""
+    installed = _numbers(version.partition("+")[0])
+    lower = all(installed >= _numbers(bound) for bound in re.findall(r">=\s*([\d.]+)", bounds))
+    return lower and all(installed < _numbers(bound) for bound in re.findall(r"<\s*([\d.]+)", bounds))
 
 
 def _numbers(version: str) -> tuple[int, ...]:
