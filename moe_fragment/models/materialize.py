@@ -1,0 +1,109 @@
+"""Materialize a meta-device model one parameter at a time, directly on the target device.
+
+The model is built without storage, then split into stages and fragmented, so that a rank reads only the weights that it
+keeps. Under ZeRO-3 each parameter is partitioned before the next is read: no rank holds two complete parameters.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+
+from moe_fragment.models.fragment import Fragmented
+from moe_fragment.models.lora import Adapters, base_name
+
+
+class Weights(Protocol):
+    """A source of values for the parameters and buffers of a complete model on the meta device."""
+
+    def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
+        """Return the named tensor, or only the experts `rows` of it; None if the model already has the values."""
+
+
+@dataclass(frozen=True)
+class AdaptedWeights:
+    """The pretrained weights of a model with LoRA adapters, and the initial factors of the adapters."""
+
+    base: Weights | None
+    adapters: Adapters
+    seed: int
+
+    def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
+        """Return the initial value of a LoRA factor, or read any other tensor from the base weights."""
+        if name in self.adapters.shapes:
+            return self.adapters.initial_factor(name, self.seed, rows)
+        return None if self.base is None else self.base.read(base_name(name), rows)
+
+
+@torch.no_grad()
+def materialize(
+    model: Any,
+    weights: Weights | None,
+    *,
+    device: torch.device,
+    dtype: torch.dtype,
+    on_parameter: Callable[[nn.Parameter], None] | None = None,
+) -> None:
+    """Load the weights of a model, which may be fragmented or a pipeline stage, replacing its parameter objects.
+
+    Args:
+        weights: the complete model's values, or None if `model` already has values.
+        dtype: the dtype of floating-point parameters. Frozen routed experts stay in bf16 if that is lossless.
+        on_parameter: called with each registered parameter, in the same order on all ranks that hold it.
+    """
+    fragmented: Fragmented | None = getattr(model, "fragmented", None)
+    replaced: dict[int, nn.Parameter] = {}
+
+    def values(name: str, original: torch.Tensor) -> torch.Tensor:
+        rows = fragmented.expert_ids(name) if fragmented is not None else None
+        loaded = weights.read(name, rows) if weights is not None else None
+        return original.detach() if loaded is None else loaded
+
+    def parameter(name: str, original: nn.Parameter) -> nn.Parameter:
+        target_dtype = dtype if original.is_floating_point() else original.dtype
+        data = values(name, original).to(device, target_dtype)
+        is_expert = fragmented is not None and bool(fragmented.expert_ids(name))
+        if (
+            is_expert and not original.requires_grad and on_parameter is None
+        ):  # ZeRO-3 gathers a module in one dtype
+            data = _narrow_losslessly(data)
+        created = nn.Parameter(data, requires_grad=original.requires_grad)
+        created.__dict__.update(original.__dict__)
+        return created
+
+    for path, module in model.named_modules():
+        prefix = f"{path}." if path else ""
+        for attribute, original in module._parameters.items():
+            if original is None:
+                continue
+            if id(original) not in replaced:  # tied parameters are loaded once
+                replaced[id(original)] = parameter(prefix + attribute, original)
+                if on_parameter is not None:
+                    on_parameter(replaced[id(original)])
+                trim_heap()
+            module._parameters[attribute] = replaced[id(original)]
+        for attribute, buffer in module._buffers.items():
+            if buffer is not None:
+                module._buffers[attribute] = values(prefix + attribute, buffer).to(device, buffer.dtype)
+    if fragmented is not None and fragmented.parallel is not None:
+        for name, layer, original in fragmented.stacked():
+            layer.module.__dict__[name.rpartition(".")[2]] = parameter(name, original)
+            trim_heap()
+
+
+def _narrow_losslessly(weight: torch.Tensor) -> torch.Tensor:
+    """Store a frozen weight in bf16 if that changes no value, as for a bf16 checkpoint that is trained in fp32."""
+    narrow = weight.bfloat16()
+    return narrow if narrow is weight or all(map(torch.equal, narrow, weight)) else weight
+
+
+def trim_heap() -> None:
+    """Return freed heap memory to the operating system; glibc would keep the gaps between live allocations."""
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
+    if trim is not None:
+        trim(0)
