@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -13,7 +13,6 @@ from moe_fragment import __version__
 from moe_fragment.commands import (
     Json,
     Overrides,
-    ParentPid,
     Quiet,
     Run,
     print_json,
@@ -22,13 +21,15 @@ from moe_fragment.commands import (
 from moe_fragment.commands.collect import collect
 from moe_fragment.commands.diagnose import diagnose
 from moe_fragment.commands.doctor import doctor
-from moe_fragment.commands.export import export, export_command, path_argument
+from moe_fragment.commands.export import export
 from moe_fragment.commands.init import init
 from moe_fragment.commands.join import join
+from moe_fragment.commands.launch import demo, launch
 from moe_fragment.commands.notebooks import notebooks
 from moe_fragment.commands.place import place
 from moe_fragment.commands.plan import plan
 from moe_fragment.commands.profile import profile
+from moe_fragment.commands.script import ScriptCommand
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.shipped import shipped
 
@@ -67,118 +68,6 @@ def moe_fragment(
       moe-fragment launch my-run        start or resume training
       moe-fragment COMMAND -h           show help for a command
     """
-
-
-def demo(
-    overrides: Overrides = None, as_json: Json = False, quiet: Quiet = False, parent_pid: ParentPid = None
-) -> None:
-    """Train a small demo model on two local clusters.
-
-    Takes a few minutes. The clusters are joined by an emulated link and train on help texts and source code found on
-    this machine. Results go to runs/demo. Equivalent to `moe-fragment launch demo`.
-
-    \b
-      moe-fragment demo
-      moe-fragment demo train.steps=20
-    """
-    launch(shipped("recipe")["demo"], overrides, as_json, quiet, parent_pid)
-
-
-def launch(
-    recipe: Annotated[
-        Path,
-        typer.Argument(
-            metavar="RECIPE",
-            help="A YAML file, a directory of `moe-fragment init`, or a shipped one: "
-            f"{', '.join(shipped('recipe'))}.",
-            autocompletion=shipped_or_file("recipe"),
-        ),
-    ],
-    overrides: Overrides = None,
-    as_json: Json = False,
-    quiet: Quiet = False,
-    parent_pid: ParentPid = None,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Check the recipe, and say what would be started where.")
-    ] = False,
-    detach: Annotated[
-        bool, typer.Option("--detach", help="Go on without this terminal; the same command shows the run.")
-    ] = False,
-    stop: Annotated[
-        bool, typer.Option("--stop", help="Have a launch that runs save and end, as Ctrl-C in its terminal.")
-    ] = False,
-) -> None:
-    """Run a recipe's fleet.
-
-    Clusters start on this machine, or by ssh or Slurm where its topology says. Each writes runs/NAME/CLUSTER; logs of
-    those elsewhere come here too. A run that was interrupted goes on from its last checkpoint.
-
-    \b
-      moe-fragment launch my-run/recipe.yaml train.steps=200 name=longer
-      moe-fragment launch recipe.yaml topology=fleet.yaml
-    """
-    if dry_run:
-        with heavy_imports():
-            from moe_fragment.commands.dry_run import print_rehearsal
-            from moe_fragment.train.preflight.dry_run import rehearse
-
-            found = rehearse(recipe, overrides or [])
-        if as_json:
-            print_json(found)
-        else:
-            print_rehearsal(found)
-        return
-    if detach or stop:
-        _launch_elsewhere(recipe, overrides or [], ends=stop, as_json=as_json, quiet=quiet)
-        return
-    if parent_pid is not None:
-        from moe_fragment.launch.parent_watch import exit_with_parent
-
-        exit_with_parent(parent_pid)
-    with heavy_imports():
-        from moe_fragment.launch import launch as start
-        from moe_fragment.launch.attach import DetachInterrupt
-
-    try:
-        outcome = start(recipe, overrides or [], quiet=quiet)
-    except DetachInterrupt as left:
-        sys.stderr.write(f"{left}\n")
-        return
-    if as_json:
-        print_json(outcome)
-        return
-    from moe_fragment.observe.report import print_report
-    from moe_fragment.observe.report import report as summarise
-
-    run = outcome["run_dir"]
-    print_report(summarise(run))
-    if outcome["elsewhere"]:
-        print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *(overrides or [])])}")
-    else:
-        print(f"next: {export_command(run)}")
-
-
-def _launch_elsewhere(recipe: Path, overrides: list[str], *, ends: bool, as_json: bool, quiet: bool) -> None:
-    """Begin or end a launch without a terminal."""
-    from moe_fragment.launch import attach
-    from moe_fragment.settings.recipe import Recipe
-
-    loaded = Recipe.load(recipe, overrides)
-    if ends:
-        attach.stop(loaded, quiet=quiet or as_json)
-        if as_json:
-            print_json({"run_dir": loaded.run_directory})
-        else:
-            print(
-                f"run {loaded.name} has ended; the same command without --stop goes on from its last checkpoint"
-            )
-        return
-    process, log = attach.detach(recipe, loaded, overrides)
-    if as_json:
-        print_json({"run_dir": loaded.run_directory, "process": process, "log": log})
-        return
-    print(f"run {loaded.name} is launched by process {process}, which writes {log}")
-    print("the same command without --detach shows it, and with --stop has it save and end")
 
 
 def sweep(
@@ -300,24 +189,12 @@ def report(
         print_report(summary)
 
 
-for _command in (
-    demo,
-    init,
-    doctor,
-    launch,
-    plan,
-    profile,
-    sweep,
-    report,
-    diagnose,
-    place,
-    export,
-    notebooks,
-    coordinator,
-    join,
-    collect,
-):
-    app.command()(_command)  # in the order of the help
+_COMMANDS: tuple[Callable[..., None], ...] = (
+    *(demo, init, doctor, launch, plan, profile, sweep, report, diagnose),
+    *(place, export, notebooks, coordinator, join, collect),
+)
+for _command in _COMMANDS:
+    app.command(cls=ScriptCommand if _command in (launch, join, doctor, collect) else None)(_command)
 
 
 def _write_html(run: list[Path], target: Path | None, *, as_json: bool) -> None:

@@ -31,6 +31,7 @@ _ADOPTED = "adopted.json"
 _RESTART_REQUEST = "again"
 _PROFILE = "profile.json"
 _TOTAL_STEPS = "total_steps"
+_SCRIPT_FINISHED = "script_finished"
 _NAME = re.compile(r"step-(\d{8,})(\.partial|\.replaced)?")
 
 
@@ -206,12 +207,44 @@ def asked_again(run: Path) -> str:
 
 def write_total_steps(cluster_directory: Path, steps: int) -> None:
     """Record how many steps a script trains for, so that the launcher can report progress and completion."""
-    partial = cluster_directory / f"{_TOTAL_STEPS}.partial"
+    _write_number(cluster_directory / _TOTAL_STEPS, steps)
+
+
+def read_total_steps(cluster_directory: Path) -> int:
+    """Return how many steps the running script trains for, or 0 if it has not recorded that yet."""
+    return _read_number(cluster_directory / _TOTAL_STEPS)
+
+
+def mark_script_finished(cluster_directory: Path) -> None:
+    """Record that a script ran to its end, even if it left its training loop before the final step."""
+    _write_number(cluster_directory / _SCRIPT_FINISHED, 1)
+
+
+def is_script_finished(cluster_directory: Path) -> bool:
+    """Return whether the cluster's script ran to its end, as opposed to failing or being preempted."""
+    return bool(_read_number(cluster_directory / _SCRIPT_FINISHED))
+
+
+def reset_script_state(cluster_directory: Path) -> None:
+    """Zero what an earlier script recorded. Deleting the files would not reach a remote launcher's copy of them."""
+    for name in (_TOTAL_STEPS, _SCRIPT_FINISHED):
+        _write_number(cluster_directory / name, 0)
+
+
+def _write_number(path: Path, number: int) -> None:
+    partial = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        partial.write_text(str(steps), encoding="utf-8")
-        partial.replace(cluster_directory / _TOTAL_STEPS)
+        partial.write_text(str(number), encoding="utf-8")
+        partial.replace(path)
     except OSError as error:
-        raise _unusable(cluster_directory, error) from None
+        raise _unusable(path.parent, error) from None
+
+
+def _read_number(path: Path) -> int:
+    try:
+        return int(path.read_bytes())
+    except (OSError, ValueError):
+        return 0
 
 
 def write_profile(run: Path, profile: dict[str, Any]) -> None:

@@ -9,6 +9,7 @@ import typer
 
 from moe_fragment.commands import Json, Overrides, Quiet, print_json, shipped_or_file
 from moe_fragment.commands.export import export_command
+from moe_fragment.commands.script import Script, with_script
 
 
 def collect(
@@ -27,6 +28,7 @@ def collect(
     ] = None,
     as_json: Json = False,
     quiet: Quiet = False,
+    script: Script = None,
 ) -> None:
     """Copy logs and a checkpoint from remote clusters.
 
@@ -36,16 +38,17 @@ def collect(
       moe-fragment collect recipe.yaml
     """
     from moe_fragment.launch.remote.collect import collect as start
-    from moe_fragment.settings.recipe import Recipe
+    from moe_fragment.settings.recipe import load_config
     from moe_fragment.units import format_size
 
-    outcome = start(Recipe.load(recipe, overrides or []), step=step, quiet=quiet)
+    config = load_config(recipe, with_script(overrides, script))
+    outcome = start(config, step=step, quiet=quiet)
     if as_json:
         print_json(outcome)
         return
     run = outcome["run_dir"]
     print(f"copied {format_size(outcome['bytes'])} of {len(outcome['clusters'])} clusters to {run}")
-    if outcome["step"]:
-        print(f"next: {export_command(run)}")
-    else:
+    if not outcome["step"]:
         print("the clusters have no checkpoint in common yet")
+    elif not config.script:
+        print(f"next: {export_command(run)}")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from moe_fragment.commands import Json, Overrides, print_json, shipped_or_file
+from moe_fragment.commands.script import Script, with_script
 
 if TYPE_CHECKING:
     from moe_fragment.doctor import Diagnosis
@@ -64,6 +65,7 @@ def doctor(
         ),
     ] = "10 min",
     as_json: Json = False,
+    script: Script = None,
 ) -> None:
     """Check this host for problems and suggest fixes.
 
@@ -92,14 +94,17 @@ def doctor(
         )
     if cluster is not None and recipe is None:
         raise typer.BadParameter("requires a RECIPE that defines the cluster", param_hint="--cluster")
+    if script is not None and recipe is None:
+        raise typer.BadParameter("requires a fleet config as RECIPE", param_hint="--script")
+    overrides = with_script(overrides, script)
     within_s = _parse_time_limit(within)
     if listen:
-        arguments = [] if recipe is None else [str(recipe), *(overrides or [])]
+        arguments = [] if recipe is None else [str(recipe), *overrides]
         command = shlex.join(["moe-fragment", "doctor", *arguments, "--connect", listen])
         sys.stderr.write(f"waiting at {listen}; on the other host: {command}\n")
     diagnosis = diagnose(
         recipe,
-        overrides or [],
+        overrides,
         cluster=cluster,
         coordinator=coordinator,
         within_s=within_s,

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from moe_fragment.commands import Json, Overrides, Quiet, print_json, shipped_or_file
+from moe_fragment.commands.script import Script, with_script
 
 
 def join(
@@ -43,6 +44,7 @@ def join(
     ] = "30 s",
     as_json: Json = False,
     quiet: Quiet = False,
+    script: Script = None,
 ) -> None:
     """Run one cluster of a fleet across machines.
 
@@ -54,6 +56,7 @@ def join(
 
     \b
       moe-fragment join recipe.yaml oregon --coordinator 10.80.1.1:29400
+      moe-fragment join fleet.yaml oregon --script train.py -- --lr 3e-4
     """
     from moe_fragment.launch.join import join as start
     from moe_fragment.units import parse_duration
@@ -61,7 +64,7 @@ def join(
     outcome = start(
         recipe,
         cluster,
-        overrides or [],
+        with_script(overrides, script),
         coordinator=coordinator,
         hostfile=hostfile,
         notice_s=parse_duration(notice),

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 from moe_fragment.doctor.background import map_in_threads
 from moe_fragment.doctor.gpus import Gpus, find_gpus
 from moe_fragment.doctor.machine import is_this_machine
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Host, Topology
 
@@ -44,7 +45,7 @@ class CheckContext:
 
     def __init__(
         self,
-        recipe: Recipe | None = None,
+        config: FleetConfig | None = None,
         *,
         clusters: Sequence[str] | None = None,
         hosts: Sequence[Host] | None = None,
@@ -52,8 +53,9 @@ class CheckContext:
         limit_s: float = 10.0,
         probe: Callable[[str], Mapping[str, Any] | None] | None = None,
     ) -> None:
-        self.recipe = recipe
-        self.topology: Topology | None = recipe.fleet() if recipe else None
+        self.config = config
+        self.recipe = config if isinstance(config, Recipe) else None
+        self.topology: Topology | None = config.fleet() if config else None
         self._named, self._hosts = clusters, hosts
         self.coordinator = coordinator or (self.topology.coordinator if self.topology else None)
         self._until_s = time.monotonic() + limit_s

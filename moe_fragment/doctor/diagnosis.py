@@ -25,7 +25,8 @@ from moe_fragment.doctor.probe import Probe
 from moe_fragment.doctor.registry import all_checks, quick_checks
 from moe_fragment.doctor.runner import by_severity, run_checks
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import Recipe, load_config
 from moe_fragment.topology import Host
 
 _COMPARED_PACKAGES = ("moe_fragment", "torch", "transformers", "deepspeed")
@@ -52,7 +53,7 @@ class Diagnosis:
     """Number of checks that were run."""
     took_s: float
     notes: tuple[str, ...] = ()
-    """Settings that were resolved automatically."""
+    """Informational messages, such as settings that were resolved automatically."""
 
     @property
     def link(self) -> LinkMeasurement | None:
@@ -97,13 +98,13 @@ def diagnose(
         ConfigError: the config is invalid or has no such cluster.
     """
     began_s = time.monotonic()
-    recipe = None if path is None else Recipe.load(path, overrides)
+    recipe = None if path is None else load_config(path, overrides)
     if recipe is not None and cluster is not None:
         recipe.fleet().index(cluster)
     chosen = None if cluster is None else [cluster]
     names = chosen or (list(recipe.fleet().names) if recipe else [])
     limit_s = within_s - _WRAP_UP_S
-    probe = Probe(path, overrides, names, limit_s)
+    probe = Probe(path if isinstance(recipe, Recipe) else None, overrides, names, limit_s)
     context = CheckContext(
         recipe, clusters=chosen, coordinator=coordinator, limit_s=limit_s, probe=probe.result
     )
@@ -120,6 +121,9 @@ def diagnose(
         findings = by_severity([*link_findings, *findings])
     if recipe is not None and not context.clusters:
         findings.append(_no_cluster_finding(recipe))
+    notes = tuple((probe.result("model") or {}).get("notes", ()))
+    if recipe is not None and recipe.script:
+        notes = ("the script's model, data and memory use are not checked",)
     return Diagnosis(
         host=socket.gethostname(),
         clusters=tuple(spec.name for spec in context.clusters),
@@ -128,12 +132,12 @@ def diagnose(
         way=way,
         checks=len(checks) + bool(listen or call),
         took_s=time.monotonic() - began_s,
-        notes=tuple((probe.result("model") or {}).get("notes", ())),
+        notes=notes,
     )
 
 
 def before_start(
-    recipe: Recipe,
+    recipe: FleetConfig,
     cluster: str | None = None,
     hosts: Sequence[Host] | None = None,
     *,
@@ -163,7 +167,7 @@ def before_start(
             say(f"warning: {finding.message}; {finding.fix}")
 
 
-def _no_cluster_finding(recipe: Recipe) -> Finding:
+def _no_cluster_finding(recipe: FleetConfig) -> Finding:
     names = ", ".join(recipe.fleet().names)
     host = socket.gethostname()
     finding = skipped(

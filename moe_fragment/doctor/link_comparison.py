@@ -24,7 +24,7 @@ _MAX_RTT_FACTOR, _RTT_OVERHEAD_S = 1.25, 0.002
 def measure(
     context: CheckContext, *, at: str | None, to: str | None, wait_s: float
 ) -> tuple[LinkMeasurement | None, list[Finding]]:
-    """Measure a link by listening `at` an address for up to `wait_s`, or by connecting `to` one, and report problems."""
+    """Measure a link and report problems. Either listen `at` an address for up to `wait_s`, or connect `to` one."""
     cluster = context.clusters[0].name if len(context.clusters) == 1 else ""
     streams = _streams(context, cluster)
     try:
@@ -55,9 +55,9 @@ def _streams(context: CheckContext, cluster: str) -> int:
     """Return the most TCP streams that a run opens from this cluster to any peer, as the peer is not yet known."""
     from moe_fragment.planning.cost_model.tcp_streams import streams_between  # imports numpy
 
-    if context.topology is None or context.recipe is None:
+    if context.topology is None or context.config is None:
         return 1
-    rails, per_rail = context.topology.num_rails, context.recipe.fabric.streams
+    rails, per_rail = context.topology.num_rails, context.config.fabric.streams
     others = [name for name in context.topology.names if name != cluster] if cluster else []
     return rails * (
         per_rail
@@ -84,8 +84,8 @@ def _compare_with_topology(result: LinkMeasurement, context: CheckContext, clust
     topology = context.topology
     if topology is None or cluster == result.cluster or not {cluster, result.cluster} <= {*topology.names}:
         return
-    assert context.recipe is not None
-    if context.recipe.fabric.emulate:  # the run emulates the topology's links
+    assert context.config is not None
+    if context.config.fabric.emulate:  # the run emulates the topology's links
         return
     outbound, inbound = topology.link(cluster, result.cluster), topology.link(result.cluster, cluster)
     for stated, measured in ((outbound, result.there_bytes_per_s), (inbound, result.back_bytes_per_s)):
@@ -95,8 +95,8 @@ def _compare_with_topology(result: LinkMeasurement, context: CheckContext, clust
         ):
             yield replace(
                 warning(
-                    f"{stated.source} to {stated.target} carries {format_rate(measured)} (streams: {result.streams}), and "
-                    f"the topology states {format_rate(stated.bandwidth_bytes_per_s)}",
+                    f"{stated.source} to {stated.target} carries {format_rate(measured)} "
+                    f"(streams: {result.streams}), and the topology states {format_rate(stated.bandwidth_bytes_per_s)}",
                     "correct `bandwidth` of the link and plan again; more `fabric.streams` help if each is slow",
                 ),
                 check="link",
@@ -105,8 +105,8 @@ def _compare_with_topology(result: LinkMeasurement, context: CheckContext, clust
     if result.rtt_s > _MAX_RTT_FACTOR * stated_s + _RTT_OVERHEAD_S:
         yield replace(
             warning(
-                f"a round trip between {cluster} and {result.cluster} takes {format_duration(result.rtt_s)}, and the topology "
-                f"states {format_duration(stated_s)}",
+                f"a round trip between {cluster} and {result.cluster} takes {format_duration(result.rtt_s)}, "
+                f"and the topology states {format_duration(stated_s)}",
                 "correct `rtt` of the link, and check whether the route passes through a distant VPN server",
             ),
             check="link",

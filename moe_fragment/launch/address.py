@@ -8,29 +8,29 @@ import socket
 from moe_fragment.coordination.network import address_towards
 from moe_fragment.launch.preflight import CoordinatorProcess
 from moe_fragment.launch.remote.ssh import host_of, resolve_ssh_alias
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Cluster, Topology
 
 
-def start_coordinator(recipe: Recipe) -> CoordinatorProcess | None:
+def start_coordinator(config: FleetConfig) -> CoordinatorProcess | None:
     """Start the fleet's coordinator, or return None if the launcher is not responsible for one.
 
     No coordinator is started if the topology's address is already in use on this machine, if it belongs to a host on
     which no cluster is started, or if remote clusters use an object store and elect their own coordinator.
     """
-    topology = recipe.fleet()
+    topology = config.fleet()
     clusters = len(topology.names)
-    if recipe.meeting_place is not None:
+    if config.meeting_place is not None:
         is_local = topology.is_local
-        return CoordinatorProcess(clusters, recipe.fabric, store=recipe.meeting_place) if is_local else None
+        return CoordinatorProcess(clusters, config.fabric, store=config.meeting_place) if is_local else None
     if topology.coordinator is None:
-        return CoordinatorProcess(clusters, recipe.fabric, host=local_address(topology))
+        return CoordinatorProcess(clusters, config.fabric, host=local_address(topology))
     host, _, port = topology.coordinator.rpartition(":")
     remote_cluster = next((cluster for cluster in topology.clusters if _is_started_at(host, cluster)), None)
     if remote_cluster is None and not _can_listen(host, int(port)):
         return None
     return CoordinatorProcess(
-        clusters, recipe.fabric, host=host, port=int(port), remote_cluster=remote_cluster
+        clusters, config.fabric, host=host, port=int(port), remote_cluster=remote_cluster
     )
 
 

@@ -10,14 +10,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from moe_fragment.launch.completion import total_steps
 from moe_fragment.launch.monitor import RunMonitor
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import stop_on_signals
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.run_directory import lock_holder, lock_status, make_directory
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.epochs import total_steps
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
 
 
 class DetachInterrupt(KeyboardInterrupt):
@@ -31,7 +31,7 @@ _TAKEOVER_WINDOW_S = 2.0
 _START_TIMEOUT_S = 60.0
 
 
-def follow(recipe: Recipe, *, quiet: bool) -> bool:
+def follow(config: FleetConfig, *, quiet: bool) -> bool:
     """Show the progress of a run that another launcher owns, until that launcher exits.
 
     Returns:
@@ -41,9 +41,9 @@ def follow(recipe: Recipe, *, quiet: bool) -> bool:
         LaunchError: the launcher exited before the run was complete.
         DetachInterrupt: the user pressed Ctrl-C.
     """
-    run = recipe.run_directory
-    progress = None if quiet else ProgressLine(lambda: total_steps(recipe), recipe.name)
-    monitor = RunMonitor(run, recipe.fleet().names, progress) if progress else None
+    run = config.run_directory
+    progress = None if quiet else ProgressLine(lambda: total_steps(config), config.name)
+    monitor = RunMonitor(run, config.fleet().names, progress) if progress else None
     began_s, shown, was_ending = time.monotonic(), False, False
     try:
         with stop_on_signals():
@@ -52,7 +52,7 @@ def follow(recipe: Recipe, *, quiet: bool) -> bool:
                 was_ending = was_ending or (holder.status == ENDING and elapsed_s < _TAKEOVER_WINDOW_S)
                 if progress is not None and elapsed_s > _TAKEOVER_WINDOW_S and not (shown or was_ending):
                     progress.note(
-                        f"run {recipe.name} is already running (process {holder.process}); showing its progress. "
+                        f"run {config.name} is already running (process {holder.process}); showing its progress. "
                         "Ctrl-C leaves it running, --stop stops it"
                     )
                     shown = True
@@ -60,7 +60,7 @@ def follow(recipe: Recipe, *, quiet: bool) -> bool:
                     monitor.refresh(())
                 time.sleep(_POLL_S)
     except KeyboardInterrupt:
-        raise DetachInterrupt(f"run {recipe.name} keeps running") from None
+        raise DetachInterrupt(f"run {config.name} keeps running") from None
     finally:
         if progress is not None:
             progress.close()
@@ -68,36 +68,36 @@ def follow(recipe: Recipe, *, quiet: bool) -> bool:
         return True
     if was_ending:
         return False
-    raise LaunchError(f"the launcher of run {recipe.name} exited early; rerun the command to resume")
+    raise LaunchError(f"the launcher of run {config.name} exited early; rerun the command to resume")
 
 
-def stop(recipe: Recipe, *, quiet: bool) -> None:
+def stop(config: FleetConfig, *, quiet: bool) -> None:
     """Tell the run's launcher on this machine to checkpoint and exit, and wait until it has."""
-    holder = lock_holder(recipe.run_directory)
+    holder = lock_holder(config.run_directory)
     if holder is None or holder.process is None:
-        raise ConfigError(f"run {recipe.name} is not running, so there is nothing to stop")
+        raise ConfigError(f"run {config.name} is not running, so there is nothing to stop")
     try:
         os.kill(holder.process, signal.SIGTERM)
     except ProcessLookupError:
-        raise ConfigError(f"run {recipe.name} was launched on another machine; stop it there") from None
+        raise ConfigError(f"run {config.name} was launched on another machine; stop it there") from None
     if not quiet:
         sys.stderr.write("waiting for the clusters to finish their step and save\n")
-    while lock_holder(recipe.run_directory) is not None:
+    while lock_holder(config.run_directory) is not None:
         time.sleep(_POLL_S)
 
 
-def detach(recipe_path: Path, recipe: Recipe, overrides: Sequence[str]) -> tuple[int, Path]:
+def detach(recipe_path: Path, config: FleetConfig, overrides: Sequence[str]) -> tuple[int, Path]:
     """Start a launcher that outlives this process and its terminal, and return its PID and log file.
 
     Raises:
         ConfigError: the run is already running.
         LaunchError: the launcher failed before starting the clusters.
     """
-    run = recipe.run_directory
+    run = config.run_directory
     make_directory(run)
     if (holder := lock_holder(run)) is not None:
         raise ConfigError(
-            f"run {recipe.name} is already running (process {holder.process}); use --stop first"
+            f"run {config.name} is already running (process {holder.process}); use --stop first"
         )
     log = run / "launch.log"
     command = [sys.executable, "-m", "moe_fragment.cli", "launch", str(recipe_path), *overrides]

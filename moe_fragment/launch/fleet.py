@@ -20,9 +20,10 @@ from moe_fragment.coordination import check_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.address import start_coordinator
 from moe_fragment.launch.attach import COMPLETE, ENDING, STARTED, follow
+from moe_fragment.launch.completion import ScriptAttempt, total_steps
 from moe_fragment.launch.hosts import gpu_environment, visible_gpus
 from moe_fragment.launch.monitor import RunMonitor
-from moe_fragment.launch.preflight import LaunchError, validate_recipe
+from moe_fragment.launch.preflight import LaunchError, count_gpus, validate_recipe
 from moe_fragment.launch.processes import (
     Launcher,
     ShutdownHandler,
@@ -44,8 +45,9 @@ from moe_fragment.run_directory import (
     saved_steps,
 )
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.epochs import files_changed, total_steps
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.epochs import files_changed
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import Recipe, load_config
 from moe_fragment.topology import Topology
 
 _POLL_S = 0.5
@@ -73,56 +75,58 @@ def launch(
         ConfigError: the config is invalid, or its run directory or object store cannot be used.
         LaunchError: a cluster failed and the run cannot continue.
     """
-    recipe = Recipe.load(recipe_path, overrides)
-    run = recipe.run_directory
-    check_cluster_list(run, recipe.fleet().names)
-    complete = is_complete(recipe)
-    if recipe.meeting_place is not None and not complete:
-        check_store(recipe.meeting_place)
+    config = load_config(recipe_path, overrides)
+    run = config.run_directory
+    check_cluster_list(run, config.fleet().names)
+    complete = is_complete(config)
+    if config.meeting_place is not None and not complete:
+        check_store(config.meeting_place)
     while not complete:
         try:
             if run.is_dir():
                 RunLock(run).release()
-            _launch(recipe_path, overrides, recipe, quiet=quiet, accepted=accepted)
+            _launch(recipe_path, overrides, config, quiet=quiet, accepted=accepted)
             complete = True
         except LockHeldError:
-            if not recipe.is_in(run / _LAUNCHED_CONFIG):
+            if not config.is_in(run / _LAUNCHED_CONFIG):
                 raise
-            complete = follow(recipe, quiet=quiet)
-    remote = [cluster.name for cluster in recipe.fleet().clusters if not cluster.is_local]
+            complete = follow(config, quiet=quiet)
+    remote = [cluster.name for cluster in config.fleet().clusters if not cluster.is_local]
     return {**result(run), "elsewhere": remote}
 
 
 def _launch(
-    recipe_path: Path, overrides: Sequence[str], recipe: Recipe, *, quiet: bool, accepted: bool
+    recipe_path: Path, overrides: Sequence[str], config: FleetConfig, *, quiet: bool, accepted: bool
 ) -> None:
-    topology, run = recipe.fleet(), recipe.run_directory
-    progress = None if quiet else ProgressLine(lambda: total_steps(recipe), recipe.name)
+    topology, run = config.fleet(), config.run_directory
+    progress = None if quiet else ProgressLine(lambda: total_steps(config), config.name)
     with (
         stop_on_signals() as shutdown,
         contextlib.closing(progress) if progress else contextlib.nullcontext(),
         contextlib.ExitStack() as stack,
     ):
-        before_start(recipe, say=progress.note if progress else None)
+        before_start(config, say=progress.note if progress else None)
         local = [cluster for cluster in topology.clusters if cluster.is_local]
         needs_gpus = any(cluster.accelerator != "cpu" for cluster in local)
         gpus = 0
-        if needs_gpus or (local and not (accepted or _was_started_before(recipe))):
+        if config.script:
+            gpus = count_gpus() if needs_gpus else 0
+        elif needs_gpus or (local and not (accepted or _was_started_before(config))):
             gpus = validate_recipe(recipe_path, overrides, progress.check if progress else None)
         devices = place_ranks(topology, gpus)
         lock = RunLock(run)
         stack.callback(lock.release)
         shutdown.on_signal = lambda: lock.set_status(ENDING)
-        (run / _LAUNCHED_CONFIG).write_text(recipe.dump(), encoding="utf-8")
+        (run / _LAUNCHED_CONFIG).write_text(config.dump(), encoding="utf-8")
         for name in topology.names:
             make_directory(run / name)
         lock.set_status(STARTED)
         if progress is not None:
-            progress.note(_start_message(recipe, topology))
+            progress.note(_start_message(config, topology))
         attempts = 0
         while attempts < _MAX_ATTEMPTS:
             all_succeeded = _run_attempt(
-                recipe_path, overrides, recipe, devices, progress, shutdown, _failed_over_clusters(recipe)
+                recipe_path, overrides, config, devices, progress, shutdown, _failed_over_clusters(config)
             )
             message = (
                 "some clusters missed the final step; restarting all from their latest common checkpoint"
@@ -137,7 +141,7 @@ def _launch(
             if progress is not None:
                 progress.note(message)
     raise LaunchError(
-        f"run {recipe.name} reached its final step {_MAX_ATTEMPTS} times with a cluster missing; check "
+        f"run {config.name} reached its final step {_MAX_ATTEMPTS} times with a cluster missing; check "
         f"{run}/CLUSTER/launcher.log and launch it again"
     )
 
@@ -152,18 +156,20 @@ def result(run: Path) -> dict[str, Any]:
     return {"run_dir": str(run), **{key: summary[key] for key in keys}, **warnings}
 
 
-def _failed_over_clusters(recipe: Recipe) -> list[str]:
+def _failed_over_clusters(config: FleetConfig) -> list[str]:
     """Return the clusters that the run no longer needs because their experts failed over to other clusters."""
-    names = recipe.fleet().names
-    known = {lost for name in names for lost in adopted_by(recipe.run_directory / name)}
+    names = config.fleet().names
+    known = {lost for name in names for lost in adopted_by(config.run_directory / name)}
     return [name for name in names if name in known]
 
 
-def is_complete(recipe: Recipe) -> bool:
+def is_complete(recipe: FleetConfig) -> bool:
     """Return whether this exact recipe has already been trained to its final step, so launching can be skipped.
 
     Always False for a script: the script, or anything that it imports or reads, may have changed.
     """
+    if not isinstance(recipe, Recipe):
+        return False
     adopted = _failed_over_clusters(recipe)
     directories = [recipe.run_directory / name for name in recipe.fleet().names if name not in adopted]
     if recipe.train.epochs and any(files_changed(recipe, directory.name) for directory in directories):
@@ -173,10 +179,10 @@ def is_complete(recipe: Recipe) -> bool:
     return saved and _was_started_before(recipe)
 
 
-def _was_started_before(recipe: Recipe) -> bool:
+def _was_started_before(config: FleetConfig) -> bool:
     """Return whether every cluster has already trained with this exact config, which proves it valid."""
-    written = [recipe.run_directory / name / "recipe.yaml" for name in recipe.fleet().names]
-    return all(recipe.is_in(path) for path in written)
+    written = [config.run_directory / name / "recipe.yaml" for name in config.fleet().names]
+    return all(config.is_in(path) for path in written)
 
 
 def place_ranks(topology: Topology, gpus: int) -> dict[str, list[int | str]]:
@@ -210,16 +216,16 @@ def _preempt_all(launchers: Sequence[Launcher]) -> None:
             launcher.process.send_signal(signal.SIGINT)
 
 
-def _start_message(recipe: Recipe, topology: Topology) -> str:
+def _start_message(config: FleetConfig, topology: Topology) -> str:
     ranks = " and ".join(f"{n} ({size})" for n, size in zip(topology.names, topology.sizes, strict=True))
-    links = ", joined by emulated links" if recipe.fabric.emulate else ""
-    return f"starting clusters {ranks}{links}\ntheir output is in {recipe.run_directory}/CLUSTER/launcher.log"
+    links = ", joined by emulated links" if config.fabric.emulate else ""
+    return f"starting clusters {ranks}{links}\ntheir output is in {config.run_directory}/CLUSTER/launcher.log"
 
 
 def _run_attempt(
     recipe_path: Path,
     overrides: Sequence[str],
-    recipe: Recipe,
+    config: FleetConfig,
     devices: dict[str, list[int | str]],
     progress: ProgressLine | None,
     shutdown: ShutdownHandler,
@@ -234,34 +240,43 @@ def _run_attempt(
         LaunchError: too few clusters remain, or a cluster cannot start.
         KeyboardInterrupt: the run was interrupted. Clusters that were training have saved a checkpoint.
     """
-    run, topology, coordinator = recipe.run_directory, recipe.fleet(), None
+    run, topology, coordinator = config.run_directory, config.fleet(), None
     launchers: list[Launcher] = []
     shutdown.install()
     try:
-        coordinator = start_coordinator(recipe)
-        address = coordinator.address if coordinator else recipe.meeting_place or topology.coordinator
+        coordinator = start_coordinator(config)
+        address = coordinator.address if coordinator else config.meeting_place or topology.coordinator
         assert address is not None
         secret = coordinator.secret if coordinator else ""
 
         def start_cluster(name: str) -> Launcher:
             if topology.is_local:
                 return Launcher.start_local(
-                    recipe_path, overrides, run / name, name, devices[name], address, secret
+                    recipe_path,
+                    overrides,
+                    run / name,
+                    name,
+                    devices[name],
+                    address,
+                    secret,
+                    bool(config.script),
                 )
             cluster = topology.clusters[topology.index(name)]
             variables = {**environment(secret=secret), **gpu_environment(cluster, devices.get(name, ()))}
             command = supervisor_command(recipe_path, overrides, name, address)
             return Launcher.run(command, run / name, name, cluster.size, variables)
 
+        script = ScriptAttempt(config, topology.names) if config.script else None
         launchers.extend(map(start_cluster, topology.names))
         policy = RestartPolicy(
             launchers,
             start_cluster,
-            recipe.least_clusters,
+            config.least_clusters,
             optional=optional,
-            needs_all=recipe.chain is not None and recipe.fabric.adopt_after_s is None,
-            frozen_s=recipe.fabric.heartbeat_timeout_s,
+            needs_all=config.chain is not None and config.fabric.adopt_after_s is None,
+            frozen_s=config.fabric.heartbeat_timeout_s,
             report=progress.note if progress else lambda _: None,
+            script=script,
         )
         monitor = RunMonitor(run, topology.names, progress) if progress else None
         failed, stop_announced = None, False
@@ -280,7 +295,7 @@ def _run_attempt(
                     shutdown.graceful_stop = (
                         coordinator.stop if coordinator else partial(_preempt_all, launchers)
                     )
-            elif time.monotonic() - shutdown.requested_at_s > recipe.fabric.quorum_timeout_s:
+            elif time.monotonic() - shutdown.requested_at_s > config.fabric.quorum_timeout_s:
                 raise KeyboardInterrupt
             elif progress is not None and not stop_announced:
                 progress.note(
@@ -291,6 +306,8 @@ def _run_attempt(
             raise KeyboardInterrupt
         if failed is None and monitor is not None:
             monitor.refresh(launchers)
+        if failed is None and script is not None:
+            failed = next(filter(script.failed_after_training, launchers), None)
         all_succeeded = not any(
             launcher.process.poll() for launcher in launchers if launcher.cluster not in optional
         )

@@ -17,6 +17,7 @@ from typing import Any
 from moe_fragment.coordination import FleetError, check_store, fleet_trains, store_trains
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.doctor import before_start
+from moe_fragment.launch.completion import ScriptAttempt, has_finished, total_steps
 from moe_fragment.launch.hosts import hosts_of, launcher_command_factory
 from moe_fragment.launch.monitor import RunMonitor
 from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
@@ -32,10 +33,10 @@ from moe_fragment.launch.processes import (
 )
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.restart_policy import BAD_INPUT, RestartPolicy
-from moe_fragment.run_directory import RunLock, asked_again, check_cluster_list, is_merged, saved_steps
+from moe_fragment.run_directory import RunLock, asked_again, check_cluster_list, saved_steps
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.epochs import total_steps
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import load_config
 from moe_fragment.topology.topology import check_address
 from moe_fragment.units import format_duration
 
@@ -74,11 +75,11 @@ def join(
         LaunchError: the cluster failed and is not restarted, or it exceeded the grace period.
         KeyboardInterrupt: the cluster left after Ctrl-C, or a second signal arrived.
     """
-    recipe = Recipe.load(recipe_path, overrides)
-    topology = recipe.fleet()
+    config = load_config(recipe_path, overrides)
+    topology = config.fleet()
     spec = topology.clusters[topology.index(cluster)]
-    address = coordinator or recipe.meeting_place or topology.coordinator
-    if coordinator is not None and recipe.meeting_place is not None:
+    address = coordinator or config.meeting_place or topology.coordinator
+    if coordinator is not None and config.meeting_place is not None:
         raise ConfigError(
             "--coordinator: this fleet uses an object store (fabric.object_store) instead; remove the option"
         )
@@ -88,7 +89,7 @@ def join(
             f"topology.coordinator (start one with `moe-fragment coordinator`)"
         )
     try:
-        if recipe.meeting_place is None:
+        if config.meeting_place is None:
             check_address(address)
     except ValueError as error:
         raise ConfigError(f"--coordinator: {error}") from None
@@ -99,23 +100,23 @@ def join(
             f"--grace-period: expected more than {format_duration(reserve_s)}, which is reserved for killing "
             f"remaining processes, got {format_duration(notice_s)}"
         )
-    directory = recipe.run_directory / cluster
-    check_cluster_list(recipe.run_directory, topology.names)
+    directory = config.run_directory / cluster
+    check_cluster_list(config.run_directory, topology.names)
     RunLock(directory).release()  # fail now if it is already running, before writing to its log
     launcher = launcher_command_factory(spec, hosts)
-    arguments = rank_arguments(recipe_path, overrides, cluster, address)
+    arguments = rank_arguments(recipe_path, overrides, cluster, address, bool(config.script))
 
     def start_cluster(_name: str) -> Launcher:
         with termination_signals_blocked():
             return Launcher.run([*launcher(), *arguments], directory, cluster, spec.size, environment())
 
-    progress = None if quiet else ProgressLine(lambda: total_steps(recipe), recipe.name)
+    progress = None if quiet else ProgressLine(lambda: total_steps(config, cluster), config.name)
     with (
         stop_on_signals() as shutdown,
         contextlib.closing(progress) if progress else contextlib.nullcontext(),
     ):
-        before_start(recipe, cluster, hosts, say=progress.note if progress else None)
-        supervisor = _ClusterSupervisor(recipe, cluster, address, progress, notice_s, multinode=bool(hosts))
+        before_start(config, cluster, hosts, say=progress.note if progress else None)
+        supervisor = _ClusterSupervisor(config, cluster, address, progress, notice_s, multinode=bool(hosts))
         had_recipe_file = recipe_path.is_file()
         try:
             while supervisor.run(start_cluster, shutdown):
@@ -133,7 +134,7 @@ def join(
         if shutdown.number == signal.SIGINT:
             raise KeyboardInterrupt
     return {
-        "run_dir": str(recipe.run_directory),
+        "run_dir": str(config.run_directory),
         "cluster": cluster,
         "step": max(saved_steps(directory), default=0),
         "complete": supervisor.is_complete,
@@ -145,7 +146,7 @@ class _ClusterSupervisor:
 
     def __init__(
         self,
-        recipe: Recipe,
+        config: FleetConfig,
         cluster: str,
         address: str,
         progress: ProgressLine | None,
@@ -153,38 +154,40 @@ class _ClusterSupervisor:
         *,
         multinode: bool,
     ) -> None:
-        self._recipe, self._cluster, self._address = recipe, cluster, address
+        self._config, self._cluster, self._address = config, cluster, address
         self._progress, self._notice_s, self._multinode = progress, notice_s, multinode
-        self._directory = recipe.run_directory / cluster
+        self._directory = config.run_directory / cluster
         self._notice, self._request = Notice(self._directory), STAY
 
     @property
     def is_complete(self) -> bool:
         """Whether the cluster has finished the run."""
-        steps = total_steps(self._recipe, self._cluster)
-        return steps > 0 and is_merged(self._directory, steps)
+        return has_finished(self._config, self._cluster)
 
     def wait_for_fleet_exit(self) -> None:
         """Wait until the other clusters have exited too, so that the whole fleet restarts together."""
-        deadline_s = time.monotonic() + self._recipe.fabric.quorum_timeout_s
+        deadline_s = time.monotonic() + self._config.fabric.quorum_timeout_s
         while self._is_fleet_running() and time.monotonic() < deadline_s:
             time.sleep(_POLL_S)
 
     def run(self, start_cluster: Callable[[str], Launcher], shutdown: ShutdownHandler) -> bool:
         """Run the cluster until all its processes have exited, and return whether it requested a fleet restart."""
-        recipe, name = self._recipe, self._cluster
+        config, name = self._config, self._cluster
         shutdown.install()
         if is_store(self._address):
             check_store(self._address)
         else:
             if self._progress is not None:
                 self._progress.wait(f"connecting to the coordinator at {self._address}")
-            fleet_trains(self._address, recipe.fabric.exchange_timeout_s)  # raises if unreachable
+            fleet_trains(self._address, config.fabric.exchange_timeout_s)  # raises if unreachable
         self._report(f"starting cluster {name}; its output is in {self._directory}/launcher.log")
+        script = ScriptAttempt(config, [name]) if config.script else None
         launchers = [start_cluster(name)]
-        frozen_s = recipe.fabric.heartbeat_timeout_s
-        policy = RestartPolicy(launchers, start_cluster, 0, frozen_s=frozen_s, report=self._report)
-        monitor = RunMonitor(recipe.run_directory, (name,), self._progress) if self._progress else None
+        frozen_s = config.fabric.heartbeat_timeout_s
+        policy = RestartPolicy(
+            launchers, start_cluster, 0, frozen_s=frozen_s, report=self._report, script=script
+        )
+        monitor = RunMonitor(config.run_directory, (name,), self._progress) if self._progress else None
         ended = None
         try:
             while launchers[0].process.poll() != 0:
@@ -197,7 +200,7 @@ class _ClusterSupervisor:
                     continue
                 if launcher.process.poll() and launcher is not ended:
                     ended = launcher
-                    if not self._is_fleet_running():
+                    if (script and script.failed_after_training(launcher)) or not self._is_fleet_running():
                         raise _failure(launcher)
                 if (failed := policy.poll()) is not None:
                     raise _failure(failed)
@@ -206,12 +209,12 @@ class _ClusterSupervisor:
         finally:
             shutdown.graceful_stop = None
             self._terminate(launchers[0])
-        if shutdown.requested_at_s is None and not (self.is_complete or recipe.train.is_trial):
+        if shutdown.requested_at_s is None and not (self.is_complete or config.train.is_trial):
             if reason := asked_again(self._directory):
                 self._report(f"{reason}; restarting all clusters")
                 return True
             raise LaunchError(
-                f"run {recipe.name} stopped early: another cluster has left, and the fleet cannot continue without "
+                f"run {config.name} stopped early: another cluster has left, and the fleet cannot continue without "
                 "it; restart every cluster with the same command"
             )
         return False
@@ -222,7 +225,7 @@ class _ClusterSupervisor:
             return False
         try:
             if is_store(self._address):
-                return store_trains(self._address, self._recipe.fabric.heartbeat_timeout_s)
+                return store_trains(self._address, self._config.fabric.heartbeat_timeout_s)
             return fleet_trains(self._address, 1.0)
         except FleetError:
             return True
@@ -230,7 +233,7 @@ class _ClusterSupervisor:
     @property
     def _is_needed(self) -> bool:
         """Whether the fleet cannot continue without this cluster."""
-        return self._recipe.least_clusters == len(self._recipe.fleet().names)
+        return self._config.least_clusters == len(self._config.fleet().names)
 
     def _preempt(self, launcher: Launcher, elapsed_s: float) -> None:
         """Ask the cluster to checkpoint and leave, more urgently as time passes. Call repeatedly until it exits.

@@ -65,6 +65,15 @@ def validate_recipe(recipe: Path, overrides: Sequence[str], on_poll: Callable[[]
     return gpus
 
 
+def count_gpus() -> int:
+    """Return the number of GPUs that torch sees on this machine, using a subprocess."""
+    command = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise LaunchError(f"torch cannot count the GPUs; run `moe-fragment doctor`:\n{result.stderr.strip()}")
+    return int(result.stdout.split()[-1])
+
+
 class CoordinatorProcess:
     """Runs the fleet's coordinator in a subprocess and restarts it if it dies.
 

@@ -59,9 +59,13 @@ class Launcher:
         devices: Sequence[int | str],
         coordinator: str,
         secret: str = "",
+        is_script: bool = False,
     ) -> Launcher:
         """Start a single-node cluster on this machine. An empty `secret` keeps the one in the environment."""
-        command = [*local_launcher_command(devices), *rank_arguments(recipe, overrides, cluster, coordinator)]
+        command = [
+            *local_launcher_command(devices),
+            *rank_arguments(recipe, overrides, cluster, coordinator, is_script),
+        ]
         return Launcher.run(command, directory, cluster, len(devices), environment(secret=secret))
 
     @staticmethod
@@ -179,10 +183,13 @@ def world_info(devices: Mapping[str, Sequence[int | str]]) -> str:
     return f"--world_info={base64.urlsafe_b64encode(json.dumps(world).encode()).decode()}"
 
 
-def rank_arguments(recipe: Path, overrides: Sequence[str], cluster: str, coordinator: str) -> list[str]:
+def rank_arguments(
+    recipe: Path, overrides: Sequence[str], cluster: str, coordinator: str, is_script: bool = False
+) -> list[str]:
     """Return the deepspeed launcher arguments that run the recipe trainer, or the user's script, on each rank."""
+    module = "moe_fragment.launch.script_runner" if is_script else "moe_fragment.train"
     return [
-        *("--module", "moe_fragment.train", "--recipe", str(recipe)),
+        *("--module", module, "--recipe", str(recipe)),
         *("--cluster", cluster, "--coordinator", coordinator, *overrides),
     ]
 

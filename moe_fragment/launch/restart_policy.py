@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Sequence
 
+from moe_fragment.launch.completion import ScriptAttempt
 from moe_fragment.launch.processes import Launcher
 
 _FIRST_WAIT_S = 1.0
@@ -43,6 +44,7 @@ class RestartPolicy:
         needs_all: bool = False,
         frozen_s: float,
         report: Callable[[str], None],
+        script: ScriptAttempt | None = None,
     ) -> None:
         self._launchers, self._start_cluster, self._min_clusters, self._report = (
             launchers,
@@ -51,7 +53,7 @@ class RestartPolicy:
             report,
         )
         self._optional, self._frozen_s = optional, frozen_s
-        self._needs_all = needs_all
+        self._needs_all, self._script = needs_all, script
         self._failed: list[Launcher] = []
         """Failed launchers that have not been restarted yet, in order of failure."""
         self._trained: set[str] = set()
@@ -85,12 +87,17 @@ class RestartPolicy:
                     launcher.kill()
             return None
         failed = [launcher for launcher in self._launchers if launcher.process.poll()]
+        if (
+            self._script is not None
+        ):  # the caller reports these once the other clusters' scripts have finished
+            failed = [launcher for launcher in failed if not self._script.failed_after_training(launcher)]
         self._failed = [
             *(launcher for launcher in self._failed if launcher in failed),
             *(launcher for launcher in failed if launcher not in self._failed),
         ]
         for launcher in self._failed:
-            can_start = self._has_trained(launcher) or launcher.cluster in self._optional
+            is_broken = self._script is not None and self._script.failed_in_first_step(launcher)
+            can_start = (self._has_trained(launcher) and not is_broken) or launcher.cluster in self._optional
             if not can_start or len(running) < self._min_clusters:
                 return self._failed[0]  # the root cause; later failures may follow from it
         for launcher in self._failed:

@@ -15,11 +15,14 @@ PHASES = (
 )
 """The phases before training, in order. Every rank starts in the first one."""
 _PREFIX = "phase: "
+reached_phases: set[str] = set()
+"""The phases that this process has announced."""
 
 
 def tell(phase: str) -> None:
     """Record that a startup phase begins; local rank 0 also writes it to the launcher log."""
     assert phase in PHASES
+    reached_phases.add(phase)
     if os.environ.get("LOCAL_RANK", "0") == "0":
         write_log(f"{_PREFIX}{phase}")
 

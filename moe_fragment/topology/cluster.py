@@ -182,7 +182,7 @@ class Cluster(UnitSection):
         """Whether the cluster spans several machines."""
         return len(self.hosts) > 1 or bool(self.start and self.start.slurm and self.start.slurm.nodes > 1)
 
-    is_spread = is_multinode
+    is_spread: ClassVar = is_multinode
 
     @property
     def ranks_per_host(self) -> int:

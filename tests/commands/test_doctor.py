@@ -49,9 +49,9 @@ def test_one_that_cannot_run_ends_with_1() -> None:
     [
         (["none.yaml"], "none.yaml: no such file"),
         (["demo", "--cluster", "gamma"], "unknown cluster 'gamma'"),
-        (["--cluster", "alpha"], "needs a RECIPE"),
+        (["--cluster", "alpha"], "requires a RECIPE"),
         (["demo", "--coordinator", "here"], "expected 'host:port'"),
-        (["demo", "--listen", "a:1", "--call", "b:1"], "one end listens, the other calls"),
+        (["demo", "--listen", "a:1", "--call", "b:1"], "cannot be combined with --listen"),
         (["demo", "--within", "soon"], "soon"),
         (["demo", "--within", "0"], "above zero"),
     ],

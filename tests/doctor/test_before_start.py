@@ -49,7 +49,7 @@ def test_it_is_quick_and_light(bed: Bed) -> None:
 def test_launch_refuses_what_cannot_work(bed: Bed) -> None:
     """Before any process starts."""
     (bed.home / "text.txt").write_text("")
-    with keep_handlers(), pytest.raises(ConfigError, match="text.txt is empty; copy the text anew"):
+    with keep_handlers(), pytest.raises(ConfigError, match="text.txt is empty; copy the data again"):
         launch(written(bed), [], quiet=True)
     assert not (bed.home / "run").exists()
 

@@ -100,7 +100,7 @@ def little_shared_memory(bed: Bed) -> None:
 # -- the installation ------------------------------------------------------------------------------------------
 
 
-@planted("warning", "deepspeed 0.16.0 is not among the versions", "pip install 'deepspeed.*0.19.8")
+@planted("warning", "deepspeed 0.16.0 is outside the supported range", "pip install 'deepspeed.*0.19.8")
 def old_deepspeed(bed: Bed) -> None:
     folder = bed.home / "site" / "deepspeed-0.16.0.dist-info"
     folder.mkdir(parents=True)
@@ -182,12 +182,12 @@ def missing_text(bed: Bed) -> None:
     bed.recipe["data"]["domains"]["text"]["files"] = str(bed.home / "none.txt")
 
 
-@planted("error", "data.domains.text.files: .*text.txt is empty", "copy the text anew")
+@planted("error", "data.domains.text.files: .*text.txt is empty", "copy the data again")
 def empty_text(bed: Bed) -> None:
     (bed.home / "text.txt").write_text("")
 
 
-@planted("error", "data.domains.text.files: /proc/self/mem cannot be read", "let the user who trains read it")
+@planted("error", "data.domains.text.files: /proc/self/mem cannot be read", "make it readable for the training user")
 def unreadable_text(bed: Bed) -> None:
     bed.recipe["data"]["domains"]["text"]["files"] = "/proc/self/mem"
 
@@ -228,7 +228,7 @@ def coordinator_behind_a_firewall(bed: Bed) -> None:
     bed.options["coordinator"] = f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-@planted("error", "the coordinator at .* has another secret than this host", "copy the file")
+@planted("error", "the coordinator at .* has a different secret than this host", "copy the file")
 def coordinator_with_another_secret(bed: Bed) -> None:
     bed.patch.setenv("MOE_FRAGMENT_SECRET", "theirs")
     server = Coordinator(2)
@@ -238,7 +238,7 @@ def coordinator_with_another_secret(bed: Bed) -> None:
 
 
 @planted(
-    "error", r"port \d+ of 127.0.0.1 is taken by .*process \d+.*, which is no coordinator", "another --port"
+    "error", r"port \d+ of 127.0.0.1 is taken by .*process \d+.*, which is not a coordinator", "another --port"
 )
 def port_of_the_coordinator_taken(bed: Bed) -> None:
     """By a web server."""
@@ -246,7 +246,7 @@ def port_of_the_coordinator_taken(bed: Bed) -> None:
     bed.options["coordinator"] = bed.serve(lambda caller: (caller.recv(1024), caller.sendall(page)))
 
 
-@planted("error", "port .* is taken by .*, which is no coordinator", "another --port")
+@planted("error", "port .* is taken by .*, which is not a coordinator", "another --port")
 def silence_at_the_coordinators_port(bed: Bed) -> None:
     bed.options["coordinator"] = bed.serve(lambda caller: caller.recv(1024) and time.sleep(patient(20.0)))
 
@@ -276,7 +276,7 @@ def address_of_another_host(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", address="203.0.113.7")
 
 
-@planted("error", "address of cluster ada: .* is no name of a host", "DNS")
+@planted("error", "address of cluster ada: .* is not a valid host name", "DNS")
 def address_that_is_none(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", address="x" * 64)
 
@@ -315,14 +315,14 @@ def unknown_host_key(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", "127.0.0.2")
 
 
-@planted("error", "ssh is missing, by which ranks start on the other hosts", "apt-get install openssh-client")
+@planted("error", "ssh is missing; it is needed to start ranks on the other hosts", "apt-get install openssh-client")
 def no_ssh(bed: Bed) -> None:
     bed.patch.setenv("PATH", str(bed.home))
     bed.on_hosts("127.0.0.1", "127.0.0.2")
 
 
 @planted(
-    "unknown", "none of the topology's hosts is .*, so that nothing says which cluster runs here", "--cluster"
+    "unknown", "none of the topology's hosts is .*, so it is unknown which cluster runs here", "--cluster"
 )
 def a_host_of_no_cluster(bed: Bed) -> None:
     bed.patch.setattr(context, "is_this_machine", lambda _: False)

@@ -141,7 +141,7 @@ def test_a_cluster_that_dies_is_started_again(
     """Until it could only end the same way."""
     with pytest.raises(ConfigError, match="moe-fragment: no such file"):
         run(recipe, monkeypatch, [f"{TRAINS}exit(1)", "print('moe-fragment: no such file'); exit(2)"])
-    assert "cluster ada is started again in 0.01 s" in capsys.readouterr().err
+    assert "cluster ada restarts in 0.01 s" in capsys.readouterr().err
 
 
 def test_it_is_not_when_the_fleet_is_gone(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,7 +150,7 @@ def test_it_is_not_when_the_fleet_is_gone(recipe: Path, monkeypatch: pytest.Monk
 
 
 def test_an_end_before_the_end_is_none(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(LaunchError, match="run run has stopped before its end: another cluster has left"):
+    with pytest.raises(LaunchError, match="run run stopped early: another cluster has left"):
         run(recipe, monkeypatch, [TRAINS])
 
 
@@ -168,7 +168,7 @@ def test_what_is_missing_is_named(recipe: Path, monkeypatch: pytest.MonkeyPatch)
         join(recipe, "ada")
     with pytest.raises(ConfigError, match="--coordinator: expected 'host:port', got 'here'"):
         join(recipe, "ada", coordinator="here")
-    with pytest.raises(ConfigError, match="--notice: expected more than 1 s, which"):
+    with pytest.raises(ConfigError, match="--grace-period: expected more than 1 s, which"):
         join(recipe, "ada", coordinator="localhost:1", notice_s=0.5)
     monkeypatch.setenv("MOE_FRAGMENT_SECRET", "right")
     coordinator = Coordinator(2)

@@ -38,5 +38,5 @@ def test_ends_when_its_owner_was_killed_even_if_nobody_collects_that() -> None:
 def test_an_owner_that_is_gone_is_a_mistake() -> None:
     gone = subprocess.Popen(["true"])
     gone.wait()
-    with pytest.raises(ConfigError, match=f"--end-with: there is no process {gone.pid} on this machine"):
+    with pytest.raises(ConfigError, match=f"--parent-pid: there is no process {gone.pid} on this machine"):
         exit_with_parent(gone.pid)

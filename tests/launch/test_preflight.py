@@ -34,7 +34,7 @@ def test_a_coordinator_serves_until_it_is_closed(monkeypatch: pytest.MonkeyPatch
         assert coordinator.check() == ""
         coordinator._process.kill()
         coordinator._process.wait()
-        assert coordinator.check() == "the coordinator ended with code -9; it is started again"
+        assert coordinator.check() == "the coordinator ended with code -9; restarting it"
         assert member.hear("y", 8, patient(30.0), lacks="", setting="") == {"ada": 8}
         assert coordinator.check() == ""
         member.leave()
@@ -49,7 +49,7 @@ def test_a_coordinator_that_cannot_serve_says_why(monkeypatch: pytest.MonkeyPatc
         with contextlib.closing(CoordinatorProcess(2, FabricConfig())) as coordinator:
             for _ in range(3):
                 coordinator._process.wait()
-                assert "it is started again" in coordinator.check()
+                assert "restarting it" in coordinator.check()
             coordinator._process.wait()
             with pytest.raises(LaunchError, match=why):
                 coordinator.check()

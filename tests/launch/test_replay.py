@@ -30,7 +30,7 @@ def run_of(home: Path, *overrides: str) -> RunLog:
         ((), 0, "exact", "got 0"),
         ((), 5, "uncompressed", "compresses nothing"),
         (APART, 5, "elsewhere", "do not compute the same model"),
-        ((*APART, "sync.strategy=decoupled"), 5, "exact", "no step comes again"),
+        ((*APART, "sync.strategy=decoupled"), 5, "exact", "cannot be reproduced"),
     ],
 )
 def test_refused(tmp_path: Path, overrides: tuple[str, ...], step: int, how: Any, said: str) -> None:

@@ -39,9 +39,9 @@ def test_each_loss_is_a_sentence_with_its_cause_and_the_log(
     with keep_handlers():
         stop(launchers)
     assert said == [
-        f"cluster ada is started again in 0.01 s: its rank 0 was killed (SIGKILL); its log is {log}",
-        f"cluster ada is started again in 0.02 s: no room on the disk; its log is {log}",
-        f"cluster ada has ended 3 times, and the others go on without it: it ended with code 1; its log is {log}",
+        f"cluster ada restarts in 0.01 s: its rank 0 was killed (SIGKILL); its log is {log}",
+        f"cluster ada restarts in 0.02 s: no room on the disk; its log is {log}",
+        f"cluster ada has failed 3 times, and the others continue without it: it ended with code 1; its log is {log}",
     ]
 
 
@@ -70,7 +70,7 @@ def test_a_full_disk_may_have_room_later(tmp_path: Path, monkeypatch: pytest.Mon
     with keep_handlers():
         stop(launchers)
     assert said == [
-        f"cluster ada is started again in 0.01 s: the disk of {tmp_path} is full; its log is {log}"
+        f"cluster ada restarts in 0.01 s: the disk of {tmp_path} is full; its log is {log}"
     ]
     assert first.log == tmp_path / "launcher.log"
 
@@ -113,7 +113,7 @@ def test_a_full_disk_does_not_end_the_others(tmp_path: Path, monkeypatch: pytest
     with keep_handlers():
         stop(launchers)
     assert said[1:] == [
-        "cluster ada cannot be started now ([Errno 28] No space left on device: 'log'); the others go on without it"
+        "cluster ada cannot be started now ([Errno 28] No space left on device: 'log'); the others continue without it"
     ]
     assert next(room, None) is None
 
@@ -138,7 +138,7 @@ def test_one_that_cannot_come_back_does_not_end_the_others(
         time.sleep(0.01)
     assert [watched.poll() for _ in range(9)] == [None] * 9
     assert said[1:] == [
-        f"cluster ada cannot come back, and the others go on without it: no file; its log is {log}"
+        f"cluster ada cannot rejoin, and the others continue without it: no file; its log is {log}"
     ]
     launchers[1].kill()
     launchers[1].process.wait()

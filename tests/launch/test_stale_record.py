@@ -45,7 +45,7 @@ def test_slurm_submits_jobs_until_one_has_derived_the_steps(tmp_path, monkeypatc
     monkeypatch.setattr(slurm, "_run_slurm", lambda _: "1")
     monkeypatch.setattr(slurm, "_state", state)
     monkeypatch.setattr(slurm.subprocess, "run", lambda *_, **__: None)
-    monkeypatch.setattr(slurm, "is_merged", lambda _, step: step in merged)
+    monkeypatch.setattr("moe_fragment.launch.completion.is_merged", lambda _, step: step in merged)
     slurm.run_jobs(tmp_path / "recipe.yaml", recipe, "bob", None, notice_s=1.0)
     assert not states
 

@@ -290,13 +290,13 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
         (
             "clusters.0.inner_network",
             "eth1",
-            "clusters[0].inner_network: expected several hosts beside it, which it joins",
+            "clusters[0].inner_network: applies only to a cluster with several hosts; remove it",
         ),
         # How they are started.
         (
             "clusters.0.start",
             {"python": "python"},
-            "clusters[0].start: expected hosts (or slurm in it) for a cluster that is not on this machine",
+            "clusters[0].start: requires hosts or start.slurm; remove it for a cluster on this machine",
         ),
         (
             "clusters.0.start",
@@ -306,7 +306,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
         (
             "clusters.1.start",
             {"slurm": {}},
-            "clusters[1].start.slurm: expected processes beside it, as the scheduler chooses the hosts",
+            "clusters[1].start.slurm: requires processes instead of hosts, because Slurm chooses the hosts",
         ),
         (
             "clusters.0.start",

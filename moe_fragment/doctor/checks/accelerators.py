@@ -43,7 +43,7 @@ def torch_build(context: CheckContext) -> Iterator[Finding]:
 def driver(context: CheckContext) -> Iterator[Finding]:
     """Check that the NVIDIA driver works and supports the CUDA version of torch."""
     cuda = _torch_build().get("cuda")
-    if not cuda or (context.recipe is not None and not context.on_accelerators):
+    if not cuda or (context.config is not None and not context.on_accelerators):
         return
     gpus, probed = context.gpus(), context.probe("torch")
     if gpus.error:
@@ -106,8 +106,7 @@ def bf16(context: CheckContext) -> Iterator[Finding]:
     lacking = [name for name, row in accelerators().items() if "bf16" in row.lacks]
     probed = context.probe("torch")
     for cluster in context.on_accelerators:
-        assert context.recipe is not None
-        if not is_bf16(context.recipe.deepspeed_config(cluster.name)):
+        if context.recipe is None or not is_bf16(context.recipe.deepspeed_config(cluster.name)):
             continue
         names = [
             gpu.name
@@ -137,8 +136,8 @@ def memory_of_gpus(context: CheckContext) -> Iterator[Finding]:
                 capacity += f", {format_size(gpu.used_bytes)} of which other processes hold"
             if needs and free < needs["states"]:
                 yield error(
-                    f"{capacity}, and weights and optimizer take {format_size(needs['states'])} on each rank of cluster "
-                    f"{cluster.name}",
+                    f"{capacity}, and weights and optimizer take {format_size(needs['states'])} on each rank of "
+                    f"cluster {cluster.name}",
                     "end the other processes (nvidia-smi lists them)"
                     if occupied and gpu.memory_bytes > needs["states"]
                     else "use a higher ZeRO stage or more ranks; `moe-fragment plan` finds what fits",

@@ -26,9 +26,9 @@ _MIN_FREE_BYTES = 64 * 2**20
 @check(quick=True)
 def run_directory(context: CheckContext) -> Iterator[Finding]:
     """Check that the run directory is writable, leaving no file behind."""
-    if context.recipe is None:
+    if context.config is None:
         return
-    directory = context.recipe.run_directory
+    directory = context.config.run_directory
     existing = _existing(directory)
     try:
         if not existing.is_dir():
@@ -50,8 +50,8 @@ def run_directory(context: CheckContext) -> Iterator[Finding]:
 def running_already(context: CheckContext) -> Iterator[Finding]:
     """Check that no other process is training in the run directory."""
     for cluster in context.clusters:
-        assert context.recipe is not None
-        path = context.recipe.run_directory / cluster.name
+        assert context.config is not None
+        path = context.config.run_directory / cluster.name
         if holder := lock_holder(path):
             yield error(
                 f"{path}: another run is writing there (process {holder.process})",
@@ -62,13 +62,13 @@ def running_already(context: CheckContext) -> Iterator[Finding]:
 @check()
 def disk(context: CheckContext) -> Iterator[Finding]:
     """Check that the disk has space for the retained checkpoints."""
-    if context.recipe is None:
+    if context.config is None:
         return
-    existing = _existing(context.recipe.run_directory)
+    existing = _existing(context.config.run_directory)
     (size, _, free), needed = shutil.disk_usage(existing), 0.0
     if not size:
         return  # not a real disk, which the `run_directory` check reports
-    train = context.recipe.train
+    train = context.config.train
     for cluster in context.clusters:
         if context.host_index(cluster):
             continue  # hosts of a cluster share the file system
@@ -80,7 +80,7 @@ def disk(context: CheckContext) -> Iterator[Finding]:
             saves = train.steps
         # An old checkpoint is deleted only after the new one is complete.
         kept = min(saves, train.keep_checkpoints + 1) if train.steps else train.keep_checkpoints + 1
-        saved = len(saved_steps(context.recipe.run_directory / cluster.name))
+        saved = len(saved_steps(context.config.run_directory / cluster.name))
         needed += needs["checkpoint"] * max(0, kept - saved)
     if needed > free:
         yield error(
@@ -90,6 +90,21 @@ def disk(context: CheckContext) -> Iterator[Finding]:
         )
     elif free < _MIN_FREE_BYTES:
         yield warning(f"the disk of {existing} has only {format_size(free)} free", "make room, or set `out`")
+
+
+@check(quick=True)
+def script(context: CheckContext) -> Iterator[Finding]:
+    """Check that the user's training script exists on this host and is valid Python, without running it."""
+    if context.config is None or not context.clusters or not (path := context.config.script):
+        return
+    try:
+        compile(Path(path).read_bytes(), path, "exec", dont_inherit=True)
+    except OSError as failure:
+        yield error(
+            f"script: cannot read {path} ({failure.strerror})", "correct the path, or copy it to this host"
+        )
+    except (SyntaxError, ValueError) as failure:
+        yield error(f"script: {path} is not valid Python: {failure}", "fix the script")
 
 
 @check(quick=True)

@@ -35,6 +35,7 @@ from moe_fragment.launch.remote.file_sync import Sender, has_token, inventory, l
 from moe_fragment.launch.remote.slurm import run_jobs
 from moe_fragment.run_directory import RunLock, make_directory, saved_steps
 from moe_fragment.schema import ConfigError, parse_yaml
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 
@@ -59,11 +60,15 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
     if request["secret"]:
         os.environ.update({SECRET: request["secret"], SECRET_FILE: ""})
     cluster = request["cluster"]
-    recipe = Recipe.from_dict(parse_yaml(request["recipe"]))
-    directory = recipe.run_directory / cluster
+    fields = parse_yaml(request["recipe"])
+    if (script := fields.get("script")) and not os.path.exists(script):
+        # The project is at another path here: `start.directory` stands for the launcher's working directory.
+        fields["script"] = os.path.abspath(request["relative_script"])
+    config = (FleetConfig if script else Recipe).from_dict(fields)
+    directory = config.run_directory / cluster
     make_directory(directory)
     path = directory / ".launched.yaml"
-    path.write_text(request["recipe"], encoding="utf-8")
+    path.write_text(config.dump(), encoding="utf-8")
     ended = threading.Event()
     streamer = None
     if not has_token(directory, request["token"]):
@@ -74,10 +79,10 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
     threading.Thread(target=_watch_stdin, name="lifeline", daemon=True).start()
     try:
         _wait_for_previous_attempt(directory)
-        address = None if recipe.meeting_place else request["coordinator"]
-        start = recipe.fleet().clusters[recipe.fleet().index(cluster)].start
+        address = None if config.meeting_place else request["coordinator"]
+        start = config.fleet().clusters[config.fleet().index(cluster)].start
         if start is not None and start.slurm is not None:
-            run_jobs(path, recipe, cluster, address, notice_s=request["notice_s"])
+            run_jobs(path, config, cluster, address, notice_s=request["notice_s"])
         else:
             join(path, cluster, coordinator=address, notice_s=request["notice_s"], quiet=True)
     finally:

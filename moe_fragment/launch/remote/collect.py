@@ -16,10 +16,10 @@ from moe_fragment.launch.remote.connection import AgentConnection
 from moe_fragment.launch.remote.file_sync import all_files, inventory, receive, write, write_token
 from moe_fragment.run_directory import saved_steps
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
 
 
-def collect(recipe: Recipe, *, step: int | None = None, quiet: bool = False) -> dict[str, Any]:
+def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False) -> dict[str, Any]:
     """Copy the clusters' logs and one checkpoint, by default the latest common one, into the local run directory.
 
     Existing data is not sent again, so an interrupted transfer resumes.
@@ -31,7 +31,7 @@ def collect(recipe: Recipe, *, step: int | None = None, quiet: bool = False) -> 
         ConfigError: a cluster has no checkpoint of `step`.
         LaunchError: a cluster is unreachable.
     """
-    run, topology = recipe.run_directory, recipe.fleet()
+    run, topology = config.run_directory, config.fleet()
     remote = {cluster.name: cluster for cluster in topology.clusters if not cluster.is_local}
     local = {name: saved_steps(run / name) for name in topology.names if name not in remote}
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(max(1, len(remote))) as threads:
@@ -40,7 +40,7 @@ def collect(recipe: Recipe, *, step: int | None = None, quiet: bool = False) -> 
             directory = run / name
             request = {
                 "do": COPY,
-                "directory": f"{recipe.out}/{recipe.name}/{name}",
+                "directory": f"{config.out}/{config.name}/{name}",
                 "token": write_token(directory),
                 "held": inventory(directory, all_files),
             }

@@ -17,13 +17,14 @@ import time
 from pathlib import Path
 
 from moe_fragment.coordination.network import address_in, address_towards
+from moe_fragment.launch.completion import has_finished
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import free_port, stop_on_signals, world_info
 from moe_fragment.launch.remote.secret_file import secret_in_file
-from moe_fragment.run_directory import is_merged
+from moe_fragment.run_directory import reset_script_state
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.epochs import recorded_at_ns, total_steps
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.epochs import recorded_at_ns
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.remote_launch import Start
 
@@ -46,7 +47,7 @@ _ACTIVE_STATES = (
 
 
 def run_jobs(
-    recipe_path: Path, recipe: Recipe, cluster: str, coordinator: str | None, *, notice_s: float
+    recipe_path: Path, config: FleetConfig, cluster: str, coordinator: str | None, *, notice_s: float
 ) -> None:
     """Submit jobs one after another until the run is complete or this process receives a termination signal.
 
@@ -55,19 +56,20 @@ def run_jobs(
         LaunchError: a job failed.
         KeyboardInterrupt: a second signal arrived, and the job was cancelled.
     """
-    topology = recipe.fleet()
+    topology = config.fleet()
     spec = topology.clusters[topology.index(cluster)]
-    directory = recipe.run_directory / cluster
+    directory = config.run_directory / cluster
     script = directory / "job.sh"
-    script.write_text(job_script(recipe_path, recipe, spec, coordinator, notice_s=notice_s), encoding="utf-8")
+    script.write_text(job_script(recipe_path, config, spec, coordinator, notice_s=notice_s), encoding="utf-8")
     previous_record_ns = recorded_at_ns(directory)
+    if config.script:
+        reset_script_state(directory)
 
     def is_complete() -> bool:
         # The data of any site may have changed, so only steps that one of these jobs has derived count.
-        if recipe.train.epochs and recorded_at_ns(directory) == previous_record_ns:
+        if config.train.epochs and recorded_at_ns(directory) == previous_record_ns:
             return False
-        steps = total_steps(recipe, cluster)
-        return steps > 0 and is_merged(directory, steps)
+        return has_finished(config, cluster)
 
     held_jobs = 0
     with secret_in_file(directory), stop_on_signals() as shutdown:
@@ -97,19 +99,19 @@ def run_jobs(
                 )
             if not state.startswith(("COMPLETED", "TIMEOUT", "PREEMPTED", "NODE_FAIL")):
                 raise LaunchError(f"Slurm job {job} ended ({state}); {directory}/slurm.log says why")
-            if recipe.train.is_trial and state.startswith("COMPLETED"):
+            if config.train.is_trial and state.startswith("COMPLETED"):
                 return
 
 
 def job_script(
-    recipe_path: Path, recipe: Recipe, cluster: Cluster, coordinator: str | None, *, notice_s: float
+    recipe_path: Path, config: FleetConfig, cluster: Cluster, coordinator: str | None, *, notice_s: float
 ) -> str:
     """Return the sbatch script that runs `moe-fragment join` for the cluster."""
     start = cluster.start or Start()
     assert start.slurm is not None
-    directory = (recipe.run_directory / cluster.name).absolute()
+    directory = (config.run_directory / cluster.name).absolute()
     options: dict[str, object] = {
-        "job-name": f"{recipe.name}-{cluster.name}",
+        "job-name": f"{config.name}-{cluster.name}",
         "nodes": start.slurm.nodes,
         "ntasks-per-node": 1,
         "output": f"{directory}/slurm.log".replace("%", "%%"),  # sbatch expands patterns such as %j
@@ -121,7 +123,7 @@ def job_script(
     command = [
         *(sys.executable, "-m", "moe_fragment.cli", "join", str(recipe_path.absolute()), cluster.name),
         *(("--coordinator", coordinator) if coordinator else ()),
-        *("--notice", f"{notice_s:g} s", "--quiet"),
+        *("--grace-period", f"{notice_s:g} s", "--quiet"),
     ]
     return "\n".join(
         [

@@ -20,18 +20,20 @@ from moe_fragment.launch.remote.agent import END, LEAVE, LOG, RUN
 from moe_fragment.launch.remote.connection import AgentConnection
 from moe_fragment.launch.remote.file_sync import inventory, log_files, receive, write, write_token
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import load_config
 
 _NOTICE_S = 30.0
 
 
-def supervise(recipe: Recipe, cluster: str, coordinator: str) -> int:
+def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
     """Run a cluster through its remote agent and return the exit code, as defined by `moe-fragment join`."""
-    topology = recipe.fleet()
-    directory = recipe.run_directory / cluster
+    topology = config.fleet()
+    directory = config.run_directory / cluster
     request = {
         "do": RUN,
-        "recipe": recipe.dump(),
+        "recipe": config.dump(),
+        "relative_script": config.script and os.path.relpath(config.script),
         "cluster": cluster,
         "coordinator": coordinator,
         "secret": fleet_secret(),
@@ -58,11 +60,11 @@ def _print(data: bytes) -> None:
 
 def main(arguments: Sequence[str]) -> int:
     """Supervise the cluster given on the command line and return the exit code."""
-    recipe, cluster, coordinator, *overrides = arguments
+    config, cluster, coordinator, *overrides = arguments
     if parent_pid := os.environ.get(LAUNCH_PID):
         exit_with_parent(int(parent_pid))
     try:
-        return supervise(Recipe.load(Path(recipe), overrides), cluster, coordinator)
+        return supervise(load_config(Path(config), overrides), cluster, coordinator)
     except (LaunchError, ConfigError) as error:
         _print(f"moe-fragment: {error}\n".encode())
         return 1

@@ -87,7 +87,7 @@ def test_a_checkpoint_is_whole_before_it_says_so(tmp_path: Path) -> None:
     ],
 )
 def test_what_is_no_piece_of_a_run_is_refused(line: bytes) -> None:
-    with pytest.raises(FileSyncError, match=r"^expected a piece of a file"):
+    with pytest.raises(FileSyncError, match=r"^expected a file chunk"):
         receive(io.BytesIO(line + b"x"))
 
 

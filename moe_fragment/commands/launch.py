@@ -1,0 +1,173 @@
+"""`moe-fragment launch` and `demo`: train on all clusters of a fleet."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from moe_fragment.commands import (
+    Json,
+    Overrides,
+    ParentPid,
+    Quiet,
+    print_json,
+    shipped_or_file,
+)
+from moe_fragment.commands.export import export_command, path_argument
+from moe_fragment.commands.script import Script, with_script
+from moe_fragment.import_speedup import heavy_imports
+from moe_fragment.shipped import shipped
+
+if TYPE_CHECKING:
+    from moe_fragment.settings.fleet import FleetConfig
+
+
+def demo(
+    overrides: Overrides = None, as_json: Json = False, quiet: Quiet = False, parent_pid: ParentPid = None
+) -> None:
+    """Train a small demo model on two local clusters.
+
+    Takes a few minutes. The clusters are joined by an emulated link and train on help texts and source code found on
+    this machine. Results go to runs/demo. Equivalent to `moe-fragment launch demo`.
+
+    \b
+      moe-fragment demo
+      moe-fragment demo train.steps=20
+    """
+    launch(shipped("recipe")["demo"], overrides, as_json, quiet, parent_pid)
+
+
+def launch(
+    recipe: Annotated[
+        Path,
+        typer.Argument(
+            metavar="RECIPE",
+            help="A recipe or fleet config (YAML), a directory created by `init`, or a built-in recipe: "
+            f"{', '.join(shipped('recipe'))}.",
+            autocompletion=shipped_or_file("recipe"),
+        ),
+    ],
+    overrides: Overrides = None,
+    as_json: Json = False,
+    quiet: Quiet = False,
+    parent_pid: ParentPid = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Validate the config and show what would be started.")
+    ] = False,
+    detach: Annotated[
+        bool, typer.Option("--detach", help="Run in the background. Rerun without --detach to see progress.")
+    ] = False,
+    stop: Annotated[
+        bool, typer.Option("--stop", help="Tell a running launch to save a checkpoint and exit.")
+    ] = False,
+    script: Script = None,
+) -> None:
+    """Train a recipe, or your own script, on all clusters.
+
+    Clusters start on this machine, over ssh or through Slurm, as the topology specifies. Each writes to
+    runs/NAME/CLUSTER, and remote logs are copied here. An interrupted run resumes from its last checkpoint.
+
+    A script receives the arguments after `--`. It must exist on every host, at the same absolute path or at the same
+    relative path from the cluster's start.directory.
+
+    \b
+      moe-fragment launch my-run/recipe.yaml train.steps=200 name=longer
+      moe-fragment launch recipe.yaml topology=fleet.yaml
+      moe-fragment launch fleet.yaml --script train.py -- --lr 3e-4
+    """
+    from moe_fragment.settings.recipe import load_config
+
+    overrides = with_script(overrides, script)
+    config = load_config(recipe, overrides)
+    if dry_run and config.script:
+        _dry_run_script(config, as_json=as_json)
+        return
+    if dry_run:
+        with heavy_imports():
+            from moe_fragment.commands.dry_run import print_rehearsal
+            from moe_fragment.train.preflight.dry_run import rehearse
+
+            found = rehearse(recipe, overrides)
+        if as_json:
+            print_json(found)
+        else:
+            print_rehearsal(found)
+        return
+    if detach or stop:
+        _detach_or_stop(recipe, config, overrides, stop=stop, as_json=as_json, quiet=quiet)
+        return
+    if parent_pid is not None:
+        from moe_fragment.launch.parent_watch import exit_with_parent
+
+        exit_with_parent(parent_pid)
+    with heavy_imports():
+        from moe_fragment.launch import launch as start
+        from moe_fragment.launch.attach import DetachInterrupt
+
+    try:
+        outcome = start(recipe, overrides, quiet=quiet)
+    except DetachInterrupt as interrupt:
+        sys.stderr.write(f"{interrupt}\n")
+        return
+    if as_json:
+        print_json(outcome)
+        return
+    from moe_fragment.observe.report import print_report
+    from moe_fragment.observe.report import report as summarise
+
+    run = outcome["run_dir"]
+    print_report(summarise(run))
+    if outcome["elsewhere"]:
+        print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *overrides])}")
+    elif not config.script:
+        print(f"next: {export_command(run)}")
+
+
+def _dry_run_script(config: FleetConfig, *, as_json: bool) -> None:
+    """Run the pre-launch checks for a script, and show where its ranks would start."""
+    from moe_fragment.doctor import before_start
+    from moe_fragment.launch import place_ranks
+    from moe_fragment.launch.preflight import count_gpus
+    from moe_fragment.launch.remote.ssh import host_of
+
+    before_start(config, say=lambda warning: print(warning, file=sys.stderr))
+    topology, command = config.fleet(), [str(config.script), *config.script_args]
+    if any(spec.is_local and spec.accelerator != "cpu" for spec in topology.clusters):
+        place_ranks(topology, count_gpus())
+    clusters = [
+        {"name": spec.name, "host": host_of(spec) or "this machine", "ranks": spec.size}
+        for spec in topology.clusters
+    ]
+    if as_json:
+        print_json({"run_dir": config.run_directory, "command": command, "clusters": clusters})
+        return
+    print(f"Every rank would run: {shlex.join(command)}")
+    for cluster in clusters:
+        print("  cluster {name}: {ranks} rank(s), started on {host}".format_map(cluster))
+    print("Memory and traffic are not estimated, because the script builds the model.")
+    print(f"Results go to {config.run_directory}. Nothing was started.")
+
+
+def _detach_or_stop(
+    recipe: Path, config: FleetConfig, overrides: list[str], *, stop: bool, as_json: bool, quiet: bool
+) -> None:
+    """Start a launcher in the background, or stop a running one."""
+    from moe_fragment.launch import attach
+
+    if stop:
+        attach.stop(config, quiet=quiet or as_json)
+        if as_json:
+            print_json({"run_dir": config.run_directory})
+        else:
+            print(f"run {config.name} has stopped; rerun the command without --stop to resume")
+        return
+    process, log = attach.detach(recipe, config, overrides)
+    if as_json:
+        print_json({"run_dir": config.run_directory, "process": process, "log": log})
+        return
+    print(f"run {config.name} is running as process {process}; its log is {log}")
+    print("rerun without --detach to see its progress, or with --stop to save and stop it")

@@ -1,0 +1,55 @@
+"""Determine from the run directory how long a run is and whether a cluster has finished it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+
+from moe_fragment.launch.processes import Launcher
+from moe_fragment.observe.follow import Follower
+from moe_fragment.run_directory import is_merged, is_script_finished, read_total_steps, reset_script_state
+from moe_fragment.settings import epochs
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import Recipe
+
+
+def total_steps(config: FleetConfig, cluster: str | None = None) -> int:
+    """Return the length of the run according to one cluster or any, or 0 if the ranks have yet to determine it."""
+    if isinstance(config, Recipe):
+        return epochs.total_steps(config, cluster)
+    names = [cluster] if cluster else config.fleet().names
+    return max(read_total_steps(config.run_directory / name) for name in names)
+
+
+def has_finished(config: FleetConfig, cluster: str) -> bool:
+    """Return whether the cluster has saved its final checkpoint, or its script has run to its end."""
+    directory, steps = config.run_directory / cluster, total_steps(config, cluster)
+    return (steps > 0 and is_merged(directory, steps)) or bool(
+        config.script and is_script_finished(directory)
+    )
+
+
+class ScriptAttempt:
+    """Identifies the failures of a user's script that a restart would only repeat.
+
+    Create it before starting `clusters`: it discards the state of the previous attempt, as the script may have changed.
+    """
+
+    def __init__(self, config: FleetConfig, clusters: Iterable[str]) -> None:
+        self._config, self._start_time = config, time.time()
+        self._stepped: set[str] = set()
+        for name in clusters:
+            reset_script_state(config.run_directory / name)
+
+    def failed_in_first_step(self, launcher: Launcher) -> bool:
+        """Return whether the script raised an error before its cluster logged any step in this attempt."""
+        if launcher.cluster not in self._stepped:
+            latest = Follower(self._config.run_directory, [launcher.cluster], self._start_time).now()
+            if latest is None or latest.time < self._start_time:
+                return launcher.process.poll() == 1
+            self._stepped.add(launcher.cluster)
+        return False
+
+    def failed_after_training(self, launcher: Launcher) -> bool:
+        """Return whether the script failed in the code that follows its training loop."""
+        return bool(launcher.process.poll()) and has_finished(self._config, launcher.cluster)

@@ -1,0 +1,126 @@
+"""Run a user's training script as `__main__` on one rank. The deepspeed launcher starts this module.
+
+The exit code is 0 on success, 2 for invalid input and 1 for any other error, unless the script chooses its own.
+"""
+
+from __future__ import annotations
+
+import argparse
+import atexit
+import contextlib
+import gc
+import io
+import json
+import os
+import runpy
+import sys
+import threading
+import traceback
+from pathlib import Path
+from typing import NoReturn
+
+from moe_fragment.coordination import FleetError
+from moe_fragment.launch.processes import ERROR_PREFIX
+from moe_fragment.launch.startup_phases import PHASES, reached_phases, write_log
+from moe_fragment.run_directory import mark_script_finished
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.shipped import find
+
+_CLEANUP_S = 10.0
+"""Time limit for atexit handlers after a failure, when they may be waiting for a rank that has died."""
+
+
+def main() -> NoReturn:
+    """Run the script of the config given on the command line, and exit the process."""
+    parser = argparse.ArgumentParser()
+    for option in ("--recipe", "--cluster", "--coordinator", "--local_rank"):
+        parser.add_argument(option)
+    parser.add_argument("overrides", nargs="*")
+    options = parser.parse_args()
+    rank, script = os.environ.get("RANK", "0"), ""
+    try:
+        config = FleetConfig.load(options.recipe, options.overrides)
+        script = str(config.script)
+        _set_environment(config, options)
+        sys.argv = [script, *config.script_args]
+        if not sys.flags.safe_path:
+            del sys.path[0]  # the working directory, added by `python -m`
+        sys.path.insert(0, str(Path(script).resolve().parent))
+        try:
+            _namespace = runpy.run_path(script, run_name="__main__")  # keeps open files alive until `_exit`
+        except SystemExit as request:
+            if request.code:
+                raise
+            if type(request) is not SystemExit:  # `TrainingStopped`: preempted or stopped before the end
+                _exit(0)
+        if PHASES[-1] not in reached_phases:
+            raise ConfigError(
+                f"{script} exited without {'training' if reached_phases else 'joining the fleet'}; it must open "
+                "FleetManager.from_env(), call prepare() and iterate over steps()"
+            )
+        if rank == "0":
+            mark_script_finished(config.run_directory / options.cluster)
+    except SystemExit as request:
+        if isinstance(request.code, int):
+            _exit(request.code)
+        _exit(1, str(request.code))
+    except KeyboardInterrupt:
+        _exit(130, "interrupted")
+    except FleetError as error:
+        _exit(1, str(error))
+    except Exception as error:
+        if isinstance(error, ValueError) and type(error).__module__.startswith("moe_fragment."):
+            _exit(2, str(error))
+        lines = [
+            frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == script
+        ]
+        location = f", {Path(script).name}:{lines[-1]}" if lines else ""
+        summary = f"{type(error).__name__}: {error}".splitlines()[0]
+        _exit(1, f"cluster {options.cluster}, rank {rank}{location}: {summary}\n{traceback.format_exc()}")
+    _exit(0)
+
+
+def _set_environment(config: FleetConfig, options: argparse.Namespace) -> None:
+    """Set the variables that `FleetManager.from_env` reads, and hide all GPUs from a CPU cluster."""
+    os.environ.update(
+        MOE_FRAGMENT_CONFIG=str(find(options.recipe, "recipe").absolute()),
+        MOE_FRAGMENT_OVERRIDES=json.dumps(options.overrides),
+        MOE_FRAGMENT_CLUSTER=options.cluster,
+        MOE_FRAGMENT_COORDINATOR=options.coordinator,
+    )
+    topology = config.fleet()
+    if topology.clusters[topology.index(options.cluster)].accelerator == "cpu":
+        os.environ.update(DS_ACCELERATOR="cpu", CUDA_VISIBLE_DEVICES="")
+
+
+def _exit(code: int, message: str = "") -> NoReturn:
+    """Join threads, run atexit handlers, flush files and exit, skipping the teardown that can crash gloo's threads."""
+    if message:
+        write_log(f"{ERROR_PREFIX}{message.rstrip()}")
+    if code:
+        threading.Timer(_CLEANUP_S, os._exit, [code]).start()
+        _flush_files(close=False)
+    else:
+        threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    _flush_files(close=True)
+    os._exit(code)
+
+
+def _flush_files(*, close: bool) -> None:
+    """Flush all open files, outermost layer first. `close` also closes wrappers like gzip, which write a trailer."""
+    gc.unfreeze()
+    # `isinstance` would read `__class__`, which makes lazy proxy objects import modules or warn.
+    files = [file for file in gc.get_objects() if issubclass(type(file), io.IOBase)]
+    layers: dict[type, int] = {io.TextIOWrapper: 0, io.BufferedWriter: 2, io.BufferedRandom: 2, io.FileIO: 3}
+    for file in sorted(files, key=lambda file: layers.get(type(file), 1)):
+        with contextlib.suppress(Exception):  # closed already, or the disk is full
+            if file.writable():
+                file.flush()
+                if close and type(file) not in layers:
+                    file.close()
+
+
+if __name__ == "__main__":
+    main()
