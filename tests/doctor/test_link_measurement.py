@@ -68,11 +68,11 @@ def test_strangers_measure_nothing(bed: Bed, monkeypatch: pytest.MonkeyPatch) ->
         assert (found.severity, "secret" in found.message) == ("error", True)
         way, (found,) = listening.result()
         assert (way, found.severity) == (None, "unknown")
-        assert f"--call {address}" in found.fix
+        assert f"--connect {address}" in found.fix
 
 
 def test_what_cannot_be_called_or_listened_at(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link, "_CALL_S", 0.2)
+    monkeypatch.setattr(link, "_CONNECT_TIMEOUT_S", 0.2)
     context = CheckContext(load(bed.recipe), clusters=["ada"])
     address = f"127.0.0.1:{free_port()}"
     _, (found,) = measure(context, at=None, to=address, wait_s=0.0)

@@ -187,7 +187,11 @@ def empty_text(bed: Bed) -> None:
     (bed.home / "text.txt").write_text("")
 
 
-@planted("error", "data.domains.text.files: /proc/self/mem cannot be read", "make it readable for the training user")
+@planted(
+    "error",
+    "data.domains.text.files: /proc/self/mem cannot be read",
+    "make it readable for the training user",
+)
 def unreadable_text(bed: Bed) -> None:
     bed.recipe["data"]["domains"]["text"]["files"] = "/proc/self/mem"
 
@@ -238,7 +242,9 @@ def coordinator_with_another_secret(bed: Bed) -> None:
 
 
 @planted(
-    "error", r"port \d+ of 127.0.0.1 is taken by .*process \d+.*, which is not a coordinator", "another --port"
+    "error",
+    r"port \d+ of 127.0.0.1 is taken by .*process \d+.*, which is not a coordinator",
+    "another --port",
 )
 def port_of_the_coordinator_taken(bed: Bed) -> None:
     """By a web server."""
@@ -315,7 +321,11 @@ def unknown_host_key(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", "127.0.0.2")
 
 
-@planted("error", "ssh is missing; it is needed to start ranks on the other hosts", "apt-get install openssh-client")
+@planted(
+    "error",
+    "ssh is missing; it is needed to start ranks on the other hosts",
+    "apt-get install openssh-client",
+)
 def no_ssh(bed: Bed) -> None:
     bed.patch.setenv("PATH", str(bed.home))
     bed.on_hosts("127.0.0.1", "127.0.0.2")

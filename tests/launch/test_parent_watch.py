@@ -14,8 +14,8 @@ from tests.patience import patient
 
 WATCH = """
 import sys, time
-from moe_fragment.launch.parent_watch import end_with
-end_with(int(sys.argv[1]))
+from moe_fragment.launch.parent_watch import exit_with_parent
+exit_with_parent(int(sys.argv[1]))
 print("watching", flush=True)
 time.sleep(60)
 """

@@ -69,9 +69,7 @@ def test_a_full_disk_may_have_room_later(tmp_path: Path, monkeypatch: pytest.Mon
         time.sleep(0.01)
     with keep_handlers():
         stop(launchers)
-    assert said == [
-        f"cluster ada restarts in 0.01 s: the disk of {tmp_path} is full; its log is {log}"
-    ]
+    assert said == [f"cluster ada restarts in 0.01 s: the disk of {tmp_path} is full; its log is {log}"]
     assert first.log == tmp_path / "launcher.log"
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -66,7 +65,9 @@ def cli(*arguments):
 
 
 def run_rank():
-    arguments = processes.rank_arguments(Path("fleet.yaml"), ["script=code/train.py"], "ada", "localhost:1", True)
+    arguments = processes.rank_arguments(
+        Path("fleet.yaml"), ["script=code/train.py"], "ada", "localhost:1", True
+    )
     return subprocess.run([sys.executable, "-m", *arguments[1:]], capture_output=True, text=True)
 
 
@@ -76,13 +77,17 @@ def test_script_gets_its_arguments_and_environment_and_reruns_when_edited(script
     result = cli(*LAUNCH)
     assert "step 3 of 3" in result.stderr
     assert "moe-fragment export" not in result.stdout
-    script.write_text(f"{TRAINS}import json, sibling\njson.dump([__name__, sys.argv, {{**os.environ}}], open('seen', 'w'))")
+    script.write_text(
+        f"{TRAINS}import json, sibling\njson.dump([__name__, sys.argv, {{**os.environ}}], open('seen', 'w'))"
+    )
     arguments = ["--json", "3e-4", "a=b", "", "--", "é: 'x' 🙂", "--help"]
     assert json.loads(cli(*LAUNCH, "--json", "out=runs", "--", *arguments).stdout)["steps"] == 3
     name, argv, environment = json.loads(Path("seen").read_text())
     assert (name, argv) == ("__main__", [str(script), *arguments])
     assert (environment["MOE_FRAGMENT_CLUSTER"], environment["CUDA_VISIBLE_DEVICES"]) == ("ada", "")
-    config = load_config(environment["MOE_FRAGMENT_CONFIG"], json.loads(environment["MOE_FRAGMENT_OVERRIDES"]))
+    config = load_config(
+        environment["MOE_FRAGMENT_CONFIG"], json.loads(environment["MOE_FRAGMENT_OVERRIDES"])
+    )
     assert config.script_args == arguments
 
 
@@ -94,8 +99,18 @@ def test_script_gets_its_arguments_and_environment_and_reruns_when_edited(script
         ("raise type('TrainingStopped', (SystemExit,), {})(0)", 0, "", False),
         ("sys.exit(7)", 7, "", False),
         ("1 / 0", 1, "train.py:6: ZeroDivisionError: division by zero\nTraceback", False),
-        ("from moe_fragment.schema import ConfigError; raise ConfigError('bad')", 2, "moe-fragment: bad", False),
-        ("from moe_fragment.coordination import FleetError; raise FleetError('x')", 1, "moe-fragment: x", False),
+        (
+            "from moe_fragment.schema import ConfigError; raise ConfigError('bad')",
+            2,
+            "moe-fragment: bad",
+            False,
+        ),
+        (
+            "from moe_fragment.coordination import FleetError; raise FleetError('x')",
+            1,
+            "moe-fragment: x",
+            False,
+        ),
     ],
 )
 def test_every_exit_flushes_files_and_runs_atexit_handlers(script, ending, code, message, finished):
@@ -113,7 +128,9 @@ def test_every_exit_flushes_files_and_runs_atexit_handlers(script, ending, code,
     assert is_script_finished(Path("runs/own/ada")) == finished
 
 
-@pytest.mark.parametrize("command", [pytest.param(LAUNCH, marks=pytest.mark.slow), JOIN], ids=["launch", "join"])
+@pytest.mark.parametrize(
+    "command", [pytest.param(LAUNCH, marks=pytest.mark.slow), JOIN], ids=["launch", "join"]
+)
 @pytest.mark.parametrize(
     ("source", "message"),
     [
@@ -163,7 +180,10 @@ def test_remote_slurm_cluster_finds_its_script_and_ignores_an_earlier_completion
         "recipe": load_config("fleet.yaml", ["script=/laptop/code/train.py", topology]).dump(),
         "relative_script": "code/train.py",
         "token": write_token(directory),
-        "cluster": "ada", "coordinator": "localhost:1", "secret": "", "notice_s": 30,
+        "cluster": "ada",
+        "coordinator": "localhost:1",
+        "secret": "",
+        "notice_s": 30,
     }
     monkeypatch.setattr(agent, "_watch_stdin", lambda: None)
     monkeypatch.setattr(slurm, "_run_slurm", lambda command: jobs.append(command) or "1")
