@@ -10,10 +10,15 @@ from typing import Any
 import torch
 
 from moe_fragment.data.batch import Batch
+from moe_fragment.fabric import FleetError
 from moe_fragment.models.fragment import Fragmented
 from moe_fragment.models.loss import Losses, micro_batch_losses
 from moe_fragment.sync.sharded_state import Gather, ShardedState, expert_name
 from moe_fragment.sync.sharded_state import Shared as Shared
+
+
+class BrokenChainError(FleetError):
+    """Raised on all remaining clusters when a cluster of a cross-cluster pipeline is lost."""
 
 
 @dataclass
@@ -80,7 +85,7 @@ class Backend(ABC):
 
         def forward(index: int) -> Losses:
             with self.fragmented.micro_batch(index, counted=not batches[index].filler):
-                return micro_batch_losses(self.wrapped, batches[index].to(self.device), turns=self.turns)
+                return micro_batch_losses(self.wrapped, batches[index].to(self.device), interleave=self.turns)
 
         def backward(index: int, losses: Losses) -> None:
             nonlocal tokens

@@ -31,7 +31,7 @@ def demo(
 ) -> None:
     """Train a small demo model on two local clusters.
 
-    Takes a few minutes. The clusters are joined by an emulated link and train on help texts and source code found on
+    Takes a few minutes. The clusters are joined by an emulated link and train on help texts and source code report on
     this machine. Results go to runs/demo. Equivalent to `moe-fragment launch demo`.
 
     \b
@@ -88,14 +88,14 @@ def launch(
         return
     if dry_run:
         with heavy_imports():
-            from moe_fragment.commands.dry_run import print_rehearsal
-            from moe_fragment.train.preflight.dry_run import rehearse
+            from moe_fragment.commands.dry_run import print_dry_run
+            from moe_fragment.train.preflight.dry_run import dry_run_report
 
-            found = rehearse(recipe, overrides)
+            report = dry_run_report(recipe, overrides)
         if as_json:
-            print_json(found)
+            print_json(report)
         else:
-            print_rehearsal(found)
+            print_dry_run(report)
         return
     if detach or stop:
         _detach_or_stop(recipe, config, overrides, stop=stop, as_json=as_json, quiet=quiet)

@@ -11,8 +11,7 @@ from typer.testing import CliRunner
 
 from moe_fragment.cli import app
 from moe_fragment.coordination import SECRET_FILE
-from moe_fragment.doctor import Finding
-from moe_fragment.doctor import runner as run_checks
+from moe_fragment.doctor import Finding, runner
 from moe_fragment.doctor.checks.coordinator import secret
 from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import error
@@ -22,7 +21,7 @@ from tests.train.runs import load
 
 
 def test_a_slow_check_is_awaited_and_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_checks, "_PROGRESS_S", 0.01)
+    monkeypatch.setattr(runner, "_PROGRESS_S", 0.01)
     reported, messages = threading.Event(), []
 
     def slow_check(_context: CheckContext) -> list[Finding]:
@@ -33,7 +32,7 @@ def test_a_slow_check_is_awaited_and_named(monkeypatch: pytest.MonkeyPatch) -> N
         messages.append(message)
         reported.set()
 
-    (finding,) = run_checks.examine(CheckContext(), [Check("model", slow_check, False)], 600, progress)
+    (finding,) = runner.run_checks(CheckContext(), [Check("model", slow_check, False)], 600, progress)
     assert (finding.message, messages[0]) == ("found late", "still checking: model")
 
 
@@ -41,7 +40,7 @@ def test_a_check_that_raises_counts_as_skipped() -> None:
     def broken_check(_context: CheckContext) -> list[Finding]:
         raise OSError("stale file handle")
 
-    (finding,) = run_checks.examine(CheckContext(), [Check("disk", broken_check, False)], 600)
+    (finding,) = runner.run_checks(CheckContext(), [Check("disk", broken_check, False)], 600)
     assert finding.skipped
     assert "stale file handle" in finding.message
 

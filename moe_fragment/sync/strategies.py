@@ -1,0 +1,294 @@
+"""The four implementations of `SyncStrategy`. Each applies its algorithm to all replica groups of the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from moe_fragment.codecs import Codec
+from moe_fragment.fabric import Fabric
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.sync.all_reduce import GradientSync
+from moe_fragment.sync.async_syncer import Policy
+from moe_fragment.sync.asynchronous import AsynchronousSync
+from moe_fragment.sync.butterfly import MixingSync
+from moe_fragment.sync.diloco import ParameterSync
+from moe_fragment.sync.diloco_state import Rounds
+from moe_fragment.sync.divergence_guard import Guard
+from moe_fragment.sync.fragments import max_fragments, split
+from moe_fragment.sync.outer_optimizer import OuterSGD
+from moe_fragment.sync.protocol import Contains, SyncStrategy
+from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout, replica_groups
+from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.sharded_state import ShardedState, early_parts
+from moe_fragment.sync.state import Reader, StoredPiece
+
+_MAX_DEFAULT_FRAGMENTS = 8
+
+
+def build_sync_strategy(config: SyncConfig, shards: ShardedState, fabric: Fabric) -> SyncStrategy:
+    """Build the strategy that `config` selects. Collective over the cluster.
+
+    Raises:
+        ConfigError: the strategy does not support this model's placement or number of fragments.
+    """
+    layout = ReplicaLayout(fabric, shards, replica_groups(fabric, shards))
+    if config.is_gradient:
+        return AllReduceStrategy(config, layout)
+    if config.only_mixes:
+        return GossipStrategy(config, layout)
+    try:
+        return AsyncStrategy(config, layout) if config.is_asynchronous else DiLoCoStrategy(config, layout)
+    except ConfigError:
+        raise
+    except ValueError as error:
+        raise ConfigError(f"sync: {error}") from None
+
+
+class AllReduceStrategy(SyncStrategy):
+    """Sums gradients across clusters in every step, optionally overlapped with the last backward."""
+
+    reduces_gradients = True
+
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        self.layout = layout
+        trunk, *experts = layout.groups
+        buckets = early_parts(layout.shards.engine, trunk.sizes) if config.early else []
+        rest = {name: size for name, size in trunk.sizes.items() if not any(name in part for part in buckets)}
+        groups = [replace(trunk, sizes=rest), *experts, *(replace(trunk, sizes=part) for part in buckets)]
+        self._syncs = [
+            GradientSync(
+                layout.vector(group.sizes),
+                butterfly=config.traits.pairwise,
+                codec=_codec(config, layout),
+                error_feedback=config.error_feedback,
+                divide_by=config.divide_by,
+                among=group.among,
+            )
+            for group in groups
+        ]
+        self._first_bucket = len(layout.groups)
+        self.buckets = [sync.vector for sync in self._syncs[self._first_bucket :]]
+
+    def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
+        index += self._first_bucket
+        self._syncs[index].send(interval, seed=step * len(self._syncs) + index, early=True)
+
+    def reduce(self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]) -> float:
+        seed = step * len(self._syncs)
+        square = self._syncs[0].reduce(flats, seed=seed, meanwhile=overlap)
+        for index in range(1, self._first_bucket):
+            self._syncs[index].reduce(flats, seed=seed + index)
+        return sum((sync.receive(flats) for sync in self._syncs[self._first_bucket :]), square)
+
+    def finish_step(self, committed: bool) -> None:
+        for sync in self._syncs:
+            sync.finish_step(committed)
+
+    def codec_loss(self) -> tuple[float, ...]:
+        return tuple(sum(sync.codec_loss[part] for sync in self._syncs) for part in range(4))
+
+    def state_tensors(self) -> Iterator[StoredPiece]:
+        return (piece for sync in self._syncs for piece in sync.state())
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state)
+        for sync in self._syncs:
+            sync.restore(read)
+
+
+class DiLoCoStrategy(SyncStrategy):
+    """Takes synchronous outer steps at a fixed interval: DiLoCo, Streaming DiLoCo and local SGD."""
+
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        self.layout, guard = layout, config.guard
+        rounds = Rounds(
+            every=config.every,
+            outer=_outer_optimizer(config),
+            overlap=config.overlap,
+            mix=config.mix,
+            butterfly=config.traits.pairwise,
+            weights=config.weights,
+            divide_by=config.divide_by,
+            check_every=config.check_every,
+        )
+        self.syncs = [
+            ParameterSync(
+                _fragments(config, layout, group),
+                rounds,
+                masters=layout.shards.masters,
+                publish=layout.shards.publish_masters,
+                codec=_codec(config, layout),
+                error_feedback=config.error_feedback,
+                guard=Guard(guard.warn, guard.refuse, guard.experts if group.experts else 1.0)
+                if guard
+                else None,
+                gradients=layout.shards.mean_gradients,
+                among=group.among,
+            )
+            for group in layout.groups
+        ]
+
+    @property
+    def in_flight(self) -> bool:
+        return any(sync.in_flight for sync in self.syncs)
+
+    @property
+    def ended(self) -> bool:
+        return all(sync.ended for sync in self.syncs)
+
+    def _outer_steps(
+        self, step: int, tokens: float, consumed: int | None, last: bool
+    ) -> Iterator[SyncReport]:
+        for group, sync in zip(self.layout.groups, self.syncs, strict=True):
+            for report in sync.after_step(step, tokens, last=last):
+                yield replace(report, experts=group.experts)
+
+    def fingerprint(self) -> dict[str, Any]:
+        schedules = [sync.schedule() for sync in self.syncs]
+        return {"global weights": self.syncs[0].digest(), "outer-step schedule": schedules}
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"rounds": [sync.metadata() for sync in self.syncs]}
+
+    def state_tensors(self) -> Iterator[StoredPiece]:
+        return (piece for sync in self.syncs for piece in sync.state())
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state, rounds=len(self.syncs))
+        for sync, metadata in zip(self.syncs, state["rounds"], strict=True):
+            sync.restore(read, metadata)
+
+
+class GossipStrategy(SyncStrategy):
+    """Averages the trunk with one partner per sync, following the rounds of a butterfly."""
+
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        if len(layout.groups) > 1:
+            raise ConfigError(
+                "sync.rounds: one round per sync does not work with replicated experts; set sync.rounds to all"
+            )
+        self.layout, shards, trunk = layout, layout.shards, layout.vector(layout.groups[0].sizes)
+        self._sync = MixingSync(
+            trunk, every=config.every, masters=shards.masters, publish=shards.publish_masters
+        )
+
+    def _outer_steps(
+        self, step: int, tokens: float, consumed: int | None, last: bool
+    ) -> Iterator[SyncReport]:
+        yield from self._sync.after_step(step)
+
+    def fingerprint(self) -> dict[str, Any]:
+        return {"pending sync retry": self._sync.again}
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"again": [self._sync.again]}
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state, again=1)
+        (self._sync.again,) = state["again"]
+
+
+class AsyncStrategy(SyncStrategy):
+    """Pushes updates to a parameter server without waiting for other clusters, as in Decoupled DiLoCo."""
+
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        self.layout, fabric, options = layout, layout.fabric, config.traits.options
+        for group in layout.groups:
+            if group.among != fabric.everybody:
+                names = " and ".join(fabric.names[cluster] for cluster in group.among)
+                raise ConfigError(
+                    f"sync.strategy: {config.strategy} does not support partly replicated experts; the experts that "
+                    f"{names} share must be on all clusters or on one"
+                )
+        sizes = {name: size for group in layout.groups for name, size in group.sizes.items()}
+        policy = Policy(
+            _outer_optimizer(config),
+            quorum=config.quorum,
+            grace=config.grace if "grace" in options else 0.0,
+            overlap=config.overlap,
+            merge=config.merge if "merge" in options else "average",
+            staleness=config.staleness if "staleness" in options else None,
+        )
+        self.client = AsynchronousSync(
+            _fragments(config, layout, ReplicaGroup(fabric.everybody, sizes)),
+            policy,
+            every=config.every,
+            by_pace=config.by_pace,
+            masters=layout.shards.masters,
+            publish=layout.shards.publish_masters,
+            codec=_codec(config, layout),
+            error_feedback=config.error_feedback,
+        )
+
+    @property
+    def ended(self) -> bool:
+        return self.client.ended
+
+    def start(self, step: int) -> None:
+        self.client.begin(step)
+
+    def barrier(self, step: int, *, last: bool) -> bool:
+        return self.client.barrier(step, last=last)
+
+    def _outer_steps(
+        self, step: int, tokens: float, consumed: int | None, last: bool
+    ) -> Iterator[SyncReport]:
+        yield from self.client.after_step(step, tokens, read=consumed, last=last)
+
+    def merged_positions(self) -> list[int]:
+        return self.client.merged_positions()
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"pushed": self.client.metadata()}
+
+    def state_tensors(self) -> Iterator[StoredPiece]:
+        return self.client.state()
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state, pushed=True)
+        self.client.restore(read, state["pushed"], holds=contains)
+
+
+def without_local_progress(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Adapt a donor's `state_dict` for a cluster that starts from the global weights and has not trained since."""
+    rounds = [
+        {**group, "own": [{**fragment, "tokens": 0.0} for fragment in group["own"]]}
+        for group in state["rounds"]
+    ]
+    if (pushed := state["pushed"]) is not None:
+        fragments = [{**fragment, "tokens": 0.0, "steps": 0} for fragment in pushed["fragments"]]
+        pushed = {**pushed, "fragments": fragments, "outstanding": None}
+    return {**state, "rounds": rounds, "pushed": pushed}
+
+
+def _check_kind(state: Mapping[str, Any], *, rounds: int = 0, again: int = 0, pushed: bool = False) -> None:
+    if (len(state["rounds"]), len(state["again"]), state["pushed"] is not None) != (rounds, again, pushed):
+        raise ValueError(
+            "sync.strategy: the checkpoint was written under another kind of strategy; restore the previous sync "
+            "settings, or start a run with a new name"
+        )
+
+
+def _codec(config: SyncConfig, layout: ReplicaLayout) -> Codec:
+    codec = config.build_codec()
+    codec.lender = layout.shards.engine.device
+    return codec
+
+
+def _outer_optimizer(config: SyncConfig) -> OuterSGD:
+    return OuterSGD(config.outer.learning_rate, config.outer.momentum, config.outer.nesterov)
+
+
+def _fragments(config: SyncConfig, layout: ReplicaLayout, group: ReplicaGroup) -> list[RailVector]:
+    """Split a replica group into fragments, padded with empty ones so that all clusters have the same number."""
+    layers = len(layout.shards.engine.fragmented.placement.layers)
+    wanted = config.fragments or (min(layers, _MAX_DEFAULT_FRAGMENTS) if config.traits.uses_fragments else 1)
+    filled = min(wanted, max_fragments(group.sizes)) if group.experts or not config.fragments else wanted
+    parts = split(group.sizes, filled) if filled else []
+    return [layout.vector(sizes) for sizes in parts + [{}] * (wanted - filled)]
