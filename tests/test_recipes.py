@@ -35,10 +35,12 @@ def refuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
             recipe[name] = value
         path = tmp_path / "recipe.yaml"
         path.write_text(yaml.safe_dump({key: value for key, value in recipe.items() if value is not None}))
-        for start in ("Launcher", "coordinator_for"):
+        for start in ("Launcher", "start_coordinator"):
             monkeypatch.setattr(fleet, start, None)
         # Validate in this process, to avoid importing torch for every case.
-        monkeypatch.setattr(fleet, "accept", lambda path, overrides, _meanwhile: accept(path, overrides))
+        monkeypatch.setattr(
+            fleet, "validate_recipe", lambda path, overrides, _meanwhile: accept(path, overrides)
+        )
         monkeypatch.setattr(sys, "argv", ["moe-fragment", "launch", str(path), *overrides])
         with pytest.raises(SystemExit) as ended:
             cli.main()

@@ -165,12 +165,12 @@ def command() -> None:
     """Run the `moe-fragment` CLI so that its launchers start instrumented ranks."""
     from moe_fragment.launch import processes
 
-    training = processes.training
+    training = processes.rank_arguments
 
     def caught(*arguments: Any) -> list[str]:
         return [MODULE if word == "moe_fragment.train" else word for word in training(*arguments)]
 
-    setattr(processes, "training", caught)  # noqa: B010 (before `join` takes the name)
+    setattr(processes, "rank_arguments", caught)  # noqa: B010 (before `join` takes the name)
     from moe_fragment.cli import main
 
     main()

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from moe_fragment.launch.parent_watch import is_alive
-from moe_fragment.launch.processes import sheltered
+from moe_fragment.launch.processes import termination_signals_blocked
 from tests.patience import patient
 
 RANK = """
@@ -31,7 +31,7 @@ while None in [rank.poll() for rank in ranks]:
 
 @pytest.mark.slow
 def test_job_wide_sigterm_is_left_to_join() -> None:
-    with sheltered():
+    with termination_signals_blocked():
         launcher = subprocess.Popen([sys.executable, "-c", LAUNCHER], stdout=subprocess.PIPE, text=True)
     assert launcher.stdout is not None
     assert [launcher.stdout.readline() for _ in "12"] == ["ready\n"] * 2

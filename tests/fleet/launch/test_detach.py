@@ -33,14 +33,14 @@ def test_it_is_looked_at_and_ended_from_elsewhere(home: Path) -> None:
 
     looks = launch()
     wait_for(looks, lambda: "long: step " in looks.said)
-    assert f"launched already (process {begun.json['process']})" in looks.said
+    assert f"already running (process {begun.json['process']})" in looks.said
     before = len(losses(home, "long")["ada"])
     looks.process.send_signal(signal.SIGINT)
     assert looks.ends() == 0, looks.said
-    assert looks.said.endswith("run long goes on\n")
+    assert looks.said.endswith("run long keeps running\n")
 
     for words, sentence in (
-        (("--detach",), "run long is launched already"),
+        (("--detach",), "run long is already running"),
         (("train.steps=9",), "another run is writing here"),
     ):
         refused = launch(*words)

@@ -193,9 +193,7 @@ def test_interrupted_launch_leaves_nothing_and_goes_on(home: Path) -> None:
         command.process.send_signal(number)
         killed = number == signal.SIGKILL
         assert command.ends(20.0) == (-number if killed else 130)
-        said = (
-            "moe-fragment: interrupted; the same command goes on from the last checkpoint, if there is one\n"
-        )
+        said = "moe-fragment: interrupted; rerun the command to resume from the last checkpoint, if there is one\n"
         assert command.said == ("" if killed else said), number
         limit_s = 20.0 if killed else 2.0  # ranks look every 2 s whether their launch is there
         until(lambda: not belonging_to(home), limit_s, lambda: f"still there: {belonging_to(home)}")

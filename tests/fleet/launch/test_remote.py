@@ -99,7 +99,7 @@ def test_a_connection_that_breaks_is_a_lost_cluster(home: Path, ssh_server: SshS
     wait_for(command, lambda: len(losses(home, "dropped")["bob"]) > before + 2)
     command.process.send_signal(signal.SIGINT)
     assert command.ends() == 130, command.said
-    assert "cluster bob is started again in 1 s: the connection to oregon is gone" in command.said
+    assert "cluster bob restarts in 1 s: the connection to oregon is gone" in command.said
     assert "the coordinator ended with code 1: the connection to oregon is gone" in command.said
     last = saved_steps(home / "dropped" / "ada")[-1]  # one before it, if bob had not saved when it came back
     assert saved_steps(home / "there" / "dropped" / "bob")[-1] == last

@@ -267,8 +267,7 @@ def test_the_others_take_over_its_experts(home: Path) -> None:
     command.process.send_signal(signal.SIGTERM)
     assert command.ends(30.0) == 130
     assert (
-        "the remaining clusters take over the experts of cluster bob; all clusters start again"
-        in command.said
+        "the remaining clusters take over the experts of cluster bob; restarting all clusters" in command.said
     )
     held = [Checkpoint(checkpoint_path(runs / name, saved_steps(runs / name)[-1])) for name in ("ada", "cyd")]
     placement = held[0].manifest.placement
@@ -295,7 +294,7 @@ def test_all_go_back_for_experts_that_are_too_old(home: Path) -> None:
     wait(lambda: len(losses(home, "lost").get("bob", [])) > 12)
     strike(home, "bob", signal.SIGKILL)
     wait(lambda: events(home, "lost", "went_back"))
-    wait(lambda: "all clusters start again" in command.said)
+    wait(lambda: "restarting all clusters" in command.said)
     back = events(home, "lost", "went_back")[0]
     assert "the experts that cluster bob alone has are" in back["message"]
     runs = home / "lost"

@@ -99,7 +99,7 @@ def test_strangers_and_a_dead_coordinator_change_no_loss(tmp_path: Path) -> None
                     stranger.sendall(said)
         (coordinator,) = [process for (_, number), process in found.items() if number == int(port)]
         os.kill(coordinator.pid, signal.SIGKILL)
-        happened = "the coordinator ended with code -9; it is started again"
+        happened = "the coordinator ended with code -9; restarting it"
         until(lambda: happened in log.read_text(), 30.0, lambda: disturbed.said)
         held.resume()
         for command in (calm, disturbed):

@@ -82,7 +82,7 @@ def test_the_others_wait_and_go_back_with_it(home: Path) -> None:
         f"its own layers are of step {healed['step']}, of which cluster ada had a copy" in healed["message"]
     )
     assert "cluster bob is gone" in command.said
-    assert "cluster ada is started again" not in command.said
+    assert "cluster ada restarts" not in command.said
     assert_losses_of_one_process(home, recipe, healed["step"] + 5)
 
 
