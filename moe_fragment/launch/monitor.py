@@ -25,8 +25,8 @@ class RunMonitor:
 
     def refresh(self, launchers: Sequence[Launcher]) -> None:
         """Show new events and progress. `launchers` is empty when following a run that another process started."""
-        now = self._follower.now(lost=self._lost(launchers))
-        for line in self._follower.news():
+        now = self._follower.latest_status(lost=self._lost(launchers))
+        for line in self._follower.new_messages():
             self._progress.note(line)
         if now is None or now.time < self._start_time:
             slowest = min((launcher.phase for launcher in launchers), default=-1)

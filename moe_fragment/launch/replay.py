@@ -16,11 +16,11 @@ from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.recipe import Recipe
 
 if TYPE_CHECKING:
-    from moe_fragment.diagnosis.replay_comparison import How
+    from moe_fragment.diagnosis.replay_comparison import ReplayMode
     from moe_fragment.observe import RunLog
 
 
-def replay(log: RunLog, step: int, how: How, *, quiet: bool = False) -> Path:
+def replay(log: RunLog, step: int, how: ReplayMode, *, quiet: bool = False) -> Path:
     """Replay a step from the last checkpoint before it, and return the replay's run directory.
 
     Raises:
@@ -35,7 +35,7 @@ def replay(log: RunLog, step: int, how: How, *, quiet: bool = False) -> Path:
     return directory
 
 
-def replay_launches(log: RunLog, step: int, how: How) -> tuple[Path, Path, list[list[str]]]:
+def replay_launches(log: RunLog, step: int, how: ReplayMode) -> tuple[Path, Path, list[list[str]]]:
     """Return the run's recipe path, the replay's directory, and the overrides for each launch that the replay needs."""
     path, run = log.directories[0] / "recipe.yaml", log.directories[0].resolve().parent
     recipe = Recipe.load(path)
@@ -68,9 +68,11 @@ def _uncompressed(recipe: Recipe) -> list[str]:
     return overrides
 
 
-def _check(recipe: Recipe, log: RunLog, step: int, how: How) -> None:
+def _check(recipe: Recipe, log: RunLog, step: int, how: ReplayMode) -> None:
     if step not in log.step_numbers:
-        raise ConfigError(f"--replay: expected a step of run {log.name}, up to {log.whole}, got {step}")
+        raise ConfigError(
+            f"--replay: expected a step of run {log.name}, up to {log.last_complete_step}, got {step}"
+        )
     if recipe.sync.is_asynchronous:
         raise ConfigError(
             f"--replay: steps of sync.strategy {recipe.sync.strategy} cannot be reproduced, because its outer steps "
