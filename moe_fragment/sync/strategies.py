@@ -288,7 +288,7 @@ def _outer_optimizer(config: SyncConfig) -> OuterSGD:
 def _fragments(config: SyncConfig, layout: ReplicaLayout, group: ReplicaGroup) -> list[RailVector]:
     """Split a replica group into fragments, padded with empty ones so that all clusters have the same number."""
     layers = len(layout.shards.engine.fragmented.placement.layers)
-    wanted = config.fragments or (min(layers, _MAX_DEFAULT_FRAGMENTS) if config.traits.in_parts else 1)
+    wanted = config.fragments or (min(layers, _MAX_DEFAULT_FRAGMENTS) if config.traits.uses_fragments else 1)
     filled = min(wanted, max_fragments(group.sizes)) if group.experts or not config.fragments else wanted
     parts = split(group.sizes, filled) if filled else []
     return [layout.vector(sizes) for sizes in parts + [{}] * (wanted - filled)]

@@ -13,6 +13,7 @@ from unittest import mock
 
 import torch
 
+from moe_fragment.settings.spelling import to_internal
 from tests.fleet.harness import NAMES, Rank, topology_of
 
 ROOT = Path(__file__).parents[2]
@@ -101,11 +102,11 @@ def recipe_for(
             "shares": {"ada": 3, "bob": 2},
             "learning_rate": 1e-2,
             "checkpoint_every": 0,
-            **train,
+            **to_internal(train, "train."),
         },
         "deepspeed": {"config": str(DEEPSPEED / f"{zero}.json")},
     }
-    for section, fields in (sections or {}).items():
+    for section, fields in to_internal(sections or {}).items():
         recipe[section] = {**recipe.get(section, {}), **fields}
     return recipe
 
@@ -134,12 +135,11 @@ _lives = itertools.count()
 
 
 @contextlib.contextmanager
-def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
-    """A `RecipeTrainer` on the test fleet's fabric, which it neither joins nor leaves."""
+def shared_world(rank: Rank) -> Iterator[Any]:
+    """Yield a `World` whose `FleetManager` uses the test fleet's fabric instead of connecting."""
     from moe_fragment.fault_tolerance.watchdog import Peer
     from moe_fragment.runtime import manager as running
     from moe_fragment.runtime.process_group import World
-    from moe_fragment.train.trainer import RecipeTrainer
 
     fabric, number = rank.fabric, next(_lives)
     gather = fabric.gather
@@ -164,6 +164,15 @@ def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
         mock.patch.object(fabric, "close"),
     ):
         fabric.meter.drain()
+        yield world
+
+
+@contextlib.contextmanager
+def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
+    """Yield a prepared `RecipeTrainer` on the test fleet."""
+    from moe_fragment.train.trainer import RecipeTrainer
+
+    with shared_world(rank) as world:
         run: Any = RecipeTrainer(load(recipe), world)
         with run.fleet:
             run.prepare()
