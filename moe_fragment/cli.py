@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -13,7 +13,6 @@ from moe_fragment import __version__
 from moe_fragment.commands import (
     Json,
     Overrides,
-    Owner,
     Quiet,
     Run,
     print_json,
@@ -22,13 +21,15 @@ from moe_fragment.commands import (
 from moe_fragment.commands.collect import collect
 from moe_fragment.commands.diagnose import diagnose
 from moe_fragment.commands.doctor import doctor
-from moe_fragment.commands.export import export, export_command, path_argument
+from moe_fragment.commands.export import export
 from moe_fragment.commands.init import init
 from moe_fragment.commands.join import join
+from moe_fragment.commands.launch import demo, launch
 from moe_fragment.commands.notebooks import notebooks
 from moe_fragment.commands.place import place
 from moe_fragment.commands.plan import plan
 from moe_fragment.commands.profile import profile
+from moe_fragment.commands.script import ScriptCommand
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.shipped import shipped
 
@@ -42,7 +43,7 @@ app = typer.Typer(
 
 
 _INTERRUPTED = 130
-"""What typer makes of a KeyboardInterrupt."""
+"""The exit code that typer uses for KeyboardInterrupt."""
 
 
 def _print_version(wanted: bool) -> None:
@@ -61,124 +62,12 @@ def moe_fragment(
     """Train mixture-of-experts transformers across fragmented GPU clusters.
 
     \b
-      moe-fragment demo                 a first run on this machine, in minutes
-      moe-fragment init my-run          a recipe of your own
-      moe-fragment doctor my-run        whether it can run here
-      moe-fragment launch my-run        its training
-      moe-fragment COMMAND -h           more about a command
+      moe-fragment demo                 train a small model on this machine
+      moe-fragment init my-run          create a starter recipe
+      moe-fragment doctor my-run        check that it can run on this host
+      moe-fragment launch my-run        start or resume training
+      moe-fragment COMMAND -h           show help for a command
     """
-
-
-def demo(
-    overrides: Overrides = None, as_json: Json = False, quiet: Quiet = False, owner: Owner = None
-) -> None:
-    """Train the demo: two clusters on this machine, in minutes.
-
-    They are joined by an emulated link, and read help texts and source code that every machine has. The run is in
-    runs/demo. The same as `moe-fragment launch demo`.
-
-    \b
-      moe-fragment demo
-      moe-fragment demo train.steps=20
-    """
-    launch(shipped("recipe")["demo"], overrides, as_json, quiet, owner)
-
-
-def launch(
-    recipe: Annotated[
-        Path,
-        typer.Argument(
-            metavar="RECIPE",
-            help="A YAML file, a directory of `moe-fragment init`, or a shipped one: "
-            f"{', '.join(shipped('recipe'))}.",
-            autocompletion=shipped_or_file("recipe"),
-        ),
-    ],
-    overrides: Overrides = None,
-    as_json: Json = False,
-    quiet: Quiet = False,
-    owner: Owner = None,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Check the recipe, and say what would be started where.")
-    ] = False,
-    detach: Annotated[
-        bool, typer.Option("--detach", help="Go on without this terminal; the same command shows the run.")
-    ] = False,
-    stop: Annotated[
-        bool, typer.Option("--stop", help="Have a launch that runs save and end, as Ctrl-C in its terminal.")
-    ] = False,
-) -> None:
-    """Run a recipe's fleet.
-
-    Clusters start on this machine, or by ssh or Slurm where its topology says. Each writes runs/NAME/CLUSTER; logs of
-    those elsewhere come here too. A run that was interrupted goes on from its last checkpoint.
-
-    \b
-      moe-fragment launch my-run/recipe.yaml train.steps=200 name=longer
-      moe-fragment launch recipe.yaml topology=fleet.yaml
-    """
-    if dry_run:
-        with heavy_imports():
-            from moe_fragment.commands.dry_run import print_dry_run
-            from moe_fragment.train.preflight.dry_run import dry_run_report
-
-            found = dry_run_report(recipe, overrides or [])
-        if as_json:
-            print_json(found)
-        else:
-            print_dry_run(found)
-        return
-    if detach or stop:
-        _launch_elsewhere(recipe, overrides or [], ends=stop, as_json=as_json, quiet=quiet)
-        return
-    if owner is not None:
-        from moe_fragment.launch.parent_watch import end_with
-
-        end_with(owner)
-    with heavy_imports():
-        from moe_fragment.launch import launch as start
-        from moe_fragment.launch.attach import GoesOnError
-
-    try:
-        outcome = start(recipe, overrides or [], quiet=quiet)
-    except GoesOnError as left:
-        sys.stderr.write(f"{left}\n")
-        return
-    if as_json:
-        print_json(outcome)
-        return
-    from moe_fragment.observe.report import print_report
-    from moe_fragment.observe.report import report as summarise
-
-    run = outcome["run_dir"]
-    print_report(summarise(run))
-    if outcome["elsewhere"]:
-        print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *(overrides or [])])}")
-    else:
-        print(f"next: {export_command(run)}")
-
-
-def _launch_elsewhere(recipe: Path, overrides: list[str], *, ends: bool, as_json: bool, quiet: bool) -> None:
-    """Begin or end a launch without a terminal."""
-    from moe_fragment.launch import attach
-    from moe_fragment.settings.recipe import Recipe
-
-    loaded = Recipe.load(recipe, overrides)
-    if ends:
-        attach.stop(loaded, quiet=quiet or as_json)
-        if as_json:
-            print_json({"run_dir": loaded.run_directory})
-        else:
-            print(
-                f"run {loaded.name} has ended; the same command without --stop goes on from its last checkpoint"
-            )
-        return
-    process, log = attach.detach(recipe, loaded, overrides)
-    if as_json:
-        print_json({"run_dir": loaded.run_directory, "process": process, "log": log})
-        return
-    print(f"run {loaded.name} is launched by process {process}, which writes {log}")
-    print("the same command without --detach shows it, and with --stop has it save and end")
 
 
 def sweep(
@@ -186,7 +75,7 @@ def sweep(
         Path,
         typer.Argument(
             metavar="SWEEP",
-            help=f"A YAML file, or a shipped one: {', '.join(shipped('sweep'))}.",
+            help=f"A sweep YAML file, or a built-in sweep: {', '.join(shipped('sweep'))}.",
             autocompletion=shipped_or_file("sweep"),
         ),
     ],
@@ -197,10 +86,10 @@ def sweep(
         bool, typer.Option("--table-only", help="Run nothing; rebuild the table from complete runs.")
     ] = False,
 ) -> None:
-    """Run variants of a recipe, and tabulate loss and traffic.
+    """Run variants of a recipe and compare loss and traffic.
 
-    One after another; complete runs are skipped, interrupted ones go on. Writes OUT/NAME/table.csv, curves.csv and
-    merges.csv.
+    Variants run sequentially. Completed runs are skipped and interrupted runs resume. Writes OUT/NAME/table.csv,
+    curves.csv and merges.csv.
 
     \b
       moe-fragment sweep smoke out=/tmp/sweeps
@@ -225,35 +114,33 @@ def sweep(
 
 
 def coordinator(
-    clusters: Annotated[int, typer.Option(min=1, help="How many clusters the fleet has.")],
+    clusters: Annotated[int, typer.Option(min=1, help="Number of clusters in the fleet.")],
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on; 0 takes a free one.")] = 0,
     host: Annotated[
         str,
         typer.Option(
-            help="Name or address under which clusters reach this host; localhost only serves this machine."
+            help="Name or address at which clusters reach this host; localhost accepts local clusters only."
         ),
     ] = "localhost",
     heartbeat_timeout: Annotated[
         str,
-        typer.Option(
-            help="Silence after which a cluster leaves the membership, as fabric.heartbeat_timeout."
-        ),
+        typer.Option(help="Drop a cluster from the fleet after this long without a heartbeat."),
     ] = "5 s",
     as_json: Json = False,
 ) -> None:
-    """Run the meeting point of clusters that are started apart.
+    """Run the rendezvous server for clusters that use `join`.
 
-    It serves a fleet, start after start, until it is interrupted. Training goes on without it: if it dies, start it
-    again with the same command. Clusters prove the secret in the file that MOE_FRAGMENT_SECRET_FILE names; without one
-    it takes in whoever knows the address.
+    It serves one fleet, across restarts, until interrupted. Training continues if it dies; restart it with the same
+    command. Clusters authenticate with the secret in the file named by MOE_FRAGMENT_SECRET_FILE. Without a secret,
+    anyone who knows the address can join.
 
     \b
       moe-fragment coordinator --clusters 2 --host 10.80.1.1 --port 29400
     """
     import signal
 
-    # Waited for, not handled: a handler that sets an Event deadlocks when it comes while the Event is being waited for.
-    # Before the imports, because the threads that some of them start would not know, and be told to end.
+    # Use sigwait: a handler that sets an Event can deadlock while the Event is being waited for. Block the signals
+    # before the imports, so that threads started by those imports inherit the mask.
     stop = {signal.SIGTERM, signal.SIGINT}
     signal.pthread_sigmask(signal.SIG_BLOCK, stop)
     with heavy_imports():
@@ -277,12 +164,12 @@ def report(
         bool,
         typer.Option(
             "--html",
-            help="Write a page with figures instead: report.html in the run directory, or a FILE.html named last.",
+            help="Write an HTML report with figures to RUN/report.html, or to a FILE.html given as the last argument.",
         ),
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Summarise a run: loss, speed, traffic, where the time went.
+    """Summarise a run: loss, throughput, traffic and step time.
 
     \b
       moe-fragment report runs/demo
@@ -290,7 +177,7 @@ def report(
     """
     if html:
         target = run.pop() if len(run) > 1 and run[-1].suffix == ".html" and not run[-1].is_dir() else None
-        _write_page(run, target, as_json=as_json)
+        _write_html(run, target, as_json=as_json)
         return
     from moe_fragment.observe.report import print_report
     from moe_fragment.observe.report import report as summarise
@@ -302,63 +189,51 @@ def report(
         print_report(summary)
 
 
-for _command in (
-    demo,
-    init,
-    doctor,
-    launch,
-    plan,
-    profile,
-    sweep,
-    report,
-    diagnose,
-    place,
-    export,
-    notebooks,
-    coordinator,
-    join,
-    collect,
-):
-    app.command()(_command)  # in the order of the help
+_COMMANDS: tuple[Callable[..., None], ...] = (
+    *(demo, init, doctor, launch, plan, profile, sweep, report, diagnose),
+    *(place, export, notebooks, coordinator, join, collect),
+)
+for _command in _COMMANDS:
+    app.command(cls=ScriptCommand if _command in (launch, join, doctor, collect) else None)(_command)
 
 
-def _write_page(run: list[Path], target: Path | None, *, as_json: bool) -> None:
+def _write_html(run: list[Path], target: Path | None, *, as_json: bool) -> None:
     from moe_fragment.units import format_size
     from moe_fragment.viz.errors import ViewError
 
     try:
         from moe_fragment.viz import write_page
-    except ImportError as error:  # names the package and the extra that has it
+    except ImportError as error:  # the message names the missing library
         raise ViewError(str(error)) from None
     path = write_page(run, target)
     size = path.stat().st_size
     if as_json:
         print_json({"path": path, "size_bytes": size})
     else:
-        print(f"wrote {path} ({format_size(size)}); open it in a browser, or send it on")
+        print(f"wrote {path} ({format_size(size)}); open it in a browser")
 
 
-def _say(error: Exception) -> None:
-    """One sentence for what a person can cause (our own errors, the system's); a mistake of ours keeps its trace."""
+def _print_error(error: Exception) -> None:
+    """Print an OS error or one of this package's errors as a message. Re-raise anything else, which is a bug."""
     if not isinstance(error, OSError) and not type(error).__module__.startswith("moe_fragment."):
         raise error
     sys.stderr.write(f"moe-fragment: {error}\n")
 
 
 def main() -> None:
-    """Run the command; bad input ends with one sentence and code 2, a failed run with code 1."""
+    """Run the CLI. Exit with code 2 for invalid input and with code 1 for a failed run."""
     try:
         app()
     except (ValueError, OSError) as error:
-        _say(error)
+        _print_error(error)
         sys.exit(2)
     except RuntimeError as error:
-        _say(error)
+        _print_error(error)
         sys.exit(1)
-    except SystemExit as ended:
-        if ended.code == _INTERRUPTED:
+    except SystemExit as exit_request:
+        if exit_request.code == _INTERRUPTED:
             sys.stderr.write(
-                "moe-fragment: interrupted; the same command goes on from the last checkpoint, if there is one\n"
+                "moe-fragment: interrupted; rerun the command to resume from the last checkpoint, if there is one\n"
             )
         raise
 
