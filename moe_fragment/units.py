@@ -1,11 +1,9 @@
-"""The only place where text such as ``5 Gbit/s`` becomes a number, and the reverse.
+"""Parses and formats quantities with units, such as `5 Gbit/s`.
 
-Every ``parse_*`` takes what a person wrote and answers in one fixed unit: bytes, bytes per second, seconds,
-kilometres, or a fraction of one. A number without its unit is refused, because nobody can tell whether
-``bandwidth: 5`` meant bits or bytes. Units match in any letter case, except that ``b`` is never read as ``B``.
-
-Bits are written ``bit`` (or ``bps`` for bits per second), bytes ``B``. ``Gb`` is refused: half of the world
-means bits by it. ``MB`` is 10^6 bytes and ``MiB`` is 2^20. Not here: money, FLOPs, dates.
+Each `parse_*` function returns a fixed unit: bytes, bytes per second, seconds, kilometres or a fraction. A bare
+number is rejected, because `bandwidth: 5` could mean bits or bytes. Units are case-insensitive, except that `b` is
+never read as `B`. Write bits as `bit` or `bps` and bytes as `B`; the ambiguous `Gb` is rejected. `MB` is 10^6 bytes
+and `MiB` is 2^20. Money, FLOPs and dates are not handled here.
 """
 
 from __future__ import annotations
@@ -23,11 +21,11 @@ if TYPE_CHECKING:
 
 
 class UnitError(ValueError):
-    """A quantity that cannot be read; the message is one sentence for the person who wrote it."""
+    """Raised when a quantity has an invalid number, or a missing or wrong unit."""
 
 
 _BYTE, _SECOND, _KM, _FRACTION_OF_ONE = (1, 0, 0, 0), (0, 1, 0, 0), (0, 0, 1, 0), (0, 0, 0, 1)
-"""Exponents of information, time, length and fraction: what a unit is made of."""
+"""The base dimensions, as exponents of (information, time, length, fraction)."""
 _Dimension = tuple[int, int, int, int]
 
 # Decimal keeps "0.1 %" and "1.1 GB" exact until the one final rounding to float or int.
@@ -58,7 +56,7 @@ _UNITS: dict[str, tuple[Decimal, _Dimension]] = {
     "percent": (Decimal("0.01"), _FRACTION_OF_ONE),
     "%": (Decimal("0.01"), _FRACTION_OF_ONE),
 }
-"""Units by the names that people may write: size in bytes, seconds, kilometres or fractions of one."""
+"""Maps each accepted unit name to its dimension and its size in the base unit (bytes, seconds, km or fraction)."""
 _UNITS_BY_LOWER_CASE = {name.lower(): name for name in _UNITS}
 
 _SIZE, _RATE = "a size", "a rate"
@@ -86,29 +84,29 @@ _AMBIGUOUS = re.compile(r"(?P<prefix>[kmgtp]?)b(?P<per>/s)?", re.IGNORECASE)
 
 
 def parse_rate(text: object) -> float:
-    """Bytes per second, one way, from ``5 Gbit/s``, ``40 Mbps``, ``1 GiB/s``; ``unlimited`` is ``inf``."""
+    """Parse a one-way rate such as `5 Gbit/s` or `1 GiB/s` into bytes per second. `unlimited` gives infinity."""
     if isinstance(text, str) and text.strip().lower() == "unlimited":
         return math.inf
     return float(_parse(text, _RATE))
 
 
 def parse_duration(text: object) -> float:
-    """Seconds from ``30 ms``, ``5 us``, ``2 min``."""
+    """Parse a duration such as `30 ms` or `2 min` into seconds."""
     return float(_parse(text, _DURATION))
 
 
 def parse_size(text: object) -> int:
-    """Bytes from ``512 MiB``, ``1.5 GB``, ``64 kbit``, to the nearest whole byte."""
+    """Parse a size such as `512 MiB` or `64 kbit`, rounded to the nearest byte."""
     return int(_parse(text, _SIZE).to_integral_value())
 
 
 def parse_distance(text: object) -> float:
-    """Kilometres from ``80 km``."""
+    """Parse a distance such as `80 km` into kilometres."""
     return float(_parse(text, _DISTANCE))
 
 
 def parse_fraction(text: object) -> float:
-    """A fraction of one, 0 to 1, from a percentage such as ``0.1 %``."""
+    """Parse a percentage such as `0.1 %` into a fraction from 0 to 1."""
     value = _parse(text, _FRACTION)
     if value > 1:
         raise UnitError(f"expected {_expected(_FRACTION)} and at most 100 %, got {_got(text)}")
@@ -116,24 +114,24 @@ def parse_fraction(text: object) -> float:
 
 
 def fibre_delay(distance_km: float) -> float:
-    """Seconds one way over ``distance_km`` of fibre: light in glass takes 5 us per km."""
+    """Return the one-way latency in seconds over `distance_km` of optical fibre, at 5 us per km."""
     return distance_km * 5 / 1e6
 
 
 def format_size(size_bytes: float) -> str:
-    """``12.3 MB``: three significant digits, decimal prefixes like the link rates it is compared with."""
+    """Format a size with three significant digits, such as `12.3 MB`. Prefixes are decimal, as for link rates."""
     return _scaled(size_bytes, 1000, ("B", "kB", "MB", "GB", "TB", "PB"))
 
 
 def format_rate(rate_bytes_per_s: float) -> str:
-    """``5 Gbit/s``: in bits, as people write link rates; ``inf`` is ``unlimited``."""
+    """Format a rate in bits per second, such as `5 Gbit/s`. Infinity gives `unlimited`."""
     if rate_bytes_per_s == math.inf:
         return "unlimited"
     return _scaled(8 * rate_bytes_per_s, 1000, ("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s", "Pbit/s"))
 
 
 def format_duration(duration_s: float) -> str:
-    """``30 ms``, ``1.5 s``, ``2 min 5 s``, ``3 h 20 min``, ``2 d 4 h``."""
+    """Format a duration for display, such as `30 ms`, `2 min 5 s` or `2 d 4 h`."""
     if duration_s < 0:
         return "-" + format_duration(-duration_s)
     if not math.isfinite(duration_s) or duration_s == 0:
@@ -142,44 +140,43 @@ def format_duration(duration_s: float) -> str:
         return _scaled(duration_s * 1e9, 1000, ("ns", "us", "ms", "s"))
     parts: tuple[tuple[str, int], ...] = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
     for (large, large_s), (small, small_s) in itertools.pairwise(parts):
-        whole = (
-            round(duration_s / small_s) * small_s
-        )  # rounded first, so that 119.9 s is 2 min, not "1 min 60 s"
-        if whole >= large_s:
-            rest = whole % large_s // small_s
-            return f"{whole // large_s} {large}" + (f" {rest} {small}" if rest else "")
-    raise AssertionError("a minute or more always has a part")
+        # Round first, so that 119.9 s becomes "2 min" and not "1 min 60 s".
+        rounded = round(duration_s / small_s) * small_s
+        if rounded >= large_s:
+            rest = rounded % large_s // small_s
+            return f"{rounded // large_s} {large}" + (f" {rest} {small}" if rest else "")
+    raise AssertionError("a duration of at least one minute must match one of the units")
 
 
 def exact_rate(rate_bytes_per_s: float) -> str:
-    """The shortest text that ``parse_rate`` reads back as exactly this number, for files."""
+    """Format a rate as the shortest text that `parse_rate` reads back exactly."""
     if rate_bytes_per_s == math.inf:
         return "unlimited"
     return _exact(rate_bytes_per_s, _RATE, ("Gbit/s", "Mbit/s", "kbit/s", "bit/s", "B/s"))
 
 
 def exact_duration(duration_s: float) -> str:
-    """The shortest text that ``parse_duration`` reads back as exactly this number, for files."""
+    """Format a duration as the shortest text that `parse_duration` reads back exactly."""
     return _exact(duration_s, _DURATION, ("s", "ms", "us"))
 
 
 def exact_size(size_bytes: float) -> str:
-    """The shortest text that ``parse_size`` reads back as exactly this number, for files."""
+    """Format a size as the shortest text that `parse_size` reads back exactly."""
     return _exact(size_bytes, _SIZE, ("GiB", "GB", "MiB", "MB", "KiB", "kB", "B"))
 
 
 def exact_fraction(fraction: float) -> str:
-    """The percentage that ``parse_fraction`` reads back as exactly this number, for files."""
+    """Format a fraction as a percentage that `parse_fraction` reads back exactly."""
     return _exact(fraction, _FRACTION, ("%",))
 
 
 @functools.cache
 def _factor(unit: str) -> tuple[str | None, Decimal]:
-    """What ``unit`` measures (None: nothing we know) and how many bytes, seconds, ... it is."""
-    over, _, under = unit.partition("/")
-    factor, dimension = _UNITS[over]
-    if under:
-        divisor, other = _UNITS[under]
+    """Return the kind of quantity that `unit` measures (None if unknown) and its factor to the base unit."""
+    numerator, _, denominator = unit.partition("/")
+    factor, dimension = _UNITS[numerator]
+    if denominator:
+        divisor, other = _UNITS[denominator]
         factor /= divisor
         information, time, length, fraction = (a - b for a, b in zip(dimension, other, strict=True))
         dimension = information, time, length, fraction
@@ -203,9 +200,9 @@ def _parse(text: object, kind: str) -> Decimal:
     for name in unit.split("/"):
         if name not in _UNITS:
             raise UnitError(f"{expected}: unknown unit '{name}'{_suggestion(name)}")
-    found, factor = _factor(unit)
-    if found != kind:
-        raise UnitError(f"{expected}, which is {found or 'something else'}")
+    actual, factor = _factor(unit)
+    if actual != kind:
+        raise UnitError(f"{expected}, which is {actual or 'something else'}")
     try:
         value = Decimal(match["number"]) * factor
         finite = math.isfinite(float(value))
@@ -213,7 +210,7 @@ def _parse(text: object, kind: str) -> Decimal:
         finite = False
     if not finite or value < 0:
         raise UnitError(f"{expected}: the number must be finite and not negative")
-    return abs(value)  # "-0 s" is no negative number, but should not print as one either
+    return abs(value)  # normalizes "-0 s"
 
 
 def _normalize_case(name: str) -> str:
@@ -232,9 +229,8 @@ def _got(text: object) -> str:
 
 
 def _suggestion(name: str) -> str:
-    if re.fullmatch(
-        r"[kMGTP]?i?Bps", name
-    ):  # the closest name is 'Gbps', eight times less than what was meant
+    # The closest match for 'GBps' is 'Gbps', which is eight times less.
+    if re.fullmatch(r"[kMGTP]?i?Bps", name):
         return f", write '{name.removesuffix('ps')}/s'"
     if ambiguous := re.fullmatch(r"([KMGTP]?)BPS", name.upper()):
         prefix = ambiguous[1].replace("K", "k")
@@ -256,10 +252,10 @@ def _scaled(value: float, base: int, units: Sequence[str]) -> str:
 
 
 def _exact(value: float, kind: str, units: Sequence[str]) -> str:
-    written = []
+    candidates = []
     for unit in units:
         number = Decimal(repr(float(value))) / _factor(unit)[1]
         text = f"{number.normalize():f} {unit}" if -15 < number.adjusted() < 15 else f"{number} {unit}"
         if float(_parse(text, kind)) == value:
-            written.append((number < 1, len(text), text))
-    return min(written, key=lambda candidate: candidate[:2])[2]  # "200 Mbit/s" rather than "0.2 Gbit/s"
+            candidates.append((number < 1, len(text), text))
+    return min(candidates, key=lambda candidate: candidate[:2])[2]  # "200 Mbit/s" rather than "0.2 Gbit/s"

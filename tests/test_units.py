@@ -58,7 +58,7 @@ def test_other_quantities(parse: Callable[[object], float], text: str, value: fl
     assert parse(text) == value
 
 
-def test_a_size_is_whole() -> None:
+def test_size_is_an_integer() -> None:
     assert isinstance(units.parse_size("1.1 GB"), int)
 
 
@@ -109,7 +109,7 @@ def test_a_bare_number_is_refused(
         ("5 Gbit/s/s", "got '5 Gbit/s/s'"),
     ],
 )
-def test_a_bad_rate_says_why(text: str, reason: str) -> None:
+def test_invalid_rate_error_gives_the_reason(text: str, reason: str) -> None:
     with pytest.raises(UnitError) as caught:
         units.parse_rate(text)
     message = str(caught.value)
@@ -122,7 +122,7 @@ def test_a_fraction_is_at_most_one() -> None:
         units.parse_fraction("101 %")
 
 
-def test_light_in_fibre() -> None:
+def test_fibre_delay() -> None:
     assert units.fibre_delay(80) == 0.0004
 
 
@@ -158,7 +158,7 @@ def test_light_in_fibre() -> None:
         (units.exact_fraction(0.0001), "0.01 %"),
     ],
 )
-def test_text_for_people(text: str, expected: str) -> None:
+def test_formatting(text: str, expected: str) -> None:
     assert text == expected
 
 
@@ -188,18 +188,19 @@ _ANY_FLOAT = st.floats(min_value=0, max_value=1e30, allow_nan=False)
 
 
 @given(_ANY_FLOAT)
-def test_exact_text_reads_back_to_the_bit(value: float) -> None:
+def test_exact_formats_round_trip(value: float) -> None:
     assert units.parse_rate(units.exact_rate(value)) == value
     assert units.parse_duration(units.exact_duration(value)) == value
 
 
 @given(st.floats(min_value=0, max_value=1))
-def test_exact_fraction_reads_back_to_the_bit(value: float) -> None:
+def test_exact_fraction_round_trips(value: float) -> None:
     assert units.parse_fraction(units.exact_fraction(value)) == value
 
 
 @given(st.text(max_size=12))
-def test_any_text_is_read_or_refused(text: str) -> None:
+@pytest.mark.slow
+def test_arbitrary_text_parses_or_raises_unit_error(text: str) -> None:
     try:
         rate = units.parse_rate(text)
     except UnitError:

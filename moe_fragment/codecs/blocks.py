@@ -1,7 +1,7 @@
-"""What the value formats share: blocks of a vector, their scales on the wire, codes looked up in a table.
+"""Helpers for blockwise quantization: block views, scale serialization and table lookup.
 
-A vector [n] with blocks of `block` elements is a matrix [n // block, block] and, if n is no multiple, one short row:
-everything is vectorised over rows and no element is copied to pad the last one.
+A vector [n] is viewed as a matrix [n // block, block] plus one shorter row for the remainder. Operations are
+vectorized over rows, and the last block needs no padded copy.
 """
 
 from __future__ import annotations
@@ -19,15 +19,10 @@ _LARGEST = torch.finfo(torch.float32).max
 def by_block(
     block: int | None, per_block: torch.Tensor, *vectors: torch.Tensor
 ) -> Iterator[tuple[torch.Tensor, ...]]:
-    """Twice at most: the whole blocks, then the short last one.
+    """Yield matrix views of all full blocks, and then of the partial last block if there is one.
 
-    Args:
-        block: elements of a block; `None` is one block for the vector.
-        per_block: [block_count, ...], such as the scales.
-        vectors: contiguous, [n] each.
-
-    Yields:
-        per_block's rows [b, ...] and for each vector its view [b, w].
+    Each item holds the matching rows [b, ...] of `per_block` (such as the scales), followed by a [b, w] view of each
+    of the contiguous `vectors`. `block` is the block size; None treats a whole vector as one block.
     """
     size = len(vectors[0])
     width = max(size, 1) if block is None else block
@@ -39,44 +34,40 @@ def by_block(
 
 
 def absmax(rows: torch.Tensor) -> torch.Tensor:
-    """Largest magnitude of each row: [b, w] to [b, 1]."""
+    """Return the largest absolute value of each row: [b, w] to [b, 1]."""
     return torch.maximum(rows.amax(1, keepdim=True), rows.amin(1, keepdim=True).neg_())
 
 
 def inverse(scale: torch.Tensor) -> torch.Tensor:
-    """1 / scale, and 0 where that is no number: a block so small that it counts as zero."""
+    """Return 1 / scale, or 0 where that is not finite, so that a vanishingly small block quantizes to zeros."""
     return scale.reciprocal().nan_to_num_(nan=0.0, posinf=0.0)
 
 
 def step_for(largest: torch.Tensor, levels: float) -> torch.Tensor:
-    """The scale with which `levels` stands for `largest`, or for a hair less where their product would overflow."""
+    """Return the quantization step `largest / levels`, capped so that dequantization cannot overflow fp32."""
     return (largest / levels).clamp_(max=_LARGEST / levels * (1 - 2**-22))
 
 
 def write_floats(values: torch.Tensor, out: torch.Tensor) -> None:
-    """fp32 [m] to uint8 [4 m], at any address."""
+    """Serialize fp32 `values` [m] into `out`, a uint8 [4 * m] that need not be aligned."""
     out.copy_(values.clamp(-_LARGEST, _LARGEST).view(torch.uint8))
 
 
 def read_floats(payload: torch.Tensor, what: str) -> torch.Tensor:
-    """uint8 [4 m] at any address to fp32 [m].
-
-    Raises:
-        ValueError: NaN or infinity, which no encoder writes.
-    """
+    """Read fp32 [m] from unaligned uint8 [4 * m]. Raise a ValueError naming `what` if a value is not finite."""
     values = torch.empty(len(payload) // SCALE_BYTES, dtype=torch.float32, device=payload.device)
     values.view(torch.uint8).copy_(payload)
-    refuse_poison(values, f"corrupt payload: its {what} are not all finite")
+    check_finite(values, f"corrupt payload: its {what} are not all finite")
     return values
 
 
-def refuse_poison(values: torch.Tensor, message: str, error: type[ValueError] = ValueError) -> None:
-    """Raises `error` if `values`, fp32 of any shape, hold NaN or infinity."""
+def check_finite(values: torch.Tensor, message: str, error: type[ValueError] = ValueError) -> None:
+    """Raise `error` with `message` if `values` contains NaN or infinity."""
     if values.numel() and not torch.stack(values.aminmax()).isfinite().all():  # one pass, no mask
         raise error(message)
 
 
 def look_up(table: torch.Tensor, codes: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-    """out[i] = table[codes[i]]; `codes` uint8 [n], `out` fp32 [n]."""
+    """Set `out[i] = table[codes[i]]` for uint8 `codes` [n] and fp32 `out` [n]."""
     index = scratch.get("look_up", len(codes), torch.int32, codes.device).copy_(codes)
     torch.index_select(table, 0, index, out=out)

@@ -1,30 +1,31 @@
-"""How a contribution to the trunk's sync looks on the wire: one vector in, one uint8 payload out, and back.
+"""Compresses a gradient or parameter delta into a uint8 payload for trunk synchronization.
 
-A codec is a value format, with at most one sparsifier before it. The payload is the format's bytes of the values that
-travel, then the sparsifier's bytes that say where they belong. It is uint8 because gloo sends no fp8 and no int16
-("Invalid scalar type"). A payload says neither its codec nor its size: both ends know them from the recipe.
+A codec is an optional sparsifier followed by a value format. A payload holds the encoded values and then their
+sparse indices. It is uint8 because gloo cannot send fp8 or int16. A payload records neither its codec nor the
+vector's size: both ends know them from the configuration.
 """
 
 from __future__ import annotations
 
 import torch
 
-from moe_fragment.codecs.blocks import refuse_poison
+from moe_fragment._attribute_alias import Alias
+from moe_fragment.codecs.blocks import check_finite
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import Sparsifier, ValueFormat
 from moe_fragment.codecs.staging import HostCopy, to_device
 from moe_fragment.settings.codecs import CodecConfig
 
-_ROOM = 8
-"""How many times a vector's memory encoding it may take, indices of 64 bits included."""
+_MEMORY_FACTOR = 8
+"""Upper bound on the memory needed for encoding, including int64 indices, as a multiple of the vector's size."""
 
 
-class PoisonedError(ValueError):
-    """A contribution holds NaN or infinity and must not reach the other clusters."""
+class NonFiniteError(ValueError):
+    """Raised when a vector contains NaN or infinity and must not be sent to other clusters."""
 
 
 class Codec(CodecConfig):
-    """Encodes and decodes vectors of any size; keeps working memory, and a thread shares none with another."""
+    """Encodes and decodes vectors of any size. Scratch buffers are reused between calls and are thread-local."""
 
     values: ValueFormat
     sparsifier: Sparsifier | None
@@ -32,46 +33,46 @@ class Codec(CodecConfig):
     def __init__(self, values: ValueFormat, sparsifier: Sparsifier | None = None) -> None:
         super().__init__(values, sparsifier)
         self.scratch = Scratch()
-        self.lender = torch.device("cpu")
-        """An accelerator that encodes what is in host memory, as long as it has room for that."""
+        self.accelerator = torch.device("cpu")
+        """The accelerator on which CPU vectors are encoded while it has enough free memory; `cpu` disables this."""
 
     @property
     def cast(self) -> torch.dtype | None:
-        """A dtype with the range of fp32 that every value is rounded to, so that sums may travel like contributions."""
+        """The target dtype if the codec is a plain cast with fp32's range, which all-reduce supports; else None."""
         return self.values.cast if not self.sparse else None
 
     @torch.no_grad()
     def encode(
         self, vector: torch.Tensor, *, seed: int = 0, gradient: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """The payload, uint8 [payload_bytes(n)], on the vector's device.
+        """Compress `vector` into a uint8 payload on the same device.
 
         Args:
-            vector: floating point, any shape and strides; flattened, arithmetic in fp32.
-            seed: of stochastic rounding; the same vector and seed give the same bytes on one kind of device.
-            gradient: fp32 [n] on any device, of the weights that the vector is a change of; for a format that `weighs`.
+            vector: a floating-point tensor of any shape and strides. It is flattened and processed in fp32.
+            seed: seeds stochastic rounding. The result is deterministic for a given seed and device type.
+            gradient: the loss gradient, fp32 [n] on any device, for formats that weight their error by it.
 
         Raises:
-            PoisonedError: NaN or infinity, also as a number beyond fp32.
+            NonFiniteError: the vector contains NaN, infinity or a value outside fp32's range.
         """
-        if vector.device.type == "cpu" and self._lends(vector):
+        if vector.device.type == "cpu" and self._fits_on_accelerator(vector):
             payload = HostCopy.of(
-                self.encode(to_device(vector, self.lender), seed=seed, gradient=gradient)
+                self.encode(to_device(vector, self.accelerator), seed=seed, gradient=gradient)
             ).wait()
-            self.scratch.leave(self.lender)  # training needs the room
+            self.scratch.release(self.accelerator)  # training needs the memory
             return payload
         flat = self._flat(vector)
-        refuse_poison(flat, "a vector to encode holds NaN or infinity", PoisonedError)
+        check_finite(flat, "cannot encode a vector that contains NaN or infinity", NonFiniteError)
         gradient = None if gradient is None else to_device(gradient, flat.device)
         if self.sparsifier is None:
             payload = self._empty(self.values.payload_bytes(len(flat)), flat.device)
-            self.values.encode_for(gradient, flat, payload, self.scratch, seed)
+            self.values.encode_weighted(gradient, flat, payload, self.scratch, seed)
             return payload
         coordinates, index = self.sparsifier.select(flat, self.scratch)
         split = self.values.payload_bytes(len(coordinates))
         payload = self._empty(split + len(index), flat.device)
         gradient = None if gradient is None else gradient.index_select(0, coordinates)
-        self.values.encode_for(
+        self.values.encode_weighted(
             gradient, flat.index_select(0, coordinates), payload[:split], self.scratch, seed
         )
         payload[split:] = index
@@ -79,10 +80,10 @@ class Codec(CodecConfig):
 
     @torch.no_grad()
     def decode(self, payload: torch.Tensor, size: int) -> torch.Tensor:
-        """fp32 [size] on the payload's device, zero where a sparse payload says nothing.
+        """Decompress `payload` into fp32 [size] on the same device. Values that a sparsifier dropped are zero.
 
         Raises:
-            ValueError: not the bytes of an encoded vector of `size` elements.
+            ValueError: the payload is not a valid encoding of `size` elements.
         """
         payload = _bytes(payload)
         if self.sparsifier is None:
@@ -101,17 +102,13 @@ class Codec(CodecConfig):
         weight: float = 1.0,
         counts: torch.Tensor | None = None,
     ) -> None:
-        """Adds `weight` times the decoded vector to `total`, in place; a sparse one never becomes dense.
+        """Add `weight` times the decoded payload to `total` (fp32 [n]) in place, without densifying sparse payloads.
 
-        Args:
-            payload: from `encode`, on any device.
-            total: fp32 [n].
-            weight: of this contribution.
-            counts: fp32 [n]; grows by `weight` wherever this payload says something, so that `total / counts` is
-                the mean over the contributors of a coordinate.
+        The payload may be on any device. `counts` (fp32 [n]) is incremented by `weight` at each index in the
+        payload, so `total / counts` is the mean over the contributors to that index.
 
         Raises:
-            ValueError: as `decode`; `total` and `counts` are untouched.
+            ValueError: the payload is corrupt. `total` and `counts` are left unchanged.
         """
         for name, tensor in (("total", total), ("counts", counts)):
             if tensor is not None and (tensor.dtype != torch.float32 or tensor.shape != (total.numel(),)):
@@ -131,18 +128,18 @@ class Codec(CodecConfig):
         if counts is not None:
             counts.index_add_(0, coordinates, torch.full_like(values, weight))
 
-    def _lends(self, vector: torch.Tensor) -> bool:
-        if self.lender.type == "cpu":
+    def _fits_on_accelerator(self, vector: torch.Tensor) -> bool:
+        if self.accelerator.type == "cpu":
             return False
-        free, _ = torch.accelerator.get_memory_info(self.lender)
-        return free > _ROOM * vector.nbytes
+        free, _ = torch.accelerator.get_memory_info(self.accelerator)
+        return free > _MEMORY_FACTOR * vector.nbytes
 
     def _flat(self, vector: torch.Tensor) -> torch.Tensor:
         if not vector.is_floating_point():
             raise ValueError(f"a codec encodes floating-point vectors, got {vector.dtype}")
         if vector.dtype == torch.float32 and vector.is_contiguous():
             flat = vector.detach().view(-1)
-            # With fewer than two elements any stride is contiguous, but not one that can be viewed as bytes.
+            # A tensor with fewer than two elements is contiguous at any stride, but a byte view needs stride 1.
             if flat.stride(0) == 1:
                 return flat
         flat = self.scratch.get("flat", vector.numel(), torch.float32, vector.device)
@@ -167,6 +164,8 @@ class Codec(CodecConfig):
     @staticmethod
     def _empty(size: int, device: torch.device) -> torch.Tensor:
         return torch.empty(size, dtype=torch.uint8, device=device)
+
+    lender = Alias("accelerator")
 
 
 def _bytes(payload: torch.Tensor) -> torch.Tensor:

@@ -1,9 +1,9 @@
-"""Rows of tokens in fewer bits: `RowLayout` for a vector in a row format, with other columns beside it as they are.
+"""Quantizes the hidden vectors that expert dispatch and combine send between clusters.
 
-Every row has scales of its own, so that none depends on what travels with it, and the same rows give the same bytes
-when a recompute sends them again. An integer format has a byte for the row's exponent, a byte for how far each block's
-scale is below it, in eighths, and then the codes. NaN or infinity anywhere in a row takes the highest exponent: no
-channel of it arrives finite, and the step's verdict sees it.
+Each row (token) has its own scales, so its encoding is independent of the batch and is reproduced exactly under
+activation checkpointing. An integer format stores one byte for the row's exponent, one byte per block for the offset
+of its scale below that exponent (in eighths of an octave), and the codes. A row with NaN or infinity gets the
+maximum exponent: all its channels decode as non-finite, and the commit vote discards the step.
 
 Legend: N rows, D channels, B blocks of W channels.
 """
@@ -27,24 +27,23 @@ from moe_fragment.settings.codec_stages import block_count, packed_bytes
 from moe_fragment.settings.dispatch_quantization import RowFormat
 
 Column = tuple[int, torch.dtype]
-_ROTATED = 128
-"""Channels that a rotation mixes, or fewer in a narrower row."""
-_PART = 1 << 17
-"""Channels that host memory encodes at a time."""
+_ROTATION_SIZE = 128
+"""The maximum number of channels that one Hadamard rotation mixes."""
+_CHUNK_ELEMENTS = 1 << 17
+"""The number of elements processed per chunk on the CPU."""
 _EXPONENT, _EIGHTH = 23, 20
-"""Lowest bit of an fp32 number's exponent, and of three more that tell a scale from the next."""
+"""Bit offsets in an fp32 number: its exponent, and its exponent with the top three mantissa bits."""
 _TWO = 128 << _EXPONENT - _EIGHTH
-"""The number 2 down to that bit: what a row's largest channel is less than, in units of its power of two."""
+"""The bits of fp32 2.0 shifted right by `_EIGHTH`: the upper bound of a row after division by its power of two."""
 
 
 class VectorLayout:
-    """A row on the wire: its vector in a row format, then `beside`, columns that stay exact.
+    """The wire layout of one token: a quantized hidden vector followed by unquantized extra columns.
 
     Args:
-        form: of the vector.
-        width: D.
-        dtype: that the vector has, and gets back.
-        beside: (width, dtype) of each other column.
+        form: the quantization format.
+        width, dtype: the hidden size D, and the vector's dtype before encoding and after decoding.
+        beside: the (width, dtype) of each extra column, such as expert ids or routing weights.
     """
 
     def __init__(self, form: RowFormat, width: int, dtype: torch.dtype, *beside: Column) -> None:
@@ -53,37 +52,37 @@ class VectorLayout:
 
     @property
     def row_bytes(self) -> int:
-        """Bytes of one row."""
+        """The size of one packed row in bytes."""
         return self._layout.row_bytes
 
     def start(self, rows_ND: torch.Tensor, *beside: torch.Tensor) -> HostCopy:
-        """Rows, uint8 [N, row_bytes], on their way to host memory."""
+        """Quantize and pack the rows into uint8 [N, row_bytes], and start copying them to host memory."""
         return self._layout.start(*self._coder.encode(rows_ND), *beside)
 
     def unpack(self, packed: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, ...]:
-        """What `start` was given, as far as the format keeps it, on `device`."""
+        """Return the dequantized hidden vectors and the extra columns, on `device`."""
         columns, coded = self._layout.unpack(packed, device), len(self._coder.columns)
         return self._coder.decode(*columns[:coded]), *columns[coded:]
 
     def beside(self, packed: torch.Tensor, index: int) -> torch.Tensor:
-        """One of the other columns, where the rows are."""
+        """Extract the unquantized extra column `index` from packed rows, on their current device."""
         return self._layout.column(packed, len(self._coder.columns) + index)
 
 
 class _Coder(Protocol):
-    """Of vectors of one width and dtype."""
+    """Quantizes hidden vectors of a fixed width and dtype."""
 
     columns: tuple[Column, ...]
 
     def encode(self, rows_ND: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """A matrix for each of `columns`."""
+        """Encode the rows as one matrix for each entry of `columns`."""
 
     def decode(self, *columns: torch.Tensor) -> torch.Tensor:
-        """Back to [N, D]."""
+        """Reconstruct the hidden vectors [N, D] from their encoded columns."""
 
 
 class _Floats:
-    """As they are, or in bf16 if that is narrower."""
+    """Sends vectors unchanged, or casts them to bf16 if the format is narrower than their dtype."""
 
     def __init__(self, form: RowFormat, width: int, dtype: torch.dtype) -> None:
         narrows = form.bits is not None and 8 * dtype.itemsize > form.bits
@@ -98,10 +97,10 @@ class _Floats:
 
 
 class _Integers:
-    """Levels on each side of zero that end at a block's largest magnitude, or up to an eighth above.
+    """Symmetric integer quantization whose range exceeds a block's largest magnitude by at most one eighth.
 
-    Gradients are rounded to the nearest too: of recorded ones, what is summed from them over tokens ends 1.2 to 1.4
-    times as far off with stochastic rounding.
+    Gradients also use round-to-nearest: on recorded gradients, stochastic rounding made the error of sums over
+    tokens 1.2 to 1.4 times as large.
     """
 
     def __init__(self, form: RowFormat, width: int, dtype: torch.dtype) -> None:
@@ -118,10 +117,10 @@ class _Integers:
         )
 
     def encode(self, rows_ND: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        return _by_parts(self._encode, rows_ND.detach())
+        return _apply_in_chunks(self._encode, rows_ND.detach())
 
     def decode(self, *columns: torch.Tensor) -> torch.Tensor:
-        return _by_parts(self._decode, *columns)[0]
+        return _apply_in_chunks(self._decode, *columns)[0]
 
     def _encode(self, rows_ND: torch.Tensor) -> tuple[torch.Tensor, ...]:
         values_ND = rows_ND.float()
@@ -129,37 +128,37 @@ class _Integers:
         largest_NB = absmax(values_NBW.reshape(-1, self._block)).view(-1, self._blocks)
         exponent_N1 = (largest_NB.amax(1, keepdim=True).view(torch.int32) >> _EXPONENT).to(torch.uint8)
         eighths_NB = (largest_NB / _power(exponent_N1)).view(torch.int32) >> _EIGHTH
-        below_NB = (_TWO - 1 - eighths_NB).clamp_(0, 255).to(torch.uint8)
-        levels_NBW = (values_NBW * inverse(self._scales(exponent_N1, below_NB))).round_().to(torch.int8)
-        return exponent_N1, below_NB, self._pack(levels_NBW.flatten(1))
+        offset_NB = (_TWO - 1 - eighths_NB).clamp_(0, 255).to(torch.uint8)
+        levels_NBW = (values_NBW * inverse(self._scales(exponent_N1, offset_NB))).round_().to(torch.int8)
+        return exponent_N1, offset_NB, self._pack(levels_NBW.flatten(1))
 
     def _decode(
-        self, exponent_N1: torch.Tensor, below_NB: torch.Tensor, packed: torch.Tensor
+        self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor, packed: torch.Tensor
     ) -> tuple[torch.Tensor]:
-        values_NBW = self._in_blocks(self._unpack(packed)) * self._scales(exponent_N1, below_NB)
+        values_NBW = self._in_blocks(self._unpack(packed)) * self._scales(exponent_N1, offset_NB)
         values_ND = values_NBW.flatten(1)[:, : self._width]
         return ((rotate(values_ND, back=True) if self._rotated else values_ND).to(self._dtype).contiguous(),)
 
-    def _scales(self, exponent_N1: torch.Tensor, below_NB: torch.Tensor) -> torch.Tensor:
-        """What one level stands for, fp32 [N, B, 1]: 0 in a row of zeros, infinite in one that is not finite."""
-        end_NB = (_TWO - below_NB.to(torch.int32) << _EIGHTH).view(torch.float32)
+    def _scales(self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor) -> torch.Tensor:
+        """Return the quantization steps, fp32 [N, B, 1]: 0 for an all-zero row, infinity for a non-finite row."""
+        end_NB = (_TWO - offset_NB.to(torch.int32) << _EIGHTH).view(torch.float32)
         return (end_NB / self._levels * _power(exponent_N1)).unsqueeze(2)
 
     def _in_blocks(self, matrix: torch.Tensor) -> torch.Tensor:
-        """[N, D or more] as [N, B, W], with zeros after the last channel."""
-        whole = self._blocks * self._block
-        matrix = matrix[:, :whole]
-        if matrix.shape[1] < whole:
-            matrix = functional.pad(matrix, (0, whole - matrix.shape[1]))
+        """Reshape [N, D or more] to blocks [N, B, W], zero-padding the last block."""
+        padded_width = self._blocks * self._block
+        matrix = matrix[:, :padded_width]
+        if matrix.shape[1] < padded_width:
+            matrix = functional.pad(matrix, (0, padded_width - matrix.shape[1]))
         return matrix.reshape(-1, self._blocks, self._block)
 
     def _pack(self, levels: torch.Tensor) -> torch.Tensor:
-        """int8 [N, D or more] as it travels."""
-        taken = packed_bytes(self._width, self._bits)
+        """Bit-pack int8 quantization levels [N, D or more] for the wire."""
+        num_bytes = packed_bytes(self._width, self._bits)
         if self._bits == 8:
-            return levels[:, :taken]
-        codes = (levels[:, : taken * 8 // self._bits] + self._levels).view(torch.uint8)
-        packed = codes.new_empty(len(codes), taken)
+            return levels[:, :num_bytes]
+        codes = (levels[:, : num_bytes * 8 // self._bits] + self._levels).view(torch.uint8)
+        packed = codes.new_empty(len(codes), num_bytes)
         pack(codes.view(-1), self._bits, packed.view(-1))
         return packed
 
@@ -171,11 +170,11 @@ class _Integers:
         return codes.view(torch.int8) - self._levels
 
 
-def _by_parts(
+def _apply_in_chunks(
     call: Callable[..., tuple[torch.Tensor, ...]], *matrices: torch.Tensor
 ) -> tuple[torch.Tensor, ...]:
-    """`call` for a few rows at a time, in host memory: what it works with then stays in the processor's cache."""
-    rows = max(1, _PART // max(matrix.shape[1] for matrix in matrices))
+    """Apply `call` to chunks of rows that fit the CPU cache. Accelerator tensors are processed in one call."""
+    rows = max(1, _CHUNK_ELEMENTS // max(matrix.shape[1] for matrix in matrices))
     if matrices[0].device.type != "cpu" or len(matrices[0]) <= rows:
         return call(*matrices)
     parts = [call(*part) for part in zip(*(matrix.split(rows) for matrix in matrices), strict=True)]
@@ -183,25 +182,25 @@ def _by_parts(
 
 
 def _power(exponent_N1: torch.Tensor) -> torch.Tensor:
-    """The fp32 number whose exponent field this is: a power of two, 0, or infinity."""
+    """Convert fp32 exponent fields to the numbers they represent: a power of two, 0 or infinity."""
     return (exponent_N1.to(torch.int32) << _EXPONENT).view(torch.float32)
 
 
 def rotate(rows_ND: torch.Tensor, *, back: bool = False) -> torch.Tensor:
-    """Each 128 channels of fp32 rows through a Hadamard matrix, which leaves lengths and differences as they are.
+    """Apply an orthogonal Hadamard rotation to each group of 128 channels of fp32 rows, or undo it if `back`.
 
-    Where the width is no multiple, the last 128 channels go through it too, though some of them have been there: that
-    can be turned back like the rest, and takes no room for channels that nobody has.
+    If the width is not a multiple of 128, the last 128 channels form a group that overlaps the previous one. This is
+    still invertible and needs no padding.
     """
     width = rows_ND.shape[1]
-    size = min(_ROTATED, 1 << width.bit_length() - 1)
+    size = min(_ROTATION_SIZE, 1 << width.bit_length() - 1)
     matrix = _hadamard(size, rows_ND.device)
-    whole = width // size * size
+    aligned = width // size * size
     with torch.autocast(rows_ND.device.type, enabled=False):
-        if whole == width:
+        if aligned == width:
             return (rows_ND.reshape(-1, size) @ matrix).view(-1, width)
         rows_ND = rows_ND.clone()
-        parts = slice(0, whole), slice(width - size, width)
+        parts = slice(0, aligned), slice(width - size, width)
         for part in reversed(parts) if back else parts:
             rows_ND[:, part] = (rows_ND[:, part].reshape(-1, size) @ matrix).view(len(rows_ND), -1)
     return rows_ND
@@ -209,7 +208,7 @@ def rotate(rows_ND: torch.Tensor, *, back: bool = False) -> torch.Tensor:
 
 @functools.cache
 def _hadamard(size: int, device: torch.device) -> torch.Tensor:
-    """fp32 [size, size], its own inverse; made on the device, as a copy to it would be waited for."""
+    """Return the normalized, self-inverse Hadamard matrix. It is built on `device` to avoid a blocking copy."""
     matrix = torch.ones(1, 1, device=device)
     while len(matrix) < size:
         matrix = torch.cat([torch.cat([matrix, matrix], 1), torch.cat([matrix, -matrix], 1)])

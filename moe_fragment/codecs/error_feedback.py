@@ -1,27 +1,24 @@
-"""Error feedback: what a lossy codec left out of this contribution is added to the next one.
+"""Error feedback: the compression error of one sync round is added to the input of the next.
 
-The residual e follows e <- (decay e + delta) - sent, so that with decay 1 everything arrives in the end (1-bit Adam,
-DeMo, SparseLoCo). It belongs to this rank and to checkpoints, and changes only when a round has gone through.
+The residual follows e <- (decay * e + delta) - sent, so with decay 1 no update is lost (1-bit Adam, DeMo,
+SparseLoCo). It is local to a rank, is saved in checkpoints, and changes only when a round is committed.
 """
 
 from __future__ import annotations
 
 import torch
 
-from moe_fragment.codecs.blocks import refuse_poison
+from moe_fragment.codecs.blocks import check_finite
 from moe_fragment.codecs.codec import Codec
 
 
 class ErrorFeedback:
-    """The residual of one vector, fp32 [n], and the one it becomes if the round that is under way goes through."""
+    """Holds the committed compression residual of a vector, fp32 [size], and the pending one of the current round.
+
+    `decay` is the fraction of the residual carried into the next round, from 0 to 1. SparseLoCo uses 0.95.
+    """
 
     def __init__(self, size: int, decay: float, device: torch.device | str = "cpu") -> None:
-        """
-        Args:
-            size: elements of the vector.
-            decay: what is left of the residual after a round, 0 to 1; SparseLoCo has 0.95.
-            device: of the deltas.
-        """
         if not 0 <= decay <= 1:
             raise ValueError(f"decay: expected 0 to 1, got {decay}")
         self.decay = decay
@@ -31,50 +28,43 @@ class ErrorFeedback:
 
     @property
     def state(self) -> torch.Tensor:
-        """The residual fp32 [n] as of the last commit, for a checkpoint; later rounds overwrite it."""
+        """The committed residual, fp32 [n]. Later rounds overwrite this tensor."""
         return self._residual
 
     @torch.no_grad()
     def load(self, state: torch.Tensor) -> None:
-        """Sets the residual from [n], any floating dtype; a round under way is forgotten.
-
-        Raises:
-            ValueError: another size, or NaN or infinity.
-        """
-        self.pending = state  # checked as a whole before the residual changes
+        """Restore the residual and discard any pending round. Raise ValueError on a wrong size or non-finite value."""
+        self.pending = state  # validates before the residual changes
         self.commit()
 
     @property
     def pending(self) -> torch.Tensor | None:
-        """What the residual becomes if the round under way goes through, fp32 [n]; None between rounds."""
+        """The residual that takes effect if the current round commits, fp32 [n]; None between rounds."""
         return self._next if self._pending else None
 
     @pending.setter
     def pending(self, state: torch.Tensor | None) -> None:
-        """Like `load`, for a checkpoint that was written during a round."""
+        """Restore the pending residual from a checkpoint that was saved during a sync round."""
         self.discard()
         if state is None:
             return
         if state.shape != self._residual.shape:
             raise ValueError(f"residual: expected {len(self._residual)} values, got {list(state.shape)}")
         self._next.copy_(state.detach())
-        refuse_poison(self._next, "a residual to load holds NaN or infinity")
+        check_finite(self._next, "cannot load an error-feedback residual that contains NaN or infinity")
         self._pending = True
 
     @torch.no_grad()
     def encode(
         self, codec: Codec, delta: torch.Tensor, seed: int = 0, *, gradient: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """The payload of decay * residual + delta; the residual stays as it is until `commit`.
+        """Encode `decay * residual + delta` with `codec`. The residual does not change until `commit`.
 
-        Args:
-            codec: the same at every round, though nothing breaks if it changes.
-            delta: floating point, n elements in any shape.
-            seed, gradient: as in `Codec.encode`.
+        `delta` may have any shape, and the codec may change between rounds. `seed` and `gradient` go to the codec.
 
         Raises:
-            PoisonedError: NaN or infinity in the sum; nothing is pending then.
-            ValueError: `delta` has another size.
+            NonFiniteError: the sum contains NaN or infinity. No round is pending afterwards.
+            ValueError: `delta` has the wrong number of elements.
         """
         self.discard()
         if delta.numel() != len(self._residual):
@@ -87,12 +77,12 @@ class ErrorFeedback:
         return payload
 
     def commit(self) -> None:
-        """The round went through: what the last `encode` left out is the residual."""
+        """Make the compression error of the last `encode` the new residual, after a successful sync round."""
         if not self._pending:
-            raise RuntimeError("commit without an encode before it")
+            raise RuntimeError("no residual is pending; call encode() before commit()")
         self._residual, self._next = self._next, self._residual
         self._pending = False
 
     def discard(self) -> None:
-        """The round did not go through: the residual stays as it was."""
+        """Drop the pending residual after a failed sync round, and keep the committed one."""
         self._pending = False

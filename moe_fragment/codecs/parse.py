@@ -1,4 +1,4 @@
-"""The codec that a recipe asks for, ready to encode."""
+"""Builds a codec from its specification in a recipe."""
 
 from __future__ import annotations
 
@@ -9,10 +9,6 @@ from moe_fragment.settings.codecs import read_stages
 
 
 def parse_codec(spec: object) -> Codec:
-    """The codec that a recipe asks for.
-
-    Args:
-        spec: as `read_codec` takes it, and refuses it.
-    """
+    """Validate `spec`, a value of the recipe field `sync.codec`, and build the codec that it describes."""
     discover(stages)
     return Codec(*read_stages(spec, STAGES))

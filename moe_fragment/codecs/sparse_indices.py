@@ -1,18 +1,18 @@
-"""Where the values of a sparse payload belong, and whether that can be."""
+"""Decodes and validates the indices of a sparse payload."""
 
 from __future__ import annotations
 
 import torch
 
 
-def checked(inside: torch.Tensor, block_of: torch.Tensor, block: int, size: int) -> torch.Tensor:
-    """Coordinates int64 [m] of values that are `inside` [m] of their blocks, which are the `block_of` [m]-th.
+def global_indices(offsets: torch.Tensor, block_of: torch.Tensor, block: int, size: int) -> torch.Tensor:
+    """Convert block numbers [m] and offsets within those blocks [m] to indices into the vector, int64 [m].
 
     Raises:
-        ValueError: beyond its block or the vector of `size`, or not ascending, so that one might count twice.
+        ValueError: an index is out of range, or the indices are not strictly ascending and could contain duplicates.
     """
-    coordinates = block_of * block + inside
-    if len(coordinates) and (inside.amax() >= block or coordinates[-1] >= size):
+    coordinates = block_of * block + offsets
+    if len(coordinates) and (offsets.amax() >= block or coordinates[-1] >= size):
         raise ValueError(
             f"corrupt payload: an index beyond its block of {block} or the vector of {size} values"
         )

@@ -1,8 +1,7 @@
-"""What a stage of a codec does, and where stages register: each is one file in `moe_fragment/codecs/stages/`.
+"""Base classes and registry of codec stages. The stages themselves are in `moe_fragment/codecs/stages/`.
 
-A stage inherits its options from `moe_fragment/settings/codec_stages.py`, which recipes are checked against, and adds
-the methods that encode and decode. It has no state; working memory comes from the codec's `Scratch`. All vectors here
-are fp32, contiguous, finite and [n].
+A stage inherits its validated options from `moe_fragment/settings/codec_stages.py` and adds methods to encode and
+decode. Stages are stateless and use the codec's `Scratch` buffers. All vectors are fp32 [n], contiguous and finite.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ from moe_fragment.settings.codec_stages import SparsifierOptions, ValueFormatOpt
 
 
 class ValueFormat(ValueFormatOptions):
-    """How the values look: the only stage of a dense codec, the last of a sparse one."""
+    """A stage that quantizes values: the only stage of a dense codec, or the last stage of a sparse one."""
 
     cast: ClassVar[torch.dtype | None] = None
-    """A dtype with the range of fp32 that values are rounded to, if that is all there is to it."""
+    """The target dtype if this format is a plain cast to a dtype with fp32's range; else None."""
 
     @abstractmethod
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """`values` [n], left alone, to `out` uint8 [payload_bytes(n)]."""
+        """Encode `values` [n] into `out`, uint8 [payload_bytes(n)], without modifying `values`."""
 
-    def encode_for(
+    def encode_weighted(
         self,
         gradient: torch.Tensor | None,
         values: torch.Tensor,
@@ -38,50 +37,52 @@ class ValueFormat(ValueFormatOptions):
         scratch: Scratch,
         seed: int,
     ) -> None:
-        """The same where a `gradient` [n] may say how much the loss depends on each value; see `weighs`."""
+        """Encode `values`, optionally weighting each error by the loss `gradient` [n]. The default ignores it."""
         self.encode(values, out, scratch, seed)
 
     @abstractmethod
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """`payload` uint8 [payload_bytes(n)], at any address, to `out` [n]; ValueError if no encoder wrote it."""
+        """Decode a uint8 payload, which need not be aligned, into `out` [n]. Raise ValueError if it is corrupt."""
 
 
 class Sparsifier(SparsifierOptions):
-    """Which values travel, and how a receiver learns where they belong."""
+    """A stage that selects the values to send and encodes their indices."""
 
     @abstractmethod
     def select(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """Ascending coordinates int64 [m] of what travels, and as they travel, uint8."""
+        """Return the ascending indices of the selected values, int64 [m], and their uint8 encoding."""
 
     @abstractmethod
     def locate(self, payload: torch.Tensor, size: int, scratch: Scratch) -> tuple[torch.Tensor, int]:
-        """Coordinates int64 [m] from the end of a payload, and how many bytes there they took.
+        """Decode the indices at the end of `payload`. Return them as int64 [m], with their encoded size in bytes.
 
         Raises:
-            ValueError: too short, or no encoder wrote it for a vector of `size`.
+            ValueError: the payload is truncated, or invalid for a vector of `size` elements.
         """
 
 
 Stage = ValueFormat | Sparsifier
 STAGES: dict[str, type[Stage]] = {}
-"""Stages by the name that recipes use."""
+"""The registered stage classes, keyed by their name in recipes."""
 
 _S = TypeVar("_S", ValueFormat, Sparsifier)
 
 
 def stage(name: str) -> Callable[[type[_S]], type[_S]]:
-    """Class decorator: recipes know the stage by this name."""
+    """Return a class decorator that registers a codec stage under `name`."""
 
     def register(cls: type[_S]) -> type[_S]:
         known = STAGES.setdefault(name, cls)
         if known is not cls:
-            raise ValueError(f"codec stage '{name}' is {known.__module__}.{known.__qualname__} already")
+            raise ValueError(
+                f"codec stage '{name}' is already registered by {known.__module__}.{known.__qualname__}"
+            )
         return cls
 
     return register
 
 
 def discover(package: ModuleType) -> None:
-    """Imports every module of `package`, so that its stages register."""
+    """Import every module of `package` so that its stages are registered."""
     for module in pkgutil.iter_modules(package.__path__):
         importlib.import_module(f"{package.__name__}.{module.name}")

@@ -1,7 +1,6 @@
-"""Bytes between an accelerator's memory and the host's, without a wait of the thread that launches work.
+"""Asynchronous copies between accelerator and host memory that do not block the thread launching kernels.
 
-Copies are queued like any other work, through pinned memory, which torch keeps and gives out again. Who needs the bytes
-on the host waits for them, on a thread of its own.
+Copies are queued on the current stream and use PyTorch's cached pinned memory. A separate thread waits for them.
 """
 
 from __future__ import annotations
@@ -10,22 +9,22 @@ from collections.abc import Sequence
 
 import torch
 
-_QUEUING = ("cuda", "xpu")
-"""Devices whose copies can be queued; of others they take place at once."""
+_ASYNC_DEVICES = ("cuda", "xpu")
+"""Device types that support non-blocking copies. Copies for other devices are synchronous."""
 
 
 class HostCopy:
-    """A tensor on its way to host memory; `of` starts it."""
+    """A handle to an asynchronous device-to-host copy. Create one with `HostCopy.of`."""
 
     def __init__(self, data: torch.Tensor, device: torch.device, ready: torch.Event | None = None) -> None:
         self._data, self._device, self._ready = data, device, ready
 
     @staticmethod
     def of(data: torch.Tensor) -> HostCopy:
-        """Start copying; what is on the host already stays where it is."""
+        """Start copying `data` to host memory. A CPU tensor is not copied."""
         if data.device.type == "cpu":
             return HostCopy(data, data.device)
-        if data.device.type not in _QUEUING:
+        if data.device.type not in _ASYNC_DEVICES:
             return HostCopy(data.cpu(), data.device)
         copy = host_empty(data.shape, data.dtype, data.device).copy_(data, non_blocking=True)
         ready = torch.Event(data.device)
@@ -33,21 +32,21 @@ class HostCopy:
         return HostCopy(copy, data.device, ready)
 
     def wait(self) -> torch.Tensor:
-        """The tensor in host memory."""
+        """Wait for the copy to finish and return the host tensor."""
         if self._ready is not None:
             self._ready.synchronize()
         return self._data
 
     def answer(self, data: torch.Tensor) -> torch.Tensor:
-        """Make a host tensor ready for `to_device` of where this one came from."""
-        if self._device.type not in _QUEUING or data.is_pinned():
+        """Pin the host tensor `data` if that is needed for a non-blocking copy to this handle's source device."""
+        if self._device.type not in _ASYNC_DEVICES or data.is_pinned():
             return data
         return host_empty(data.shape, data.dtype, self._device).copy_(data)
 
 
 def to_device(data: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """A tensor where it is needed; a copy from the host is queued."""
-    if data.device.type != "cpu" or device.type not in _QUEUING:
+    """Move `data` to `device`, with a non-blocking copy through pinned memory where supported."""
+    if data.device.type != "cpu" or device.type not in _ASYNC_DEVICES:
         return data.to(device)
     if not data.is_pinned():
         data = host_empty(data.shape, data.dtype, device).copy_(data)
@@ -55,5 +54,5 @@ def to_device(data: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 
 def host_empty(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Host memory for copies from and to a device."""
-    return torch.empty(shape, dtype=dtype, pin_memory=device.type in _QUEUING)
+    """Allocate an uninitialized host tensor, pinned if `device` supports non-blocking copies."""
+    return torch.empty(shape, dtype=dtype, pin_memory=device.type in _ASYNC_DEVICES)

@@ -1,6 +1,9 @@
-"""Which cluster holds which expert."""
+"""The assignment of experts to clusters, and the policies that create it."""
 
 from moe_fragment.placement.placement import Placement, PlacementError, splits_groups
-from moe_fragment.placement.policies import adopt, place_experts
+from moe_fragment.placement.policies import fail_over, place_experts
 
-__all__ = ["Placement", "PlacementError", "adopt", "place_experts", "splits_groups"]
+# Former names.
+adopt = fail_over
+
+__all__ = ["Placement", "PlacementError", "adopt", "fail_over", "place_experts", "splits_groups"]

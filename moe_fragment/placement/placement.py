@@ -1,8 +1,7 @@
-"""The versioned descriptor of which cluster(s) hold which expert, per MoE layer.
+"""The versioned record of which clusters hold each expert of each MoE layer.
 
-It is the replica set of every expert: one holder is a pinned expert, several a replicated one. The order of
-a cluster's experts in a layer is the order in which it stores them, so a checkpoint without its placement
-cannot be read. Pure data; ``policies.py`` makes one, the fabric and the expert path follow it.
+An expert with one holder is pinned, and one with several is replicated. A cluster stores its experts in the order
+listed here, so a checkpoint cannot be read without its placement. `policies.py` creates placements.
 """
 
 from __future__ import annotations
@@ -13,27 +12,29 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+from moe_fragment._attribute_alias import Alias
+
 VERSION = 1
-_NAMED = 8
-"""How many experts a sentence lists."""
+_MAX_LISTED = 8
+"""The maximum number of expert ids listed in an error message."""
 
 
 class PlacementError(ValueError):
-    """A placement that cannot be used; the message names what is wrong and where."""
+    """Raised for an invalid expert placement. The message names the offending field."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Placement:
-    """Which cluster holds which expert. Validated when it is built; equal if all fields are."""
+    """An immutable assignment of experts to clusters, validated on construction."""
 
     clusters: tuple[str, ...]
-    """Names, in the topology's order; everything below counts clusters in this order."""
+    """The cluster names in topology order. All cluster indices refer to this order."""
     num_experts: int
-    """Experts in every MoE layer of the whole model, E; their global ids are 0 to E - 1."""
+    """The total number of experts per MoE layer. Global expert ids run from 0 to `num_experts - 1`."""
     layers: Mapping[int, tuple[tuple[int, ...], ...]]
-    """Global ids of the experts, by MoE layer index and cluster, in the order in which the cluster packs them."""
+    """The global expert ids by MoE layer index and cluster index, in each cluster's storage order."""
     version: int = VERSION
-    """Version of this format."""
+    """The version of the serialized placement format."""
 
     def __post_init__(self) -> None:
         if self.version != VERSION or isinstance(self.version, bool):
@@ -56,7 +57,7 @@ class Placement:
         return hash((self.clusters, self.num_experts, tuple(self.layers.items()), self.version))
 
     def experts_of(self, layer: int, cluster_index: int) -> tuple[int, ...]:
-        """Global ids that the cluster holds in ``layer``, in packed order; empty if it holds none."""
+        """Return the global ids of the experts that a cluster holds in `layer`, in storage order."""
         held = self._layer(layer)
         if not 0 <= cluster_index < len(held):
             raise PlacementError(
@@ -65,7 +66,7 @@ class Placement:
         return held[cluster_index]
 
     def holders(self, layer: int, expert: int) -> tuple[int, ...]:
-        """Indices of the clusters that hold a copy of ``expert`` in ``layer``; at least one."""
+        """Return the indices of the clusters that hold `expert` in `layer`. There is always at least one."""
         if not 0 <= expert < self.num_experts:
             raise PlacementError(f"expected an expert id from 0 to {self.num_experts - 1}, got {expert}")
         return tuple(cluster for cluster, experts in enumerate(self._layer(layer)) if expert in experts)
@@ -73,15 +74,14 @@ class Placement:
     def serving(
         self, layer: int, cluster_index: int, near: Sequence[int] = (), present: Sequence[int] | None = None
     ) -> tuple[int, ...]:
-        """The clusters that serve ``layer``: for each expert the index of the cluster whose copy this cluster's tokens
-        use.
+        """Return, for each expert of `layer`, the cluster to which cluster `cluster_index` dispatches its tokens.
 
-        Its own copy where it has one, else that of the first in ``near``: clusters by distance, default by index. With
-        ``present`` only theirs, and -1 where they have none.
+        A local replica is preferred, then the first holder in `near` (clusters by distance; index order by default).
+        If `present` is given, only those clusters are used, and an expert that none of them holds maps to -1.
         """
         held = self._layer(layer)
         serving = [-1] * self.num_experts
-        # From the farthest to the cluster itself: the last one to write is the nearest.
+        # Iterate from farthest to nearest, so that the nearest holder overwrites the others.
         for cluster in (*reversed(near or range(len(held))), cluster_index):
             if present is not None and cluster not in present:
                 continue
@@ -89,8 +89,8 @@ class Placement:
                 serving[expert] = cluster
         return tuple(serving)
 
-    def is_needed(self, cluster_index: int) -> bool:
-        """Whether the cluster holds an expert that no other one has."""
+    def is_sole_holder(self, cluster_index: int) -> bool:
+        """Return whether the cluster holds an expert that no other cluster has."""
         return any(
             self.holders(layer, expert) == (cluster_index,)
             for layer in self.layers
@@ -100,20 +100,20 @@ class Placement:
     @property
     def is_pinned(self) -> bool:
         """Whether every expert of every layer has exactly one holder."""
-        # Every expert has at least one holder, so one copy each is as many copies as experts.
+        # Every expert has at least one holder, so equal totals imply exactly one each.
         return all(sum(map(len, held)) == self.num_experts for held in self.layers.values())
 
     @property
-    def is_everywhere(self) -> bool:
+    def is_fully_replicated(self) -> bool:
         """Whether every cluster holds all experts, so that no token has to leave it."""
         return all(min(counts) == self.num_experts for counts in self.counts().values())
 
     def counts(self) -> dict[int, tuple[int, ...]]:
-        """Experts held per layer and cluster, replicas included."""
+        """Return the number of experts per layer and cluster, including replicas."""
         return {layer: tuple(map(len, held)) for layer, held in self.layers.items()}
 
-    def too_few(self, top_k: int) -> str | None:
-        """A sentence about a cluster whose own experts are fewer than a token chooses in a layer; None without one."""
+    def top_k_error(self, top_k: int) -> str | None:
+        """Return an error message if a cluster holds fewer than `top_k` experts in some layer, and None otherwise."""
         for layer, counts in self.counts().items():
             if min(counts) < top_k:
                 name = self.clusters[counts.index(min(counts))]
@@ -121,7 +121,7 @@ class Placement:
         return None
 
     def to_dict(self) -> dict[str, Any]:
-        """Lists, numbers and text keys, as JSON wants them; ``from_dict`` gives back an equal placement."""
+        """Return a JSON-serializable dictionary that `from_dict` can load."""
         return {
             "version": self.version,
             "clusters": list(self.clusters),
@@ -133,18 +133,14 @@ class Placement:
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Placement:
-        """Read what ``to_dict`` wrote.
-
-        Raises:
-            PlacementError: one sentence that names the field and what was expected.
-        """
+        """Load a placement from the output of `to_dict`. Raise PlacementError if a field is invalid."""
         if not isinstance(data, Mapping):
             raise PlacementError(f"expected a mapping with clusters, num_experts and layers, got {data!r}")
         fields = ("version", "clusters", "num_experts", "layers")
         for field in fields:
             if field not in data:
                 raise PlacementError(f"{field}: required, but not given")
-        if data["version"] == VERSION:  # a later version may well have other fields; say that it is later
+        if data["version"] == VERSION:  # for a newer format, report the version rather than its new fields
             for field in data:
                 if field not in fields:
                     raise PlacementError(f"{field}: unknown field, expected one of {', '.join(fields)}")
@@ -162,6 +158,10 @@ class Placement:
             )
         return self.layers[layer]
 
+    is_everywhere = Alias("is_fully_replicated")
+    is_needed = Alias("is_sole_holder")
+    too_few = Alias("top_k_error")
+
 
 def _is_count(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and value >= 0
@@ -172,7 +172,7 @@ def _layer_index(key: object) -> object:
 
 
 def check_clusters(names: object) -> None:
-    """Names, at least one, none twice."""
+    """Raise PlacementError unless `names` is a non-empty list of unique cluster names."""
     if not isinstance(names, (list, tuple)):
         raise PlacementError(f"clusters: expected a list of names, got {names!r}")
     if not names:
@@ -185,7 +185,7 @@ def check_clusters(names: object) -> None:
 
 
 def check_num_experts(number: object) -> None:
-    """A whole number of at least one."""
+    """Raise PlacementError unless `number` is a positive integer."""
     if not _is_count(number) or number == 0:
         raise PlacementError(f"num_experts: expected a whole number of at least 1, got {number!r}")
 
@@ -193,11 +193,9 @@ def check_num_experts(number: object) -> None:
 def check_layer(
     held: Any, clusters: Sequence[str], num_experts: int, where: str
 ) -> tuple[tuple[int, ...], ...]:
-    """``held`` as tuples, if it gives every expert a place and no cluster an expert twice.
+    """Validate one layer's expert ids per cluster, and return them as tuples. Errors name the field `where`.
 
-    Args:
-        held: expert ids per cluster.
-        where: the field that errors name.
+    Every expert needs a holder, and no cluster may list an expert twice.
     """
     if not isinstance(held, (list, tuple)) or len(held) != len(clusters):
         raise PlacementError(
@@ -218,13 +216,13 @@ def check_layer(
                 raise PlacementError(f"{where}.{name}: expert {expert} is listed twice")
             seen.add(expert)
         placed |= seen
-    if missing := num_experts - len(placed):  # a damaged file may speak of any number of them
-        first = islice((expert for expert in range(num_experts) if expert not in placed), _NAMED)
-        raise PlacementError(f"{where}: no cluster holds {_some_experts([*first], missing)}")
+    if missing := num_experts - len(placed):  # a corrupt file may claim a huge number of experts
+        first = islice((expert for expert in range(num_experts) if expert not in placed), _MAX_LISTED)
+        raise PlacementError(f"{where}: no cluster holds {_format_experts([*first], missing)}")
     return tuple(tuple(experts) for experts in held)
 
 
-def _some_experts(first: list[int], count: int) -> str:
+def _format_experts(first: list[int], count: int) -> str:
     if count == 1:
         return f"expert {first[0]}"
     more = count - len(first)
@@ -232,7 +230,7 @@ def _some_experts(first: list[int], count: int) -> str:
 
 
 def splits_groups(experts: Collection[int], num_experts: int, groups: int) -> bool:
-    """Whether these are a part of some of `groups` equal groups of neighbouring experts, and not all of it."""
+    """Return whether `experts` covers only part of some routing group, given `groups` equal contiguous groups."""
     size = num_experts // groups
     counts = Counter(expert // size for expert in experts)
     return groups > 1 and any(count < size for count in counts.values())

@@ -1,8 +1,7 @@
-"""Ways to decide which cluster holds which expert: evenly, by capacity, all of them everywhere, or by hand.
+"""Placement policies, which assign experts to clusters: even, by capacity, replicated or manual.
 
-``even`` and ``capacity`` give contiguous ids, the same in every layer, and at least one expert to every
-cluster. Only ``manual`` can leave a cluster without experts, scatter ids, differ between layers, or
-replicate some. Search for a good placement is not here but in planning.
+`even` and `capacity` give each cluster a non-empty contiguous range of ids, the same in every layer. Only `manual`
+can leave a cluster empty, scatter ids, vary by layer or replicate a subset. `planning` searches for good placements.
 """
 
 from __future__ import annotations
@@ -35,23 +34,20 @@ def place_experts(
     capacities: Mapping[str, float] | Sequence[float] | None = None,
     table: Mapping[Any, Any] | None = None,
 ) -> Placement:
-    """Decide which cluster holds which expert.
+    """Assign the experts of each MoE layer to clusters.
 
     Args:
-        clusters: the fleet, or its cluster names in order.
-        num_experts: experts per MoE layer of the whole model, E.
-        layers: indices of the MoE layers; a number n stands for layers 0 to n - 1.
-        policy: ``even`` (sizes differ by one at most, the first clusters get more), ``capacity`` (in
-            proportion to ``capacities``, largest remainder first, never none), ``replicated`` (all experts on
-            every cluster) or ``manual`` (by ``table``).
-        capacities: for ``capacity``: one positive number per cluster, in order or by name; default the ranks
-            of each cluster of a Topology.
-        table: for ``manual``: ``{cluster: ids}`` for all layers or ``{layer: {cluster: ids}}``. Ids are
-            numbers and ranges such as ``"0-3"``, alone or in a list, in the order in which the cluster packs
-            them. A cluster that is left out holds none.
+        clusters: the topology, or its cluster names in order.
+        num_experts: the total number of experts per MoE layer.
+        layers: the indices of the MoE layers. An integer n means layers 0 to n - 1.
+        policy: `even` (the first clusters get the remainder), `capacity` (proportional to `capacities`, at least one
+            each), `replicated` (all experts on every cluster) or `manual` (from `table`).
+        capacities: a positive weight per cluster, in order or by name. Defaults to the topology's rank counts.
+        table: `{cluster: ids}` for all layers, or `{layer: {cluster: ids}}`. Ids are integers, ranges such as
+            `"0-3"` or lists of them, in storage order. An omitted cluster holds no experts.
 
     Raises:
-        PlacementError: one sentence that names the setting to change.
+        PlacementError: an argument is invalid.
     """
     names = clusters.names if isinstance(clusters, Topology) else tuple(clusters)
     indices = tuple(range(layers)) if isinstance(layers, int) else tuple(layers)
@@ -91,33 +87,33 @@ def place_experts(
     return Placement(clusters=names, num_experts=num_experts, layers=held)
 
 
-def adopt(placement: Placement, clusters: Collection[str]) -> Placement:
-    """The same, but what these clusters alone hold the others hold too, shared out evenly.
+def fail_over(placement: Placement, clusters: Collection[str]) -> Placement:
+    """Return a placement that also spreads the experts held only by `clusters` evenly over the other clusters.
 
     Raises:
-        PlacementError: a cluster is unknown, or nobody else is there.
+        PlacementError: a cluster is unknown, or no other cluster remains.
     """
     names = placement.clusters
     for name in clusters:
         if name not in names:
-            raise PlacementError(f"adopted: unknown cluster '{name}', expected one of {', '.join(names)}")
+            raise PlacementError(f"failed_over: unknown cluster '{name}', expected one of {', '.join(names)}")
     others = [index for index, name in enumerate(names) if name not in clusters]
     if not others:
-        raise PlacementError("adopted: expected a cluster that is left, got all of them")
+        raise PlacementError("failed_over: lists every cluster, but one must remain to take over the experts")
     layers = {}
     for layer, held in placement.layers.items():
-        taken = [list(experts) for experts in held]
+        assigned = [list(experts) for experts in held]
         for expert in range(placement.num_experts):
             if not set(placement.holders(layer, expert)) & set(others):
-                taken[min(others, key=lambda index: len(taken[index]))].append(expert)
-        layers[layer] = tuple(map(tuple, taken))
+                assigned[min(others, key=lambda index: len(assigned[index]))].append(expert)
+        layers[layer] = tuple(map(tuple, assigned))
     return replace(placement, layers=layers)
 
 
 def apportion(total: int, weights: Sequence[Fraction]) -> list[int]:
-    """Split ``total`` in proportion to ``weights``: largest remainder, ties to the first, none gets nothing.
+    """Split `total` in proportion to `weights` by the largest-remainder method. Ties go to the earlier entry.
 
-    ``total`` must be at least the number of weights; a share that would be empty takes one from the largest.
+    `total` must be at least `len(weights)`. A share that would be zero takes one from the largest share.
     """
     quotas = [total * weight / sum(weights) for weight in weights]
     shares = [math.floor(quota) for quota in quotas]
@@ -197,13 +193,13 @@ def _read_ids(ids: Any, where: str) -> list[int]:
     if isinstance(ids, int) and not isinstance(ids, bool):
         return [ids]
     if isinstance(ids, str):
-        found: list[int] = []
+        parsed: list[int] = []
         for part in ids.split(","):
             match = re.fullmatch(r"\s*(\d{1,6})(?:\s*-\s*(\d{1,6}))?\s*", part)
             if match is None or int(match[2] or match[1]) < int(match[1]):
                 raise PlacementError(f"{where}: expected expert ids such as 5 or '0-3', got {part.strip()!r}")
-            found += range(int(match[1]), int(match[2] or match[1]) + 1)
-        return found
+            parsed += range(int(match[1]), int(match[2] or match[1]) + 1)
+        return parsed
     if isinstance(ids, (list, tuple)):
         return [expert for entry in ids for expert in _read_ids(entry, where)]
     raise PlacementError(f"{where}: expected expert ids such as 5 or '0-3', got {ids!r}")

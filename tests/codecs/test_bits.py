@@ -1,4 +1,4 @@
-"""Packed integers come back, lie as documented, and the fast widths agree with the plain way."""
+"""Tests for bit packing: round trips, bit order, and parity of the fast path with the reference."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def codes(draw: st.DrawFn) -> tuple[int, torch.Tensor]:
 
 @settings(max_examples=150)
 @given(codes())
-def test_the_bits_lie_lowest_first_and_come_back(case: tuple[int, torch.Tensor]) -> None:
-    """One large integer of Python is the reference."""
+def test_packing_is_little_endian_and_round_trips(case: tuple[int, torch.Tensor]) -> None:
+    """A Python big integer is the reference."""
     bits, given_codes = case
     size = packed_bytes(len(given_codes), bits)
     number = sum(code << bits * place for place, code in enumerate(given_codes.tolist()))
@@ -35,8 +35,8 @@ def test_the_bits_lie_lowest_first_and_come_back(case: tuple[int, torch.Tensor])
 
 @pytest.mark.parametrize("bits", [1, 2, 4])
 @pytest.mark.parametrize("offset", [0, 3])
-def test_wide_integers_agree_with_groups(bits: int, offset: int) -> None:
-    """Also for codes at an odd address, which no wide integer can view."""
+def test_fast_path_matches_reference(bits: int, offset: int) -> None:
+    """Includes misaligned codes, which cannot be viewed as wider integers."""
     size = 8 * 999
     memory = torch.randint(0, 2**bits, (offset + size,), dtype=torch.uint8)
     fast, plain = torch.empty(2, packed_bytes(size, bits), dtype=torch.uint8)

@@ -1,4 +1,4 @@
-"""What every codec promises, over shapes, dtypes and all stages; formats that are exact somewhere are so."""
+"""Tests for the invariants of all codecs across shapes, dtypes and stages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import torch.distributed as dist
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from moe_fragment.codecs import PoisonedError, parse_codec
+from moe_fragment.codecs import NonFiniteError, parse_codec
 
 FORMATS: list[Any] = [
     "fp32", "bf16", "fp16", {"fp8": {"block": 3}}, "fp8", "fp4", {"fp4": {"block": 7}}, "int8", "int4", "int2",
@@ -31,7 +31,7 @@ SHAPES = st.lists(st.integers(0, 7), max_size=4)
 
 @st.composite
 def vectors(draw: st.DrawFn) -> torch.Tensor:
-    """0 to 4 dimensions, of any dtype, transposed, strided or expanded; some with ties, zeros or huge values."""
+    """Generate tensors of varied shape, dtype and strides, some with ties, zeros or huge values."""
     shape = draw(SHAPES)
     generator = torch.Generator().manual_seed(draw(st.integers(0, 10**6)))
     tensor = torch.randn(shape, generator=generator) * draw(st.sampled_from([1.0, 1e-42, 1e-3, 3e4, 5e37]))
@@ -50,7 +50,7 @@ def vectors(draw: st.DrawFn) -> torch.Tensor:
 @settings(max_examples=400)
 @given(vector=vectors(), spec=st.sampled_from(SPECS), weight=st.sampled_from([1.0, -0.5, 3.0]))
 def test_every_codec_on_every_tensor(vector: torch.Tensor, spec: Any, weight: float) -> None:
-    """torchft#203: shapes; bytes as promised; the same twice; add is decode and add; the input is left alone."""
+    """Checks shapes (torchft#203), payload size, determinism, `add` against `decode`, and that the input is kept."""
     codec, size, before = parse_codec(spec), vector.numel(), vector.clone()
     flat = vector.reshape(-1).float()
     payload = codec.encode(vector, seed=5)
@@ -65,7 +65,7 @@ def test_every_codec_on_every_tensor(vector: torch.Tensor, spec: Any, weight: fl
     assert decoded.isfinite().all()
     if codec.lossless:
         assert torch.equal(decoded.view(torch.int32), flat.view(torch.int32))
-    if "sigma" not in str(spec) and "pursuit" not in str(spec):  # the mean of a bin, a sum of strokes
+    if "sigma" not in str(spec) and "pursuit" not in str(spec):  # these two can flip a sign
         assert (decoded.sign() * flat.sign() >= 0).all()
     total, counts = torch.linspace(-1, 1, size), torch.full((size,), 2.0)
     expected = total + weight * decoded
@@ -78,11 +78,10 @@ def test_every_codec_on_every_tensor(vector: torch.Tensor, spec: Any, weight: fl
 
 
 @given(vector=vectors(), spec=st.sampled_from(["fp32", "bf16", "fp16", "fp4", "sign", ["topk", "fp32"]]))
-def test_a_second_time_changes_nothing(vector: torch.Tensor, spec: Any) -> None:
-    """Formats that are closed under their own rounding."""
+def test_quantization_is_idempotent(vector: torch.Tensor, spec: Any) -> None:
     codec = parse_codec(spec)
     once = codec.decode(codec.encode(vector), vector.numel())
-    if spec == "sign":  # its mean is one of equal magnitudes, to rounding
+    if spec == "sign":  # the mean of equal magnitudes has a rounding error
         assert torch.allclose(codec.decode(codec.encode(once), len(once)), once, rtol=1e-6, atol=1e-40)
     else:
         assert torch.equal(codec.decode(codec.encode(once), len(once)), once)
@@ -90,7 +89,7 @@ def test_a_second_time_changes_nothing(vector: torch.Tensor, spec: Any) -> None:
 
 @pytest.mark.parametrize("width", [2, 4, 8])
 def test_integers_on_the_grid_are_exact(width: int) -> None:
-    """Idempotence of the integers, up to the rounding of the scale; half a step is the largest error elsewhere."""
+    """Values on the grid are preserved, and all others are within half a quantization step."""
     levels = 2 ** (width - 1) - 1
     codec = parse_codec({f"int{width}": {"block": 2 * levels + 1}})
     grid = 0.25 * torch.arange(-levels, levels + 1).float()
@@ -102,15 +101,14 @@ def test_integers_on_the_grid_are_exact(width: int) -> None:
 
 
 @given(vector=vectors(), form=st.sampled_from(FORMATS))
-def test_all_of_a_block_is_the_value_format_alone(vector: torch.Tensor, form: Any) -> None:
-    """k = block: nothing is lost but what the format loses."""
+def test_topk_of_a_full_block_equals_the_dense_codec(vector: torch.Tensor, form: Any) -> None:
     alone, behind = parse_codec(form), parse_codec([{"topk": {"k": 4, "block": 4}}, form])
     size = vector.numel()
     assert torch.equal(behind.decode(behind.encode(vector), size), alone.decode(alone.encode(vector), size))
 
 
-def test_topk_keeps_the_largest_of_each_block_and_the_same_share_of_a_short_one() -> None:
-    """A last block of 5 of 10 with k = 3 keeps ceil(1.5)."""
+def test_topk_keeps_largest_values_and_scales_k_for_a_partial_block() -> None:
+    """With k = 3 and blocks of 10, a last block of 5 values keeps ceil(1.5) = 2."""
     vector = torch.tensor([0, 9, 1, -8, 2, 3, 7, 4, 5, 6, 1, -2, 3, 0, 1], dtype=torch.float32)
     codec = parse_codec([{"topk": {"k": 3, "block": 10}}])
     decoded = codec.decode(codec.encode(vector), 15)
@@ -119,7 +117,7 @@ def test_topk_keeps_the_largest_of_each_block_and_the_same_share_of_a_short_one(
     assert codec.payload_bytes(15) == 5 * 4 + (5 * 4 + 7) // 8
 
 
-def test_threshold_keeps_what_reaches_the_bound_and_never_a_zero() -> None:
+def test_threshold_is_inclusive_and_drops_zeros() -> None:
     vector = torch.tensor([0.5, -2, 1.9, 2, 0, 0, 0, 0, 0])
     codec = parse_codec([{"threshold": {"absolute": 2.0, "block": 4}}])
     assert codec.decode(codec.encode(vector), 9).tolist() == [0, -2, 0, 2, 0, 0, 0, 0, 0]
@@ -137,16 +135,16 @@ def test_the_largest_numbers_stay_finite(spec: Any) -> None:
     for vector in (torch.full((999,), largest), largest * torch.linspace(-1, 1, 500)):
         decoded = codec.decode(codec.encode(vector), len(vector))
         assert decoded.isfinite().all()
-        assert decoded.any() or "rms" in str(spec)  # of equal values, none is above their root mean square
+        assert decoded.any() or "rms" in str(spec)  # no value of a constant vector exceeds its RMS
 
 
 def test_an_empty_tensor_with_a_stride() -> None:
-    """It counts as contiguous, but not as bytes."""
+    """An empty strided tensor is contiguous but cannot be viewed as bytes."""
     assert len(parse_codec("fp32").encode(torch.empty(0)[::2])) == 0
 
 
 def test_stochastic_rounding_stays_on_the_grid() -> None:
-    """The largest value is a level, although noise just below 1 added to it rounds up to the next one."""
+    """Adding noise just below 1 to the top level must not round up to a level that does not exist."""
     codec, vector = parse_codec({"int8": {"rounding": "stochastic"}}), torch.full((2**20,), 127.0)
     assert torch.equal(codec.decode(codec.encode(vector), len(vector)), vector)
 
@@ -156,8 +154,8 @@ def test_sign_of_zero_is_plus() -> None:
     assert codec.decode(codec.encode(torch.tensor([0.0, -0.0, -3.0])), 3).tolist() == [1, 1, -1]
 
 
-def test_fp4_goes_to_the_nearest_of_its_numbers() -> None:
-    """Seven powers of two and zero, against a search of all."""
+def test_fp4_rounds_to_nearest() -> None:
+    """The reference is an exhaustive search over all representable magnitudes."""
     vector = torch.cat([torch.randn(5000), torch.linspace(-0.1, 0.1, 999)])
     codec = parse_codec("fp4")
     powers = vector.abs().max() * torch.tensor([0.0, *(2.0**-power for power in range(7))])
@@ -177,26 +175,26 @@ def test_the_seed_matters_only_to_stochastic_rounding() -> None:
 
 @pytest.mark.parametrize("spec", SPECS[::5], ids=str)
 @pytest.mark.parametrize("poison", [float("nan"), float("inf"), -float("inf")])
-def test_poison_is_refused(spec: Any, poison: float) -> None:
-    """And 1e300 is infinity in fp32; a refused vector leaves nothing behind."""
+def test_non_finite_input_is_rejected(spec: Any, poison: float) -> None:
+    """Includes 1e300, which overflows fp32. A rejected input must not affect later calls."""
     codec, good = parse_codec(spec), torch.randn(50)
     before = codec.encode(good)
     bad = good.clone()
     bad[33] = poison
     for vector in (bad, bad.bfloat16(), torch.tensor(1e300, dtype=torch.float64)):
-        with pytest.raises(PoisonedError, match="NaN or infinity"):
+        with pytest.raises(NonFiniteError, match="NaN or infinity"):
             codec.encode(vector)
     assert torch.equal(codec.encode(good), before)
 
 
-def test_integers_are_not_gradients() -> None:
+def test_integer_input_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"floating-point vectors, got torch.int64"):
         parse_codec("int8").encode(torch.arange(3))
 
 
 @pytest.mark.parametrize("spec", SPECS[::3], ids=str)
 def test_scratch_does_not_grow(spec: Any) -> None:
-    """After the first round of the largest size, nothing is allocated; payloads are never scratch."""
+    """Scratch memory is allocated once for the largest input, and payloads never alias it."""
     codec, vector, total = parse_codec(spec), torch.randn(999), torch.zeros(999)
     codec.add(codec.encode(vector), total)
     held = codec.scratch.held_bytes
@@ -221,7 +219,7 @@ def test_threads_share_no_scratch() -> None:
 
 
 def test_gloo_sends_payloads_but_not_the_dtypes_inside() -> None:
-    """pytorch#111131: why a payload of fp8 or int16 codes is uint8."""
+    """Payloads are uint8 because gloo rejects fp8 and int16 (pytorch#111131)."""
     gloo = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timedelta(seconds=10))
     for dtype in (torch.float8_e4m3fn, torch.int16):
         with pytest.raises(RuntimeError, match="Invalid scalar type"):
@@ -233,8 +231,7 @@ def test_gloo_sends_payloads_but_not_the_dtypes_inside() -> None:
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 @pytest.mark.parametrize("spec", SPECS[::3], ids=str)
-def test_a_gpu_decodes_what_the_host_encoded_and_back(spec: Any) -> None:
-    """Bytes of one device mean the same on another; on either the same vector gives the same bytes twice."""
+def test_gpu_payloads_are_deterministic_and_decode_on_cpu(spec: Any) -> None:
     codec, vector = parse_codec(spec), torch.randn(5003)
     payload = codec.encode(vector.cuda())
     assert payload.is_cuda

@@ -1,4 +1,4 @@
-"""A payload that no encoder wrote is refused in one sentence, and leaves the total alone."""
+"""Tests that corrupt payloads are rejected without modifying the accumulator."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SPECS: list[Any] = [
 ]  # fmt: skip
 
 
-def refuses(codec: Codec, payload: torch.Tensor, match: str = "corrupt payload") -> None:
+def assert_rejected(codec: Codec, payload: torch.Tensor, match: str = "corrupt payload") -> None:
     total, counts = torch.ones(SIZE), torch.zeros(SIZE)
     with pytest.raises(ValueError, match=match):
         codec.add(payload, total, counts=counts)
@@ -35,21 +35,22 @@ def payload_of(codec: Codec) -> torch.Tensor:
     return codec.encode(torch.randn(SIZE, generator=torch.Generator().manual_seed(3)))
 
 
-def test_another_length(codec: Codec) -> None:
+def test_wrong_length_is_rejected(codec: Codec) -> None:
     payload = payload_of(codec)
-    refuses(codec, payload[:-1])
-    refuses(codec, payload[:0])
-    refuses(codec, torch.cat([payload, payload[:9]]))
+    assert_rejected(codec, payload[:-1])
+    assert_rejected(codec, payload[:0])
+    assert_rejected(codec, torch.cat([payload, payload[:9]]))
 
 
-def test_not_bytes(codec: Codec) -> None:
+def test_wrong_dtype_or_shape_is_rejected(codec: Codec) -> None:
     payload = payload_of(codec)
-    refuses(codec, payload.to(torch.int16), "a payload is a uint8 tensor of one dimension, got torch.int16")
-    refuses(codec, payload.view(1, -1), "one dimension")
+    assert_rejected(
+        codec, payload.to(torch.int16), "a payload is a uint8 tensor of one dimension, got torch.int16"
+    )
+    assert_rejected(codec, payload.view(1, -1), "one dimension")
 
 
-def test_whatever_the_bytes_the_total_stays_finite(codec: Codec) -> None:
-    """Random bytes are refused or decode to numbers; never a crash, a write elsewhere or a poisoned total."""
+def test_random_payloads_are_rejected_or_decode_to_finite_values(codec: Codec) -> None:
     length, generator = len(payload_of(codec)), torch.Generator().manual_seed(4)
     for _ in range(60):
         payload = torch.randint(0, 256, (length,), dtype=torch.uint8, generator=generator)
@@ -67,10 +68,10 @@ def test_nan_in_values_or_scales(spec: str) -> None:
     codec = parse_codec(spec)
     payload = payload_of(codec)
     payload[:4] = 0xFF
-    refuses(codec, payload, "not all finite")
+    assert_rejected(codec, payload, "not all finite")
 
 
-def test_codes_without_meaning() -> None:
+def test_invalid_codes_are_rejected() -> None:
     named = {
         "int8": "int8 code above 254",
         "int4": "int4 code above 14",
@@ -81,11 +82,11 @@ def test_codes_without_meaning() -> None:
         codec = parse_codec(spec)
         payload = payload_of(codec)
         payload[-1] = 0xFF
-        refuses(codec, payload, code)
+        assert_rejected(codec, payload, code)
 
 
-def test_indices_out_of_range_or_twice() -> None:
-    """Four kept of each 25: 16 indices of 5 bits, at the end of the payload."""
+def test_out_of_range_or_duplicate_indices_are_rejected() -> None:
+    """Keeping 4 of every 25 values puts 16 five-bit indices at the end of the payload."""
     codec = parse_codec({"topk": {"k": 4, "block": 25}})
     payload = payload_of(codec)
     twice, beyond = [0, 0, 0, 0] * 4, [0, 1, 2, 31] + [20, 21, 22, 23] * 3
@@ -93,24 +94,24 @@ def test_indices_out_of_range_or_twice() -> None:
         bad = payload.clone()
         number = sum(index << 5 * place for place, index in enumerate(indices))
         bad[-10:] = torch.tensor(list(number.to_bytes(10, "little")), dtype=torch.uint8)
-        refuses(codec, bad, match)
+        assert_rejected(codec, bad, match)
     short = parse_codec({"topk": {"k": 32, "block": 32}})  # the last block has 4 values
     whole = short.encode(torch.randn(128))[: 4 * 100].clone()
     indices = [*range(32)] * 3 + [0, 1, 2, 4]
     number = sum(index << 5 * place for place, index in enumerate(indices))
     tail = torch.tensor(list(number.to_bytes(63, "little")), dtype=torch.uint8)
-    refuses(short, torch.cat([whole, tail]), "beyond its block of 32 or the vector of 100 values")
+    assert_rejected(short, torch.cat([whole, tail]), "beyond its block of 32 or the vector of 100 values")
 
 
-def test_counts_that_promise_too_much() -> None:
+def test_counts_that_exceed_the_payload_are_rejected() -> None:
     codec = parse_codec([{"threshold": {"absolute": 1e9, "block": 25}}, "fp32"])
     payload = payload_of(codec)
     assert payload.tolist() == [0, 0, 0], "four counts of 5 bits, nothing else"
     payload[0] = 9
-    refuses(codec, payload, "it counts 9 values, more than its 3 bytes can place")
+    assert_rejected(codec, payload, "it counts 9 values, but 3 bytes cannot index that many")
 
 
-def test_totals_that_cannot_be_added_to() -> None:
+def test_mismatched_accumulators_are_rejected() -> None:
     codec = parse_codec("int8")
     payload = payload_of(codec)
     with pytest.raises(ValueError, match=r"total: expected fp32 \[100\], got torch.bfloat16"):
@@ -121,7 +122,7 @@ def test_totals_that_cannot_be_added_to() -> None:
         codec.add(payload, torch.zeros(103))
 
 
-def test_a_payload_may_lie_at_any_address(codec: Codec) -> None:
+def test_unaligned_payloads_decode(codec: Codec) -> None:
     """Payloads of several vectors arrive in one buffer."""
     payload = payload_of(codec)
     buffer = torch.cat([payload[:3], payload, payload[:5]])

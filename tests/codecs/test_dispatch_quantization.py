@@ -1,4 +1,4 @@
-"""Rows in fewer bits: how many bytes, how large an error, and what must come through whatever the format."""
+"""Tests for dispatch quantization: wire size, error bounds and special values."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ ROUNDED = {name: form for name, form in FORMATS.items() if form.block is not Non
 DTYPES = (torch.float32, torch.bfloat16, torch.float64)
 
 
-def through(form: RowFormat, rows: torch.Tensor) -> torch.Tensor:
-    """What arrives of rows."""
+def round_trip(form: RowFormat, rows: torch.Tensor) -> torch.Tensor:
+    """Quantize and dequantize `rows`."""
     layout = VectorLayout(form, rows.shape[1], rows.dtype)
     packed = layout.start(rows).wait()
     assert packed.shape == (len(rows), layout.row_bytes)
-    (arrived,) = layout.unpack(packed, CPU)
-    assert (arrived.shape, arrived.dtype) == (rows.shape, rows.dtype)
-    return arrived
+    (decoded,) = layout.unpack(packed, CPU)
+    assert (decoded.shape, decoded.dtype) == (rows.shape, rows.dtype)
+    return decoded
 
 
 def error(form: RowFormat, rows: torch.Tensor, where: slice | torch.Tensor = slice(None)) -> float:
-    """Of some channels, relative to them."""
-    lost = through(form, rows) - rows
+    """Return the relative quantization error of the channels selected by `where`."""
+    lost = round_trip(form, rows) - rows
     return float(lost[:, where].norm() / rows[:, where].norm())
 
 
@@ -50,10 +50,10 @@ def error(form: RowFormat, rows: torch.Tensor, where: slice | torch.Tensor = sli
         ("deep", "summed", 0.0075, 0.006, 0.012),
     ],
 )
-def test_errors_are_as_small_as_said(
+def test_quantization_error_is_within_documented_bounds(
     level: str, kind: str, gaussian: float, outliers: float, ordinary: float
 ) -> None:
-    """Of Gaussian rows; of the same where one channel in a hundred is 20 times larger; and of the others there."""
+    """Covers Gaussian rows, rows in which 1 % of channels are 20x outliers, and the other channels of those rows."""
     form = FORMATS[f"{level}, {kind}"]
     generator = torch.Generator().manual_seed(0)
     rows = torch.randn(256, 2048, generator=generator)
@@ -73,21 +73,21 @@ def test_errors_are_as_small_as_said(
     order=st.integers(-30, 30),
     seed=st.integers(0, 99),
 )
-def test_any_row_arrives(
+def test_round_trip_for_any_shape_and_scale(
     form: RowFormat, dtype: torch.dtype, width: int, count: int, order: int, seed: int
 ) -> None:
-    """As many bytes as planned, a row the same in any company, zeros as zeros, the rest within its format's step."""
+    """Checks the predicted size, independence from the batch, exact zeros and the error bound."""
     rows = 10.0**order * torch.randn(count + 1, width, generator=torch.Generator().manual_seed(seed))
     rows[0] = 0.0
     rows[:, : width // 2] *= torch.arange(count + 1).view(-1, 1) % 2  # blocks of zeros
     rows = rows.to(dtype)
-    arrived = through(form, rows)
+    decoded = round_trip(form, rows)
     assert VectorLayout(form, width, dtype).row_bytes == form.row_bytes(width, dtype.itemsize)
-    assert not arrived[0].any()
-    for row, found in zip(rows, arrived, strict=True):
-        if not form.rotated:  # a matrix product of another size may end in another bit
-            assert torch.equal(through(form, row[None]), found[None])
-        lost, largest = (found - row).double().norm(), float(row.abs().max())
+    assert not decoded[0].any()
+    for row, actual in zip(rows, decoded, strict=True):
+        if not form.rotated:  # matmul rounding can depend on the batch size
+            assert torch.equal(round_trip(form, row[None]), actual[None])
+        lost, largest = (actual - row).double().norm(), float(row.abs().max())
         step = 2**-8 if form.block is None else 2**0.125 / (2 ** (form.bits or 0) - 2)
         spread = math.sqrt(width) * (math.sqrt(min(width, 128)) if form.rotated else 1)
         assert lost <= 1.01 * (step + 2**-8 * (dtype == torch.bfloat16)) * spread * largest
@@ -95,16 +95,16 @@ def test_any_row_arrives(
 
 @pytest.mark.parametrize("poison", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("name", FORMATS)
-def test_what_is_not_finite_stays_so(name: str, poison: float) -> None:
-    """The step's verdict must see it, wherever it looks; the other rows do not."""
+def test_non_finite_values_propagate(name: str, poison: float) -> None:
+    """The commit vote must see the non-finite value, and other rows must be unaffected."""
     rows = torch.randn(3, 300, generator=torch.Generator().manual_seed(0))
-    clean = through(FORMATS[name], rows)
+    clean = round_trip(FORMATS[name], rows)
     rows[1, 170] = poison
-    arrived = through(FORMATS[name], rows)
+    decoded = round_trip(FORMATS[name], rows)
     if name in ROUNDED:
-        assert not arrived[1].isfinite().any()
-    assert not arrived[1, 170].isfinite()
-    assert torch.equal(arrived[::2], clean[::2])
+        assert not decoded[1].isfinite().any()
+    assert not decoded[1, 170].isfinite()
+    assert torch.equal(decoded[::2], clean[::2])
 
 
 @pytest.mark.parametrize("name", FORMATS)
@@ -120,36 +120,35 @@ def test_other_columns_are_exact(name: str) -> None:
     ids, weights = torch.arange(-1, 5).view(2, 3).to(torch.int16), torch.rand(2, 3)
     layout = VectorLayout(FORMATS[name], 33, torch.bfloat16, (3, torch.int16), (3, torch.float32))
     packed = layout.start(torch.randn(2, 33).bfloat16(), ids, weights).wait()
-    _, *beside = layout.unpack(packed, CPU)
-    assert torch.equal(beside[0], ids)
-    assert torch.equal(beside[1], weights)
+    _, *extra = layout.unpack(packed, CPU)
+    assert torch.equal(extra[0], ids)
+    assert torch.equal(extra[1], weights)
     assert torch.equal(layout.beside(packed, 0), ids)
 
 
 @pytest.mark.parametrize("width", [1, 2, 100, 128, 300, 2880])
-def test_a_rotation_can_be_turned_back(width: int) -> None:
+def test_rotation_is_orthogonal_and_invertible(width: int) -> None:
     rows = torch.randn(5, width, generator=torch.Generator().manual_seed(width))
-    there = rotate(rows)
-    torch.testing.assert_close(there.norm(dim=1), rows.norm(dim=1))
-    torch.testing.assert_close(rotate(there, back=True), rows, rtol=1e-5, atol=1e-5)
+    rotated = rotate(rows)
+    torch.testing.assert_close(rotated.norm(dim=1), rows.norm(dim=1))
+    torch.testing.assert_close(rotate(rotated, back=True), rows, rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_autocast_changes_nothing(name: str) -> None:
     rows = torch.randn(4, 200, generator=torch.Generator().manual_seed(0))
-    expected = through(FORMATS[name], rows)
+    expected = round_trip(FORMATS[name], rows)
     with torch.autocast("cpu", torch.bfloat16):
-        assert torch.equal(through(FORMATS[name], rows), expected)
+        assert torch.equal(round_trip(FORMATS[name], rows), expected)
 
 
-def test_many_rows_are_worked_on_in_parts() -> None:
-    """In host memory; each as if it were alone."""
+def test_cpu_chunking_does_not_change_the_result() -> None:
     rows, form = torch.randn(900, 300, generator=torch.Generator().manual_seed(0)), FORMATS["half, copied"]
-    assert torch.equal(through(form, rows), torch.cat([through(form, part) for part in rows.split(7)]))
+    assert torch.equal(round_trip(form, rows), torch.cat([round_trip(form, part) for part in rows.split(7)]))
 
 
-def test_vectors_that_autograd_expanded() -> None:
+def test_expanded_tensors_are_supported() -> None:
     """The gradient of a sum has stride 0."""
     ones = torch.ones(()).expand(3, 200)
     for form in FORMATS.values():
-        assert torch.equal(through(form, ones), through(form, ones.clone()))
+        assert torch.equal(round_trip(form, ones), round_trip(form, ones.clone()))

@@ -1,4 +1,4 @@
-"""Nothing is lost for good: what was sent and what is left add up to what was given, whatever the rounds' fate."""
+"""Tests that the transmitted values plus the residual equal the input, across committed and failed rounds."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.codecs import ErrorFeedback, PoisonedError, parse_codec
+from moe_fragment.codecs import ErrorFeedback, NonFiniteError, parse_codec
 
 SPECS: list[Any] = [
     "none", "bf16", "int4", "int2", {"int2": {"rounding": "stochastic"}}, "sign", "sigma", "fp4",
@@ -23,12 +23,12 @@ def deltas(rounds: int) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("spec", SPECS, ids=str)
 @pytest.mark.parametrize("decay", [0.0, 0.95, 1.0])
-def test_sent_and_left_are_what_was_given(spec: Any, decay: float) -> None:
+def test_sent_plus_residual_equals_input(spec: Any, decay: float) -> None:
     codec, feedback = parse_codec(spec), ErrorFeedback(SIZE, decay)
     for seed, delta in enumerate(deltas(3)):
         old = feedback.state.clone()
         sent = codec.decode(feedback.encode(codec, delta, seed=seed), SIZE)
-        assert torch.equal(feedback.state, old), "until the round is through"
+        assert torch.equal(feedback.state, old), "the residual must not change before commit"
         feedback.commit()
         assert torch.allclose(sent + feedback.state, decay * old + delta, atol=1e-6)
     assert not codec.lossless or not feedback.state.any()
@@ -36,7 +36,7 @@ def test_sent_and_left_are_what_was_given(spec: Any, decay: float) -> None:
 
 @pytest.mark.parametrize("spec", SPECS, ids=str)
 def test_fifty_rounds_lose_nothing(spec: Any) -> None:
-    """With decay 1; every third round fails, and its delta is given again with the next."""
+    """Uses decay 1. Every third round fails, and its delta is added to the next one."""
     codec, feedback = parse_codec(spec), ErrorFeedback(SIZE, 1.0)
     arrived, given, missed = torch.zeros(SIZE), torch.zeros(SIZE), torch.zeros(SIZE)
     for round_, delta in enumerate(deltas(50)):
@@ -52,7 +52,7 @@ def test_fifty_rounds_lose_nothing(spec: Any) -> None:
     assert torch.allclose(arrived + feedback.state + missed, given, atol=2e-4)
 
 
-def test_a_constant_arrives_although_topk_never_sends_it_at_first() -> None:
+def test_topk_eventually_sends_small_values() -> None:
     """Small values wait in the residual until they are the largest."""
     codec, feedback = parse_codec({"topk": {"k": 1, "block": 4}}), ErrorFeedback(4, 1.0)
     delta, arrived = torch.tensor([1.0, 0.4, 0.3, 0.2]), torch.zeros(4)
@@ -62,25 +62,25 @@ def test_a_constant_arrives_although_topk_never_sends_it_at_first() -> None:
     assert torch.allclose(arrived / 200, delta, atol=0.02)
 
 
-def test_poison_leaves_the_residual_as_it_was() -> None:
+def test_non_finite_delta_leaves_the_residual_unchanged() -> None:
     codec, feedback = parse_codec("int2"), ErrorFeedback(SIZE, 0.95)
     good = deltas(1)[0]
     feedback.encode(codec, good)
     feedback.commit()
     state = feedback.state.clone()
     feedback.encode(codec, good)
-    with pytest.raises(PoisonedError):
+    with pytest.raises(NonFiniteError):
         feedback.encode(codec, good.where(good < 2, torch.nan))
     assert torch.equal(feedback.state, state)
     assert feedback.pending is None
-    with pytest.raises(RuntimeError, match="commit without an encode"):
+    with pytest.raises(RuntimeError, match="no residual is pending"):
         feedback.commit()
     feedback.encode(codec, good.view(3, 100).to(torch.float64))
     feedback.commit()
     assert not torch.equal(feedback.state, state)
 
 
-def test_a_checkpoint_continues_where_it_was_even_during_a_round() -> None:
+def test_state_can_be_restored_during_a_round() -> None:
     codec, one, other = parse_codec("sign"), ErrorFeedback(SIZE, 0.9), ErrorFeedback(SIZE, 0.9)
     first, second = deltas(2)
     one.encode(codec, first)
@@ -94,11 +94,11 @@ def test_a_checkpoint_continues_where_it_was_even_during_a_round() -> None:
     assert torch.equal(other.state, one.state)
     assert torch.equal(other.encode(codec, first), one.encode(codec, first))
     other.pending = None
-    with pytest.raises(RuntimeError, match="commit without"):
+    with pytest.raises(RuntimeError, match="no residual is pending"):
         other.commit()
 
 
-def test_what_does_not_fit() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     feedback = ErrorFeedback(4, 0.5)
     with pytest.raises(ValueError, match="decay: expected 0 to 1, got 1.5"):
         ErrorFeedback(4, 1.5)

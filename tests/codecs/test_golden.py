@@ -1,4 +1,4 @@
-"""Error and size on a Gaussian against figures from theory or the papers; rounding without bias."""
+"""Tests of codec error, size and bias on Gaussian data against theoretical and published values."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def test_relative_error_of_a_gaussian(gaussian: torch.Tensor, spec: Any, expecte
 
 
 @pytest.mark.parametrize("size", [100_000, SIZE])
-def test_int4_with_one_scale_errs_by_its_step(gaussian: torch.Tensor, size: int) -> None:
-    """step / sqrt(12): .186 where the largest of the vector is 4.5, as of 10^5 values; it grows with the vector."""
+def test_per_tensor_int4_error_matches_theory(gaussian: torch.Tensor, size: int) -> None:
+    """The error is step / sqrt(12): 0.186 for a maximum of 4.5, which is typical of 10^5 values."""
     vector = gaussian[:size]
     step = float(vector.abs().max()) / 7
     assert relative_error({"int4": {"block": None}}, vector) == pytest.approx(step / math.sqrt(12), rel=0.01)
@@ -54,14 +54,14 @@ def test_int4_with_one_scale_errs_by_its_step(gaussian: torch.Tensor, size: int)
 
 
 def test_stochastic_rounding_doubles_the_squared_error(gaussian: torch.Tensor) -> None:
-    """Of a fraction f of a step: f (1 - f), on average 1/6, against 1/12."""
+    """For a fractional part f the variance is f (1 - f), which averages 1/6, versus 1/12 for round-to-nearest."""
     ratio = relative_error({"int8": {"rounding": "stochastic"}}, gaussian) / relative_error("int8", gaussian)
     assert ratio == pytest.approx(math.sqrt(2), rel=0.01)
 
 
 @pytest.mark.parametrize("width", [2, 4, 8])
 def test_stochastic_rounding_is_unbiased(width: int) -> None:
-    """The mean over seeds is within 5 deviations of the value; nearest rounding is not."""
+    """The mean over seeds is within 5 standard errors of the input."""
     vector = torch.randn(256, generator=torch.Generator().manual_seed(1))
     codec = parse_codec({f"int{width}": {"rounding": "stochastic"}})
     rounds = torch.stack([codec.decode(codec.encode(vector, seed=seed), 256) for seed in range(400)])
@@ -72,7 +72,7 @@ def test_stochastic_rounding_is_unbiased(width: int) -> None:
 
 
 def test_sparseloco_ratio_and_error(gaussian: torch.Tensor) -> None:
-    """4096 * 32 / (64 * (12 + 2)) = 146.3 without codebooks; two of four bins in use, .111 of what travels."""
+    """The ratio is 4096 * 32 / (64 * (12 + 2)) = 146.3 without codebooks, and the kept values' error is 0.111."""
     codec = parse_codec([{"topk": {"k": 64, "block": 4096}}, "sigma"])
     payload = codec.encode(gaussian)
     assert gaussian.nbytes / len(payload) == pytest.approx(4096 * 32 / (64 * 14), rel=0.02)
@@ -83,7 +83,7 @@ def test_sparseloco_ratio_and_error(gaussian: torch.Tensor) -> None:
     error = (decoded - gaussian)[sent].norm() / gaussian[sent].norm()
     assert float(error) == pytest.approx(0.111, rel=0.03)
     levels = decoded[:4096].unique()
-    assert levels.numel() == 3, "two of the bins, and what did not travel"
+    assert levels.numel() == 3, "two bins, and zero for dropped values"
     assert levels[[0, 2]].tolist() == pytest.approx([-2.745, 2.745], rel=0.02)
 
 
@@ -93,9 +93,9 @@ def test_sparseloco_ratio_and_error(gaussian: torch.Tensor) -> None:
      [{"threshold": {"rms": 2.4}}, "sigma"]],
     ids=str,
 )  # fmt: skip
-def test_bits_are_those_of_a_large_vector(gaussian: torch.Tensor, spec: Any) -> None:
+def test_reported_bits_match_the_payload_size(gaussian: torch.Tensor, spec: Any) -> None:
     codec = parse_codec(spec)
-    tolerance = 1e-4 if codec.payload_bytes(SIZE) else 0.02  # of `threshold`, bits is an expectation
+    tolerance = 1e-4 if codec.payload_bytes(SIZE) else 0.02  # `threshold` reports an expected size
     assert 8 * len(codec.encode(gaussian)) / SIZE == pytest.approx(codec.bits, rel=tolerance)
 
 
@@ -107,8 +107,8 @@ def test_threshold_density_of_a_gaussian(gaussian: torch.Tensor, share: float) -
     assert kept / SIZE == pytest.approx(codec.sparsifier.density, rel=0.05)
 
 
-def test_sigma_means_are_those_of_the_bins(gaussian: torch.Tensor) -> None:
-    """The quantiser against a plain loop over one block."""
+def test_sigma_decodes_to_bin_means(gaussian: torch.Tensor) -> None:
+    """The reference is a plain loop over one block."""
     block = gaussian[:4096] + 0.3
     codec = parse_codec("sigma")
     decoded = codec.decode(codec.encode(block), 4096)

@@ -1,4 +1,4 @@
-"""Rows of columns survive the wire bit for bit, whatever their types and however few they are."""
+"""Tests that packed rows round-trip bit-exactly for any dtypes and row count."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ COLUMNS = st.lists(st.tuples(st.integers(1, 9), st.sampled_from(DTYPES)), min_si
 @settings(deadline=None, max_examples=60)
 @given(columns=COLUMNS, rows=st.integers(0, 5), seed=st.integers(0, 99))
 def test_unpack_is_the_inverse_of_pack(columns: list[tuple[int, torch.dtype]], rows: int, seed: int) -> None:
-    """Odd widths put later columns at odd addresses; sglang#38773: no row at all."""
+    """Includes misaligned columns and zero rows (sglang#38773)."""
     layout = RowLayout(tuple(columns))
     generator = torch.Generator().manual_seed(seed)
     tensors = [
@@ -31,7 +31,6 @@ def test_unpack_is_the_inverse_of_pack(columns: list[tuple[int, torch.dtype]], r
 
 
 def test_nan_and_signed_zero_survive() -> None:
-    """What travels are bytes, not numbers."""
     layout = RowLayout(((3, torch.float32),))
     row = torch.tensor([[float("nan"), -0.0, float("-inf")]])
     (back,) = layout.unpack(layout.pack(row), torch.device("cpu"))
@@ -39,8 +38,8 @@ def test_nan_and_signed_zero_survive() -> None:
 
 
 @pytest.mark.parametrize("rows", [0, 4])
-def test_gradients_that_autograd_expanded(rows: int) -> None:
-    """The gradient of a sum has stride 0; without rows it even counts as contiguous."""
+def test_expanded_and_strided_tensors_are_supported(rows: int) -> None:
+    """The gradient of a sum has stride 0, and counts as contiguous when it is empty."""
     layout = RowLayout(((3, torch.float32), (2, torch.float32)))
     expanded = torch.ones(()).expand(rows, 3)
     strided = torch.arange(2.0 * rows).view(2, rows).t()
@@ -51,7 +50,7 @@ def test_gradients_that_autograd_expanded(rows: int) -> None:
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_rows_of_a_gpu_are_packed_into_pinned_memory_and_come_back() -> None:
+def test_gpu_rows_round_trip_through_pinned_memory() -> None:
     layout = RowLayout(((8, torch.bfloat16), (2, torch.int16), (2, torch.float32)))
     device = torch.device("cuda")
     tensors = (

@@ -1,4 +1,4 @@
-"""Codecs as recipes write them, and one clear sentence for those that cannot be."""
+"""Tests for parsing codec specifications and reporting invalid ones."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_specs(spec: Any, value_bits: int, sparse: bool, bits: float) -> None:
     ],
     ids=str,
 )
-def test_mistakes_are_named(spec: Any, message: str) -> None:
+def test_invalid_specs_give_one_line_errors(spec: Any, message: str) -> None:
     with pytest.raises(ValueError) as caught:  # noqa: PT011 (compared in full below)
         parse_codec(spec)
     assert str(caught.value).startswith(message)
@@ -89,8 +89,7 @@ def test_mistakes_are_named(spec: Any, message: str) -> None:
     assert not isinstance(caught.value, ValidationError)
 
 
-def test_a_recipe_names_the_field() -> None:
-    """As a section with a codec would report it."""
+def test_recipe_error_includes_the_field_path() -> None:
 
     class Sync(Section):
         model_config = ConfigDict(arbitrary_types_allowed=True)
@@ -102,8 +101,9 @@ def test_a_recipe_names_the_field() -> None:
     assert explain(caught.value, "run.yaml") == "run.yaml: codec.topk.k: expected at least 1, got 0"
 
 
-def test_a_stage_is_found_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A module in the stages' package is found without being named anywhere."""
+def test_new_stage_modules_are_discovered_automatically(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "halved.py").write_text(
         textwrap.dedent(
             """
@@ -130,8 +130,9 @@ def test_a_stage_is_found_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         sys.modules.pop(f"{stages.__name__}.halved", None)
 
 
-def test_a_name_has_one_stage() -> None:
+def test_duplicate_stage_name_is_rejected() -> None:
     with pytest.raises(
-        ValueError, match="codec stage 'int8' is moe_fragment.codecs.stages.integers.Int8 already"
+        ValueError,
+        match="codec stage 'int8' is already registered by moe_fragment.codecs.stages.integers.Int8",
     ):
         stage("int8")(STAGES["fp32"])

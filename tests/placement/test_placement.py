@@ -21,7 +21,7 @@ REPLICATED = Placement(
 )
 
 
-def test_who_holds_what() -> None:
+def test_expert_and_holder_lookups() -> None:
     assert SCATTERED.experts_of(3, 0) == (4, 0, 2)  # packed order, not sorted
     assert SCATTERED.experts_of(1, 1) == (2, 3, 4)
     assert SCATTERED.holders(3, 4) == (0,)
@@ -39,7 +39,7 @@ def test_replicated_experts() -> None:
     assert [REPLICATED.holders(1, expert) for expert in range(3)] == [(0,), (1,), (2,)]
 
 
-def test_a_token_uses_its_own_clusters_copy_or_the_nearest() -> None:
+def test_serving_prefers_the_local_then_the_nearest_replica() -> None:
     assert REPLICATED.serving(0, 0) == (0, 0, 1)
     assert REPLICATED.serving(0, 1) == (0, 1, 1)
     assert REPLICATED.serving(0, 2) == (0, 0, 1)
@@ -47,7 +47,7 @@ def test_a_token_uses_its_own_clusters_copy_or_the_nearest() -> None:
 
 
 @pytest.mark.parametrize("placement", [SCATTERED, REPLICATED])
-def test_it_survives_json_pickle_and_deepcopy(placement: Placement) -> None:
+def test_placement_survives_json_pickle_and_deepcopy(placement: Placement) -> None:
     again = Placement.from_dict(json.loads(json.dumps(placement.to_dict())))
     assert again == placement
     assert hash(again) == hash(placement)
@@ -63,7 +63,7 @@ def test_order_and_names_are_part_of_equality() -> None:
     assert Placement.from_dict(data) != SCATTERED
 
 
-def test_what_is_asked_must_exist() -> None:
+def test_out_of_range_lookups_are_rejected() -> None:
     with pytest.raises(PlacementError, match="layer 0 is not in the placement, which has 1, 3"):
         SCATTERED.holders(0, 0)
     with pytest.raises(PlacementError, match="expected an expert id from 0 to 4, got 5"):
@@ -73,7 +73,7 @@ def test_what_is_asked_must_exist() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
+    ("change", "message"),
     [
         ({"version": 2}, "version: expected 1, the only one this moe_fragment reads, got 2"),
         ({"version": 2, "later": 1}, "version: expected 1"),
@@ -104,12 +104,12 @@ def test_what_is_asked_must_exist() -> None:
         ({"layers": {"0": [[0, 1], [2]], "1": [[0], [1]]}}, "layers[1]: no cluster holds expert 2"),
     ],
 )
-def test_a_bad_descriptor_says_what_and_where(change: dict[str, Any], sentence: str) -> None:
+def test_invalid_placement_error_names_the_field(change: dict[str, Any], message: str) -> None:
     data = {"version": 1, "clusters": ["a", "b"], "num_experts": 3, "layers": {"0": [[0, 1], [2]]}}
     assert Placement.from_dict(data).is_pinned
     with pytest.raises(PlacementError) as caught:
         Placement.from_dict(data | change)
-    assert str(caught.value).startswith(sentence)
+    assert str(caught.value).startswith(message)
 
 
 @pytest.mark.parametrize("field", ["version", "clusters", "num_experts", "layers"])
@@ -120,7 +120,7 @@ def test_a_missing_field_is_named(field: str) -> None:
         Placement.from_dict(data)
 
 
-def test_not_even_a_mapping() -> None:
+def test_non_mapping_is_rejected() -> None:
     with pytest.raises(PlacementError, match="expected a mapping"):
         Placement.from_dict([1])  # type: ignore[arg-type]
 

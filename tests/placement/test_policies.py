@@ -1,4 +1,4 @@
-"""Includes FAMBench 103: a number of experts that does not divide evenly."""
+"""Tests for placement policies, including expert counts that do not divide evenly (FAMBench 103)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_capacity_shares_in_proportion(capacities: Any, counts: tuple[int, ...])
     assert placement.counts() == {0: counts}
 
 
-def test_capacity_of_a_topology_is_its_ranks() -> None:
+def test_capacity_defaults_to_the_rank_count() -> None:
     link = {"bandwidth": "1 Gbit/s", "rtt": "1 ms"}
     fleet = Topology.from_dict(
         {
@@ -75,7 +75,7 @@ def test_manual(table: Any, layers: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
         (
             {"num_experts": 2},
@@ -162,10 +162,10 @@ def test_manual(table: Any, layers: Any) -> None:
         ),
     ],
 )
-def test_a_refusal_names_the_setting(options: dict[str, Any], sentence: str) -> None:
+def test_invalid_argument_error_names_the_setting(options: dict[str, Any], message: str) -> None:
     with pytest.raises(PlacementError) as caught:
         place_experts(**({"clusters": NAMES, "num_experts": 8, "layers": 2} | options))
-    assert str(caught.value).startswith(sentence)
+    assert str(caught.value).startswith(message)
 
 
 _CAPACITIES = st.lists(st.floats(min_value=1e-3, max_value=1e6), min_size=1, max_size=6)
@@ -183,7 +183,7 @@ def _placements(draw: st.DrawFn) -> tuple[Placement, str]:
 
 
 @given(_placements())
-def test_every_expert_has_exactly_one_place(drawn: tuple[Placement, str]) -> None:
+def test_every_expert_has_exactly_one_holder(drawn: tuple[Placement, str]) -> None:
     placement, policy = drawn
     assert placement.is_pinned
     for layer in placement.layers:
@@ -226,5 +226,5 @@ def test_shares_stay_within_one_of_their_quota(capacities: list[float], extra: i
     assert sum(shares) == total
     assert min(shares) >= 1
     quotas = [total * weight / sum(weights) for weight in weights]
-    if min(quotas) >= 1:  # otherwise the promise of at least one comes first
+    if min(quotas) >= 1:  # otherwise the minimum of one takes precedence
         assert all(abs(share - quota) < 1 for share, quota in zip(shares, quotas, strict=True))

@@ -1,1 +1,1 @@
-"""One module per stage of a codec; `parse_codec` finds every module in here by itself."""
+"""Codec stages. `parse_codec` imports every module in this package automatically."""

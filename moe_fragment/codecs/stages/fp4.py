@@ -1,7 +1,6 @@
-"""`fp4`: E3M0, a sign and three exponent bits, as Streaming DiLoCo sends its fragments.
+"""`fp4`: the E3M0 format of Streaming DiLoCo, with a sign bit and three exponent bits.
 
-The seven powers of two below the largest magnitude, which is the scale, and zero, which the eighth exponent stands
-for. A value goes to the nearest of them.
+A block's scale is its largest magnitude. Each value is rounded to zero or to the scale times 2**-k, k = 0 to 6.
 """
 
 from __future__ import annotations
@@ -9,14 +8,7 @@ from __future__ import annotations
 import torch
 
 from moe_fragment.codecs.bits import pack, unpack
-from moe_fragment.codecs.blocks import (
-    absmax,
-    by_block,
-    inverse,
-    look_up,
-    read_floats,
-    write_floats,
-)
+from moe_fragment.codecs.blocks import absmax, by_block, inverse, look_up, read_floats, write_floats
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import ValueFormat, stage
 from moe_fragment.settings.codec_stages import SCALE_BYTES, Fp4Options, block_count
@@ -28,10 +20,10 @@ _MAGNITUDES = [0.0, *(2.0**-power for power in range(6, -1, -1))]
 
 @stage("fp4")
 class Fp4(ValueFormat, Fp4Options):
-    """Half a byte a value: relative error .195 on a Gaussian, whatever the block, over 7 binary orders."""
+    """Four bits per value, covering 7 octaves. The relative error on Gaussian data is 0.195 at any block size."""
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """Code: 8 for a negative value, plus 7 for the scale itself, 6 for half of it, ... 0 for zero."""
+        """Encode each magnitude as 7 (the scale), 6 (half the scale), ... or 0 (zero), and add 8 if negative."""
         size, device = len(values), values.device
         scaled = scratch.get("scaled", size, torch.float32, device)
         scales = values.new_empty(block_count(size, self.block), 1)
@@ -42,7 +34,8 @@ class Fp4(ValueFormat, Fp4Options):
         sign = torch.bitwise_right_shift(pattern, 28, out=scratch.get("sign", size, torch.int32, device))
         sign.bitwise_and_(8)
         pattern.bitwise_and_(0x7FFFFFFF)
-        # Exponents round at 1.5, half-way between powers of two; half the smallest and more is not zero either.
+        # Exponents round up from a mantissa of 1.5. Values of at least half the smallest level round up to that
+        # level.
         smallest = _EXPONENT_BIAS - 6
         floor = torch.bitwise_right_shift(
             pattern, _EXPONENT_SHIFT, out=scratch.get("floor", size, torch.int32, device)
@@ -58,7 +51,6 @@ class Fp4(ValueFormat, Fp4Options):
         pack(codes, 4, out[split:])
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Power of two times scale."""
         split = block_count(len(out), self.block) * SCALE_BYTES
         scales = read_floats(payload[:split], "scales").view(-1, 1)
         codes = scratch.get("codes", len(out), torch.uint8, out.device)

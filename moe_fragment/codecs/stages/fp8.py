@@ -1,4 +1,4 @@
-"""`fp8`: E4M3, with an fp32 scale per block that takes the largest magnitude to 448, the largest number of E4M3."""
+"""`fp8`: the E4M3 format, with an fp32 scale per block that maps the largest magnitude to E4M3's maximum, 448."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import torch
 from moe_fragment.codecs.blocks import (
     absmax,
     by_block,
+    check_finite,
     inverse,
     look_up,
     read_floats,
-    refuse_poison,
     step_for,
     write_floats,
 )
@@ -24,10 +24,10 @@ _LARGEST = torch.finfo(_DTYPE).max
 
 @stage("fp8")
 class Fp8(ValueFormat, Fp8Options):
-    """4 significant bits over 18 binary orders: relative error .026 on a Gaussian, whatever the block."""
+    """One byte per value: 4 significant bits over 18 octaves. The relative error on Gaussian data is 0.026."""
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """Rounds to nearest even."""
+        """Scale each block and cast it to E4M3 with round-to-nearest-even."""
         scaled = scratch.get("scaled", len(values), torch.float32, values.device)
         scales = values.new_empty(block_count(len(values), self.block), 1)
         for scale_B1, values_BW, scaled_BW in by_block(self.block, scales, values, scaled):
@@ -38,11 +38,10 @@ class Fp8(ValueFormat, Fp8Options):
         out[split:].view(_DTYPE).copy_(scaled)
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Number times scale."""
         split = block_count(len(out), self.block) * SCALE_BYTES
         scales = read_floats(payload[:split], "scales").view(-1, 1)
         numbers = torch.arange(256, dtype=torch.uint8, device=out.device).view(_DTYPE).float()
         look_up(numbers, payload[split:], out, scratch)  # ten times as fast as the conversion on a CPU
-        refuse_poison(out, "corrupt payload: an fp8 code that is no number")
+        check_finite(out, "corrupt payload: an fp8 code is NaN")
         for scale_B1, out_BW in by_block(self.block, scales, out):
             out_BW.mul_(scale_B1)

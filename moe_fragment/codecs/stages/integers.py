@@ -1,7 +1,7 @@
-"""`int8`, `int4` and `int2`: a symmetric grid over each block, its step an fp32 scale.
+"""`int8`, `int4` and `int2`: symmetric blockwise quantization with one fp32 scale per block.
 
 The 2**(b-1) - 1 levels on each side of zero end at the block's largest magnitude, so zero and the largest value are
-exact. `stochastic` rounding is unbiased: a value goes up with the probability of its distance from the level below.
+exact. `stochastic` rounding is unbiased: a value rounds up with a probability equal to its fractional part.
 """
 
 from __future__ import annotations
@@ -9,14 +9,7 @@ from __future__ import annotations
 import torch
 
 from moe_fragment.codecs.bits import pack, unpack
-from moe_fragment.codecs.blocks import (
-    absmax,
-    by_block,
-    inverse,
-    read_floats,
-    step_for,
-    write_floats,
-)
+from moe_fragment.codecs.blocks import absmax, by_block, inverse, read_floats, step_for, write_floats
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import ValueFormat, stage
 from moe_fragment.settings.codec_stages import (
@@ -31,7 +24,7 @@ from moe_fragment.settings.codec_stages import (
 
 class _Integer(ValueFormat, IntegerOptions):
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """Codes are level + `levels`, so from 0 to 2 `levels`."""
+        """Quantize each block, and offset the signed levels to unsigned codes from 0 to `2 * levels`."""
         size, device, levels = len(values), values.device, self.levels
         scaled = scratch.get("scaled", size, torch.float32, device)
         codes = scratch.get("codes", size, torch.uint8, device)
@@ -44,7 +37,7 @@ class _Integer(ValueFormat, IntegerOptions):
         else:
             noise = scratch.get("noise", size, torch.float32, device)
             noise.uniform_(generator=torch.Generator(device).manual_seed(seed))
-            # Up to here a level may be off by a rounding error, and the noise may round up to 1.
+            # Clamp because floating-point error in the scaling or the noise can push a level out of range.
             scaled.add_(noise).floor_().add_(levels).clamp_(0, 2 * levels)
         codes.copy_(scaled)
         split = scales.numel() * SCALE_BYTES
@@ -52,7 +45,6 @@ class _Integer(ValueFormat, IntegerOptions):
         pack(codes, self.width, out[split:])
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Level times scale."""
         split = block_count(len(out), self.block) * SCALE_BYTES
         scales = read_floats(payload[:split], "scales").view(-1, 1)
         codes = scratch.get("codes", len(out), torch.uint8, out.device)
@@ -66,14 +58,14 @@ class _Integer(ValueFormat, IntegerOptions):
 
 @stage("int8")
 class Int8(_Integer, Int8Options):
-    """127 levels on each side."""
+    """8-bit quantization to the levels -127 to 127."""
 
 
 @stage("int4")
 class Int4(_Integer, Int4Options):
-    """7 levels on each side."""
+    """4-bit quantization to the levels -7 to 7."""
 
 
 @stage("int2")
 class Int2(_Integer, Int2Options):
-    """Only -1, 0 and 1."""
+    """2-bit quantization to the levels -1, 0 and 1."""

@@ -1,15 +1,15 @@
-"""`pursuit`: any number of bits a value, also a small part of one, spent where they lower the loss most.
+"""`pursuit`: sparse sign quantization by matching pursuit, at any bit rate, including below one bit per value.
 
-A stroke describes one block: of each group of its values where the largest is and its sign, and one magnitude for all
-of these. Further strokes of a block describe what the earlier ones have left (matching pursuit). A payload has a fixed
-number of them: those that take most from the squared error, times the size of the block's gradient if the sender knows
-that. Adam and Muon move all weights alike, however little the loss depends on one; so the row of a rare token has to
-wait, with error feedback, and a norm gets several strokes each time.
+An atom approximates one block. It holds the position and sign of the largest value in each group of the block, and
+one shared magnitude. Each further atom approximates the remaining residual. A payload has a fixed number of atoms:
+those that reduce the squared error most, weighted by the block's gradient norm if available. The weighting matters
+because Adam and Muon update all weights by similar amounts, however little they affect the loss. A rare token's
+embedding therefore accumulates in the error-feedback residual, while a norm layer gets several atoms in every round.
 
-On the wire: the largest magnitude in fp32; for each block a 1 for each stroke and a 0; the strokes' magnitudes, in half
-octaves below the largest; their places and signs. First strokes of all blocks come before second ones.
+Payload: the largest magnitude in fp32; each block's atom count in unary; the atoms' magnitudes, in half octaves
+below the largest; their positions and signs. The first atoms of all blocks precede the second atoms.
 
-Legend: B blocks, G groups of a block, W values of a group, D strokes that a block can have, S strokes of a payload.
+Legend: B blocks, G groups per block, W values per group, D maximum atoms per block, S atoms per payload.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from moe_fragment.settings.codec_stages import SCALE_BYTES, PursuitOptions, bloc
 _TOP = 2**PursuitOptions.level_bits - 1
 _LEVELS = (0.0, *(2 ** ((level - _TOP) / 2) for level in range(1, _TOP + 1)))
 _LARGEST = torch.finfo(torch.float32).max
-_LEAST_WEIGHT = 1e-3
-"""Of the mean: what has no gradient still decays, and gets strokes that nobody else needs."""
+_MIN_WEIGHT = 1e-3
+"""A block's minimum error weight, relative to the mean. Parameters with zero gradient still change by weight decay."""
 
 
 @stage("pursuit")
 class Pursuit(ValueFormat, PursuitOptions):
-    """Strokes, shared out among blocks."""
+    """Matching-pursuit quantizer that gives more bits to the blocks with more gradient-weighted error."""
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """For the least squared error."""
-        self.encode_for(None, values, out, scratch, seed)
+        """Encode `values` to minimize the unweighted squared error."""
+        self.encode_weighted(None, values, out, scratch, seed)
 
-    def encode_for(
+    def encode_weighted(
         self,
         gradient: torch.Tensor | None,
         values: torch.Tensor,
@@ -45,19 +45,19 @@ class Pursuit(ValueFormat, PursuitOptions):
         scratch: Scratch,
         seed: int,
     ) -> None:
-        """All strokes that blocks could have are drawn, and the best kept."""
+        """Run matching pursuit on every block, and keep the atoms that reduce the gradient-weighted error most."""
         size = len(values)
         if not size:
             return
         weight_B = 1.0 if gradient is None else self._weights(gradient, scratch)
-        left_BGW, largest = self._blocks(values, scratch)
-        strokes = [_stroke(left_BGW, scratch) for _ in range(self.depth)]
-        gain_DB, level_DB, code_DBG = (torch.stack(parts) for parts in zip(*strokes, strict=True))
-        # A stroke is of no use without those before it.
+        residual_BGW, largest = self._blocks(values, scratch)
+        atoms = [_extract_atom(residual_BGW, scratch) for _ in range(self.depth)]
+        gain_DB, level_DB, code_DBG = (torch.stack(parts) for parts in zip(*atoms, strict=True))
+        # An atom depends on the earlier atoms of its block, so it must not rank above them.
         best_S = (
             (gain_DB.cummin(0).values * weight_B).flatten().topk(self.strokes(size), sorted=False).indices
         )
-        count_B = torch.bincount(best_S % len(left_BGW), minlength=len(left_BGW))
+        count_B = torch.bincount(best_S % len(residual_BGW), minlength=len(residual_BGW))
         kept_DB = torch.arange(self.depth, device=values.device)[:, None] < count_B
         tally = torch.ones(len(count_B) + len(best_S), dtype=torch.uint8, device=values.device)
         tally[(count_B + 1).cumsum(0) - 1] = 0
@@ -68,35 +68,35 @@ class Pursuit(ValueFormat, PursuitOptions):
             pack(codes, bits, packed)
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Strokes are added in their order, so that all receivers come to the same bits."""
+        """Sum the payload's atoms in a fixed order, so that all receivers get bit-identical results."""
         size, blocks = len(out), block_count(len(out), self.block)
         if not size:
             return
         largest = read_floats(payload[:SCALE_BYTES], "scales")
-        found = []
+        sections = []
         for count, bits, packed in self._parts(payload, size):
-            found.append(payload.new_empty(count))
-            unpack(packed, bits, found[-1], scratch)
-        tally, level_S, code_SG = found[0], found[1], found[2].view(-1, self.block // self.group)
+            sections.append(payload.new_empty(count))
+            unpack(packed, bits, sections[-1], scratch)
+        tally, level_S, code_SG = sections[0], sections[1], sections[2].view(-1, self.block // self.group)
         ends_B = (tally == 0).nonzero().flatten()
         count_B = ends_B.diff(prepend=ends_B.new_tensor([-1])) - 1
         if len(ends_B) != blocks or tally[-1] or count_B.max() > self.depth:
             raise ValueError(
-                f"corrupt payload: it does not share {len(level_S)} strokes among {blocks} blocks"
+                f"corrupt payload: its per-block counts do not match {len(level_S)} atoms in {blocks} blocks"
             )
         value_SG = out.new_tensor(_LEVELS)[level_S.long(), None] * (2.0 * (code_SG & 1) - 1)
-        place_SG = (code_SG >> 1) + torch.arange(0, self.block, self.group, device=out.device)
+        index_SG = (code_SG >> 1) + torch.arange(0, self.block, self.group, device=out.device)
         total = scratch.get("left", blocks * self.block, torch.float32, out.device).zero_()
         first = 0
         for depth in range(int(count_B.max())):
             starts = (count_B > depth).nonzero() * self.block
-            own = slice(first, first + len(starts))
-            total.index_add_(0, (starts + place_SG[own]).flatten(), value_SG[own].flatten())
-            first = own.stop
+            span = slice(first, first + len(starts))
+            total.index_add_(0, (starts + index_SG[span]).flatten(), value_SG[span].flatten())
+            first = span.stop
         torch.mul(total[:size], largest, out=out).clamp_(-_LARGEST, _LARGEST)
 
     def _blocks(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """A copy [B, G, W], filled up with zeros, in units of the largest magnitude; and that."""
+        """Return a zero-padded copy [B, G, W] divided by the vector's largest magnitude, and that magnitude."""
         blocks = block_count(len(vector), self.block)
         padded = scratch.get("left", blocks * self.block, torch.float32, vector.device)
         largest = torch.stack(vector.aminmax()).abs().max()
@@ -105,24 +105,30 @@ class Pursuit(ValueFormat, PursuitOptions):
         return padded.view(blocks, -1, self.group), largest
 
     def _weights(self, gradient: torch.Tensor, scratch: Scratch) -> torch.Tensor:
-        """How much an error in each block counts, [B]."""
+        """Return each block's error weight [B]: its gradient norm relative to the mean over blocks."""
         norm_B = self._blocks(gradient, scratch)[0].flatten(1).norm(dim=1).nan_to_num_(0.0, 0.0)
-        return norm_B * inverse(norm_B.mean()) + _LEAST_WEIGHT
+        return norm_B * inverse(norm_B.mean()) + _MIN_WEIGHT
 
     def _parts(self, payload: torch.Tensor, size: int) -> list[tuple[int, int, torch.Tensor]]:
-        """`sections`, each with its bytes."""
+        """Split the payload into sections of (number of codes, bits per code, packed bytes)."""
         sections = self.sections(size)
         parts = payload[SCALE_BYTES:].split([packed_bytes(*section) for section in sections])
         return [(*section, part) for section, part in zip(sections, parts, strict=True)]
 
 
-def _stroke(left_BGW: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Take a stroke from each block, in place: what it gains [B], its magnitude uint8 [B], its codes uint8 [B, G]."""
-    work_BGW = scratch.get("magnitude", left_BGW.numel(), torch.float32, left_BGW.device).view_as(left_BGW)
-    peak_BG1, place_BG1 = torch.abs(left_BGW, out=work_BGW).max(2, keepdim=True)
-    mean_B, levels = peak_BG1.mean((1, 2)), left_BGW.new_tensor(_LEVELS)
+def _extract_atom(
+    residual_BGW: torch.Tensor, scratch: Scratch
+) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Subtract the best atom from each block in place. Return its error reduction [B], level [B] and codes [B, G]."""
+    work_BGW = scratch.get("magnitude", residual_BGW.numel(), torch.float32, residual_BGW.device).view_as(
+        residual_BGW
+    )
+    peak_BG1, index_BG1 = torch.abs(residual_BGW, out=work_BGW).max(2, keepdim=True)
+    mean_B, levels = peak_BG1.mean((1, 2)), residual_BGW.new_tensor(_LEVELS)
     level_B = torch.bucketize(mean_B, (levels[1:] + levels[:-1]) / 2)
     size_B = levels[level_B]
-    plus_BG1 = left_BGW.gather(2, place_BG1) >= 0
-    left_BGW.scatter_add_(2, place_BG1, torch.where(plus_BG1, -size_B[:, None, None], size_B[:, None, None]))
-    return size_B * (2 * mean_B - size_B), level_B.byte(), (2 * place_BG1 + plus_BG1).byte().squeeze(2)
+    plus_BG1 = residual_BGW.gather(2, index_BG1) >= 0
+    residual_BGW.scatter_add_(
+        2, index_BG1, torch.where(plus_BG1, -size_B[:, None, None], size_B[:, None, None])
+    )
+    return size_B * (2 * mean_B - size_B), level_B.byte(), (2 * index_BG1 + plus_BG1).byte().squeeze(2)

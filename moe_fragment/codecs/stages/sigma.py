@@ -1,8 +1,8 @@
-"""`sigma`: SparseLoCo's quantiser, bins around the mean of a block and `range` standard deviations wide altogether.
+"""`sigma`: SparseLoCo's quantizer, with uniform bins that span `range` standard deviations around a block's mean.
 
-A receiver takes a bin for the mean of its members, and these means travel: an fp32 codebook of 2**bits per block, 0.2 %
-of the payload at 2 bits and 4096 values. Mean and deviation do not travel. Of the top k of a Gaussian, which has no
-values near its mean, only two of the four bins have members (relative error .111).
+A value decodes to the mean of its bin. The payload holds these means as an fp32 codebook of 2**bits entries per
+block, but not the block's mean or standard deviation. The top-k values of Gaussian data lie far from the mean, so at
+2 bits they occupy only two of the four bins (relative error 0.111).
 """
 
 from __future__ import annotations
@@ -10,13 +10,7 @@ from __future__ import annotations
 import torch
 
 from moe_fragment.codecs.bits import pack, unpack
-from moe_fragment.codecs.blocks import (
-    absmax,
-    by_block,
-    inverse,
-    read_floats,
-    write_floats,
-)
+from moe_fragment.codecs.blocks import absmax, by_block, inverse, read_floats, write_floats
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import ValueFormat, stage
 from moe_fragment.settings.codec_stages import SigmaOptions, block_count
@@ -24,10 +18,10 @@ from moe_fragment.settings.codec_stages import SigmaOptions, block_count
 
 @stage("sigma")
 class Sigma(ValueFormat, SigmaOptions):
-    """Code: clamp(round((x - mean) / step + 2**(bits - 1)), 0, 2**bits - 1) with step = range * deviation / 2**bits."""
+    """Quantizes x to clamp(round((x - mean) / step + bins / 2), 0, bins - 1), where step = range * std / bins."""
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """A bin without members has mean zero."""
+        """Write each block's codebook of bin means (zero for an empty bin), followed by the packed bin indices."""
         size, device = len(values), values.device
         scaled = scratch.get("scaled", size, torch.float32, device)
         work = scratch.get("members", size, torch.float32, device)
@@ -36,7 +30,7 @@ class Sigma(ValueFormat, SigmaOptions):
             self._codes(values_BW, scaled_BW, work_BW)
             for level in range(self.bins):
                 torch.eq(scaled_BW, level, out=work_BW)
-                # Divided first: the sum of a bin could overflow.
+                # Divide before summing to avoid overflow.
                 work_BW.div_(work_BW.sum(1, keepdim=True).clamp_(min=1)).mul_(values_BW)
                 torch.sum(work_BW, 1, out=book_BL[:, level])
         codes = scratch.get("codes", size, torch.uint8, device).copy_(scaled)
@@ -45,7 +39,6 @@ class Sigma(ValueFormat, SigmaOptions):
         pack(codes, self.width, out[split:])
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Mean of the bin."""
         split = self.codebook_bytes(len(out))
         books = read_floats(payload[:split], "codebooks")
         codes = scratch.get("codes", len(out), torch.uint8, out.device)
@@ -57,7 +50,7 @@ class Sigma(ValueFormat, SigmaOptions):
         torch.index_select(books, 0, index, out=out)
 
     def _codes(self, values_BW: torch.Tensor, out_BW: torch.Tensor, work_BW: torch.Tensor) -> None:
-        """The codes as fp32. It computes in units of the block's largest magnitude, in which no square overflows."""
+        """Write the bin indices to `out_BW` as fp32. Blocks are normalized first so that squares cannot overflow."""
         width = values_BW.shape[1]
         torch.mul(values_BW, inverse(absmax(values_BW)), out=out_BW)
         out_BW.sub_(out_BW.mean(1, keepdim=True))

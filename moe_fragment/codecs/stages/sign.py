@@ -1,7 +1,7 @@
-"""`sign`: one bit a value, times the mean magnitude of its block; the sign of zero is +1.
+"""`sign`: one bit per value, scaled by the block's mean magnitude. Zero counts as positive.
 
-The mean is the scale with the least squared error: sqrt(1 - 2 / pi) = .603 of a Gaussian, where the root mean square
-of 1-bit Adam leaves .636. Either needs error feedback.
+The mean magnitude minimizes the squared error. The relative error on Gaussian data is sqrt(1 - 2 / pi) = 0.603,
+compared with 0.636 for 1-bit Adam's RMS scale. Both need error feedback.
 """
 
 from __future__ import annotations
@@ -17,16 +17,15 @@ from moe_fragment.settings.codec_stages import SCALE_BYTES, SignOptions, block_c
 
 @stage("sign")
 class Sign(ValueFormat, SignOptions):
-    """One bit a value."""
+    """1-bit quantization with one scale per block. A set bit means a non-negative value."""
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """1 for plus."""
         size, device = len(values), values.device
         magnitude = scratch.get("scaled", size, torch.float32, device)
         scales = values.new_empty(block_count(size, self.block))
         for scale_B, values_BW, magnitude_BW in by_block(self.block, scales, values, magnitude):
             torch.abs(values_BW, out=magnitude_BW)
-            # Divided first: the sum of a block could overflow.
+            # Divide before summing to avoid overflow.
             torch.sum(magnitude_BW.mul_(1 / magnitude_BW.shape[1]), 1, out=scale_B)
         codes = scratch.get("codes", size, torch.uint8, device)
         torch.ge(values, 0, out=codes.view(torch.bool))
@@ -35,7 +34,6 @@ class Sign(ValueFormat, SignOptions):
         pack(codes, 1, out[split:])
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Sign times scale."""
         split = block_count(len(out), self.block) * SCALE_BYTES
         scales = read_floats(payload[:split], "scales").view(-1, 1)
         codes = scratch.get("codes", len(out), torch.uint8, out.device)

@@ -1,6 +1,6 @@
-"""`threshold`: every value whose magnitude reaches a bound, so how many travel depends on the data.
+"""`threshold`: keeps every value whose magnitude reaches a threshold, so the payload size depends on the data.
 
-On the wire: an index inside its block for each value, then how many values each block has.
+The index section holds each value's offset within its block, followed by the number of values in each block.
 """
 
 from __future__ import annotations
@@ -10,20 +10,19 @@ import torch
 from moe_fragment.codecs.bits import code_dtype, pack, unpack
 from moe_fragment.codecs.blocks import absmax, by_block, inverse
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.sparse_indices import checked
+from moe_fragment.codecs.sparse_indices import global_indices
 from moe_fragment.codecs.stage import Sparsifier, stage
 from moe_fragment.settings.codec_stages import ThresholdOptions, block_count, packed_bytes
 
 _SMALLEST = torch.finfo(torch.float32).tiny
-"""Least bound, so that zeros never travel."""
+"""The minimum threshold, which ensures that zeros are never sent."""
 
 
 @stage("threshold")
 class Threshold(Sparsifier, ThresholdOptions):
-    """Whatever the bound, zeros do not travel."""
+    """Sparsifier with an absolute threshold, or one relative to each block's RMS. Zeros are always dropped."""
 
     def select(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """Coordinates, then indices and counts as they travel."""
         size, device = len(vector), vector.device
         magnitude = scratch.get("magnitude", size, torch.float32, device)
         work = scratch.get("square", size, torch.float32, device)
@@ -48,7 +47,6 @@ class Threshold(Sparsifier, ThresholdOptions):
         return coordinates, packed
 
     def locate(self, payload: torch.Tensor, size: int, scratch: Scratch) -> tuple[torch.Tensor, int]:
-        """Counts from as many bytes as `size` implies, indices from as many as the counts do."""
         device, blocks = payload.device, block_count(size, self.block)
         counts_bytes = packed_bytes(blocks, self.count_width)
         if len(payload) < counts_bytes:
@@ -58,20 +56,20 @@ class Threshold(Sparsifier, ThresholdOptions):
         counts = torch.empty(blocks, dtype=code_dtype(self.count_width), device=device)
         unpack(payload[len(payload) - counts_bytes :], self.count_width, counts, scratch)
         block_of = torch.repeat_interleave(torch.arange(blocks, device=device), counts.to(torch.int64))
-        taken = counts_bytes + packed_bytes(len(block_of), self.index_width)
-        if len(payload) < taken:
+        used = counts_bytes + packed_bytes(len(block_of), self.index_width)
+        if len(payload) < used:
             raise ValueError(
-                f"corrupt payload: it counts {len(block_of)} values, more than its {len(payload)} bytes can place"
+                f"corrupt payload: it counts {len(block_of)} values, but {len(payload)} bytes cannot index that many"
             )
-        inside = torch.empty(len(block_of), dtype=code_dtype(self.index_width), device=device)
-        unpack(payload[len(payload) - taken : len(payload) - counts_bytes], self.index_width, inside, scratch)
-        return checked(inside, block_of, self.block, size), taken
+        offsets = torch.empty(len(block_of), dtype=code_dtype(self.index_width), device=device)
+        unpack(payload[len(payload) - used : len(payload) - counts_bytes], self.index_width, offsets, scratch)
+        return global_indices(offsets, block_of, self.block, size), used
 
     def _bound(self, magnitude_BW: torch.Tensor, work_BW: torch.Tensor) -> torch.Tensor | float:
         if self.rms is None:
             assert self.absolute is not None
             return self.absolute
-        largest_B1 = absmax(magnitude_BW)  # in units of it, no square overflows
+        largest_B1 = absmax(magnitude_BW)  # normalize so that squares cannot overflow
         torch.mul(magnitude_BW, inverse(largest_B1), out=work_BW)
         return (
             work_BW.square_()

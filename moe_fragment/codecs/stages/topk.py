@@ -1,4 +1,4 @@
-"""`topk`: the k values of largest magnitude of every block, as SparseLoCo sends them."""
+"""`topk`: keeps the k values of largest magnitude in each block, as in SparseLoCo."""
 
 from __future__ import annotations
 
@@ -7,17 +7,16 @@ import torch
 from moe_fragment.codecs.bits import code_dtype, pack, unpack
 from moe_fragment.codecs.blocks import by_block
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.sparse_indices import checked
+from moe_fragment.codecs.sparse_indices import global_indices
 from moe_fragment.codecs.stage import Sparsifier, stage
 from moe_fragment.settings.codec_stages import TopKOptions
 
 
 @stage("topk")
 class TopK(Sparsifier, TopKOptions):
-    """The indices of a block ascend."""
+    """Blockwise top-k sparsifier. How ties are broken depends on the device."""
 
     def select(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """Equal magnitudes: which one is kept depends on the device."""
         size, device = len(vector), vector.device
         magnitude = scratch.get("magnitude", size, torch.float32, device)
         torch.abs(vector, out=magnitude)
@@ -33,13 +32,12 @@ class TopK(Sparsifier, TopKOptions):
         return chosen, packed
 
     def locate(self, payload: torch.Tensor, size: int, scratch: Scratch) -> tuple[torch.Tensor, int]:
-        """Reads as many bytes as `size` implies."""
-        kept, taken = self.kept(size), self.index_bytes(size)
-        if len(payload) < taken:
+        kept, used = self.kept(size), self.index_bytes(size)
+        if len(payload) < used:
             raise ValueError(
-                f"corrupt payload: expected {taken} bytes of indices, got {len(payload)} bytes in all"
+                f"corrupt payload: expected {used} bytes of indices, got {len(payload)} bytes in all"
             )
-        inside = torch.empty(kept, dtype=code_dtype(self.index_width), device=payload.device)
-        unpack(payload[len(payload) - taken :], self.index_width, inside, scratch)
+        offsets = torch.empty(kept, dtype=code_dtype(self.index_width), device=payload.device)
+        unpack(payload[len(payload) - used :], self.index_width, offsets, scratch)
         block_of = torch.arange(kept, device=payload.device) // self.k
-        return checked(inside, block_of, self.block, size), taken
+        return global_indices(offsets, block_of, self.block, size), used
