@@ -1,4 +1,4 @@
-"""Calling a coordinator until it answers; and asking it, without being a cluster, whether a fleet trains."""
+"""Connects to a coordinator with retries, and queries its status without joining the fleet."""
 
 from __future__ import annotations
 
@@ -8,50 +8,42 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
-from moe_fragment.coordination.protocol import FleetError, Line
-from moe_fragment.coordination.secret import StrangerError, fleet_secret, prove
+from moe_fragment.coordination.protocol import FleetError, MessageSocket
+from moe_fragment.coordination.secret import AuthenticationError, authenticate, fleet_secret
 from moe_fragment.units import format_duration
 
-DIAL_S = 5.0
-"""Longest wait for one call to be taken."""
-_TRY_AGAIN_S = 0.25
+CONNECT_TIMEOUT_S = 5.0
+"""The timeout of a single TCP connection attempt."""
+_RETRY_S = 0.25
 T = TypeVar("T")
 
 
-class Way(Protocol):
-    """How a process reaches the coordinator of its fleet."""
+class Transport(Protocol):
+    """The interface through which a process connects to its coordinator, over TCP or an object store."""
 
     @property
     def address(self) -> str:
-        """For messages to people."""
+        """The coordinator's address, as shown in error messages."""
 
     @property
     def answer_s(self) -> float:
-        """How long an answer may take on a new connection."""
+        """The timeout for the first reply on a new connection."""
 
     @property
-    def shows_ends(self) -> bool:
-        """Whether the connections of a process end with it, however that ends."""
+    def detects_exit(self) -> bool:
+        """Whether peers see a process's connections close when it exits, even if it crashes."""
 
     def now(self) -> float:
-        """The time in seconds, which stands still while nobody can be heard."""
+        """Return a monotonic time in seconds that pauses while the transport is unavailable."""
 
-    def call(self, timeout_s: float) -> socket.socket:
-        """A connection to whoever is the coordinator now.
-
-        Raises:
-            OSError: there is none.
-        """
+    def connect(self, timeout_s: float) -> socket.socket:
+        """Open a connection to the current coordinator. Raise OSError if there is none."""
 
 
-class Direct:
-    """See `Way`: by TCP.
+class TcpTransport:
+    """Connects to a coordinator at `host:port` over TCP."""
 
-    Args:
-        address: the coordinator's `host:port`.
-    """
-
-    answer_s, shows_ends = DIAL_S, True
+    answer_s, detects_exit = CONNECT_TIMEOUT_S, True
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -59,105 +51,97 @@ class Direct:
     def now(self) -> float:
         return time.monotonic()
 
-    def call(self, timeout_s: float) -> socket.socket:
+    def connect(self, timeout_s: float) -> socket.socket:
         host, _, port = self.address.rpartition(":")
-        return socket.create_connection((host, int(port)), timeout=min(DIAL_S, timeout_s))
+        return socket.create_connection((host, int(port)), timeout=min(CONNECT_TIMEOUT_S, timeout_s))
 
 
-def dial(
-    way: Way,
+def connect_with_retry(
+    transport: Transport,
     patience_s: float,
-    introduce: Callable[[socket.socket, float], T],
-    given_up: Callable[[], bool] = lambda: False,
+    handshake: Callable[[socket.socket, float], T],
+    cancelled: Callable[[], bool] = lambda: False,
 ) -> T:
-    """Call the coordinator until it answers.
+    """Retry connecting to the coordinator until it responds, and return the result of `handshake`.
 
-    Args:
-        way: to it.
-        patience_s: longest wait.
-        introduce: holds the first conversation on a new connection, which may take so many seconds.
-        given_up: whether nobody wants the answer any more.
+    `handshake` receives the new connection and the remaining seconds. Retries stop early if `cancelled()` is true.
 
     Raises:
-        FleetError: nobody answers in time, or who answers is not of this fleet.
+        FleetError: the coordinator did not respond within `patience_s`, or authentication failed.
     """
-    address = way.address
+    address = transport.address
     deadline = time.monotonic() + patience_s
-    why = ""
+    reason = ""
     while True:
         left_s = deadline - time.monotonic()
-        if left_s <= 0 or given_up():
-            raise FleetError(f"no coordinator answers at {address} within {format_duration(patience_s)}{why}")
+        if left_s <= 0 or cancelled():
+            raise FleetError(
+                f"no coordinator answers at {address} within {format_duration(patience_s)}{reason}; check that "
+                "it is running and reachable"
+            )
         try:
-            connection = way.call(max(left_s, 0.1))
+            connection = transport.connect(max(left_s, 0.1))
         except OSError as error:
-            why = f": {error.strerror or error}"
-            time.sleep(min(_TRY_AGAIN_S, max(0.0, left_s)))
+            reason = f": {error.strerror or error}"
+            time.sleep(min(_RETRY_S, max(0.0, left_s)))
             continue
         try:
-            return introduce(connection, max(left_s, 0.1))
-        except StrangerError as error:
+            return handshake(connection, max(left_s, 0.1))
+        except AuthenticationError as error:
             connection.close()
             raise FleetError(f"{address} is not the coordinator of this fleet: {error}") from None
         except OSError as error:
             connection.close()
-            why = f": {error}"
-            time.sleep(_TRY_AGAIN_S)
+            reason = f": {error}"
+            time.sleep(_RETRY_S)
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What a coordinator says to somebody who is no cluster."""
+class CoordinatorStatus:
+    """The coordinator's reply to a status query."""
 
     trains: bool
-    """Whether clusters train there now."""
+    """Whether the fleet is currently training."""
     ahead_s: float | None
-    """How far its clock is ahead of this host's; None if it does not say what time it has."""
+    """How far the coordinator's clock is ahead of this host's, or None if it did not report its time."""
     precision_s: float
-    """How far `ahead_s` may be off."""
+    """The maximum error of the clock offset `ahead_s`: half the round-trip time."""
 
 
-def ask(connection: socket.socket, timeout_s: float, answer_s: float) -> Answer:
-    """Ask a coordinator on a new connection, which is closed.
+def query_status(connection: socket.socket, timeout_s: float, answer_s: float) -> CoordinatorStatus:
+    """Authenticate on a new connection, query the coordinator's status, and close the connection.
 
-    Args:
-        connection: to it.
-        timeout_s: longest wait for each part of the proof.
-        answer_s: longest wait for the answer.
+    `timeout_s` limits each step of the authentication, and `answer_s` limits the wait for the reply.
 
     Raises:
-        StrangerError: what answers there is not of this fleet.
-        OSError: it does not answer.
+        AuthenticationError: the peer does not belong to this fleet.
+        OSError: the peer did not respond.
     """
     connection.settimeout(timeout_s)
-    prove(connection, fleet_secret(), connecting=True)
-    line = Line(connection)
+    authenticate(connection, fleet_secret(), connecting=True)
+    channel = MessageSocket(connection)
     asked_at_s = time.time()
-    line.send({})
-    answer = line.receive(answer_s)
+    channel.send({})
+    answer = channel.receive(answer_s)
     took_s = time.time() - asked_at_s
     if answer is None:
-        raise ConnectionError("it does not answer")
-    line.close()
-    said_s = answer.get("time_s")
-    ahead_s = None if said_s is None else said_s - asked_at_s - took_s / 2
-    return Answer(bool(answer["trains"]), ahead_s, took_s / 2)
+        raise ConnectionError("the coordinator did not reply to the status query")
+    channel.close()
+    remote_time_s = answer.get("time_s")
+    ahead_s = None if remote_time_s is None else remote_time_s - asked_at_s - took_s / 2
+    return CoordinatorStatus(bool(answer["trains"]), ahead_s, took_s / 2)
 
 
-def fleet_trains(way: Way | str, patience_s: float) -> bool:
-    """Whether clusters train there now, which another one could come back to.
-
-    Args:
-        way: to the coordinator, or its `host:port`.
-        patience_s: longest wait for it.
+def is_fleet_training(way: Transport | str, patience_s: float) -> bool:
+    """Return whether the coordinator at `way` (a transport or `host:port`) has a running fleet to rejoin.
 
     Raises:
-        FleetError: see `dial`.
+        FleetError: the coordinator did not respond within `patience_s`, or authentication failed.
     """
-    fleet_secret()  # one that cannot be read is no reason to call
-    way = Direct(way) if isinstance(way, str) else way
+    fleet_secret()  # fail before connecting if the secret is unreadable
+    way = TcpTransport(way) if isinstance(way, str) else way
 
     def trains(connection: socket.socket, timeout_s: float) -> bool:
-        return ask(connection, min(way.answer_s, timeout_s), way.answer_s).trains
+        return query_status(connection, min(way.answer_s, timeout_s), way.answer_s).trains
 
-    return dial(way, patience_s, trains)
+    return connect_with_retry(way, patience_s, trains)

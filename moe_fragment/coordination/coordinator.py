@@ -1,8 +1,8 @@
-"""The coordinator: a small server where clusters meet, hear from each other, and learn who is gone.
+"""The coordinator: a small server for rendezvous, metadata exchange and failure detection.
 
-Gateways keep a connection to it and speak on it every now and then. It moves no data and keeps nothing that the
-clusters do not know: when it dies, they train on, and tell the next one at the same address what it has to know. It
-needs no torch.
+Each gateway keeps a connection to it and sends heartbeats. The coordinator carries no tensors and has no state that
+the clusters lack. If it crashes, training continues, and the clusters restore the state of its replacement at the
+same address.
 """
 
 from __future__ import annotations
@@ -19,37 +19,43 @@ import time
 import uuid
 from collections.abc import Callable
 
-from moe_fragment.coordination.membership_state import CALL_AGAIN_S, Caller, Question, Roll, Visit
-from moe_fragment.coordination.object_store import Office
-from moe_fragment.coordination.protocol import HEAD, FleetError, Message, pack, unpack_size, watch_link
-from moe_fragment.coordination.secret import StrangerError, fleet_secret, proof
+from moe_fragment._attribute_alias import Alias
+from moe_fragment.coordination.membership_state import (
+    RECONNECT_GRACE_S,
+    Gateway,
+    MembershipState,
+    RendezvousRequest,
+    Request,
+)
+from moe_fragment.coordination.object_store import StoreEndpoint
+from moe_fragment.coordination.protocol import HEAD, FleetError, Message, enable_keepalive, pack, unpack_size
+from moe_fragment.coordination.secret import AuthenticationError, fleet_secret, handshake
 from moe_fragment.units import format_duration
 
 log = logging.getLogger(__name__)
 
-BEATS = 4
-"""How often a gateway speaks within a heartbeat time-out."""
+HEARTBEATS_PER_TIMEOUT = 4
+"""The number of heartbeats that a gateway sends per heartbeat timeout."""
 _TICK_S = 0.1
-_GREETING_S = 10.0
-_STRANGERS = 256
-"""Connections that have proven nothing yet; more are not taken."""
+_HANDSHAKE_TIMEOUT_S = 10.0
+_MAX_HANDSHAKES = 256
+"""The maximum number of connections that may be authenticating at once. Further connections are dropped."""
 
 
 class Coordinator:
-    """Meeting point of one fleet; its secret is the environment's.
+    """Serves one fleet from a background thread. The shared secret is read from the environment.
 
     Args:
-        clusters: how many the fleet has.
-        host: name or address under which the clusters reach this process; it listens there only, unless this machine
-            does not know the address.
-        port: 0 takes a free one.
-        heartbeat_timeout_s: silence after which a cluster is gone.
-        join_timeout_s: has no effect: clusters say themselves how long they wait.
-        office: takes connections through a store instead; it listens nowhere then.
-        now: the time in seconds, which stands still while nobody can be heard.
+        clusters: the number of clusters in the fleet.
+        host: the name or address that clusters connect to. If it is a local address, the server binds only to it.
+        port: the TCP port; 0 selects a free one.
+        heartbeat_timeout_s: how long a cluster may be silent before it is considered lost.
+        join_timeout_s: ignored, because each request carries its own timeout.
+        office: an object-store endpoint to accept connections from instead of a TCP port.
+        now: a clock in seconds that pauses while the transport is unavailable.
 
     Raises:
-        FleetError: the host is unknown, or the port taken.
+        FleetError: the host cannot be resolved, or the port is in use.
     """
 
     def __init__(
@@ -60,24 +66,24 @@ class Coordinator:
         port: int = 0,
         heartbeat_timeout_s: float = 5.0,
         join_timeout_s: float = 60.0,
-        office: Office | None = None,
+        office: StoreEndpoint | None = None,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._heartbeat_s, self._now, self._office = heartbeat_timeout_s, now, office
+        self._heartbeat_s, self._now, self._endpoint = heartbeat_timeout_s, now, office
         self._secret = fleet_secret()
-        self._greeting_s, call_again_s = _GREETING_S, CALL_AGAIN_S
+        self._handshake_timeout_s, grace_s = _HANDSHAKE_TIMEOUT_S, RECONNECT_GRACE_S
         if office is None:
             self._listener = listen(host, port)
             self.address = f"{host}:{self._listener.getsockname()[1]}"
         else:
             self.address = office.address
-            self._greeting_s, call_again_s = heartbeat_timeout_s, heartbeat_timeout_s / 2
-        self._fleet = uuid.uuid4().hex
-        self._roll = Roll(clusters, now, call_again_s)
-        self._strangers = 0
+            self._handshake_timeout_s, grace_s = heartbeat_timeout_s, heartbeat_timeout_s / 2
+        self._fleet_id = uuid.uuid4().hex
+        self._state = MembershipState(clusters, now, grace_s)
+        self._handshakes = 0
         self._open: set[asyncio.StreamWriter] = set()
-        self._conversations: set[asyncio.Task[None]] = set()
-        self._doors: frozenset[str] = frozenset()
+        self._handlers: set[asyncio.Task[None]] = set()
+        self._addresses: frozenset[str] = frozenset()
         self._loop = asyncio.new_event_loop()
         self._ended = asyncio.Event()
         self._thread = threading.Thread(
@@ -85,40 +91,40 @@ class Coordinator:
         )
         self._thread.start()
         if office is not None:
-            threading.Thread(target=self._take_calls, args=(office,), name="calls", daemon=True).start()
+            threading.Thread(target=self._accept_loop, args=(office,), name="calls", daemon=True).start()
 
     @property
-    def doors(self) -> frozenset[str]:
-        """Of the gateways that were here a moment ago."""
-        return self._doors
+    def addresses(self) -> frozenset[str]:
+        """The listener addresses of the connected gateways, refreshed several times per second."""
+        return self._addresses
 
-    def take(self, connection: socket.socket) -> None:
-        """Serve a connection that somebody has made; any thread may call it."""
+    def serve_connection(self, connection: socket.socket) -> None:
+        """Serve a client on an already established connection. Thread-safe."""
 
         def serve() -> None:
-            conversation = self._loop.create_task(self._converse(connection))
-            self._conversations.add(conversation)
-            conversation.add_done_callback(self._conversations.discard)
+            handler = self._loop.create_task(self._handle_socket(connection))
+            self._handlers.add(handler)
+            handler.add_done_callback(self._handlers.discard)
 
         try:
             self._loop.call_soon_threadsafe(serve)
-        except RuntimeError:  # it has closed
+        except RuntimeError:  # the event loop is closed
             connection.close()
 
-    def _take_calls(self, office: Office) -> None:
-        with contextlib.suppress(OSError):  # the office is closed
+    def _accept_loop(self, endpoint: StoreEndpoint) -> None:
+        with contextlib.suppress(OSError):  # the endpoint is closed
             while True:
-                self.take(office.accept())
+                self.serve_connection(endpoint.accept())
 
-    async def _converse(self, connection: socket.socket) -> None:
-        await self._welcome(*await asyncio.open_connection(sock=connection))
+    async def _handle_socket(self, connection: socket.socket) -> None:
+        await self._handle_client(*await asyncio.open_connection(sock=connection))
 
     def stop(self) -> None:
-        """Tell all clusters, those that come later too, to save where they are and end."""
-        self._loop.call_soon_threadsafe(self._roll.stop)
+        """Tell all clusters, including any that join later, to save a checkpoint and exit."""
+        self._loop.call_soon_threadsafe(self._state.stop)
 
     def close(self) -> None:
-        """Stop listening and hang up."""
+        """Stop the server and close all connections."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._ended.set)
             self._thread.join()
@@ -126,78 +132,78 @@ class Coordinator:
 
     async def _serve(self) -> None:
         server = None
-        if self._office is None:
-            server = await asyncio.start_server(self._welcome, sock=self._listener)
+        if self._endpoint is None:
+            server = await asyncio.start_server(self._handle_client, sock=self._listener)
         watch = asyncio.create_task(self._watch())
         await self._ended.wait()
         if server is not None:
             server.close()
         watch.cancel()
-        conversations = asyncio.all_tasks() - {watch, asyncio.current_task()}
+        handlers = asyncio.all_tasks() - {watch, asyncio.current_task()}
         for writer in list(self._open):
-            writer.transport.abort()  # which ends its conversation
-        await asyncio.gather(watch, *conversations, return_exceptions=True)
+            writer.transport.abort()  # this ends the connection's handler
+        await asyncio.gather(watch, *handlers, return_exceptions=True)
 
     async def _watch(self) -> None:
-        """Answers questions whose time has come, and hangs up on gateways that have fallen silent."""
+        """Periodically expire pending requests and evict gateways whose heartbeats have stopped."""
         clock = self._loop.time
-        looked_at = clock()
+        checked_at = clock()
         while True:
             await asyncio.sleep(_TICK_S)
-            if clock() - looked_at > self._heartbeat_s / 2:
-                self._roll.forgive()
-            looked_at = clock()
-            for caller in self._roll.silent(self._heartbeat_s):
-                limit_s = caller.silence_limit_s(self._heartbeat_s)
-                why = f"rank {caller.rail} was silent for {format_duration(limit_s)}"
-                self._roll.lose(caller, why, for_good=True)
-                self._roll.tell_others(caller.cluster, {"gone": caller.cluster, "why": why})
-                caller.tell({"refused": f"cluster {caller.cluster} was given up: {why}"})
-            self._roll.settle()
-            self._doors = self._roll.doors
+            if clock() - checked_at > self._heartbeat_s / 2:
+                self._state.reset_heartbeats()
+            checked_at = clock()
+            for gateway in self._state.silent(self._heartbeat_s):
+                limit_s = gateway.silence_limit_s(self._heartbeat_s)
+                reason = f"rank {gateway.rail} was silent for {format_duration(limit_s)}"
+                self._state.disconnect(gateway, reason, permanent=True)
+                self._state.broadcast(gateway.cluster, {"gone": gateway.cluster, "why": reason})
+                gateway.send({"refused": f"cluster {gateway.cluster} was evicted: {reason}"})
+            self._state.resolve()
+            self._addresses = self._state.addresses
 
-    async def _welcome(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """A connection, from its first byte to its last."""
+    async def _handle_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Authenticate a client and handle its messages until the connection closes."""
         self._open.add(writer)
-        caller = None
-        why, for_good = "its connection closed", False
+        gateway = None
+        reason, permanent = "its connection closed", False
         try:
-            watch_link(writer.get_extra_info("socket"), self._heartbeat_s)
-            caller = await self._admit(reader, writer)
-            while caller is not None:
+            enable_keepalive(writer.get_extra_info("socket"), self._heartbeat_s)
+            gateway = await self._admit(reader, writer)
+            while gateway is not None:
                 message = await _receive(reader)
-                caller.heard_at_s = self._now()
+                gateway.last_seen_s = self._now()
                 if "ask" in message:
-                    self._answer(caller, message)
+                    self._handle_request(gateway, message)
                 elif "leave" in message:
-                    why, for_good = "it has left", True
+                    reason, permanent = "it has left", True
                     break
                 else:
-                    self._heartbeat(caller, message)
+                    self._heartbeat(gateway, message)
         except (OSError, EOFError, ValueError, KeyError, TypeError) as error:
-            if isinstance(error, StrangerError):
+            if isinstance(error, AuthenticationError):
                 log.warning("a connection from %s was refused: %s", _peer(writer), error)
         finally:
-            if caller is not None:
-                self._roll.lose(caller, why, for_good=for_good)
+            if gateway is not None:
+                self._state.disconnect(gateway, reason, permanent=permanent)
             self._open.discard(writer)
             with contextlib.suppress(OSError):
                 writer.close()
 
-    def _heartbeat(self, caller: Caller, message: Message) -> None:
-        caller.is_loading = "loading" in message
+    def _heartbeat(self, gateway: Gateway, message: Message) -> None:
+        gateway.is_loading = "loading" in message
         if "progress" in message:
-            self._roll.record_progress(caller)
-        caller.tell({"progress": True} if caller.has_peer_progress else {})
-        caller.has_peer_progress = False
+            self._state.record_progress(gateway)
+        gateway.send({"progress": True} if gateway.has_peer_progress else {})
+        gateway.has_peer_progress = False
 
-    def _answer(self, caller: Caller, message: Message) -> None:
-        """A question: what others say on a topic, or who takes part from now on."""
+    def _handle_request(self, gateway: Gateway, message: Message) -> None:
+        """Register a gateway's all-gather or rendezvous request."""
         timeout_s = float(message["timeout_s"])
-        question = Question(caller, int(message["ask"]), self._now() + timeout_s, timeout_s)
+        request = Request(gateway, int(message["ask"]), self._now() + timeout_s, timeout_s)
         if "topic" in message:
-            self._roll.ask(
-                question,
+            self._state.all_gather(
+                request,
                 str(message["topic"]),
                 message["value"],
                 list(map(str, message["among"])),
@@ -206,10 +212,10 @@ class Coordinator:
                 spares=list(map(str, message["spares"])),
             )
             return
-        self._roll.visit(
-            Visit(
+        self._state.rendezvous(
+            RendezvousRequest(
                 message["value"],
-                question,
+                request,
                 joins=bool(message["joins"]),
                 welcomes=bool(message["welcomes"]),
                 least=int(message["least"]),
@@ -218,81 +224,77 @@ class Coordinator:
             )
         )
 
-    async def _admit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Caller | None:
-        """Who is calling, once that is proven; None if it is told to go, or has only asked."""
-        if self._strangers >= _STRANGERS:
+    async def _admit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Gateway | None:
+        """Authenticate and register a gateway. Return None for a rejected client or a status query."""
+        if self._handshakes >= _MAX_HANDSHAKES:
             return None
-        self._strangers += 1
+        self._handshakes += 1
         try:
-            hello = await asyncio.wait_for(self._introduced(reader, writer), self._greeting_s)
+            hello = await asyncio.wait_for(self._authenticate(reader, writer), self._handshake_timeout_s)
         except TimeoutError:
             return None
         finally:
-            self._strangers -= 1
+            self._handshakes -= 1
 
-        def tell(message: Message) -> None:
+        def send(message: Message) -> None:
             writer.write(pack(message))
 
-        if not hello:  # no gateway, but somebody who wants to know whether to send one
-            tell({"trains": self._roll.trains, "time_s": time.time()})
+        if not hello:  # an empty greeting is a status query
+            send({"trains": self._state.is_training, "time_s": time.time()})
             return None
-        caller = Caller(
-            str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), str(hello["door"]), tell
+        gateway = Gateway(
+            str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), str(hello["door"]), send
         )
-        if await self._is_taken(caller):
-            tell(
-                {
-                    "refused": f"cluster {caller.cluster} has joined this fleet already: another launcher runs it too"
-                }
-            )
+        if await self._is_duplicate(gateway):
+            reason = f"cluster {gateway.cluster} has joined this fleet already: another launcher runs it too"
+            send({"refused": reason})
             return None
-        if not self._roll.meetings:
-            self._fleet = str(hello["fleet"]) or self._fleet  # as an earlier coordinator called it
-        self._roll.enter(
-            caller,
+        if not self._state.quorum_id:
+            self._fleet_id = str(hello["fleet"]) or self._fleet_id  # keep the previous coordinator's fleet id
+        self._state.register(
+            gateway,
             rails=int(hello["rails"]),
-            meetings=int(hello["meetings"]),
+            quorum_id=int(hello["meetings"]),
             members=list(map(str, hello["members"])),
         )
         for topic, value, among, kept in hello["said"]:
-            self._roll.remind(caller.cluster, topic, value, among, kept=kept)
-        late, stops = self._roll.comes_late(caller.cluster), self._roll.stops
-        tell({"fleet": self._fleet, "late": late, "stops": stops, "heartbeat_s": self._heartbeat_s})
-        return caller
+            self._state.replay(gateway.cluster, topic, value, among, kept=kept)
+        late, stops = self._state.is_late_joiner(gateway.cluster), self._state.stop_requested
+        send({"fleet": self._fleet_id, "late": late, "stops": stops, "heartbeat_s": self._heartbeat_s})
+        return gateway
 
-    async def _introduced(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Message:
-        """The first message of somebody who knows the secret.
-
-        Raises:
-            StrangerError: it does not.
-        """
-        conversation = proof(self._secret, connecting=False)
-        step = next(conversation)
+    async def _authenticate(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Message:
+        """Authenticate the client and return its first message. Raise AuthenticationError if its secret differs."""
+        steps = handshake(self._secret, connecting=False)
+        step = next(steps)
         with contextlib.suppress(StopIteration):
             while True:
                 if isinstance(step, bytes):
                     writer.write(step)
-                    step = next(conversation)
+                    step = next(steps)
                 else:
-                    step = conversation.send(await reader.readexactly(step))
+                    step = steps.send(await reader.readexactly(step))
         return await _receive(reader)
 
-    async def _is_taken(self, caller: Caller) -> bool:
-        """Whether another life of the cluster goes on; one that only seems to is soon given up."""
-        asked_at_s = self._now()
-        while (holder := self._roll.holder(caller.cluster, caller.life)) is not None:
-            if holder.heard_at_s > asked_at_s:
+    async def _is_duplicate(self, gateway: Gateway) -> bool:
+        """Return whether another launch of this cluster is alive, by waiting for its next heartbeat or its eviction."""
+        started_s = self._now()
+        while (holder := self._state.other_attempt(gateway.cluster, gateway.attempt)) is not None:
+            if holder.last_seen_s > started_s:
                 return True
             holder.is_loading = False  # the new attempt only waits for the regular time-out
             await asyncio.sleep(_TICK_S)
         return False
+
+    doors = Alias("addresses")
+    take = Alias("serve_connection")
 
 
 async def _receive(reader: asyncio.StreamReader) -> Message:
     size = unpack_size(await reader.readexactly(HEAD.size))
     message = json.loads(await reader.readexactly(size))
     if not isinstance(message, dict):
-        raise ValueError("a message is an object")
+        raise ValueError("a coordinator message must be a JSON object")
     return message
 
 
@@ -301,29 +303,29 @@ def _peer(writer: asyncio.StreamWriter) -> str:
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """A listening socket at this address of the machine only.
+    """Return a listening socket bound to `host`.
 
-    At all of its addresses if it does not know this one itself, as behind a router, or if only the machine itself takes
-    the name for a loopback address, as Debian does with a host's own.
+    The socket binds to all interfaces instead if the address is not local (behind NAT), or if a hostname resolves to
+    loopback only on this machine (as on Debian).
 
     Raises:
-        FleetError: the name is unknown, or the port taken.
+        FleetError: the host cannot be resolved, or the port is in use.
     """
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        candidates = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
         raise FleetError(
             f"the coordinator's host {host} cannot be resolved: {error.strerror or error}"
         ) from None
-    family, _, _, _, address = found[0]
-    taken = "the coordinator cannot listen on port {port}: {error}"
+    family, _, _, _, address = candidates[0]
+    message = "the coordinator cannot listen on port {port}: {error}"
     if host in (address[0], "localhost") or not ipaddress.ip_address(address[0]).is_loopback:
         try:
             return socket.create_server(address[:2], family=family, backlog=1024)
         except OSError as error:
             if error.errno != errno.EADDRNOTAVAIL:
-                raise FleetError(taken.format(port=port, error=error.strerror)) from error
+                raise FleetError(message.format(port=port, error=error.strerror)) from error
     try:
         return socket.create_server(("", port), backlog=1024)
     except OSError as error:
-        raise FleetError(taken.format(port=port, error=error.strerror)) from error
+        raise FleetError(message.format(port=port, error=error.strerror)) from error

@@ -1,11 +1,11 @@
-"""Who coordinates a fleet that meets in a store, where nobody has an address that all know.
+"""Leader election for fleets that communicate through an object store and have no coordinator address.
 
-The processes themselves do, one at a time. Whoever finds no coordinator takes the lead, by creating an object with the
-next number, which of several that try one can. The object says where it is reached. When it ends it says so there; when
-it has died, whoever misses it takes the next number, and tells it what it has to know, as always when a coordinator is
-new.
+One of the fleet's processes hosts the coordinator. A process that finds no leader tries to create the object for the
+next term number. Creation is atomic, so only one process wins. The object holds the leader's address and is emptied
+on a clean exit. If the leader crashes, a member claims the next term, and the members restore the coordinator's
+state.
 
-Two may lead for a moment, if the store was slow: the one with the lower number hangs up when it sees the other.
+With a slow store, two leaders can coexist briefly. The one with the lower term steps down when it sees the other.
 """
 
 from __future__ import annotations
@@ -16,227 +16,228 @@ import socket
 import threading
 import time
 
-from moe_fragment.coordination.connect import fleet_trains
+from moe_fragment._attribute_alias import Alias
+from moe_fragment.coordination.connect import is_fleet_training
 from moe_fragment.coordination.coordinator import Coordinator
-from moe_fragment.coordination.object_store import Depot, Office, StoreError
+from moe_fragment.coordination.object_store import StoreClient, StoreEndpoint, StoreError
 from moe_fragment.coordination.object_store.endpoint import FOLDER
 from moe_fragment.coordination.protocol import FleetError
-from moe_fragment.coordination.secret import StrangerError, fleet_secret
+from moe_fragment.coordination.secret import AuthenticationError, fleet_secret
 from moe_fragment.schema import ConfigError
 
-_LEADS = "lead"
-"""Folder of the numbered objects."""
-_KEPT = 2
-"""Objects there that are not removed: a late reader must not take a number that was taken."""
-_SILENCE = 1.5
-"""Heartbeat time-outs after which a coordinator that was called and does not answer is dead. Members miss it sooner,
-and have to be the first: one that comes anew does not know what a new coordinator has to be told."""
-_LOOKS = 4
-"""How often a coordinator looks within a heartbeat time-out whether another one leads."""
-_ASK_S = 15.0
-"""Longest wait for an answer that nobody needs."""
-_LEAVE_S = 60.0
-"""Longest wait for the store at the end, and before anything is started."""
+_TERMS = "lead"
+"""The folder that holds one numbered object per leadership term."""
+_KEPT_TERMS = 2
+"""The number of recent term objects to keep, so that a slow reader cannot claim a term that was already used."""
+_LEADER_TIMEOUT_FACTOR = 1.5
+"""The number of heartbeat timeouts after which an unresponsive leader is presumed dead.
+Existing members must time out first, because a joining process cannot restore the coordinator's state.
+"""
+_POLLS_PER_TIMEOUT = 4
+"""How many times per heartbeat timeout the leader checks whether it has been replaced."""
+_QUERY_TIMEOUT_S = 15.0
+"""The timeout for asking the leader whether the fleet is training."""
+_STORE_TIMEOUT_S = 60.0
+"""The timeout for store operations during shutdown and the preflight check."""
 
 
-class Lead:
-    """A process's way to the coordinator, which may be in this process; see `Way`.
+class LeaderElection:
+    """A transport that finds the coordinator through an object store, and hosts it if there is none.
 
     Args:
-        address: of the fleet's folder in the store.
-        clusters: how many the fleet has; 0 for a process that only asks, and never leads.
-        heartbeat_timeout_s: silence after which a process is gone.
+        address: the fleet's folder in the store.
+        clusters: the number of clusters in the fleet, or 0 for an observer that never becomes leader.
+        heartbeat_timeout_s: how long a process may be silent before it is considered lost.
 
     Raises:
         FleetError: the store cannot be used.
     """
 
-    shows_ends = False
+    detects_exit = False
 
     def __init__(self, address: str, *, clusters: int, heartbeat_timeout_s: float) -> None:
         self.address, self.answer_s = address, heartbeat_timeout_s
         self._clusters = clusters
         try:
-            self._depot = Depot(address, fleet_secret())
-            self._depot.names(_LEADS)
+            self._client = StoreClient(address, fleet_secret())
+            self._client.names(_TERMS)
         except StoreError as error:
-            raise FleetError(f"fabric.through: {error}") from None
-        self.office = Office(self._depot, heartbeat_timeout_s)
-        self._called_at_s: dict[int, float] = {}
+            raise FleetError(f"fabric.object_store: {error}") from None
+        self.endpoint = StoreEndpoint(self._client, heartbeat_timeout_s)
+        self._first_tried_s: dict[int, float] = {}
         self._lock = threading.Lock()
         self._closed = False
-        self._hosted: _Hosted | None = None
+        self._hosted: _HostedCoordinator | None = None
 
     def now(self) -> float:
-        """Seconds in which the store has answered."""
-        return self._depot.now()
+        """Return a monotonic time in seconds that pauses during store outages."""
+        return self._client.now()
 
-    def call(self, timeout_s: float) -> socket.socket:
-        """A connection to whoever leads now, which may be this process from now on.
+    def connect(self, timeout_s: float) -> socket.socket:
+        """Connect to the current leader. If no leader is alive, try to become the leader first.
 
         Raises:
-            ConnectionError: nobody does, and this process does not either.
-            FleetError: the fleet has another secret.
+            ConnectionError: there is no leader, and this process cannot become one.
+            FleetError: the fleet uses a different secret.
         """
         while True:
-            number, leader = self._newest()
-            if self._hosted is not None and self._hosted.number == number and leader:
+            term, leader = self._latest_term()
+            if self._hosted is not None and self._hosted.term == term and leader:
                 ours, theirs = socket.socketpair()
-                self._hosted.coordinator.take(theirs)
+                self._hosted.coordinator.serve_connection(theirs)
                 break
-            silent_s = self.now() - self._called_at_s.setdefault(number, self.now())
-            if leader and silent_s <= _SILENCE * self.answer_s:
-                ours = self.office.call(leader)
+            silent_s = self.now() - self._first_tried_s.setdefault(term, self.now())
+            if leader and silent_s <= _LEADER_TIMEOUT_FACTOR * self.answer_s:
+                ours = self.endpoint.connect(leader)
                 break
             if not self._clusters:
-                raise ConnectionError("no cluster is there")
-            self._take(number + 1)
+                raise ConnectionError("no running cluster was found in the object store")
+            self._claim_term(term + 1)
         ours.settimeout(min(timeout_s, self.answer_s))
         return ours
 
-    def take(self) -> None:
-        """Be the coordinator from now on, whoever was."""
-        while not self._take(self._newest()[0] + 1):
+    def take_leadership(self) -> None:
+        """Become the leader, replacing the current one if there is one."""
+        while not self._claim_term(self._latest_term()[0] + 1):
             pass
 
-    def _take(self, number: int) -> bool:
-        """Be the coordinator, unless another process has taken the number."""
+    def _claim_term(self, term: int) -> bool:
+        """Try to become the leader for `term`. Return False if another process claimed it first."""
         with self._lock:
             if self._closed:
-                raise ConnectionError("the process leaves the fleet")
-            hosted = _Hosted(self._depot, number, self._clusters, self.answer_s)
-            if hosted.is_taken:
+                raise ConnectionError("cannot become the leader: this process is leaving the fleet")
+            hosted = _HostedCoordinator(self._client, term, self._clusters, self.answer_s)
+            if hosted.is_elected:
                 self._hosted = hosted
-        return hosted.is_taken
+        return hosted.is_elected
 
     @property
-    def is_taken(self) -> bool:
-        """Whether anybody leads, as far as the store says: who has died has not said so."""
-        return bool(self._newest()[1])
+    def has_leader(self) -> bool:
+        """Whether the store lists a leader. A leader that crashed is still listed."""
+        return bool(self._latest_term()[1])
 
     def stop(self) -> None:
-        """Have the fleet end, if this process leads it."""
+        """Tell the fleet to save and exit, if this process is the leader."""
         if self._hosted is not None:
             self._hosted.coordinator.stop()
 
-    def _newest(self) -> tuple[int, str]:
-        """The last number that was taken, and where its process is; nowhere if that has ended."""
-        found = self._depot.names(_LEADS)
-        if not found:
+    def _latest_term(self) -> tuple[int, str]:
+        """Return the latest term and its leader's address, which is empty if that leader has exited."""
+        terms = self._client.names(_TERMS)
+        if not terms:
             return 0, ""
         try:
-            leader = self._depot.read(f"{_LEADS}/{found[-1]}")
-        except StrangerError as error:
-            raise FleetError(f"{error}; if it is left of an earlier run, remove it") from None
+            leader = self._client.read(f"{_TERMS}/{terms[-1]}")
+        except AuthenticationError as error:
+            raise FleetError(f"{error}; delete it if an earlier run left it behind") from None
         if leader is None:
-            raise ConnectionError("the store does not show yet who leads")
-        return int(found[-1]), leader.decode()
+            raise ConnectionError("the leader's address is not yet readable in the object store")
+        return int(terms[-1]), leader.decode()
 
     def close(self) -> None:
-        """Leave, when all that was said is in the store."""
+        """Flush outgoing messages to the store, and step down if this process is the leader."""
         with self._lock:
             self._closed = True
-        patience = threading.Timer(_LEAVE_S, self._depot.close)
-        patience.start()
-        with contextlib.suppress(ConnectionError):  # the store does not answer
-            self.office.close(_LEAVE_S)
+        timer = threading.Timer(_STORE_TIMEOUT_S, self._client.close)
+        timer.start()
+        with contextlib.suppress(ConnectionError):  # the store is unreachable
+            self.endpoint.close(_STORE_TIMEOUT_S)
             if self._hosted is not None:
                 self._hosted.close()
-        patience.cancel()
-        self._depot.close()
+        timer.cancel()
+        self._client.close()
+
+    call = Alias("connect")
+    take = Alias("take_leadership")
+    is_taken = Alias("has_leader")
+    office = Alias("endpoint")
+    shows_ends = Alias("detects_exit")
 
 
 def check_store(address: str) -> None:
-    """Refuse a store that cannot carry a fleet, before anything is started.
-
-    Args:
-        address: of the fleet's folder.
+    """Check before launch that the object-store folder at `address` can carry a fleet's messages.
 
     Raises:
-        ConfigError: it cannot be used, does not answer, or lets two processes create the same object.
+        ConfigError: the store is inaccessible, does not respond, or lacks atomic create-if-absent.
     """
     folder = f"try-{secrets.token_hex(8)}"
     try:
-        depot = Depot(address, fleet_secret())
-        patience = threading.Timer(_LEAVE_S, depot.close)
-        patience.start()
+        client = StoreClient(address, fleet_secret())
+        timer = threading.Timer(_STORE_TIMEOUT_S, client.close)
+        timer.start()
         try:
-            sound = depot.create(f"{folder}/it", b"one") and not depot.create(f"{folder}/it", b"other")
-            depot.clear(folder)
+            is_atomic = client.create(f"{folder}/it", b"one") and not client.create(f"{folder}/it", b"other")
+            client.clear(folder)
         finally:
-            patience.cancel()
+            timer.cancel()
     except (StoreError, ConnectionError) as error:
-        raise ConfigError(f"fabric.through: {error}") from None
-    if not sound:
+        raise ConfigError(f"fabric.object_store: {error}") from None
+    if not is_atomic:
         raise ConfigError(
-            f"fabric.through: {address} lets two processes create the same object (it ignores If-None-Match), so that "
-            f"two clusters could both take the lead; use another store"
+            f"fabric.object_store: {address} lets two processes create the same object (it ignores "
+            "If-None-Match), so two clusters could both become the leader; use another store"
         )
 
 
 def clear_store(address: str) -> None:
-    """Remove all that a fleet has in a store; nobody of it may be left."""
-    Depot(address, "").clear("")
+    """Delete a fleet's folder from the object store. All of the fleet's processes must have exited."""
+    StoreClient(address, "").clear("")
 
 
-def store_trains(address: str, heartbeat_timeout_s: float) -> bool:
-    """Whether clusters train there now, which another one could come back to.
-
-    Raises:
-        FleetError: whoever leads them does not answer.
-    """
-    lead = Lead(address, clusters=0, heartbeat_timeout_s=heartbeat_timeout_s)
+def is_fleet_training_in_store(address: str, heartbeat_timeout_s: float) -> bool:
+    """Return whether the store has a running fleet to rejoin. Raise FleetError if its leader does not respond."""
+    election = LeaderElection(address, clusters=0, heartbeat_timeout_s=heartbeat_timeout_s)
     try:
-        return lead.is_taken and fleet_trains(lead, _ASK_S)
+        return election.has_leader and is_fleet_training(election, _QUERY_TIMEOUT_S)
     finally:
-        lead.close()
+        election.close()
 
 
-class _Hosted:
-    """A coordinator in this process, as long as nobody else leads."""
+class _HostedCoordinator:
+    """Tries to claim a leadership term and, on success, runs the coordinator until a newer leader appears."""
 
-    def __init__(self, depot: Depot, number: int, clusters: int, heartbeat_s: float) -> None:
-        self.number, self._depot, self._heartbeat_s = number, depot, heartbeat_s
-        self._name = f"{_LEADS}/{number:08d}"
-        self._office = Office(depot, heartbeat_s)
+    def __init__(self, client: StoreClient, term: int, clusters: int, heartbeat_s: float) -> None:
+        self.term, self._client, self._heartbeat_s = term, client, heartbeat_s
+        self._name = f"{_TERMS}/{term:08d}"
+        self._endpoint = StoreEndpoint(client, heartbeat_s)
         self._ended = threading.Event()
-        self.is_taken = depot.create(self._name, self._office.address.encode())
-        """Whether the number is this process's."""
-        if not self.is_taken:
-            self._office.close(0.0)
+        self.is_elected = client.create(self._name, self._endpoint.address.encode())
+        """Whether this process won the election for this term."""
+        if not self.is_elected:
+            self._endpoint.close(0.0)
             return
         self.coordinator = Coordinator(
-            clusters, heartbeat_timeout_s=heartbeat_s, office=self._office, now=depot.now
+            clusters, heartbeat_timeout_s=heartbeat_s, office=self._endpoint, now=client.now
         )
-        self._strange: dict[str, float] = {}
-        """Folders of processes that are not here, and since when."""
-        threading.Thread(target=self._look, name="lead", daemon=True).start()
+        self._orphans: dict[str, float] = {}
+        """The inbox folders that belong to no connected process, and when each was first seen."""
+        threading.Thread(target=self._monitor, name="lead", daemon=True).start()
 
-    def _look(self) -> None:
-        """Give way to whoever leads now; until then remove what nobody will read any more."""
-        with contextlib.suppress(ConnectionError):  # the process leaves the fleet
-            while not self._ended.wait(self._heartbeat_s / _LOOKS):
-                numbers = self._depot.names(_LEADS)
-                if numbers and int(numbers[-1]) > self.number:
+    def _monitor(self) -> None:
+        """Delete stale objects periodically, and step down when a newer leader appears."""
+        with contextlib.suppress(ConnectionError):  # this process is leaving the fleet
+            while not self._ended.wait(self._heartbeat_s / _POLLS_PER_TIMEOUT):
+                terms = self._client.names(_TERMS)
+                if terms and int(terms[-1]) > self.term:
                     self.coordinator.close()
-                    self._office.close(self._heartbeat_s)
+                    self._endpoint.close(self._heartbeat_s)
                     return
-                self._depot.remove([f"{_LEADS}/{name}" for name in numbers[:-_KEPT]])
-                self._tidy()
+                self._client.remove([f"{_TERMS}/{name}" for name in terms[:-_KEPT_TERMS]])
+                self._delete_orphans()
 
-    def _tidy(self) -> None:
-        """Remove what was written for processes that have ended; one that has just come is not known yet."""
-        here = {*self.coordinator.doors, self._office.address}
+    def _delete_orphans(self) -> None:
+        """Delete the inboxes of exited processes, after a grace period that lets new processes register."""
+        connected = {*self.coordinator.addresses, self._endpoint.address}
         now_s = time.monotonic()
-        strange = [name for name in self._depot.names(FOLDER) if name not in here]
-        self._strange = {name: self._strange.get(name, now_s) for name in strange}
-        for name, since_s in self._strange.items():
+        orphans = [name for name in self._client.names(FOLDER) if name not in connected]
+        self._orphans = {name: self._orphans.get(name, now_s) for name in orphans}
+        for name, since_s in self._orphans.items():
             if now_s - since_s > 2 * self._heartbeat_s:
-                self._depot.clear(f"{FOLDER}/{name}")
+                self._client.clear(f"{FOLDER}/{name}")
 
     def close(self) -> None:
-        """Say that nobody leads, and hang up."""
+        """Mark this term as ended in the store and shut down the coordinator."""
         self._ended.set()
-        self._depot.write(self._name, b"")
+        self._client.write(self._name, b"")
         self.coordinator.close()
-        self._office.close(_LEAVE_S)
+        self._endpoint.close(_STORE_TIMEOUT_S)

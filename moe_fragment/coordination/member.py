@@ -1,4 +1,4 @@
-"""A gateway's end of its connection to the coordinator."""
+"""The client that connects a gateway to the coordinator."""
 
 from __future__ import annotations
 
@@ -12,73 +12,78 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from typing import Any
 
+from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination.activity import Activity
-from moe_fragment.coordination.connect import DIAL_S, Direct, Way, dial
-from moe_fragment.coordination.coordinator import BEATS
-from moe_fragment.coordination.protocol import FleetError, Line, Message, watch_link
-from moe_fragment.coordination.secret import fleet_secret, prove
+from moe_fragment.coordination.connect import CONNECT_TIMEOUT_S, TcpTransport, Transport, connect_with_retry
+from moe_fragment.coordination.coordinator import HEARTBEATS_PER_TIMEOUT
+from moe_fragment.coordination.protocol import FleetError, Message, MessageSocket, enable_keepalive
+from moe_fragment.coordination.secret import authenticate, fleet_secret
 from moe_fragment.units import format_duration
 
 log = logging.getLogger(__name__)
 
-_REMEMBERED = 2
-"""Answered topics that a new coordinator hears: nobody can be further behind."""
+_REPLAYED_GATHERS = 2
+"""The number of completed all-gathers to replay to a restarted coordinator. No cluster can lag by more."""
 
 
-_STOPPED = "the fleet was told to stop before it could let this cluster in"
+_STOPPED = "the fleet was told to stop before this cluster could join"
 
 
 @dataclass(frozen=True)
-class Meeting:
-    """Who takes part in a fleet's exchanges until the next meeting."""
+class Quorum:
+    """The result of a rendezvous: the clusters that train together until the next one."""
 
     number: int
     heard: Mapping[str, Any]
-    """What those who take part have said, by cluster."""
+    """The value that each participating cluster submitted, by cluster name."""
     doors: Mapping[str, Sequence[str]]
-    """Where their gateways are, by cluster and rail."""
+    """The listener addresses of the participants' gateways, by cluster name and rail."""
     gone: Mapping[str, str]
-    """Clusters that took part before and do not any more, and why."""
+    """The clusters lost since the previous rendezvous, each with the reason."""
     cuts: Sequence[Sequence[str]] = ()
-    """Pairs of those who take part of which one could not reach the other before."""
+    """The pairs of participants that failed to connect to each other after the previous rendezvous."""
+
+    reports = Alias("heard")
+    addresses = Alias("doors")
+    broken_links = Alias("cuts")
 
 
 @dataclass(frozen=True)
-class _Question:
+class _Request:
     message: Message
-    asked_at_s: float
+    sent_at_s: float
     timeout_s: float
-    answer: Future[Message]
+    reply: Future[Message]
 
-    def asked(self, number: int, activity: Activity) -> Message:
-        left_s = max(0.0, activity.remaining_s(self.asked_at_s, self.timeout_s))
+    def to_message(self, number: int, activity: Activity) -> Message:
+        left_s = max(0.0, activity.remaining_s(self.sent_at_s, self.timeout_s))
         return {**self.message, "ask": number, "timeout_s": left_s}
 
 
 class Member:
-    """Speaks now and then, so that the coordinator knows that this process is alive, and calls the next one.
+    """A gateway's coordinator client. It sends heartbeats and reconnects if the coordinator restarts.
 
     Args:
-        way: to the coordinator, or its `host:port`.
-        cluster: name of this one.
-        names: of all clusters.
-        rail, rails: which gateway this is, and of how many.
-        life: what the gateways of one start of the cluster have in common.
-        door: port at which other clusters reach this gateway, on the address that the coordinator is called from,
-            `host:port`, or its office's address.
-        heartbeat_timeout_s: silence after which a gateway counts as gone.
-        patience_s: longest wait for the coordinator here.
-        gone: called with the name of a cluster that others can no longer hear, and why.
-        absent: called with the name of a cluster that calls nobody after the last meeting, why, and its number.
+        way: a transport to the coordinator, or its `host:port`.
+        cluster, names: the name of this cluster, and the names of all clusters.
+        rail, rails: this gateway's rail index, and the number of rails.
+        life: the attempt id, shared by all gateways of one launch of this cluster.
+        door: this gateway's listener address: `host:port`, an object-store endpoint, or a bare port on the interface
+            that connects to the coordinator.
+        heartbeat_timeout_s: how long a gateway may be silent before it is considered lost.
+        patience_s: the timeout for the initial connection.
+        gone: called with (cluster, reason) when a cluster's heartbeats stop.
+        absent: called with (cluster, reason, quorum number) when a cluster will not connect its links for that
+            quorum.
         activity: the progress that heartbeats report and receive.
 
     Raises:
-        FleetError: no coordinator answers, or it refuses this cluster.
+        FleetError: the coordinator does not respond, or rejects this cluster.
     """
 
     def __init__(
         self,
-        way: Way | str,
+        way: Transport | str,
         *,
         cluster: str,
         names: Sequence[str],
@@ -93,38 +98,36 @@ class Member:
         activity: Activity | None = None,
     ) -> None:
         self._activity = activity or Activity()
-        self._way = Direct(way) if isinstance(way, str) else way
-        self.address = self._way.address
+        self._transport = TcpTransport(way) if isinstance(way, str) else way
+        self.address = self._transport.address
         self.fleet = ""
-        """What all gateways of a coordinator's fleet have in common."""
+        """The unique id that the coordinator assigned to this fleet."""
         self._names = names
         self._cluster = cluster
         self._hello = {"cluster": cluster, "rail": rail, "rails": rails, "life": life}
-        self._door = door
+        self._listen_address = door
         self._heartbeat_s = heartbeat_timeout_s
-        self._gone, self._absent = gone, absent
-        self._meetings = 0
+        self._on_lost, self._on_absent = gone, absent
+        self._quorum_id = 0
         self._lock = threading.Lock()
-        self._questions: dict[int, _Question] = {}
-        self._said: list[tuple[str, Any, list[str], bool]] = []
+        self._requests: dict[int, _Request] = {}
+        self._history: list[tuple[str, Any, list[str], bool]] = []
         self._members: list[str] = []
         self._waiting: set[str] = set()
-        self.stops = False
-        """Whether the fleet has been told to save and end."""
+        self.stop_requested = False
+        """Whether the fleet has been told to save a checkpoint and exit."""
         self.is_late = False
-        """Whether the fleet had begun, or was about to, when this process came."""
-        self._asked = 0
-        self._refused = ""
+        """Whether the fleet had already started, or chosen its initial members, when this process connected."""
+        self._last_request = 0
+        self._rejection = ""
         self._left = False
         self._secret = fleet_secret()
-        self._line = self._dial(patience_s)
+        self._channel = self._connect(patience_s)
         self._activity.send_heartbeat = self._try_heartbeat
-        self._attends = threading.Thread(target=self._attend, name="member", daemon=True)
-        self._attends.start()
+        self._thread = threading.Thread(target=self._run, name="member", daemon=True)
+        self._thread.start()
 
-    # -- questions ---------------------------------------------------------------------------------------------
-
-    def hear(
+    def all_gather(
         self,
         topic: str,
         value: Any,
@@ -137,24 +140,22 @@ class Member:
         lacks: str,
         setting: str,
     ) -> dict[str, Any]:
-        """Say `value` and hear what others say on the topic, by cluster.
+        """All-gather a JSON-serializable `value` through the coordinator, and return the values by cluster name.
 
         Args:
-            topic: a name that is used once.
-            value: anything that JSON can say.
-            timeout_s: longest wait.
-            among: who speaks; all clusters if empty.
-            kept: clusters that come later hear what was said first, also what an earlier life of theirs has said.
-            least: how many suffice when the time is over; 0 if all must speak.
-            spares: clusters for which the others wait a moment only.
-            lacks: what a cluster has not done that is not heard in time, for the error.
-            setting: of the recipe that holds `timeout_s`, for the error.
+            topic: a unique key for this exchange.
+            among: the participating clusters; all clusters if empty.
+            kept: keep the result, so that late or restarted clusters receive the original values.
+            least: the number of clusters that suffices after the timeout; 0 requires all.
+            spares: optional clusters, which are awaited only briefly.
+            lacks, setting: text for the timeout error: what a missing cluster failed to do, and the recipe field
+                that sets `timeout_s`.
 
         Raises:
-            FleetError: a cluster is gone, or not heard in time.
+            FleetError: a participant was lost or timed out.
         """
         among = [*(among or self._names)]
-        question = {
+        request = {
             "topic": topic,
             "value": value,
             "among": among,
@@ -162,19 +163,19 @@ class Member:
             "least": least,
             "spares": [*spares],
         }
-        answer = self._ask(question, timeout_s)
-        if "heard" not in answer:
-            raise self._missing(answer, among, lacks, timeout_s, setting)
-        heard: dict[str, Any] = answer["heard"]
+        reply = self._request(request, timeout_s)
+        if "heard" not in reply:
+            raise self._missing_error(reply, among, lacks, timeout_s, setting)
+        values: dict[str, Any] = reply["heard"]
         with self._lock:
-            self._said = [said for said in self._said if said[3]] + [
-                said for said in self._said if not said[3]
-            ][1 - _REMEMBERED :]
-            if self._cluster in heard:  # else the others have begun without it
-                self._said.append((topic, heard[self._cluster], [*heard], kept))
-        return heard
+            persistent = [entry for entry in self._history if entry[3]]
+            recent = [entry for entry in self._history if not entry[3]][1 - _REPLAYED_GATHERS :]
+            self._history = persistent + recent
+            if self._cluster in values:  # otherwise the fleet started without this cluster
+                self._history.append((topic, values[self._cluster], [*values], kept))
+        return values
 
-    def meet(
+    def rendezvous(
         self,
         value: Any,
         timeout_s: float,
@@ -185,23 +186,21 @@ class Member:
         misses: Sequence[str] = (),
         gives_up: bool = False,
         setting: str = "fabric.quorum_timeout",
-    ) -> Meeting:
-        """Come together with the other clusters; whoever is gone takes part no more.
+    ) -> Quorum:
+        """Form a new quorum with the clusters that are still alive, and exchange `value` with them.
 
         Args:
-            value: what the others are to hear.
-            timeout_s: longest wait.
-            joins: this cluster comes to a fleet that may train already, and waits to be let in.
-            welcomes: newcomers may be let in now.
-            least: how many clusters must be there.
-            misses: clusters that this one could not reach since the last meeting.
-            gives_up: whether it makes no links after the last meeting any more, as another one has failed to.
-            setting: see `hear`.
+            joins: wait to be admitted to a fleet that may already be training.
+            welcomes: allow waiting clusters to be admitted at this rendezvous.
+            least: the minimum number of clusters in the quorum.
+            misses: the clusters that this one could not reach since the last rendezvous.
+            gives_up: whether this cluster abandoned link setup for the last quorum because a peer failed.
+            setting: the recipe field that sets `timeout_s`, for the error message.
 
         Raises:
-            FleetError: too few are there, or one that is alive does not come in time.
+            FleetError: too few clusters remain, or a required cluster timed out.
         """
-        visit = {
+        request = {
             "value": value,
             "joins": joins,
             "welcomes": welcomes,
@@ -209,197 +208,204 @@ class Member:
             "misses": [*misses],
             "gives_up": gives_up,
         }
-        answer = self._ask(visit, timeout_s)
-        if "heard" not in answer:
-            raise self._missing(answer, self._names, "did not come to meet the others", timeout_s, setting)
+        reply = self._request(request, timeout_s)
+        if "heard" not in reply:
+            raise self._missing_error(reply, self._names, "did not reach the rendezvous", timeout_s, setting)
         with self._lock:
-            self._members = [*answer["heard"]]
-            self._meetings = answer["meeting"]
-        cuts = tuple(map(tuple, answer.get("cuts", ())))
-        return Meeting(answer["meeting"], answer["heard"], answer["doors"], answer["gone"], cuts)
+            self._members = [*reply["heard"]]
+            self._quorum_id = reply["meeting"]
+        cuts = tuple(map(tuple, reply.get("cuts", ())))
+        return Quorum(reply["meeting"], reply["heard"], reply["doors"], reply["gone"], cuts)
 
     @property
-    def is_given_up(self) -> bool:
-        """Whether the others have gone on without this cluster, or never let it in."""
-        return bool(self._refused)
+    def is_evicted(self) -> bool:
+        """Whether the coordinator has removed this cluster from the fleet or refused to admit it."""
+        return bool(self._rejection)
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether a newcomer waits for the members to meet."""
+    def has_pending_joiner(self) -> bool:
+        """Whether a cluster is waiting to be admitted at the next rendezvous."""
         return bool(self._waiting)
 
-    def _ask(self, message: Message, timeout_s: float) -> Message:
-        question = _Question(message, time.monotonic(), timeout_s, Future())
-        patience_s = (
-            timeout_s + self._way.answer_s
-        )  # the coordinator answers when the time is over, at the latest
+    def _request(self, message: Message, timeout_s: float) -> Message:
+        request = _Request(message, time.monotonic(), timeout_s, Future())
+        # A live coordinator replies by the time the request expires.
+        patience_s = timeout_s + self._transport.answer_s
         with self._lock:
-            if self._refused:
-                raise FleetError(self._refused)
-            if self.stops and message.get("joins"):
+            if self._rejection:
+                raise FleetError(self._rejection)
+            if self.stop_requested and message.get("joins"):
                 raise FleetError(_STOPPED)
-            self._asked += 1
-            number, line = self._asked, self._line
-            self._questions[number] = question
-        with contextlib.suppress(OSError):  # else the next coordinator is asked
-            line.send(question.asked(number, self._activity))
-        while (left_s := self._activity.remaining_s(question.asked_at_s, patience_s)) > 0:
-            if wait([question.answer], left_s).done:
+            self._last_request += 1
+            number, channel = self._last_request, self._channel
+            self._requests[number] = request
+        with contextlib.suppress(OSError):  # the request is resent after reconnecting
+            channel.send(request.to_message(number, self._activity))
+        while (left_s := self._activity.remaining_s(request.sent_at_s, patience_s)) > 0:
+            if wait([request.reply], left_s).done:
                 break
         try:
-            answer = question.answer.result(0)
+            reply = request.reply.result(0)
         except TimeoutError:
             with self._lock:
-                self._questions.pop(number, None)
+                self._requests.pop(number, None)
             raise FleetError(
                 f"the coordinator at {self.address} has not answered for {format_duration(patience_s)}"
             ) from None
-        if "refused" in answer:
-            raise FleetError(answer["refused"])
-        return answer
+        if "refused" in reply:
+            raise FleetError(reply["refused"])
+        return reply
 
-    def _missing(
-        self, answer: Message, among: Sequence[str], lacks: str, timeout_s: float, setting: str
+    def _missing_error(
+        self, reply: Message, among: Sequence[str], lacks: str, timeout_s: float, setting: str
     ) -> FleetError:
-        """Who is not there, and why."""
-        if "gone" in answer:
-            lost = " and ".join(f"cluster {name} is gone: {why}" for name, why in answer["gone"].items())
-            least = answer.get("least", len(self._names))
+        """Build an error that names the clusters that were lost or timed out."""
+        if "gone" in reply:
+            lost = " and ".join(f"cluster {name} is gone: {reason}" for name, reason in reply["gone"].items())
+            least = reply.get("least", len(self._names))
             few = "" if least == len(self._names) else f"; fewer than {least} are left (fabric.min_clusters)"
             return FleetError(f"{lost}{few}")
-        missing = [name for name in among if name not in answer["said"]]
+        missing = [name for name in among if name not in reply["said"]]
         return FleetError(
             f"cluster {' and '.join(missing)} {lacks} within {timeout_s:g} s ({setting}); "
-            f"{len(answer['here'])} of {len(self._names)} clusters are here"
+            f"{len(reply['here'])} of {len(self._names)} clusters are here"
         )
 
-    # -- the connection ----------------------------------------------------------------------------------------
+    def _connect(self, patience_s: float) -> MessageSocket:
+        return connect_with_retry(self._transport, patience_s, self._register, lambda: self._left)
 
-    def _dial(self, patience_s: float) -> Line:
-        return dial(self._way, patience_s, self._introduce, lambda: self._left)
-
-    def _introduce(self, connection: socket.socket, timeout_s: float) -> Line:
-        connection.settimeout(min(self._way.answer_s, timeout_s))
-        prove(connection, self._secret, connecting=True)
-        watch_link(connection, self._heartbeat_s)
-        line = Line(connection)
-        has_port_only = connection.family != socket.AF_UNIX and ":" not in self._door
-        door = f"{connection.getsockname()[0]}:{self._door}" if has_port_only else self._door
+    def _register(self, connection: socket.socket, timeout_s: float) -> MessageSocket:
+        connection.settimeout(min(self._transport.answer_s, timeout_s))
+        authenticate(connection, self._secret, connecting=True)
+        enable_keepalive(connection, self._heartbeat_s)
+        channel = MessageSocket(connection)
+        has_port_only = connection.family != socket.AF_UNIX and ":" not in self._listen_address
+        address = (
+            f"{connection.getsockname()[0]}:{self._listen_address}" if has_port_only else self._listen_address
+        )
         with self._lock:
-            known = {
-                "door": door,
-                "meetings": self._meetings,
+            state = {
+                "door": address,
+                "meetings": self._quorum_id,
                 "members": self._members,
-                "said": self._said,
+                "said": self._history,
                 "fleet": self.fleet,
             }
-        line.send({**self._hello, **known})
-        # A place that an earlier life seems to hold is free when that one has been silent for long enough.
-        answer = line.receive(2 * self._heartbeat_s + self._way.answer_s)
-        if answer is None:
-            raise ConnectionError("it does not answer")
-        if "refused" in answer:
-            line.close()
-            raise FleetError(answer["refused"])
+        channel.send({**self._hello, **state})
+        # The coordinator may first have to wait for an earlier attempt of this cluster to time out.
+        reply = channel.receive(2 * self._heartbeat_s + self._transport.answer_s)
+        if reply is None:
+            raise ConnectionError("the coordinator did not reply to this gateway's registration")
+        if "refused" in reply:
+            channel.close()
+            raise FleetError(reply["refused"])
         if not self.fleet:
-            self.fleet, self.is_late = answer["fleet"], answer["late"]
-        self.stops = self.stops or answer["stops"]
-        # One that was started by hand knows no recipe.
-        self._beat_s = min(self._heartbeat_s, answer["heartbeat_s"]) / BEATS
-        return line
+            self.fleet, self.is_late = reply["fleet"], reply["late"]
+        self.stop_requested = self.stop_requested or reply["stops"]
+        # A manually started coordinator has no recipe, so its timeout may be shorter than ours.
+        self._beat_s = min(self._heartbeat_s, reply["heartbeat_s"]) / HEARTBEATS_PER_TIMEOUT
+        return channel
 
     def _heartbeat(self) -> None:
         flags = {
-            "progress": self._activity.poll(waiting=bool(self._questions)),
+            "progress": self._activity.poll(waiting=bool(self._requests)),
             "loading": self._activity.is_loading,
         }
-        self._line.send({name: True for name, is_set in flags.items() if is_set})
+        self._channel.send({name: True for name, is_set in flags.items() if is_set})
 
     def _try_heartbeat(self) -> None:
-        with contextlib.suppress(OSError):  # `_attend` reconnects
+        with contextlib.suppress(OSError):  # `_run` reconnects
             self._heartbeat()
 
-    def _attend(self) -> None:
-        """Listens, and speaks when it is time."""
-        next_beat_s, heard_at_s = time.monotonic(), self._way.now()
+    def _run(self) -> None:
+        """Receive coordinator messages, send heartbeats and reconnect as needed, until leaving or being evicted."""
+        next_beat_s, last_seen_s = time.monotonic(), self._transport.now()
         while True:
             try:
                 if time.monotonic() >= next_beat_s:
                     self._heartbeat()
                     next_beat_s = time.monotonic() + self._beat_s
-                message = self._line.receive(next_beat_s - time.monotonic())
+                message = self._channel.receive(next_beat_s - time.monotonic())
                 if message is not None:
-                    heard_at_s = self._way.now()
-                    self._take(message)
+                    last_seen_s = self._transport.now()
+                    self._handle(message)
                 elif time.monotonic() - next_beat_s > self._beat_s:
-                    heard_at_s = self._way.now()  # this thread was stalled, not the coordinator
-                elif self._way.now() - heard_at_s > self._heartbeat_s + self._beat_s:
+                    last_seen_s = self._transport.now()  # this thread was stalled, not the coordinator
+                elif self._transport.now() - last_seen_s > self._heartbeat_s + self._beat_s:
                     raise ConnectionError(f"silent for {format_duration(self._heartbeat_s)}")
             except OSError as error:
-                self._line.close()
-                if self._left or self._refused:
+                self._channel.close()
+                if self._left or self._rejection:
                     return
-                log.warning("the coordinator at %s is gone (%s); it is called again", self.address, error)
+                log.warning(
+                    "lost the connection to the coordinator at %s (%s); reconnecting", self.address, error
+                )
                 try:
-                    self._call_again()
+                    self._reconnect()
                 except FleetError as refused:
-                    self._refuse(str(refused))
+                    self._reject(str(refused))
                     return
-                next_beat_s, heard_at_s = time.monotonic(), self._way.now()
+                next_beat_s, last_seen_s = time.monotonic(), self._transport.now()
 
-    def _take(self, message: Message) -> None:
+    def _handle(self, message: Message) -> None:
         if "answer" in message:
             with self._lock:
-                question = self._questions.pop(message["answer"], None)
+                request = self._requests.pop(message["answer"], None)
                 if "meeting" in message:
-                    self._waiting.clear()  # who still waits is named again
-            if question is not None:
-                question.answer.set_result(message)
+                    self._waiting.clear()  # clusters that are still waiting are announced again
+            if request is not None:
+                request.reply.set_result(message)
         elif "progress" in message:
             self._activity.peer_progress_at_s = time.monotonic()
         elif "stops" in message:
-            self.stops = True
+            self.stop_requested = True
             with self._lock:
-                waits = [number for number, each in self._questions.items() if each.message.get("joins")]
-                let_in = [self._questions.pop(number) for number in waits]
-            for question in let_in:
-                question.answer.set_result({"refused": _STOPPED})
+                joins = [number for number, entry in self._requests.items() if entry.message.get("joins")]
+                cancelled = [self._requests.pop(number) for number in joins]
+            for request in cancelled:
+                request.reply.set_result({"refused": _STOPPED})
         elif "waits" in message:
             with self._lock:
                 self._waiting.add(message["waits"])
         elif "gone" in message:
-            self._gone(message["gone"], message["why"])
+            self._on_lost(message["gone"], message["why"])
         elif "absent" in message:
-            self._absent(message["absent"], message["why"], message["meeting"])
-            if message.get("silent") and not self._way.shows_ends:
-                self._gone(message["absent"], message["why"])
-        elif "refused" in message and not self._refused:  # only the first refusal names the cause
-            self._refuse(message["refused"])
-            self._gone(self._cluster, message["refused"])
+            self._on_absent(message["absent"], message["why"], message["meeting"])
+            if message.get("silent") and not self._transport.detects_exit:
+                self._on_lost(message["absent"], message["why"])
+        elif "refused" in message and not self._rejection:  # only the first refusal names the cause
+            self._reject(message["refused"])
+            self._on_lost(self._cluster, message["refused"])
 
-    def _refuse(self, why: str) -> None:
+    def _reject(self, reason: str) -> None:
         with self._lock:
-            self._refused = why
-            questions, self._questions = self._questions, {}
-        for question in questions.values():
-            question.answer.set_result({"refused": why})
+            self._rejection = reason
+            requests, self._requests = self._requests, {}
+        for request in requests.values():
+            request.reply.set_result({"refused": reason})
 
-    def _call_again(self) -> None:
-        line = self._dial(float("inf"))
+    def _reconnect(self) -> None:
+        channel = self._connect(float("inf"))
         with self._lock:
-            self._line = line
-            if self._left:  # while it called
-                line.hang_up()
-            questions = dict(self._questions)
-        with contextlib.suppress(OSError):  # `_attend` notices, and calls the next one
-            for number, question in questions.items():
-                line.send(question.asked(number, self._activity))
+            self._channel = channel
+            if self._left:  # `leave` was called while reconnecting
+                channel.hang_up()
+            requests = dict(self._requests)
+        with contextlib.suppress(OSError):  # `_run` notices and reconnects
+            for number, request in requests.items():
+                channel.send(request.to_message(number, self._activity))
 
     def leave(self) -> None:
-        """Say goodbye."""
+        """Tell the coordinator that this gateway is leaving, and disconnect."""
         with self._lock:
             self._left = True
         with contextlib.suppress(OSError):
-            self._line.send({"leave": True})
-        self._line.hang_up()
-        self._attends.join(DIAL_S)
+            self._channel.send({"leave": True})
+        self._channel.hang_up()
+        self._thread.join(CONNECT_TIMEOUT_S)
+
+    hear = Alias("all_gather")
+    meet = Alias("rendezvous")
+    stops = Alias("stop_requested")
+    is_awaited = Alias("has_pending_joiner")
+    is_given_up = Alias("is_evicted")

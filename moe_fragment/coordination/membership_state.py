@@ -1,9 +1,9 @@
-"""Who is in a fleet, and what its clusters have said to all: what a coordinator knows, without the network.
+"""The coordinator's state machine for membership, rendezvous and all-gathers. It does no networking.
 
-A cluster is there while every gateway of it is. On a topic, all hear what everybody has said once everybody has. Who is
-in the fleet changes at meetings only: its members come together as soon as one of them misses another, and who is gone
-by then is a member no more. A cluster that comes to a fleet that trains already waits until the members meet to welcome
-it. One whose connection closes has a moment to call again, as it does when only the coordinator's link was cut.
+A cluster is connected while all its gateways are. Membership changes only at a rendezvous, which members request
+when they lose contact with a peer. Clusters that are lost by then are removed. A cluster that joins a running fleet
+waits for a rendezvous at which all members agree to admit it. A disconnected cluster gets a short grace period to
+reconnect, because only its link to the coordinator may have failed.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from typing import Any
 
 from moe_fragment.coordination.protocol import Message
 
-CALL_AGAIN_S = 1.0
-"""How long a cluster may be without a connection before it counts as gone."""
+RECONNECT_GRACE_S = 1.0
+"""How long a cluster may be disconnected before it is considered lost."""
 _LOADING_SILENCE_S = 60.0
 """The minimum heartbeat time-out of a gateway that is loading a model or a checkpoint."""
-_SPARE_S = 10.0
-"""How long a fleet waits for a cluster that it can begin without."""
-_CHANCES = 2
-"""Meetings in a row after which two clusters have missed each other when one of them is left out."""
-_LEFT_OUT_S, _LONGEST_OUT_S = 30.0, 1800.0
-"""How long a cluster waits that was left out, at first and at most: each try costs the others time."""
+_OPTIONAL_WAIT_S = 10.0
+"""How long the fleet waits at startup for an optional cluster."""
+_MAX_LINK_FAILURES = 2
+"""The number of consecutive quorums in which two clusters may fail to connect before one of them is evicted."""
+_BACKOFF_S, _MAX_BACKOFF_S = 30.0, 1800.0
+"""The initial and maximum delay before an evicted cluster may rejoin. Each failed rejoin stalls the fleet."""
 
 
 @dataclass(eq=False)
-class Caller:
-    """A gateway's connection, which `tell` sends to."""
+class Gateway:
+    """The coordinator's record of a connected gateway, with a callback that sends it a message."""
 
     cluster: str
     rail: int
-    life: str
-    door: str
-    """`host:port` where the gateways of other clusters reach this one."""
-    tell: Callable[[Message], None]
-    heard_at_s: float = 0.0
+    attempt: str
+    address: str
+    """The address at which this gateway accepts connections from other clusters."""
+    send: Callable[[Message], None]
+    last_seen_s: float = 0.0
     is_loading: bool = False
     has_peer_progress: bool = False
     """Whether another gateway has reported progress since this one's last heartbeat."""
@@ -49,30 +49,30 @@ class Caller:
 
 
 @dataclass
-class Place:
-    """A cluster of the fleet, by name; it keeps the place when it is gone."""
+class ClusterState:
+    """The coordinator's record of one cluster, which is kept after the cluster is lost."""
 
-    life: str = ""
-    callers: dict[int, Caller] = field(default_factory=dict)
+    attempt: str = ""
+    gateways: dict[int, Gateway] = field(default_factory=dict)
     rails: int = 1
     member: bool = False
-    """Whether it took part in the last meeting."""
+    """Whether the cluster belongs to the current quorum."""
     lost_at_s: float | None = None
-    """Since when a gateway is missing; None while all are there."""
-    why: str = "it has not joined"
-    left_out: int = 0
-    """How often others could not reach it."""
-    waits_until_s: float = 0.0
-    """When it may be let in again."""
-    told: bool = False
-    """Whether the others know that it is gone."""
+    """When one of the cluster's gateways disconnected; None while all are connected."""
+    reason: str = "it has not joined"
+    evictions: int = 0
+    """How many times the cluster has been evicted for being unreachable."""
+    rejoin_at_s: float = 0.0
+    """The earliest time at which the cluster may rejoin after an eviction."""
+    loss_announced: bool = False
+    """Whether the other clusters have been notified that this cluster is lost."""
 
 
 @dataclass
-class Question:
-    """Of one cluster, which waits for the answer."""
+class Request:
+    """A gateway's request that is awaiting the coordinator's reply."""
 
-    caller: Caller
+    gateway: Gateway
     number: int
     expires_at_s: float
     timeout_s: float = 0.0
@@ -80,189 +80,178 @@ class Question:
 
 
 @dataclass
-class Topic:
-    """What clusters are about to hear from each other."""
+class AllGather:
+    """The state of one all-gather of small values through the coordinator."""
 
     among: frozenset[str]
-    """Whom they want to hear."""
+    """The names of the participating clusters."""
     kept: bool = False
-    """Whether it stays for those who come later."""
+    """Whether the result is kept for clusters that join later."""
     least: int = 0
-    """How many suffice when one of them has waited for long enough; 0 if all must speak."""
+    """The number of clusters that suffices once a request times out; 0 requires all participants."""
     spares: set[str] = field(default_factory=set)
-    """For whom the others wait a moment only."""
-    spared_at_s: float = math.inf
-    """Since when nobody else is missing."""
-    said: dict[str, Any] = field(default_factory=dict)
-    askers: dict[str, Question] = field(default_factory=dict)
+    """The optional participants, which are awaited only briefly."""
+    required_ready_at_s: float = math.inf
+    """The time since which only optional participants have been missing."""
+    submitted: dict[str, Any] = field(default_factory=dict)
+    requests: dict[str, Request] = field(default_factory=dict)
 
 
 @dataclass
-class Visit:
-    """A cluster that comes to a meeting, or waits to be let in."""
+class RendezvousRequest:
+    """A cluster's request to be part of the next quorum."""
 
     value: Any
-    question: Question
+    request: Request
     joins: bool = False
-    """Whether it wants to be let in."""
+    """Whether the cluster is asking to be admitted to a running fleet."""
     welcomes: bool = False
-    """Whether newcomers may come to this meeting."""
+    """Whether the cluster agrees to admit waiting clusters at this rendezvous."""
     least: int = 1
-    """How many clusters it wants to be there."""
+    """The minimum number of clusters that the quorum must have."""
     misses: frozenset[str] = frozenset()
-    """Whom it could not reach after the last meeting."""
+    """The peers that the cluster could not reach after the last rendezvous."""
     gives_up: bool = False
-    """Whether it makes no links after the last meeting any more, though it misses nobody itself."""
+    """Whether the cluster abandoned link setup for the last quorum, even if it reports no unreachable peer."""
     announced: bool = False
-    """Whether the members know that it waits."""
+    """Whether the members have been notified that this cluster is waiting to join."""
 
 
-class Roll:
-    """Answers questions as soon as they can be answered.
-
-    Args:
-        clusters: how many the fleet begins with.
-        now: the time, in seconds.
-        call_again_s: see `CALL_AGAIN_S`.
-    """
+class MembershipState:
+    """Tracks the membership of a fleet of `clusters` clusters, and replies to requests as soon as they resolve."""
 
     def __init__(
-        self, clusters: int, now: Callable[[], float] = time.monotonic, call_again_s: float = CALL_AGAIN_S
+        self, clusters: int, now: Callable[[], float] = time.monotonic, grace_s: float = RECONNECT_GRACE_S
     ) -> None:
         self._clusters = clusters
-        self._call_again_s = call_again_s
+        self._grace_s = grace_s
         self._now = now
-        self._places: dict[str, Place] = {}
-        self._topics: dict[str, Topic] = {}
-        self._visits: dict[str, Visit] = {}
-        self._first: frozenset[str] | None = None
-        """Who begins, where that is not everybody."""
-        self._cuts: dict[frozenset[str], int] = {}
-        """Pairs of clusters that have not reached each other, and after how many meetings in a row."""
-        self.stops = False
-        """Whether everybody is to end, whoever comes later too."""
-        self.meetings = 0
-        """How many the fleet has had. A coordinator that is started anew hears it from the clusters."""
-
-    # -- coming and going --------------------------------------------------------------------------------------
+        self._states: dict[str, ClusterState] = {}
+        self._topics: dict[str, AllGather] = {}
+        self._pending: dict[str, RendezvousRequest] = {}
+        self._initial_members: frozenset[str] | None = None
+        """The initial members, if the fleet starts without some of its clusters."""
+        self._link_failures: dict[frozenset[str], int] = {}
+        """The pairs of clusters that failed to connect, with their number of consecutive failures."""
+        self.stop_requested = False
+        """Whether all clusters, including any that join later, must save and exit."""
+        self.quorum_id = 0
+        """The number of the latest rendezvous. A restarted coordinator learns it from the clusters."""
 
     @property
-    def trains(self) -> bool:
-        """Whether the fleet has begun."""
-        return any(place.member and place.lost_at_s is None for place in self._places.values())
+    def is_training(self) -> bool:
+        """Whether the fleet has started and at least one member is still connected."""
+        return any(state.member and state.lost_at_s is None for state in self._states.values())
 
-    def comes_late(self, cluster: str) -> bool:
-        """Whether it comes to a fleet that has begun, or is about to without it."""
-        return self.trains or (self._first is not None and cluster not in self._first)
+    def is_late_joiner(self, cluster: str) -> bool:
+        """Return whether the fleet is already training, or is about to start without `cluster`."""
+        return self.is_training or (
+            self._initial_members is not None and cluster not in self._initial_members
+        )
 
-    def holder(self, cluster: str, life: str) -> Caller | None:
-        """A gateway of another life of a cluster that is still connected."""
-        place = self._places.get(cluster)
-        if place is None or place.life == life:
+    def other_attempt(self, cluster: str, attempt: str) -> Gateway | None:
+        """Return a gateway that is still connected from a different attempt (launch) of `cluster`, if any."""
+        state = self._states.get(cluster)
+        if state is None or state.attempt == attempt:
             return None
-        return next(iter(place.callers.values()), None)
+        return next(iter(state.gateways.values()), None)
 
-    def enter(self, caller: Caller, *, rails: int, meetings: int = 0, members: Collection[str] = ()) -> None:
-        """A gateway has called, and nobody else holds its place.
+    def register(
+        self, gateway: Gateway, *, rails: int, quorum_id: int = 0, members: Collection[str] = ()
+    ) -> None:
+        """Register a gateway. No other attempt of its cluster may be connected.
 
-        Args:
-            caller: the gateway.
-            rails: how many its cluster has.
-            meetings, members: the last meeting that it has been at, and who else was there.
+        `rails` is the cluster's number of gateways. `quorum_id` and `members` describe the gateway's last quorum.
         """
-        known = self._places.get(caller.cluster)
-        begins = not meetings and (known is None or known.life != caller.life)
-        if begins and not any(place.callers for place in self._places.values()):
-            # Another start of the fleet: who took part in the one before is not missing from it.
-            self._places, self._topics, self._visits, self._first = {}, {}, {}, None
-        if meetings > self.meetings:  # this coordinator is new
-            self.meetings = meetings
+        known = self._states.get(gateway.cluster)
+        is_new_attempt = not quorum_id and (known is None or known.attempt != gateway.attempt)
+        if is_new_attempt and not any(state.gateways for state in self._states.values()):
+            # The whole fleet was relaunched, so members of the previous launch must not count as lost.
+            self._states, self._topics, self._pending, self._initial_members = {}, {}, {}, None
+        if quorum_id > self.quorum_id:  # this coordinator was restarted
+            self.quorum_id = quorum_id
             for name in members:
-                # Who is alive calls soon.
-                missing = Place(lost_at_s=self._now() + self._call_again_s, why="it has not called again")
-                self._places.setdefault(name, missing).member = True
-        place = self._places.setdefault(caller.cluster, Place())
-        if place.life != caller.life:
-            place.member = place.member and not place.life and bool(meetings)
-            place.life, place.callers, place.rails = caller.life, {}, rails
-            place.lost_at_s, place.told = None, False
-            self._visits.pop(caller.cluster, None)
+                # Members that are alive will reconnect shortly.
+                missing = ClusterState(
+                    lost_at_s=self._now() + self._grace_s, reason="it did not reconnect to the coordinator"
+                )
+                self._states.setdefault(name, missing).member = True
+        state = self._states.setdefault(gateway.cluster, ClusterState())
+        if state.attempt != gateway.attempt:
+            state.member = state.member and not state.attempt and bool(quorum_id)
+            state.attempt, state.gateways, state.rails = gateway.attempt, {}, rails
+            state.lost_at_s, state.loss_announced = None, False
+            self._pending.pop(gateway.cluster, None)
             for topic in self._topics.values():
-                topic.askers.pop(caller.cluster, None)
+                topic.requests.pop(gateway.cluster, None)
                 if not topic.kept:
-                    topic.said.pop(caller.cluster, None)
-        place.callers[caller.rail] = caller
-        caller.heard_at_s = self._now()
-        if len(place.callers) == place.rails:
-            place.lost_at_s = None
+                    topic.submitted.pop(gateway.cluster, None)
+        state.gateways[gateway.rail] = gateway
+        gateway.last_seen_s = self._now()
+        if len(state.gateways) == state.rails:
+            state.lost_at_s = None
 
-    def lose(self, caller: Caller, why: str, *, for_good: bool = False) -> None:
-        """Its connection has ended.
+    def disconnect(self, gateway: Gateway, reason: str, *, permanent: bool = False) -> None:
+        """Record that a gateway disconnected. If `permanent`, its cluster is lost without a grace period."""
+        state = self._states.get(gateway.cluster)
+        if state is None or state.gateways.get(gateway.rail) is not gateway:
+            return  # the gateway has already reconnected
+        del state.gateways[gateway.rail]
+        if state.lost_at_s is None or permanent:
+            state.lost_at_s = self._now() - (self._grace_s if permanent else 0.0)
+            state.reason = reason
+        self.resolve()
 
-        Args:
-            caller: of this connection.
-            why: part of a sentence about the cluster.
-            for_good: it will not call again.
-        """
-        place = self._places.get(caller.cluster)
-        if place is None or place.callers.get(caller.rail) is not caller:
-            return  # it has called again already
-        del place.callers[caller.rail]
-        if place.lost_at_s is None or for_good:
-            place.lost_at_s = self._now() - (self._call_again_s if for_good else 0.0)
-            place.why = why
-        self.settle()
-
-    def silent(self, timeout_s: float) -> list[Caller]:
-        """Gateways that nothing was heard of for so long."""
+    def silent(self, timeout_s: float) -> list[Gateway]:
+        """Return the gateways whose last heartbeat is older than their timeout."""
         return [
-            caller
-            for place in self._places.values()
-            for caller in place.callers.values()
-            if self._now() - caller.heard_at_s > caller.silence_limit_s(timeout_s)
+            gateway
+            for state in self._states.values()
+            for gateway in state.gateways.values()
+            if self._now() - gateway.last_seen_s > gateway.silence_limit_s(timeout_s)
         ]
 
-    def record_progress(self, caller: Caller) -> None:
+    def record_progress(self, gateway: Gateway) -> None:
         """Restart the time-outs of the gateways that may be waiting for this one; see `Activity`."""
-        own = self._places.get(caller.cluster)
-        if own is None or (self.comes_late(caller.cluster) and not own.member):
+        sender = self._states.get(gateway.cluster)
+        if sender is None or (self.is_late_joiner(gateway.cluster) and not sender.member):
             return  # no member waits for a cluster that has not been admitted
-        for place in self._places.values():
-            for other in place.callers.values():
-                other.has_peer_progress |= other is not caller
-        questions = [question for topic in self._topics.values() for question in topic.askers.values()]
-        for question in (*questions, *(visit.question for visit in self._visits.values())):
-            if question.caller is not caller:
-                question.expires_at_s = max(question.expires_at_s, self._now() + question.timeout_s)
+        for state in self._states.values():
+            for other in state.gateways.values():
+                other.has_peer_progress |= other is not gateway
+        requests = [request for topic in self._topics.values() for request in topic.requests.values()]
+        for request in (*requests, *(entry.request for entry in self._pending.values())):
+            if request.gateway is not gateway:
+                request.expires_at_s = max(request.expires_at_s, self._now() + request.timeout_s)
 
-    def forgive(self) -> None:
-        """Count everybody as heard just now: it was this process that did not listen."""
-        for place in self._places.values():
-            for caller in place.callers.values():
-                caller.heard_at_s = self._now()
+    def reset_heartbeats(self) -> None:
+        """Restart all heartbeat timeouts. Used when the coordinator process itself was stalled."""
+        for state in self._states.values():
+            for gateway in state.gateways.values():
+                gateway.last_seen_s = self._now()
 
     @property
-    def doors(self) -> frozenset[str]:
-        """Of all gateways that are connected."""
-        return frozenset(caller.door for place in self._places.values() for caller in place.callers.values())
+    def addresses(self) -> frozenset[str]:
+        """The listener addresses of all connected gateways."""
+        return frozenset(
+            gateway.address for state in self._states.values() for gateway in state.gateways.values()
+        )
 
     def stop(self) -> None:
-        """Tell everybody to end."""
-        self.stops = True
-        self.tell_others("", {"stops": True})
+        """Tell all clusters to save a checkpoint and exit."""
+        self.stop_requested = True
+        self.broadcast("", {"stops": True})
 
-    def tell_others(self, cluster: str, message: Message) -> None:
-        """Tell all other clusters."""
-        for name, place in self._places.items():
+    def broadcast(self, cluster: str, message: Message) -> None:
+        """Send `message` to the gateways of every cluster except `cluster`."""
+        for name, state in self._states.items():
             if name != cluster:
-                for caller in place.callers.values():
-                    caller.tell(message)
+                for gateway in state.gateways.values():
+                    gateway.send(message)
 
-    # -- questions ---------------------------------------------------------------------------------------------
-
-    def ask(
+    def all_gather(
         self,
-        question: Question,
+        request: Request,
         topic: str,
         value: Any,
         among: Sequence[str],
@@ -271,200 +260,208 @@ class Roll:
         least: int = 0,
         spares: Collection[str] = (),
     ) -> None:
-        """A cluster says `value` and wants to hear what all of `among` have to say on the same topic.
+        """Add a cluster's `value` to the all-gather `topic`, and reply once all clusters in `among` have sent one.
 
-        Of what is kept for those who come later, what was said first holds. With `least` so many suffice in the end;
-        after a moment all but `spares` do: then the fleet begins with them.
+        With `kept`, the first complete result is also served to late clusters. The fleet starts with a subset if
+        `least` clusters are present at the timeout, or after a short wait if only the optional `spares` are missing.
         """
-        found = self._topics.setdefault(topic, Topic(frozenset(among), kept, least))
-        if not (found.kept and found.among <= found.said.keys()):
-            found.said[question.caller.cluster] = value
-        found.askers[question.caller.cluster] = question
-        found.spares.update(spares)
-        self.settle()
+        gather = self._topics.setdefault(topic, AllGather(frozenset(among), kept, least))
+        if not (gather.kept and gather.among <= gather.submitted.keys()):
+            gather.submitted[request.gateway.cluster] = value
+        gather.requests[request.gateway.cluster] = request
+        gather.spares.update(spares)
+        self.resolve()
 
-    def remind(
+    def replay(
         self, cluster: str, topic: str, value: Any, among: Sequence[str], *, kept: bool = False
     ) -> None:
-        """What a cluster has told an earlier coordinator, and was answered; others may not have been."""
-        self._topics.setdefault(topic, Topic(frozenset(among), kept)).said[cluster] = value
+        """Restore an all-gather value sent to a previous coordinator, which may not have replied to every cluster."""
+        self._topics.setdefault(topic, AllGather(frozenset(among), kept)).submitted[cluster] = value
 
-    def visit(self, visit: Visit) -> None:
-        """A member comes to meet the others, or a newcomer waits to be let in."""
-        cluster = visit.question.caller.cluster
-        if self.trains and not self._places[cluster].member and not visit.joins:
-            visit.question.caller.tell({"refused": f"the fleet went on without cluster {cluster}"})
+    def rendezvous(self, entry: RendezvousRequest) -> None:
+        """Register a member or a joining cluster for the next rendezvous."""
+        cluster = entry.request.gateway.cluster
+        if self.is_training and not self._states[cluster].member and not entry.joins:
+            entry.request.gateway.send({"refused": f"cluster {cluster} is no longer a member of the fleet"})
             return
-        self._visits[cluster] = visit
-        if (visit.misses or visit.gives_up) and not visit.joins:
-            # Others may still wait for it to call them after the last meeting.
-            missed = " and ".join(sorted(visit.misses))
-            why = f"it cannot reach cluster {missed}" if missed else "it has given this up"
-            self.tell_others(cluster, {"absent": cluster, "why": why, "meeting": self.meetings})
-        self.settle()
+        self._pending[cluster] = entry
+        if (entry.misses or entry.gives_up) and not entry.joins:
+            # Peers may still be waiting for this cluster to connect its links for the last quorum.
+            missed = " and ".join(sorted(entry.misses))
+            reason = f"it cannot reach cluster {missed}" if missed else "it requested a new rendezvous"
+            self.broadcast(cluster, {"absent": cluster, "why": reason, "meeting": self.quorum_id})
+        self.resolve()
 
-    def settle(self) -> None:
-        """Answer what can be answered now; to be called now and then."""
-        gone = self._gone()
+    def resolve(self) -> None:
+        """Reply to every request that has completed, failed or timed out. Must be called periodically."""
+        gone = self._lost_clusters()
         self._announce(gone)
         for name, topic in list(self._topics.items()):
-            missing = topic.among - topic.said.keys()
+            missing = topic.among - topic.submitted.keys()
             if not missing:
-                self._answer_all(topic.askers, {"heard": topic.said})
+                self._reply_all(topic.requests, {"heard": topic.submitted})
                 if not topic.kept:
                     del self._topics[name]
             elif lost := {cluster: gone[cluster] for cluster in sorted(missing) if cluster in gone}:
-                self._answer_all(topic.askers, {"gone": lost})
+                self._reply_all(topic.requests, {"gone": lost})
             elif elsewhere := sorted(
-                name for name in missing if name in self._visits and not self._visits[name].joins
+                name for name in missing if name in self._pending and not self._pending[name].joins
             ):
-                self._answer_all(topic.askers, {"gone": dict.fromkeys(elsewhere, "it has given this up")})
-            elif self._suffices(topic, missing):
-                self._first = topic.among = frozenset(topic.said)
-                self._answer_all(topic.askers, {"heard": topic.said})
+                self._reply_all(
+                    topic.requests, {"gone": dict.fromkeys(elsewhere, "it requested a new rendezvous")}
+                )
+            elif self._can_start_without(topic, missing):
+                self._initial_members = topic.among = frozenset(topic.submitted)
+                self._reply_all(topic.requests, {"heard": topic.submitted})
             else:
-                for cluster in self._expired(topic.askers, topic.said):
-                    del topic.askers[cluster]
-        self._meet(gone)
+                for cluster in self._expired(topic.requests, topic.submitted):
+                    del topic.requests[cluster]
+        self._try_form_quorum(gone)
 
-    def _suffices(self, topic: Topic, missing: Collection[str]) -> bool:
-        """Whether the fleet begins with those who have spoken."""
+    def _can_start_without(self, topic: AllGather, missing: Collection[str]) -> bool:
+        """Return whether the fleet may start without the `missing` clusters."""
         if topic.spares.issuperset(missing):
-            topic.spared_at_s = min(topic.spared_at_s, self._now())
-            return bool(topic.said) and self._now() - topic.spared_at_s > _SPARE_S
-        return bool(topic.least) and len(topic.said) >= topic.least and bool(self._late(topic.askers))
+            topic.required_ready_at_s = min(topic.required_ready_at_s, self._now())
+            return bool(topic.submitted) and self._now() - topic.required_ready_at_s > _OPTIONAL_WAIT_S
+        return bool(topic.least) and len(topic.submitted) >= topic.least and bool(self._late(topic.requests))
 
     def _announce(self, gone: dict[str, str]) -> None:
-        """Tell the others who is gone, and whom they are to let in."""
-        for name, why in gone.items():
-            if not self._places[name].told:
-                self._places[name].told = True
-                never_called = not self._places[name].life
-                absent = {"absent": name, "why": why, "meeting": self.meetings, "silent": never_called}
-                self.tell_others(name, absent)
-        for name, visit in self._visits.items():
-            if visit.joins and not visit.announced and self.trains and self._may_come(name):
-                visit.announced = True
-                self.tell_others(name, {"waits": name})
+        """Notify the fleet of newly lost clusters and of clusters that are waiting to join."""
+        for name, reason in gone.items():
+            if not self._states[name].loss_announced:
+                self._states[name].loss_announced = True
+                never_connected = not self._states[name].attempt
+                absent = {"absent": name, "why": reason, "meeting": self.quorum_id, "silent": never_connected}
+                self.broadcast(name, absent)
+        for name, entry in self._pending.items():
+            if entry.joins and not entry.announced and self.is_training and self._may_rejoin(name):
+                entry.announced = True
+                self.broadcast(name, {"waits": name})
 
-    def _may_come(self, name: str) -> bool:
-        return self._now() >= self._places[name].waits_until_s
+    def _may_rejoin(self, name: str) -> bool:
+        return self._now() >= self._states[name].rejoin_at_s
 
-    def _meet(self, gone: dict[str, str]) -> None:
-        """Hold the meeting if everybody who is to come has come."""
-        visits = {name: visit for name, visit in self._visits.items() if name not in gone}
-        members = {name for name, place in self._places.items() if place.member}
+    def _try_form_quorum(self, gone: dict[str, str]) -> None:
+        """Form a new quorum once all live members have requested it, or enough of them have and the rest timed out."""
+        pending = {name: entry for name, entry in self._pending.items() if name not in gone}
+        members = {name for name, state in self._states.items() if state.member}
         awaited = {name for name in members if name not in gone}
-        if not awaited:  # the fleet begins
-            members = awaited = set(self._first or self._places)
-            enough = len(self._first or range(self._clusters))
-            if len(awaited & visits.keys()) < enough:
-                self._meet_in_vain(gone, members, enough)
+        if not awaited:  # the first rendezvous
+            members = awaited = set(self._initial_members or self._states)
+            enough = len(self._initial_members or range(self._clusters))
+            if len(awaited & pending.keys()) < enough:
+                self._fail_rendezvous(gone, members, enough)
                 return
-        here = {name: visit for name, visit in visits.items() if name in awaited}
-        least = max((visit.least for visit in here.values()), default=1)
-        if late := sorted(awaited - here.keys()):
-            if len(here) < least or not self._late({name: visit.question for name, visit in here.items()}):
-                self._expire_visits()
+        present = {name: entry for name, entry in pending.items() if name in awaited}
+        least = max((entry.least for entry in present.values()), default=1)
+        if late := sorted(awaited - present.keys()):
+            if len(present) < least or not self._late(
+                {name: entry.request for name, entry in present.items()}
+            ):
+                self._expire_pending()
                 return
-            gone = gone | dict.fromkeys(late, "it did not come to meet the others in time")
+            gone = gone | dict.fromkeys(late, "it did not reach the rendezvous in time")
             for name in late:
-                for caller in self._places[name].callers.values():
-                    caller.tell({"refused": f"the others go on without cluster {name}: {gone[name]}"})
-        gone = gone | self._leave_out(here)
-        if all(visit.welcomes for visit in here.values()):
-            here |= {name: visit for name, visit in visits.items() if visit.joins and self._may_come(name)}
-        if len(here) < least:
-            self._meet_in_vain(gone, members, least)
+                for gateway in self._states[name].gateways.values():
+                    gateway.send({"refused": f"cluster {name} was evicted: {gone[name]}"})
+        gone = gone | self._evict_unreachable(present)
+        if all(entry.welcomes for entry in present.values()):
+            present |= {
+                name: entry for name, entry in pending.items() if entry.joins and self._may_rejoin(name)
+            }
+        if len(present) < least:
+            self._fail_rendezvous(gone, members, least)
             return
-        self.meetings += 1
-        for name, place in self._places.items():
-            place.member = name in here
-        doors = {
-            name: [place.callers[rail].door for rail in sorted(place.callers)]
-            for name, place in self._places.items()
-            if name in here
+        self.quorum_id += 1
+        for name, state in self._states.items():
+            state.member = name in present
+        addresses = {
+            name: [state.gateways[rail].address for rail in sorted(state.gateways)]
+            for name, state in self._states.items()
+            if name in present
         }
-        answer = {
-            "heard": {name: visit.value for name, visit in here.items()},
-            "doors": doors,
-            "meeting": self.meetings,
+        reply = {
+            "heard": {name: entry.value for name, entry in present.items()},
+            "doors": addresses,
+            "meeting": self.quorum_id,
             "gone": {name: gone[name] for name in sorted(members) if name in gone},
-            "cuts": [sorted(pair) for pair in self._cuts if pair <= here.keys()],
+            "cuts": [sorted(pair) for pair in self._link_failures if pair <= present.keys()],
         }
-        self._visits = {name: visit for name, visit in visits.items() if name not in here}
-        self._answer_all({name: visit.question for name, visit in here.items()}, answer)
-        for visit in self._visits.values():  # whoever has just met has forgotten it
-            visit.announced = False
+        self._pending = {name: entry for name, entry in pending.items() if name not in present}
+        self._reply_all({name: entry.request for name, entry in present.items()}, reply)
+        for entry in self._pending.values():  # members clear their list of joiners at each rendezvous
+            entry.announced = False
 
-    def _leave_out(self, here: dict[str, Visit]) -> dict[str, str]:
-        """Take clusters out of those that are here until all that are left reach each other; returns why, by name."""
+    def _evict_unreachable(self, present: dict[str, RendezvousRequest]) -> dict[str, str]:
+        """Evict clusters from `present` until the rest can all reach each other. Return the reasons by cluster."""
         missed = {
             frozenset((name, other))
-            for name, visit in here.items()
-            for other in visit.misses
-            if other in here
+            for name, entry in present.items()
+            for other in entry.misses
+            if other in present
         }
-        self._cuts = {pair: self._cuts.get(pair, 0) + 1 for pair in missed}
-        cuts = [sorted(pair) for pair, meetings in self._cuts.items() if meetings >= _CHANCES]
-        why: dict[str, str] = {}
-        order = list(self._places)
-        while cuts:
-            # Who misses most; of two that miss each other the one that has joined later.
-            out = max(here, key=lambda name: (sum(name in pair for pair in cuts), order.index(name)))
+        self._link_failures = {pair: self._link_failures.get(pair, 0) + 1 for pair in missed}
+        broken = [
+            sorted(pair) for pair, failures in self._link_failures.items() if failures >= _MAX_LINK_FAILURES
+        ]
+        reasons: dict[str, str] = {}
+        order = list(self._states)
+        while broken:
+            # Evict the cluster with the most broken links. On a tie, evict the one that joined later.
+            evicted = max(present, key=lambda name: (sum(name in pair for pair in broken), order.index(name)))
             others = " and ".join(
-                sorted(name for pair in cuts if out in pair for name in pair if name != out)
+                sorted(name for pair in broken if evicted in pair for name in pair if name != evicted)
             )
-            why[out] = f"it and cluster {others} cannot reach each other"
-            cuts = [pair for pair in cuts if out not in pair]
-            place = self._places[out]
-            place.left_out += 1
-            wait_s = min(_LEFT_OUT_S * 2 ** (place.left_out - 1), _LONGEST_OUT_S)
-            place.waits_until_s = self._now() + wait_s
-            here.pop(out).question.caller.tell(
-                {"refused": f"the others go on without cluster {out}: {why[out]}"}
+            reasons[evicted] = f"it and cluster {others} cannot reach each other"
+            broken = [pair for pair in broken if evicted not in pair]
+            state = self._states[evicted]
+            state.evictions += 1
+            wait_s = min(_BACKOFF_S * 2 ** (state.evictions - 1), _MAX_BACKOFF_S)
+            state.rejoin_at_s = self._now() + wait_s
+            present.pop(evicted).request.gateway.send(
+                {"refused": f"cluster {evicted} was evicted: {reasons[evicted]}"}
             )
-            del self._visits[out]
-        return why
+            del self._pending[evicted]
+        return reasons
 
-    def _meet_in_vain(self, gone: dict[str, str], members: Collection[str], least: int) -> None:
-        """Too few are there: say who is gone, or when it is too late who has not come."""
+    def _fail_rendezvous(self, gone: dict[str, str], members: Collection[str], least: int) -> None:
+        """Handle a rendezvous with too few clusters: fail it now if members were lost, otherwise when it times out."""
         lost = {name: gone[name] for name in sorted(members) if name in gone}
         if not lost:
-            self._expire_visits()
+            self._expire_pending()
             return
-        self._answer_all(
-            {name: visit.question for name, visit in self._visits.items()}, {"gone": lost, "least": least}
+        self._reply_all(
+            {name: entry.request for name, entry in self._pending.items()}, {"gone": lost, "least": least}
         )
-        self._visits = {}
+        self._pending = {}
 
-    def _expire_visits(self) -> None:
-        questions = {name: visit.question for name, visit in self._visits.items()}
-        for cluster in self._expired(questions, self._visits):
-            del self._visits[cluster]
+    def _expire_pending(self) -> None:
+        requests = {name: entry.request for name, entry in self._pending.items()}
+        for cluster in self._expired(requests, self._pending):
+            del self._pending[cluster]
 
-    def _gone(self) -> dict[str, str]:
-        """Clusters that were there and will not be back in a moment, and why."""
-        latest = self._now() - self._call_again_s
+    def _lost_clusters(self) -> dict[str, str]:
+        """Return the disconnected clusters whose grace period has expired, each with the reason."""
+        latest = self._now() - self._grace_s
         return {
-            cluster: place.why
-            for cluster, place in self._places.items()
-            if place.lost_at_s is not None and place.lost_at_s <= latest
+            cluster: state.reason
+            for cluster, state in self._states.items()
+            if state.lost_at_s is not None and state.lost_at_s <= latest
         }
 
-    def _answer_all(self, questions: dict[str, Question], answer: Message) -> None:
-        for question in questions.values():
-            question.caller.tell({"answer": question.number, **answer})
-        questions.clear()
+    def _reply_all(self, requests: dict[str, Request], reply: Message) -> None:
+        for request in requests.values():
+            request.gateway.send({"answer": request.number, **reply})
+        requests.clear()
 
-    def _late(self, questions: dict[str, Question]) -> list[str]:
-        return [name for name, question in questions.items() if self._now() > question.expires_at_s]
+    def _late(self, requests: dict[str, Request]) -> list[str]:
+        return [name for name, request in requests.items() if self._now() > request.expires_at_s]
 
-    def _expired(self, questions: dict[str, Question], said: Collection[str]) -> list[str]:
-        """Clusters that have waited for long enough; they are told who has spoken."""
-        late = self._late(questions)
-        here = sorted(cluster for cluster, place in self._places.items() if place.lost_at_s is None)
+    def _expired(self, requests: dict[str, Request], submitted: Collection[str]) -> list[str]:
+        """Send a timeout reply to each expired request, and return the names of the clusters that made them."""
+        late = self._late(requests)
+        present = sorted(cluster for cluster, state in self._states.items() if state.lost_at_s is None)
         for name in late:
-            question = questions[name]
-            question.caller.tell({"answer": question.number, "said": sorted(said), "here": here})
+            request = requests[name]
+            request.gateway.send({"answer": request.number, "said": sorted(submitted), "here": present})
         return late

@@ -1,4 +1,4 @@
-"""Which of this machine's addresses and interfaces lead to other hosts."""
+"""Finds the local IPv4 addresses and network interfaces that reach other hosts."""
 
 from __future__ import annotations
 
@@ -13,52 +13,48 @@ from moe_fragment.topology import Cluster
 
 
 def address_in(cluster: Cluster, field: Literal["inner_network", "outer_network"]) -> str:
-    """This machine's address in a network of a cluster that it belongs to; empty if the topology names none.
+    """Return this machine's address in the subnet or interface that the cluster's `field` names, or "" if unset.
 
     Raises:
-        ConfigError: it has none.
+        ConfigError: this machine has no such address.
     """
     network: str | None = getattr(cluster, field)
     if network is None:
         return ""
-    own = _addresses()
+    local = _addresses()
     try:
         subnet = ipaddress.IPv4Network(network, strict=False)
     except ValueError:
-        found = [address for interface, address in own if interface == network]
+        matches = [address for interface, address in local if interface == network]
         lacks = f"no interface {network} with an IPv4 address"
     else:
-        found = [address for _, address in own if ipaddress.IPv4Address(address) in subnet]
+        matches = [address for _, address in local if ipaddress.IPv4Address(address) in subnet]
         lacks = f"no address in {network}"
-    if not found:
-        there = ", ".join(f"{interface} ({address})" for interface, address in own)
+    if not matches:
+        listing = ", ".join(f"{interface} ({address})" for interface, address in local)
         raise ConfigError(
-            f"topology.clusters: {field} of cluster {cluster.name}: {socket.gethostname()} has {lacks}, only {there}"
+            f"topology.clusters: {field} of cluster {cluster.name}: {socket.gethostname()} has {lacks}, only {listing}"
         )
-    return found[0]
+    return matches[0]
 
 
 def address_towards(host: str) -> str:
-    """The address from which this machine calls another one.
-
-    Raises:
-        OSError: its name is unknown, or no way leads there.
-    """
+    """Return the local address used to reach `host`. Raise OSError if the host is unknown or has no route."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((host, 1))  # sends nothing
         return str(probe.getsockname()[0])
 
 
 def interface_of(address: str) -> str:
-    """The interface that has an address of this machine."""
-    return next((interface for interface, own in _addresses() if own == address), "lo")
+    """Return the name of the local interface that has `address`, or "lo" if none does."""
+    return next((interface for interface, local in _addresses() if local == address), "lo")
 
 
 def _addresses() -> list[tuple[str, str]]:
-    """Interfaces with an IPv4 address, and which."""
+    """Return this machine's (interface name, IPv4 address) pairs."""
     return [
-        (interface, found.address)
+        (interface, entry.address)
         for interface, addresses in psutil.net_if_addrs().items()
-        for found in addresses
-        if found.family == socket.AF_INET
+        for entry in addresses
+        if entry.family == socket.AF_INET
     ]

@@ -1,4 +1,4 @@
-"""Messages between a gateway and the coordinator: JSON objects, each after its length."""
+"""The protocol between gateways and the coordinator: length-prefixed JSON objects over a socket."""
 
 from __future__ import annotations
 
@@ -14,103 +14,93 @@ from typing import Any
 Message = dict[str, Any]
 
 HEAD = struct.Struct("!I")
-LARGEST_BYTES = 256 * 2**20
-"""Of a message: the names of all parameters of the largest models are a tenth of it."""
+MAX_MESSAGE_BYTES = 256 * 2**20
+"""The maximum message size, about ten times the size of all parameter names of the largest models."""
 
 _LONGEST_PROBE_S = 7200
 _TCP_INFO = struct.Struct("=8B13I")
-"""The beginning of Linux' `struct tcp_info`, from the state to the milliseconds since the last acknowledgement."""
+"""The start of Linux's `struct tcp_info`, from `tcpi_state` to `tcpi_last_ack_recv`."""
 _RETRANSMITS = 2
 
 
 class FleetError(RuntimeError):
-    """The fleet cannot start or go on; the message names the cluster and what to do."""
+    """Raised when the fleet cannot start or continue training."""
 
 
 def pack(message: Message) -> bytes:
-    """What goes over the wire."""
+    """Serialize a message as length-prefixed JSON."""
     body = json.dumps(message).encode()
     return HEAD.pack(len(body)) + body
 
 
 def unpack_size(head: bytes) -> int:
-    """Length of the body that follows.
-
-    Raises:
-        ConnectionError: nobody of us says so much.
-    """
+    """Decode a message's length prefix. Raise ConnectionError if it exceeds the size limit."""
     (size,) = HEAD.unpack(head)
-    if size > LARGEST_BYTES:
-        raise ConnectionError(f"a message of {size} bytes was announced")
+    if size > MAX_MESSAGE_BYTES:
+        raise ConnectionError(
+            f"the peer announced a message of {size} bytes; the limit is {MAX_MESSAGE_BYTES}"
+        )
     return int(size)
 
 
-class Line:
-    """A blocking connection for messages, on which several threads may send and one receives."""
+class MessageSocket:
+    """A blocking socket for JSON messages. Several threads may send, but only one may receive."""
 
     def __init__(self, connection: socket.socket) -> None:
         connection.settimeout(None)
         self._connection = connection
-        self._sending = threading.Lock()
-        self._heard = bytearray()
+        self._send_lock = threading.Lock()
+        self._buffer = bytearray()
 
     def send(self, message: Message) -> None:
-        """Say it.
-
-        Raises:
-            OSError: the connection is gone.
-        """
-        with self._sending:
+        """Send a message. Raise OSError if the connection is broken."""
+        with self._send_lock:
             self._connection.sendall(pack(message))
 
     def receive(self, timeout_s: float) -> Message | None:
-        """The next message; None if none is complete within so long.
-
-        Raises:
-            OSError: the connection is gone.
-        """
+        """Return the next message, or None after `timeout_s`. Raise OSError if the connection is broken."""
         deadline = time.monotonic() + timeout_s
         while True:
-            if len(self._heard) >= HEAD.size:
-                end = HEAD.size + unpack_size(bytes(self._heard[: HEAD.size]))
-                if len(self._heard) >= end:
-                    message: Message = json.loads(self._heard[HEAD.size : end])
-                    del self._heard[:end]
+            if len(self._buffer) >= HEAD.size:
+                end = HEAD.size + unpack_size(bytes(self._buffer[: HEAD.size]))
+                if len(self._buffer) >= end:
+                    message: Message = json.loads(self._buffer[HEAD.size : end])
+                    del self._buffer[:end]
                     return message
             if not readable(self._connection, deadline - time.monotonic()):
                 return None
             part = self._connection.recv(1 << 20)
             if not part:
                 raise ConnectionError("the connection was closed")
-            self._heard += part
+            self._buffer += part
 
     def hang_up(self) -> None:
-        """End it, also for a thread that waits in `receive`, which then closes it."""
+        """Shut down the connection. This wakes a thread blocked in `receive`, which should then call `close`."""
         hang_up(self._connection)
 
     def close(self) -> None:
-        """Release it; nobody may be waiting on it."""
+        """Release the socket. No thread may be blocked on it."""
         self._connection.close()
 
 
 def readable(connection: socket.socket, timeout_s: float) -> bool:
-    """Whether something arrives within so long; an end of the connection is something."""
+    """Return whether the socket has data or reaches end-of-file within `timeout_s`."""
     poll = select.poll()
     poll.register(connection, select.POLLIN)
     return bool(poll.poll(max(0.0, timeout_s) * 1e3))
 
 
 def hang_up(connection: socket.socket) -> None:
-    """End a connection for both sides, whichever threads are at it. They notice at once, and one of them closes it."""
-    with contextlib.suppress(OSError):  # it has ended already
+    """Shut down a socket in both directions, waking all threads blocked on it. It must still be closed afterwards."""
+    with contextlib.suppress(OSError):  # already disconnected
         connection.shutdown(socket.SHUT_RDWR)
 
 
-def watch_link(connection: socket.socket, timeout_s: float) -> None:
-    """Have the system end an idle connection when the other host does not answer for so long.
+def enable_keepalive(connection: socket.socket, timeout_s: float) -> None:
+    """Enable TCP_NODELAY, and keepalives that drop an idle connection if the peer's host is down for `timeout_s`.
 
-    Its processes may be busy. Small messages go out at once. On a connection with data under way see `is_cut`. One
-    through a store is this process's own, and says nothing about the other host.
+    The peer's kernel answers keepalives even if its process is busy. Connections with data in flight need
+    `is_unreachable` instead. Object-store connections are local socket pairs and are left unchanged.
     """
     if connection.family == socket.AF_UNIX:
         return
@@ -122,12 +112,11 @@ def watch_link(connection: socket.socket, timeout_s: float) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def is_cut(connection: socket.socket, timeout_s: float) -> bool:
-    """Whether the other host has not acknowledged what was sent, several times over, for so long.
+def is_unreachable(connection: socket.socket, timeout_s: float) -> bool:
+    """Return whether the peer's host has ignored repeated TCP retransmissions or probes for `timeout_s`.
 
-    Where this host has no way to it any more nothing was sent, but it has been asked whether it takes more. A process
-    there that does not read is no reason: its system answers all the same. TCP_USER_TIMEOUT would not make that
-    difference.
+    Probes cover the case where a lost route prevents sending at all. Unlike TCP_USER_TIMEOUT, this check tolerates a
+    peer process that is merely not reading, because its kernel still responds.
     """
     if connection.family == socket.AF_UNIX or not hasattr(socket, "TCP_INFO"):
         return False

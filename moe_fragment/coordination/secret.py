@@ -1,8 +1,7 @@
-"""The secret that the clusters of a fleet share, and how both ends of a connection prove that they know it.
+"""Mutual authentication of connections with the fleet's shared secret.
 
-Each end sends a random challenge and answers the other's with a keyed hash of both (HMAC-SHA-256), the one that
-connects first. Nothing else is read or said before: who does not know the secret learns nothing, and can make nobody do
-anything. What follows is not encrypted. A link that strangers can read or change belongs inside a VPN.
+Each side sends a random challenge and responds with an HMAC-SHA-256 of both challenges, the client first. No other
+data is sent or processed until this succeeds. Later traffic is not encrypted, so use a VPN on untrusted networks.
 """
 
 from __future__ import annotations
@@ -17,109 +16,107 @@ from pathlib import Path
 from moe_fragment.coordination.protocol import FleetError
 
 SECRET = "MOE_FRAGMENT_SECRET"
-"""Environment variable with the secret of the fleet."""
+"""The environment variable that holds the fleet's shared secret."""
 SECRET_FILE = "MOE_FRAGMENT_SECRET_FILE"
-"""Environment variable with the path of a file that has it."""
+"""The environment variable that holds the path of a file containing the shared secret."""
 
 _GREETING = b"moe_fragment fleet 1\n"
 _CHALLENGE_BYTES = 32
 _PROOF_BYTES = 32
 
-Proof = Generator[bytes | int, bytes, None]
-"""Gives bytes to send, and numbers of bytes that it wants to be sent."""
+Handshake = Generator[bytes | int, bytes, None]
+"""A handshake generator. It yields either bytes to send or the number of bytes it needs to receive."""
 
 
-class StrangerError(ConnectionError):
-    """The other end is not of this fleet."""
+class AuthenticationError(ConnectionError):
+    """Raised when a peer uses a different protocol version or does not know the fleet's secret."""
 
 
 def fleet_secret() -> str:
-    """What the environment says; empty where it says nothing: such a fleet takes in whoever knows the address.
+    """Read the shared secret from the environment. If none is set, return "": anyone can then join the fleet.
 
     Raises:
-        FleetError: the file cannot be read, or is empty.
+        FleetError: the secret file is unreadable or empty.
     """
     path = os.environ.get(SECRET_FILE)
     if not path:
         return os.environ.get(SECRET, "")
     try:
-        secret, why = Path(path).read_text(encoding="utf-8-sig").strip(), "it is empty"
+        secret, reason = Path(path).read_text(encoding="utf-8-sig").strip(), "it is empty"
     except (OSError, UnicodeError) as error:
-        secret, why = "", getattr(error, "strerror", None) or str(error)
-    if "\0" in secret:  # a power cut leaves as many as the file had letters, which anybody could guess
-        secret, why = "", "there are NUL bytes in it"
+        secret, reason = "", getattr(error, "strerror", None) or str(error)
+    if "\0" in secret:  # a power failure can leave a zero-filled file, which would be easy to guess
+        secret, reason = "", "there are NUL bytes in it"
     if not secret:
-        raise FleetError(f"{SECRET_FILE}: {path} gives no secret: {why}")
+        raise FleetError(f"{SECRET_FILE}: cannot read a secret from {path}: {reason}")
     return secret
 
 
-def proof(secret: str, *, connecting: bool) -> Proof:
-    """The conversation that proves the secret both ways.
-
-    Args:
-        secret: of the fleet.
-        connecting: whether this end has made the connection.
+def handshake(secret: str, *, connecting: bool) -> Handshake:
+    """Yield the steps of the challenge-response handshake, as the client if `connecting`, else as the server.
 
     Raises:
-        StrangerError: the other end is something else, or has another secret.
+        AuthenticationError: the peer uses a different protocol or secret.
     """
-    own = os.urandom(_CHALLENGE_BYTES)
+    challenge = os.urandom(_CHALLENGE_BYTES)
     if connecting:
-        yield _GREETING + own
+        yield _GREETING + challenge
     greeting = yield len(_GREETING) + _CHALLENGE_BYTES
     if not greeting.startswith(_GREETING):
-        raise StrangerError("what answers there is no fleet of this version of moe_fragment")
-    theirs = greeting[len(_GREETING) :]
+        raise AuthenticationError("the peer does not use this version of the moe_fragment protocol")
+    peer_challenge = greeting[len(_GREETING) :]
     if not connecting:
-        yield _GREETING + own
+        yield _GREETING + challenge
     key = hashlib.sha256(secret.encode()).digest()
-    challenges = own + theirs if connecting else theirs + own
-    mine, expected = (
+    challenges = challenge + peer_challenge if connecting else peer_challenge + challenge
+    response, expected = (
         hmac.digest(key, side + challenges, "sha256")
         for side in ((b"connects", b"listens") if connecting else (b"listens", b"connects"))
     )
     if connecting:
-        yield mine
-    answer = yield _PROOF_BYTES
-    if not hmac.compare_digest(answer, expected):
-        raise StrangerError(f"the other end has another secret ({SECRET} or {SECRET_FILE})")
+        yield response
+    peer_response = yield _PROOF_BYTES
+    if not hmac.compare_digest(peer_response, expected):
+        raise AuthenticationError(f"the peer has a different secret; check {SECRET} or {SECRET_FILE}")
     if not connecting:
-        yield mine
+        yield response
 
 
-def prove(connection: socket.socket, secret: str, *, connecting: bool) -> None:
-    """Hold that conversation on a blocking socket, whose time-out limits each part of it.
+def authenticate(connection: socket.socket, secret: str, *, connecting: bool) -> None:
+    """Run the authentication handshake on a blocking socket. The socket's timeout applies to each step.
 
     Raises:
-        StrangerError: see `proof`; also when the other end hangs up on hearing our answer.
+        AuthenticationError: the peer uses a different protocol or secret, or disconnects after our response.
         OSError: the connection broke.
     """
-    conversation = proof(secret, connecting=connecting)
-    said = 0
-    step = next(conversation)
+    steps = handshake(secret, connecting=connecting)
+    num_sent = 0
+    step = next(steps)
     while True:
         try:
             if isinstance(step, bytes):
                 connection.sendall(step)
-                said += 1
-                step = next(conversation)
+                num_sent += 1
+                step = next(steps)
             else:
-                heard = read_exactly(connection, step)
-                if not heard and connecting and said == 2:
-                    raise StrangerError(f"it refused this end's secret ({SECRET} or {SECRET_FILE})")
-                if not heard:
-                    raise ConnectionError("it closed the connection")
-                step = conversation.send(heard)
+                received = read_exactly(connection, step)
+                if not received and connecting and num_sent == 2:
+                    raise AuthenticationError(
+                        f"the peer rejected our secret; check {SECRET} or {SECRET_FILE}"
+                    )
+                if not received:
+                    raise ConnectionError("the peer closed the connection during authentication")
+                step = steps.send(received)
         except StopIteration:
             return
 
 
 def read_exactly(connection: socket.socket, size: int) -> bytes:
-    """So many bytes from a blocking socket; empty if the other end closes before."""
-    found = bytearray()
-    while len(found) < size:
-        part = connection.recv(size - len(found))
+    """Read exactly `size` bytes from a blocking socket. Return empty bytes if the peer closes it first."""
+    buffer = bytearray()
+    while len(buffer) < size:
+        part = connection.recv(size - len(buffer))
         if not part:
             return b""
-        found += part
-    return bytes(found)
+        buffer += part
+    return bytes(buffer)

@@ -1,18 +1,23 @@
-"""How clusters talk: membership, rails, routes, the byte meter and link emulation."""
+"""Cross-cluster communication: token transfers, collectives, rendezvous, commit votes and link emulation."""
 
 from moe_fragment.coordination import Coordinator, FleetError
-from moe_fragment.fabric.commit_vote import Together
+from moe_fragment.fabric.commit_vote import CommitScope
 from moe_fragment.fabric.connect import connect
 from moe_fragment.fabric.fabric import Fabric
 from moe_fragment.fabric.routes import Route
 from moe_fragment.fabric.transfer import Transfer, WaitClock
-from moe_fragment.fabric.vote_result import FAILED, OK, OVERFLOW, Verdict
+from moe_fragment.fabric.vote_result import FAILED, OK, OVERFLOW, VoteResult
 from moe_fragment.settings.fabric import FabricConfig
+
+# Former names.
+Together = CommitScope
+Verdict = VoteResult
 
 __all__ = [
     "FAILED",
     "OK",
     "OVERFLOW",
+    "CommitScope",
     "Coordinator",
     "Fabric",
     "FabricConfig",
@@ -21,6 +26,7 @@ __all__ = [
     "Together",
     "Transfer",
     "Verdict",
+    "VoteResult",
     "WaitClock",
     "connect",
 ]

@@ -1,7 +1,6 @@
-"""Messages between two gateways, each in its own time: for asynchronous strategies, and for copies that are kept.
+"""Point-to-point messages between gateways, for asynchronous sync strategies and expert backups.
 
-They have links of their own, so that tokens and verdicts never wait behind them. One thread at a time may send to a
-cluster, and one receive from it.
+They use dedicated links, so token dispatch and commit votes never queue behind them.
 """
 
 from __future__ import annotations
@@ -17,18 +16,17 @@ from moe_fragment.fabric.link import Link, LinkError, move
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fabric.wire import FRAME_BYTES, KINDS, Frame
 
-_PATIENCE_S = 7 * 24 * 3600.0
-"""A round may take long; a cluster that is gone is noticed."""
+_TIMEOUT_S = 7 * 24 * 3600.0
+"""An effectively unlimited timeout. Sync rounds can be long, and lost clusters are detected by heartbeats."""
 
 
 class Mailbox:
-    """Sends and receives messages; see the module docstring.
+    """Sends and receives ordered messages. For each peer, one thread may send while another receives.
 
     Args:
-        links: by cluster index; nobody else uses them.
-        meter: counts the bytes.
-        channel: what it files them under; one of `wire.KINDS`.
-        emulator: holds messages back, or None for the links as they are.
+        links: links for the exclusive use of this mailbox, by cluster index.
+        meter, channel: the byte meter, and the name from `wire.KINDS` under which it records the traffic.
+        emulator: delays messages to emulate slow links, if given.
     """
 
     def __init__(
@@ -45,47 +43,35 @@ class Mailbox:
         self._emulator = emulator
 
     def send(self, cluster: int, body: torch.Tensor) -> None:
-        """Send `body` (uint8 1-D, host memory) and wait until it is taken.
-
-        Raises:
-            ExchangeError: the cluster is gone.
-        """
+        """Send a 1-D uint8 CPU tensor, blocking until it is written. Raise ExchangeError if the cluster is lost."""
         link = self._links[cluster]
         stamp = self._emulator.reserve(cluster, body.numel() + FRAME_BYTES) if self._emulator else 0.0
         link.put(Frame(0, 0, KINDS.index(self._channel), body.numel(), stamp), body)
         try:
-            move([link], [], _PATIENCE_S, _any_frame)
+            move([link], [], _TIMEOUT_S)
         except LinkError as error:
-            raise ExchangeError(f"no message to {link.name}: {error}") from None
+            raise ExchangeError(f"cannot send a message to cluster {link.name}: {error}") from None
         self._meter.count(cluster, self._channel, sent=body.numel(), sent_framing=FRAME_BYTES)
 
     def receive(self, cluster: int) -> torch.Tensor:
-        """The next message of a cluster, however long it takes: uint8 1-D.
-
-        Raises:
-            ExchangeError: the cluster is gone.
-        """
+        """Block until the cluster's next message (1-D uint8) arrives. Raise ExchangeError if the cluster is lost."""
         link = self._links[cluster]
         try:
-            ((frame, body),) = move([], [link], _PATIENCE_S, _any_frame).values()
+            ((frame, body),) = move([], [link], _TIMEOUT_S).values()
         except (LinkError, ValueError) as error:
-            raise ExchangeError(f"no message from {link.name}: {error}") from None
+            raise ExchangeError(f"cannot receive a message from cluster {link.name}: {error}") from None
         if self._emulator:
             time.sleep(max(0.0, frame.deliver_at_s - time.monotonic()))
         self._meter.count(cluster, self._channel, received=frame.size, received_framing=FRAME_BYTES)
         return body
 
-    def hang_up(self, cluster: int | None = None, why: str = "") -> None:
-        """End the link to a cluster, or all of them, also under threads that wait for it."""
+    def hang_up(self, cluster: int | None = None, reason: str = "") -> None:
+        """Shut down the link to `cluster`, or all links if None, and wake any threads blocked on them."""
         for peer, link in self._links.items():
             if cluster in (None, peer):
-                link.hang_up(why)
+                link.hang_up(reason)
 
     def close(self) -> None:
-        """Close all links, when no thread uses them any more."""
+        """Close all links. No thread may still be using them."""
         for link in self._links.values():
             link.close()
-
-
-def _any_frame(_link: Link, _frame: Frame) -> None:
-    """Messages come in the order in which they were sent."""

@@ -1,7 +1,7 @@
-"""Counts every byte that crosses between clusters, by peer and channel.
+"""Counts the bytes transferred between clusters, by peer and channel.
 
-Payload (rows, ids, routing weights, gradients) and framing (frame headers, row counts) are kept apart, so that
-payload can be held against its closed form to the byte and framing against its share. What TCP adds is not seen.
+Payload (tokens, expert ids, routing weights, gradients) is counted separately from framing, so that it can be
+compared exactly with the predicted traffic. TCP/IP overhead is not counted.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 CHANNELS = ("dispatch", "combine", "trunk", "control", "heal")
-"""`dispatch` and `combine` include their backward; `control` is votes and membership."""
+"""Traffic categories. `dispatch` and `combine` include the backward pass; `control` covers votes and membership."""
 
 
 @dataclass
@@ -24,13 +24,13 @@ class PeerBytes:
     sent_framing: int = 0
     received_framing: int = 0
     messages: int = 0
-    """Sent ones."""
+    """The number of messages sent."""
     receiving_s: float = 0.0
-    """From the first byte of each received message to its last."""
+    """The total time from first to last byte over all received messages."""
 
 
 class ByteMeter:
-    """Thread-safe counters; `drain()` hands over what was counted since the last call."""
+    """Thread-safe traffic counters. `drain()` returns and resets them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -56,20 +56,20 @@ class ByteMeter:
             traffic.messages += sent_framing > 0
 
     def time(self, peer: int, channel: str, receiving_s: float) -> None:
-        """Count how long a message from cluster `peer` took to come in."""
+        """Record how long it took to receive a message from cluster `peer`."""
         with self._lock:
             self._counts[peer, channel].receiving_s += receiving_s
 
     def sent(self, channels: Collection[str]) -> dict[int, int]:
-        """Payload bytes sent to each cluster on some channels since the last drain."""
+        """Return the payload bytes sent to each cluster on `channels` since the last `drain`."""
         with self._lock:
-            found: dict[int, int] = defaultdict(int)
+            totals: dict[int, int] = defaultdict(int)
             for (peer, channel), traffic in self._counts.items():
-                found[peer] += traffic.sent * (channel in channels)
-            return found
+                totals[peer] += traffic.sent * (channel in channels)
+            return totals
 
     def drain(self, without: str = "") -> dict[tuple[int, str], PeerBytes]:
-        """The counters since the last drain, by (peer cluster index, channel); one channel may stay where it is."""
+        """Return and reset the counters, keyed by (peer index, channel), except those of the channel `without`."""
         with self._lock:
             counts = {key: traffic for key, traffic in self._counts.items() if key[1] != without}
             for key in counts:

@@ -1,7 +1,7 @@
-"""What clusters do together, and what they decide about it: `with fabric.meeting(step) as meeting`.
+"""The commit vote, which makes all clusters apply a step or all discard it.
 
-As long as nothing happens that takes no message but a verdict over the rails, in which every cluster says how it went
-and hears how it went elsewhere. So all of them keep the result, or none. What else each has to tell goes with it.
+Each cluster sends its outcome to all others over the rails, along with control flags and a few metrics. Unless
+something fails, this is a step's only control message. Use it through `with fabric.commit_scope(step) as scope`.
 """
 
 from __future__ import annotations
@@ -11,207 +11,215 @@ from types import TracebackType
 
 import torch
 
+from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination import FleetError
 from moe_fragment.fabric.rails import ExchangeError
-from moe_fragment.fabric.rendezvous import Meetings
-from moe_fragment.fabric.vote_result import FAILED, OK, Verdict
+from moe_fragment.fabric.rendezvous import RendezvousClient
+from moe_fragment.fabric.vote_result import FAILED, OK, VoteResult
 
-_AWAITED = 4
-"""Added to an outcome on the wire: a newcomer waits for the clusters to meet."""
-_STOPS = 8
-"""Added to an outcome on the wire: the fleet has been told to stop."""
-_LEAVES = 16
-"""Added to an outcome on the wire: this cluster has been told to leave, and the others go on without it."""
-_ADOPTS = 32
-"""Added to an outcome on the wire: this cluster could give the others the experts of one that is lost for good."""
+_JOINER = 4
+"""Vote flag: a cluster is waiting to be admitted at the next rendezvous."""
+_STOP = 8
+"""Vote flag: the fleet has been told to stop."""
+_LEAVE = 16
+"""Vote flag: the sender is being preempted, and the other clusters continue without it."""
+_FAILOVER = 32
+"""Vote flag: the sender can provide the experts of a permanently lost cluster for failover."""
 _CHECKPOINT = 64
-"""Added to an outcome on the wire: this cluster votes for a checkpoint."""
+"""Vote flag: the sender wants to save a checkpoint."""
 _ABSENT = 3
-"""Stands for the outcome of a cluster that takes no part."""
+"""The placeholder outcome of a cluster that is not in the quorum."""
 
 
-class Decisions(Meetings):
-    """One rank's part in them; see `Meetings` for the arguments."""
+class CommitVoter(RendezvousClient):
+    """The base class of `Fabric` that implements commit votes on top of rendezvous."""
 
-    can_adopt: Callable[[], bool] = staticmethod(lambda: False)
-    """Whether this cluster has experts to give away for good; asked on its first rank."""
-    adopts = False
-    """Whether any has; the same on all ranks of those present."""
+    can_fail_over: Callable[[], bool] = staticmethod(lambda: False)
+    """A callback that returns whether this cluster can provide a lost cluster's experts. Called on local rank 0."""
+    failover_requested = False
+    """Whether any cluster requested expert failover in the last commit vote. Identical on all ranks in the quorum."""
     wants_checkpoint = False
     """This cluster's vote for a checkpoint; the same on all its ranks."""
     checkpoint_agreed = False
-    """Whether all clusters present voted for a checkpoint in the last verdict."""
-    pace: float | None = None
-    """A number that this cluster tells the others with every verdict, the same on all its ranks; None for none."""
-    is_sent_away: Callable[[], bool] = staticmethod(lambda: False)
-    """Whether this cluster has been told to leave; asked on its first rank."""
-    _leaves = False
-    """The same, as all ranks of the cluster know it."""
-    _stops = False
-    """Whether the fleet has been told to stop; the same on all ranks of those present."""
+    """Whether all clusters in the quorum asked for a checkpoint in the last commit vote."""
+    sequence_time_s: float | None = None
+    """This cluster's time per sequence, sent with each vote for batch balancing unless None. Equal on all its ranks."""
+    is_preempted: Callable[[], bool] = staticmethod(lambda: False)
+    """A callback that returns whether this cluster has been told to leave the fleet. Called on local rank 0."""
+    _should_leave = False
+    """Whether all ranks of this cluster have agreed to leave the fleet."""
+    _should_stop = False
+    """Whether the fleet has been told to stop. Identical on all ranks in the quorum."""
 
-    def meeting(self, step: int, *, apart: bool = False) -> Together:
-        """Do something with the other clusters, as long as the `with` block takes; collective over those present.
+    def commit_scope(self, step: int, *, apart: bool = False) -> CommitScope:
+        """Return a context manager for cross-cluster work that ends in a commit vote. Collective over the quorum.
 
-        Args:
-            step: number for the exchanges.
-            apart: clusters may be at different steps, and go their own ways from here on; see `begin_apart`.
-
-        Raises:
-            FleetError: see `begin_step`; where the block begins.
+        Entering it calls `begin_step(step)`, or `begin_async(step)` if `apart` allows clusters to be at different
+        steps. Either raises FleetError if no quorum can be formed.
         """
-        return Together(self, step, apart=apart)
+        return CommitScope(self, step, apart=apart)
 
-    def alone(self) -> Together:
-        """The same without the others, where clusters do not depend on each other; collective over the cluster."""
-        return Alone(self, self._step, apart=False)
+    def local_commit_scope(self) -> CommitScope:
+        """Return a commit scope in which only this cluster's ranks vote, for steps without cross-cluster traffic."""
+        return LocalCommitScope(self, self._step, apart=False)
 
-    def verdict(self, outcome: int, values: list[float]) -> Verdict:
-        """Tell everybody how the step went here, and learn how it went elsewhere; collective over the fleet.
+    def vote(self, outcome: int, values: list[float]) -> VoteResult:
+        """Vote on whether to commit the current step, and return the common result. Collective over the quorum.
 
-        Every rail carries the vector, so that each gateway proves that its rail still works. When that breaks off, some
-        may have heard all and others not. Then all meet, and what anybody has heard holds. Who has heard it went on,
-        and failed in what came next. The others fail there too, without a message, so that all do the same in the same
-        order; only then does the meeting count for them.
+        Every rail carries the vote, which proves that it still works. If the vote is interrupted:
+
+        1. Some clusters may have received all votes. They continue, and fail in their next exchange.
+        2. All clusters rendezvous. If any of them has the complete result, all use that result.
+        3. The clusters that were behind fail the same later votes without communicating, so that all take the same
+           actions in the same order. Only then do they apply the new quorum.
 
         Args:
-            outcome: of this rank; the worst of the cluster is sent.
-            values: this cluster's numbers (the same on all its ranks), exchanged bit for bit.
+            outcome: this rank's `OK`, `OVERFLOW` or `FAILED`. The worst outcome in the cluster is sent.
+            values: numbers to all-gather losslessly with the vote. They must be equal on all ranks of this cluster.
         """
         self.checkpoint_agreed = False
-        if self._given_up:
-            self._given_up, self.adopts = self._given_up - 1, False
-            return Verdict(FAILED, [[0.0] * len(values)] * self.clusters, self.everybody)
-        mine = self.cluster_min(outcome if self.failure is None else FAILED)
-        meeting = self._meeting
-        rows, early = self._vote(mine, values)
-        while early:  # the others were still at the verdict before
-            meeting = self._meeting
+        if self._votes_to_skip:
+            self._votes_to_skip, self.failover_requested = self._votes_to_skip - 1, False
+            return VoteResult(FAILED, [[0.0] * len(values)] * self.clusters, self.all_clusters)
+        local_outcome = self.cluster_min(outcome if self.failure is None else FAILED)
+        quorum_id = self._quorum_id
+        rows, repeat = self._run_vote(local_outcome, values)
+        while repeat:  # the peers were still in the previous vote
+            quorum_id = self._quorum_id
             self.failure = None
             self._begin_exchanges()
-            rows, early = self._vote(mine, values)
+            rows, repeat = self._run_vote(local_outcome, values)
         if rows is None:
             rows = [[float(FAILED), *[0.0] * len(values)]] * self.clusters
         else:
-            self._decided = {"verdict": [self._meeting, self._verdicts], "rows": rows}
-            if self.pace is not None:
-                self.paces = tuple(row[-1] for row in rows)
+            self._last_vote = {"verdict": [self._quorum_id, self._vote_count], "rows": rows}
+            if self.sequence_time_s is not None:
+                self.sequence_times_s = tuple(row[-1] for row in rows)
                 rows = [row[:-1] for row in rows]
-        outcomes = [int(row[0]) % _AWAITED for row in rows]
+        outcomes = [int(row[0]) % _JOINER for row in rows]
         worst = min(outcomes)
-        leaving = [cluster for cluster, row in enumerate(rows) if int(row[0]) & _LEAVES]
-        self._leaves = self._leaves or self.cluster in leaving
-        if meeting == self._meeting:  # else the others have come to that meeting for what they had heard here
-            # Who meets before the next step does not lose it when somebody has left.
-            self._scattered = self._scattered or worst == FAILED or bool(leaving)
-            self._awaited = self._awaited or any(int(row[0]) & _AWAITED for row in rows)
-        self._stops = self._stops or any(int(row[0]) & _STOPS for row in rows)
-        self.adopts = any(int(row[0]) & _ADOPTS for row in rows)
+        leaving = [cluster for cluster, row in enumerate(rows) if int(row[0]) & _LEAVE]
+        self._should_leave = self._should_leave or self.cluster in leaving
+        if quorum_id == self._quorum_id:  # otherwise a rendezvous has already handled these flags
+            # A rendezvous before the next step keeps that step from failing when a cluster leaves.
+            self._rendezvous_due = self._rendezvous_due or worst == FAILED or bool(leaving)
+            self._joiner_waiting = self._joiner_waiting or any(int(row[0]) & _JOINER for row in rows)
+        self._should_stop = self._should_stop or any(int(row[0]) & _STOP for row in rows)
+        self.failover_requested = any(int(row[0]) & _FAILOVER for row in rows)
         present = tuple(cluster for cluster, outcome in enumerate(outcomes) if outcome != _ABSENT)
         self.checkpoint_agreed = all(int(rows[cluster][0]) & _CHECKPOINT for cluster in present)
-        return Verdict(worst, [row[1:] for row in rows], present)
+        return VoteResult(worst, [row[1:] for row in rows], present)
 
-    def _vote(self, mine: int, values: list[float]) -> tuple[list[list[float]] | None, bool]:
-        """What every cluster says, None if nobody knows; and whether to ask again, because one could not answer yet."""
-        self._verdicts += 1
-        rows = self._submit(self._exchange_verdict, mine, values).wait()
+    def _run_vote(self, local_outcome: int, values: list[float]) -> tuple[list[list[float]] | None, bool]:
+        """Run one vote. Return all clusters' votes (None if no cluster has them) and whether it must be repeated."""
+        self._vote_count += 1
+        rows = self._submit(self._exchange_votes, local_outcome, values).wait()
         if self.cluster_min(int(rows is not None)):
-            return self.share(rows), False
-        self._scattered = True
-        found = self.cluster_gather((rows if self.is_gateway else None, self._lost))
-        rows = next((heard for heard, _ in found if heard is not None), None)
-        if rows is not None or any(lost for _, lost in found):
+            return self.cluster_broadcast(rows), False
+        self._rendezvous_due = True
+        by_rank = self.cluster_gather((rows if self.is_gateway else None, self._lost))
+        rows = next((votes for votes, _ in by_rank if votes is not None), None)
+        if rows is not None or any(lost for _, lost in by_rank):
             return rows, False
-        own = [self._meeting, self._verdicts]
+        vote_id = [self._quorum_id, self._vote_count]
         try:
-            # Only the first can be asked again: the others come to a later one by way of what has failed.
-            reports = self._meet({"step": self._step, "undecided": self._verdicts == self._begun_at + 1})
+            # Only a step's first vote can be repeated, because later votes depend on the work that failed.
+            reports = self._rendezvous(
+                {"step": self._step, "undecided": self._vote_count == self._votes_before_step + 1}
+            )
         except FleetError:
-            return None, False  # the next step meets with the same
-        since = [said for said in reports.values() if said["verdict"][0] == own[0]]
-        last = max(said["verdict"][1] for said in since)
-        is_late = any("undecided" in said for said in since if said["verdict"][1] < last)
-        again = is_late and all(said.get("undecided") for said in since if said["verdict"][1] == last)
-        self._given_up = max(0, last - again - own[1])
-        for said in reports.values():
-            if said["decided"] is not None and said["decided"]["verdict"] == own:
-                return said["decided"]["rows"], False
-        return None, again and own[1] == last
+            return None, False  # the next step's rendezvous raises the same error
+        same_quorum = [peer for peer in reports.values() if peer["verdict"][0] == vote_id[0]]
+        last = max(peer["verdict"][1] for peer in same_quorum)
+        is_late = any("undecided" in peer for peer in same_quorum if peer["verdict"][1] < last)
+        repeat = is_late and all(peer.get("undecided") for peer in same_quorum if peer["verdict"][1] == last)
+        self._votes_to_skip = max(0, last - repeat - vote_id[1])
+        for peer in reports.values():
+            if peer["decided"] is not None and peer["decided"]["verdict"] == vote_id:
+                return peer["decided"]["rows"], False
+        return None, repeat and vote_id[1] == last
 
-    def _exchange_verdict(self, outcome: int, values: list[float]) -> list[list[float]] | None:
-        said = outcome + _CHECKPOINT * self.wants_checkpoint
+    def _exchange_votes(self, outcome: int, values: list[float]) -> list[list[float]] | None:
+        flags = outcome + _CHECKPOINT * self.wants_checkpoint
         if self._member is not None:
-            goes = self.is_sent_away()
+            leaves = self.is_preempted()
             enough = len(self.present) > (self._min_clusters or self.clusters)
-            said += _AWAITED * self._member.is_awaited
-            said += _STOPS * (self._member.stops or (goes and not enough)) + _LEAVES * (goes and enough)
-            said += _ADOPTS * self.can_adopt()
-        more = [] if self.pace is None else [self.pace]
-        row = torch.tensor([float(said), *values, *more], dtype=torch.float64)
+            flags += _JOINER * self._member.client.has_pending_joiner
+            flags += _STOP * (self._member.client.stop_requested or (leaves and not enough)) + _LEAVE * (
+                leaves and enough
+            )
+            flags += _FAILOVER * self.can_fail_over()
+        more = [] if self.sequence_time_s is None else [self.sequence_time_s]
+        row = torch.tensor([float(flags), *values, *more], dtype=torch.float64)
         if self._rail is None:
             return [row.tolist()] * self.clusters
         if self.failure is not None:
             return None
         data = row.view(torch.uint8)
         try:
-            heard = self._rail.exchange(
+            received = self._rail.exchange(
                 "verdict", [data] * self.clusters, "control", [data.numel()] * self.clusters
             )
         except ExchangeError as error:
             self._fail(error, lost=error.lost or outcome == FAILED)
             return None
-        heard[self.cluster] = data
+        received[self.cluster] = data
         return [
             part.clone().view(torch.float64).tolist()
             if part.numel()
             else [float(_ABSENT), *[0.0] * (row.numel() - 1)]
-            for part in heard
+            for part in received
         ]
 
-    def cause(self) -> str | None:
-        """What failed since `begin_step` on the first rank of this cluster where something did; collective over it."""
-        found = self.cluster_gather(str(self.failure) if self.failure is not None else None)
-        return next(filter(None, found), None)
+    def failure_reason(self) -> str | None:
+        """Return the exchange error of this step from the lowest rank that has one. Collective over the cluster."""
+        by_rank = self.cluster_gather(str(self.failure) if self.failure is not None else None)
+        return next(filter(None, by_rank), None)
 
-    def is_to_stop(self, *, alone: bool) -> bool:
-        """Whether the fleet has been told to save and end.
+    def should_stop(self, *, alone: bool) -> bool:
+        """Return whether the fleet has been told to save and exit, as of the last commit vote.
 
-        Args:
-            alone: ask this cluster only, which is then collective over it; else it is what the last verdict said.
+        With `alone`, also check for a request since that vote. The call is then collective over this cluster.
         """
-        if alone and self.cluster_min(int(self._member is None or not self._member.stops)) == 0:
-            self._stops = True
-        return self._stops
+        if (
+            alone
+            and self.cluster_min(int(self._member is None or not self._member.client.stop_requested)) == 0
+        ):
+            self._should_stop = True
+        return self._should_stop
 
-    def is_to_leave(self, *, alone: bool) -> bool:
-        """Whether this cluster has been told to save and leave the others; see `is_to_stop`."""
-        if alone and self.cluster_min(int(not self.is_sent_away())) == 0:
-            self._leaves = True
-        return self._leaves
+    def should_leave(self, *, alone: bool) -> bool:
+        """Return whether this cluster must save and leave the fleet, as of the last commit vote.
+
+        With `alone`, also check for a preemption since that vote. The call is then collective over this cluster.
+        """
+        if alone and self.cluster_min(int(not self.is_preempted())) == 0:
+            self._should_leave = True
+        return self._should_leave
 
     def commit(self, ok: bool) -> bool:
-        """`meet_anew` unless all is well, as all ranks of the cluster have decided; whether it is."""
+        """Request a rendezvous unless `ok`, and return `ok`. All ranks of the cluster must pass the same value."""
         if not ok:
-            self.meet_anew()
+            self.request_rendezvous()
         return ok
 
-    def meet_anew(self) -> None:
-        """Something is wrong here: have all clusters meet before they exchange anything again."""
-        self._scattered = True
+    def request_rendezvous(self) -> None:
+        """Force a rendezvous, which rebuilds all links, before the next exchange."""
+        self._rendezvous_due = True
 
 
-class Together:
-    """Clusters that do something together, while a `with` block lasts. Made by `Fabric.meeting`.
+class CommitScope:
+    """A context manager for work that all clusters commit or discard together. Use `Fabric.commit_scope`.
 
-    An error that leaves the block ends it for the others too, which do not wait for this cluster any more.
+    If the block raises, it also fails on the other clusters, so that they do not wait for this one.
     """
 
-    def __init__(self, fabric: Decisions, step: int, *, apart: bool) -> None:
+    def __init__(self, fabric: CommitVoter, step: int, *, apart: bool) -> None:
         self._fabric, self._step, self._apart = fabric, step, apart
 
-    def __enter__(self) -> Together:
+    def __enter__(self) -> CommitScope:
         if self._apart:
-            self._fabric.begin_apart(self._step)
+            self._fabric.begin_async(self._step)
         else:
             self._fabric.begin_step(self._step)
         return self
@@ -221,35 +229,34 @@ class Together:
     ) -> None:
         if error is None:
             return
-        self._fabric.meet_anew()
-        if not isinstance(error, FleetError):  # which all of them have
-            self._fabric.lose(self._fabric.cluster, f"{type(error).__name__}: {error}")
+        self._fabric.request_rendezvous()
+        if not isinstance(error, FleetError):  # a FleetError is raised on every cluster anyway
+            self._fabric.abort_links(self._fabric.cluster, f"{type(error).__name__}: {error}")
 
     @property
     def present(self) -> tuple[int, ...]:
-        """Indices of the clusters that take part, ascending."""
+        """The indices of the participating clusters, in ascending order."""
         return self._fabric.present
 
-    def decide(self, outcome: int = OK, values: Sequence[float] = ()) -> Verdict:
-        """Tell everybody how it went here, and learn how it went elsewhere; see `Fabric.verdict`. It may be asked again
-        for what follows from the first answer.
-        """
-        return self._fabric.verdict(outcome, [*values])
+    def vote(self, outcome: int = OK, values: Sequence[float] = ()) -> VoteResult:
+        """Vote with this rank's `outcome` and all-gather `values`. A scope may hold several consecutive votes."""
+        return self._fabric.vote(outcome, [*values])
+
+    decide = Alias("vote")
 
 
-class Alone(Together):
-    """A cluster by itself. Made by `Fabric.alone`."""
+class LocalCommitScope(CommitScope):
+    """A commit scope in which only the ranks of one cluster vote. Use `Fabric.local_commit_scope`."""
 
-    def __enter__(self) -> Together:
+    def __enter__(self) -> CommitScope:
         return self
 
     @property
     def present(self) -> tuple[int, ...]:
-        """This cluster's index."""
         return (self._fabric.cluster,)
 
-    def decide(self, outcome: int = OK, values: Sequence[float] = ()) -> Verdict:
-        """The worst outcome of its ranks, and its own numbers."""
+    def vote(self, outcome: int = OK, values: Sequence[float] = ()) -> VoteResult:
+        """Return the worst outcome among this cluster's ranks, with `values` as the only contribution."""
         rows = [[0.0] * len(values)] * self._fabric.clusters
         rows[self._fabric.cluster] = [*values]
-        return Verdict(self._fabric.cluster_min(outcome), rows, self.present)
+        return VoteResult(self._fabric.cluster_min(outcome), rows, self.present)

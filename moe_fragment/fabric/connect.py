@@ -1,4 +1,4 @@
-"""Puts one rank on the fabric: its lane, its gateway's membership, and the first meeting with the other clusters."""
+"""Builds a rank's `Fabric`: creates its process groups, registers its gateway and joins the fleet."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.fabric import Fabric
 from moe_fragment.fabric.lanes import Lane, LaneLayout
-from moe_fragment.fabric.membership import Membership, join_fleet, new_life
+from moe_fragment.fabric.membership import Membership, join_fleet, new_attempt_id
 from moe_fragment.fabric.rails import Rail
 from moe_fragment.planning.cost_model.tcp_streams import streams_between
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
 
-_LOCAL_S = 1800.0
-"""How much longer than for other clusters ranks of one cluster wait for each other."""
+_LOCAL_MARGIN_S = 1800.0
+"""The margin by which intra-cluster timeouts exceed cross-cluster timeouts."""
 
 
 def connect(
@@ -37,27 +37,23 @@ def connect(
     stages: int = 1,
     address: str = "",
 ) -> Fabric:
-    """Join the fleet; collective over the fleet.
+    """Join the fleet and return this rank's `Fabric`. Collective over all ranks of all clusters.
 
-    The default `torch.distributed` group must exist and hold exactly the ranks of `cluster`.
+    The default `torch.distributed` group must exist and contain exactly the ranks of `cluster`.
 
     Args:
-        topology: the fleet.
-        config: time-outs and emulation.
-        cluster: name of this rank's cluster.
-        coordinator: its `host:port`, or the fleet's folder in a store, where the clusters meet without one.
-        facts: what all clusters must agree on, by name; see `join_fleet`.
-        adopted: see `join_fleet`; `Fabric.adopted` is what all know together.
-        side: whether gateways also get a side rail, for trunk syncs that outlast steps.
-        copies: on a cluster's first rank exchanges copies with other clusters; see `Fabric.exchange_copies`. All
-            clusters have one, or none.
-        stages: of the pipeline in every cluster, whose ranks are numbered stage by stage; 1 for none.
-        address: of this machine, at which other clusters reach its gateways; empty for what the topology says.
+        cluster: the name of this rank's cluster in `topology`.
+        coordinator: the coordinator's `host:port`, or the fleet's folder in an object store.
+        facts: named JSON-serializable values that must be equal on all clusters.
+        adopted: clusters whose experts are known to have failed over. `Fabric.failed_over` is the fleet-wide union.
+        side: whether to open a second set of links (the side rail) for syncs that overlap with training steps.
+        copies: the expert-backup callback, `Fabric.on_backup_links`. Either all clusters pass one or none does.
+        stages: the number of pipeline stages in each cluster. Ranks are numbered stage by stage.
+        address: this machine's address as seen by other clusters. Defaults to the address in the topology.
 
     Raises:
-        FleetError: the coordinator does not answer, a cluster does not appear, or clusters disagree.
-        ValueError: the default group has another size than the topology says, or ranks or rails cannot be divided among
-            the stages.
+        FleetError: the coordinator does not respond, a cluster does not join, or the clusters' `facts` differ.
+        ValueError: the world size does not match the topology, or ranks or rails are not divisible by `stages`.
     """
     index = topology.index(cluster)
     size, rank = dist.get_world_size(), dist.get_rank()
@@ -68,17 +64,17 @@ def connect(
     rails = topology.num_rails
     if size % stages or rails % stages:
         raise ValueError(f"{size} ranks and {rails} rails cannot be divided among {stages} stages")
-    patience = timedelta(seconds=config.join_timeout_s + config.load_timeout_s + _LOCAL_S)
+    timeout = timedelta(seconds=config.join_timeout_s + config.load_timeout_s + _LOCAL_MARGIN_S)
     layout = LaneLayout.of(rank, size, rails, stages)
     lanes = LaneLayout.all(size, rails, stages)
     groups = [
-        [dist.new_group(list(lane.members), timeout=patience, backend="gloo") for _ in range(2)]
+        [dist.new_group(list(lane.members), timeout=timeout, backend="gloo") for _ in range(2)]
         if size > rails
         else [None, None]
         for lane in lanes
     ]
     lane = Lane(layout, rank, *(groups[layout.rail] if len(layout.members) > 1 else [None]))
-    control = dist.new_group(list(range(size)), timeout=patience, backend="gloo") if size > 1 else None
+    control = dist.new_group(list(range(size)), timeout=timeout, backend="gloo") if size > 1 else None
 
     fabric = Fabric(
         cluster=index,
@@ -94,8 +90,10 @@ def connect(
         gateways=tuple(lane.gateway for lane in lanes),
         stage=rank // (size // stages) if stages > 1 else None,
     )
-    fabric.exchange_copies = copies if fabric.local_rank == 0 else None
-    fabric.everyone(_join, fabric, topology, config, cluster, coordinator, facts, adopted, side, address)
+    fabric.on_backup_links = copies if fabric.local_rank == 0 else None
+    fabric.run_on_all_ranks(
+        _join, fabric, topology, config, cluster, coordinator, facts, adopted, side, address
+    )
     return fabric
 
 
@@ -113,7 +111,7 @@ def _join(
     index = topology.index(cluster)
     membership: Membership | None = None
 
-    def join(life: str) -> Membership:
+    def join(attempt: str) -> Membership:
         return Membership(
             config,
             coordinator,
@@ -121,47 +119,49 @@ def _join(
             index=index,
             rail=fabric.lane.layout.rail,
             rails=topology.num_rails,
-            life=life,
+            attempt=attempt,
             address=address or topology.address(index),
             streams=_streams(topology, config, cluster),
             side=side,
-            copies=fabric.exchange_copies is not None,
-            gone=fabric.lose,
+            copies=fabric.on_backup_links is not None,
+            on_lost=fabric.abort_links,
             activity=fabric.activity,
         )
 
     error: Exception | None = None
-    begin: tuple[str, ...] = ()
-    known: tuple[str, ...] = ()
-    life = new_life()
+    starters: tuple[str, ...] = ()
+    failed_over: tuple[str, ...] = ()
+    attempt = new_attempt_id()
     if fabric.local_rank == 0:
         try:
-            membership = join(life)
+            membership = join(attempt)
             least = config.min_clusters_to_start or 0
-            begin, known = join_fleet(
-                membership, cluster, topology.names, facts, config.join_timeout_s, least, adopted
+            starters, failed_over = join_fleet(
+                membership.client, cluster, topology.names, facts, config.join_timeout_s, least, adopted
             )
         except Exception as caught:
             error = caught
             if membership is not None:
                 membership.leave()
                 membership.close()
-    late = membership is not None and (membership.is_late or cluster not in begin)
-    shared, late, begin, known = fabric.share((life if error is None else None, late, begin, known))
+    late = membership is not None and (membership.client.is_late or cluster not in starters)
+    shared, late, starters, failed_over = fabric.cluster_broadcast(
+        (attempt if error is None else None, late, starters, failed_over)
+    )
     if error is not None:
         raise error
     if shared is None:
-        raise FleetError("the first gateway of this cluster could not join the fleet")
-    fabric.comes_late, fabric.adopted = late, known
+        raise FleetError("rank 0 of this cluster could not join the fleet; see its log for the cause")
+    fabric.is_late_joiner, fabric.failed_over = late, failed_over
     if not late:
-        fabric.present = tuple(map(topology.index, begin))
+        fabric.present = tuple(map(topology.index, starters))
     if not fabric.lane.is_gateway:
         return
     if membership is None:
         membership = join(shared)
     emulators: list[LinkEmulator | None] = [None, None]
     if config.emulate:
-        key = membership.fleet
+        key = membership.client.fleet
         emulators = [LinkEmulator(topology, index, key=key, seed=config.seed, side=at > 0) for at in (0, 1)]
     rails = [
         Rail(
@@ -172,7 +172,7 @@ def _join(
             emulator=emulator,
             activity=fabric.activity,
         )
-        # What is to outlast steps may take as long as a start may.
+        # Transfers on the side rail can span several steps, so they get the longer join timeout.
         for emulator, timeout_s, patience_s in zip(
             emulators,
             (config.exchange_timeout_s, config.join_timeout_s),
@@ -184,10 +184,9 @@ def _join(
 
 
 def _streams(topology: Topology, config: FabricConfig, cluster: str) -> list[int]:
-    """Connections of a link to each cluster, by index; both its ends come to the same number."""
-    if (
-        config.streams or config.emulate or config.through
-    ):  # emulated links hold messages back, whatever they take
+    """Return the number of parallel TCP connections to each cluster. Both ends of a link compute the same number."""
+    # The speed of an emulated link does not depend on its number of connections.
+    if config.streams or config.emulate or config.through:
         return [1 if config.through else config.streams or 1] * len(topology.names)
     return [
         1 if other == cluster else streams_between(topology, cluster, other, topology.num_rails)

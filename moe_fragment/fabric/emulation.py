@@ -1,14 +1,13 @@
-"""Emulated links: each message is held back for as long as the topology's link would take.
+"""Emulates slow links on one machine by delaying each message as the topology's link would.
 
-A directed link is a FIFO queue with a rate and a delay (and a second queue for the side rail, with which it shares
-the rate). A sender reserves `bytes / rate` behind what is already
-queued on that link (all processes of this machine share one memory-mapped table of queue ends), adds the one-way
-delay and jitter, and stamps the message with the moment it may be seen; the receiver waits until then. The bytes
-themselves move at the machine's own speed, so emulated time passes while the receiver computes: overlap works as on a
-real link. Clocks are `time.monotonic()`, which all processes of one machine share; hence one machine only.
+A directed link is a FIFO queue with a bandwidth and a latency; the side rail has a second queue that shares the
+bandwidth. The sender reserves `bytes / rate` at the end of the queue, adds the one-way latency and jitter, and
+stamps the message with its delivery time. The bytes move at full speed and the receiver waits for that time, so
+computation overlaps with communication as on a real link. Processes share the queues through a memory-mapped file
+and rely on a common `time.monotonic()`, so all must run on one machine.
 
-Packet loss does not lose data on a reliable transport, it lowers its rate: the rate is capped at Mathis et al.,
-"The macroscopic behavior of the TCP congestion avoidance algorithm" (1997), MSS / RTT * sqrt(3/2) / sqrt(loss).
+Packet loss drops no data but caps the rate at MSS / RTT * sqrt(3/2) / sqrt(loss), following Mathis et al., "The
+macroscopic behavior of the TCP congestion avoidance algorithm" (1997).
 """
 
 from __future__ import annotations
@@ -29,18 +28,17 @@ from moe_fragment.topology import Topology
 
 _SLOT = struct.Struct("d")
 _THREADS = threading.Lock()
-"""File locks exclude other processes only."""
+"""Guards the shared table against other threads, because file locks only exclude other processes."""
 
 
 class LinkEmulator:
-    """Delivery times for messages between the clusters of `topology`, shared by all processes of one machine.
+    """Computes message delivery times from the bandwidth, latency, jitter and loss of the topology's links.
 
     Args:
-        topology: the fleet, whose links give rate (bytes/s), one-way delay (s), jitter (s) and loss per direction.
-        cluster: index of the cluster this process belongs to (the sender).
-        key: what the processes of one fleet have in common, names the shared table.
-        seed: of the jitter; drawn per message, so it is repeatable for one process.
-        side: for the side rail, whose messages have a queue of their own.
+        cluster: the index of the sending cluster.
+        key: the fleet id, which names the table that its processes share.
+        seed: seeds the per-message jitter, which is reproducible within a process.
+        side: whether to use the side rail's queue.
     """
 
     def __init__(
@@ -71,27 +69,27 @@ class LinkEmulator:
 
     @property
     def slowest_round_trip_s(self) -> float:
-        """Round trip (s) to the farthest peer, without jitter."""
+        """The round-trip time to the farthest peer, without jitter."""
         return max(self._round_trip.values(), default=0.0)
 
     def reserve(self, peer: int, size_bytes: int) -> float:
-        """Queue a message to cluster `peer`; returns the monotonic time (s) at which it arrives there."""
+        """Queue a message to cluster `peer` and return its arrival time on the monotonic clock."""
         slots = [((2 * self._cluster + side) * self._clusters + peer) * _SLOT.size for side in (False, True)]
-        own, other = slots[self._side], slots[not self._side]
+        slot, other = slots[self._side], slots[not self._side]
         with _THREADS:
             fcntl.lockf(self._file, fcntl.LOCK_EX)
             try:
-                begins = max(_SLOT.unpack_from(self._table, own)[0], time.monotonic())
-                leaves = begins + size_bytes / self._rate[peer]
-                # What the other queue still has to send shares the link: each gets half until one is empty.
-                leaves += min(leaves - begins, max(0.0, _SLOT.unpack_from(self._table, other)[0] - begins))
-                _SLOT.pack_into(self._table, own, leaves)
+                start_s = max(_SLOT.unpack_from(self._table, slot)[0], time.monotonic())
+                end_s = start_s + size_bytes / self._rate[peer]
+                # The two queues each get half the bandwidth until one of them is empty.
+                end_s += min(end_s - start_s, max(0.0, _SLOT.unpack_from(self._table, other)[0] - start_s))
+                _SLOT.pack_into(self._table, slot, end_s)
             finally:
                 fcntl.lockf(self._file, fcntl.LOCK_UN)
-        return leaves + self._delay[peer] + self._random.uniform(0.0, self._jitter[peer])
+        return end_s + self._delay[peer] + self._random.uniform(0.0, self._jitter[peer])
 
     def close(self) -> None:
-        """Release the shared table; the last process to leave finds it already unlinked, which is fine."""
+        """Unmap the shared table, and delete its file unless another process already has."""
         self._table.close()
         os.close(self._file)
         with contextlib.suppress(FileNotFoundError):
@@ -99,5 +97,5 @@ class LinkEmulator:
 
 
 def table_path(key: str) -> Path:
-    """Where the processes of one machine share the ends of a fleet's queues."""
+    """Return the path of the file in which the processes of fleet `key` share their link queues."""
     return Path(tempfile.gettempdir()) / f"moe_fragment-links-{key}"

@@ -1,15 +1,12 @@
-"""The cross-cluster fabric of one rank: routes for tokens and collectives for whole vectors, on top of what clusters
-decide together (`Decisions`).
+"""`Fabric`, a rank's interface for sending tokens and running collectives across clusters.
 
-All transfers run in the background in the order they were submitted, over host memory: tokens fly while the caller
-computes, and `Transfer.wait()` says how long that was hidden and how long it was not. One thread sends and another one
-receives, so that several may be on their way; whatever else goes over the rail waits for them. Intra-cluster work that
-belongs to a transfer (lanes) uses groups of its own, never DeepSpeed's. A trunk sync that is to outlast steps has
-connections and a thread of its own (the side rail), so that tokens never queue behind it; what is sent `beside` a step
-goes there too.
+Transfers go through host memory and run in the background in submission order, overlapping with computation. One
+thread sends and another receives, so several token transfers can be in flight; other traffic on the rail waits for
+them. The intra-cluster part of a transfer uses its own process groups, never DeepSpeed's. Overlapped trunk syncs use
+separate connections and a separate thread (the side rail), so tokens never queue behind them.
 
-A failed exchange raises nowhere: `failure` says why, later exchanges of the step return no rows or zeros, and
-`verdict()` tells every rank of every cluster that the step is to be discarded.
+A failed exchange never raises. It sets `failure`, the step's later exchanges return no rows or zeros, and the commit
+vote discards the step on every rank of every cluster.
 """
 
 from __future__ import annotations
@@ -23,16 +20,17 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
+from moe_fragment._attribute_alias import Alias
 from moe_fragment.codecs import HostCopy
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.collectives import all_reduce
-from moe_fragment.fabric.commit_vote import Decisions
+from moe_fragment.fabric.commit_vote import CommitVoter
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.lanes import Lane
 from moe_fragment.fabric.membership import Membership
 from moe_fragment.fabric.rails import ExchangeError, Rail
-from moe_fragment.fabric.routes import Halves, Route, RouteTable
+from moe_fragment.fabric.routes import Route, RouteTable, TwoPhase
 from moe_fragment.fabric.transfer import Transfer
 
 log = logging.getLogger(__name__)
@@ -40,22 +38,20 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Fabric(Decisions):
-    """Cross-cluster communication of one rank.
+class Fabric(CommitVoter):
+    """One rank's handle for cross-cluster communication. Create it with `connect`.
 
     Args:
-        cluster: index of this rank's cluster.
-        names: of all clusters, in order.
-        lane: this rank's lane.
-        control: host-memory group of all ranks of this cluster, or None for a cluster of one rank.
-        meter: byte counters (counted on gateways).
-        join_timeout_s: longest wait for another cluster outside steps.
-        emulated: whether links are emulated; goes into the run log.
-        near: indices of all clusters, nearest first; default by index.
-        gateways: local rank of each rail's gateway, by rail; default the first rank alone.
-        stage: of the cluster's pipeline that this rank runs; None without one.
-        quorum_timeout_s: longest wait for another cluster that is to come to a meeting.
-        min_clusters: how many go on when others are gone; None for all.
+        cluster, names: the index of this rank's cluster, and the names of all clusters.
+        lane: the ranks that share this rank's gateway.
+        control: a gloo group of all ranks in this cluster, or None for a single rank.
+        meter: traffic counters, updated on gateways.
+        join_timeout_s, quorum_timeout_s: how long to wait for other clusters outside steps, and at a rendezvous.
+        emulated: whether links are emulated, for the run log.
+        near: all cluster indices, nearest first. Defaults to index order.
+        gateways: the local rank of each rail's gateway.
+        stage: this rank's pipeline stage, or None without pipeline parallelism.
+        min_clusters: the number of clusters needed to continue training. None requires all.
     """
 
     def __init__(
@@ -92,21 +88,19 @@ class Fabric(Decisions):
         self._routes = RouteTable(
             lane, len(names), on_failure=self._fail, healthy=lambda: self.failure is None
         )
-        self._arrivals = ThreadPoolExecutor(max_workers=1, thread_name_prefix="arrivals")
+        self._receiver = ThreadPoolExecutor(max_workers=1, thread_name_prefix="arrivals")
         self._arrived_s = 0.0
-        """When the last transfer was through."""
+        """The monotonic time at which the last token transfer completed."""
         self._side_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="side")
         self._step_needs_side = False
-        """Whether the transfer that runs on the side rail is a part of the step."""
+        """Whether the current step depends on the transfer that is running on the side rail."""
 
     def attach(
         self, rail: Rail, member: Membership, keep: tuple[Any, ...] = (), side: Rail | None = None
     ) -> None:
-        """Make this rank a gateway; `keep` holds what must live as long, such as the link table."""
+        """Make this rank the gateway of `rail`. Objects in `keep`, such as link emulators, live until `close`."""
         self._rail, self._side, self._member, self._keep = rail, side, member, keep
         self._routes.rail = rail
-
-    # -- tokens ------------------------------------------------------------------------------------------------
 
     def open_route(
         self,
@@ -115,110 +109,106 @@ class Fabric(Decisions):
         channel: str = "dispatch",
         where: str = "",
     ) -> Transfer[tuple[Route, torch.Tensor]]:
-        """Start sending `rows` (uint8 [sum(sent_C), b], grouped by destination cluster) as soon as the host has them.
+        """Start an all-to-all of `rows`: uint8 [sum(sent_C), b], grouped by destination cluster.
 
-        `where` is what an error names, besides the stage of a pipeline.
+        The transfer returns a reusable `Route` and the received rows. `where` labels the route in error messages.
         """
         if self.stage is not None:
             where = f"stage {self.stage}, {where}"
 
-        def halves(host: torch.Tensor, copy: HostCopy) -> Halves[tuple[Route, torch.Tensor]]:
+        def phases(host: torch.Tensor, copy: HostCopy) -> TwoPhase[tuple[Route, torch.Tensor]]:
             route, arrived = yield from self._routes.open(host, sent_C, channel, where)
             return route, copy.answer(arrived)
 
-        return self._move(halves, rows)
+        return self._start_transfer(phases, rows)
 
     def forward(self, route: Route, rows: torch.Tensor | HostCopy, channel: str) -> Transfer[torch.Tensor]:
         """Start sending new rows along `route`: uint8 [route.sent, b] in, uint8 [route.arrived, b] out."""
-        return self._along(self._routes.forward, route, rows, channel)
+        return self._start_on_route(self._routes.forward, route, rows, channel)
 
     def reverse(self, route: Route, rows: torch.Tensor | HostCopy, channel: str) -> Transfer[torch.Tensor]:
-        """Start answering along `route`: uint8 [route.arrived, b] in, uint8 [route.sent, b] out."""
-        return self._along(self._routes.reverse, route, rows, channel)
+        """Start sending results back along `route`: uint8 [route.arrived, b] in, uint8 [route.sent, b] out."""
+        return self._start_on_route(self._routes.reverse, route, rows, channel)
 
-    def _along(
+    def _start_on_route(
         self,
-        act: Callable[[Route, torch.Tensor, str], Halves[torch.Tensor]],
+        act: Callable[[Route, torch.Tensor, str], TwoPhase[torch.Tensor]],
         route: Route,
         rows: torch.Tensor | HostCopy,
         channel: str,
     ) -> Transfer[torch.Tensor]:
-        def halves(host: torch.Tensor, copy: HostCopy) -> Halves[torch.Tensor]:
+        def phases(host: torch.Tensor, copy: HostCopy) -> TwoPhase[torch.Tensor]:
             return copy.answer((yield from act(route, host, channel)))
 
-        return self._move(halves, rows)
+        return self._start_transfer(phases, rows)
 
-    def _move(
-        self, act: Callable[[torch.Tensor, HostCopy], Halves[T]], rows: torch.Tensor | HostCopy
+    def _start_transfer(
+        self, act: Callable[[torch.Tensor, HostCopy], TwoPhase[T]], rows: torch.Tensor | HostCopy
     ) -> Transfer[T]:
         copy = rows if isinstance(rows, HostCopy) else HostCopy.of(rows)
         done: Future[tuple[T, float]] = Future()
-        self._thread.submit(self._begin, act, copy, done)
+        self._thread.submit(self._send_phase, act, copy, done)
         return Transfer(done, self.clock)
 
-    def _begin(
+    def _send_phase(
         self,
-        act: Callable[[torch.Tensor, HostCopy], Halves[T]],
+        act: Callable[[torch.Tensor, HostCopy], TwoPhase[T]],
         copy: HostCopy,
         done: Future[tuple[T, float]],
     ) -> None:
         try:
             host = copy.wait()
             began_s = time.monotonic()
-            halves = act(host, copy)
-            send = next(halves)
+            phases = act(host, copy)
+            send = next(phases)
         except BaseException as error:
             done.set_exception(error)
             return
-        self._under_way = self._arrivals.submit(self._finish, halves, began_s, done)
+        self._in_flight = self._receiver.submit(self._receive_phase, phases, began_s, done)
         if send is not None:
             send()
 
-    def _finish(self, halves: Halves[T], began_s: float, done: Future[tuple[T, float]]) -> None:
-        """Seconds that another transfer took too count there."""
+    def _receive_phase(self, phases: TwoPhase[T], began_s: float, done: Future[tuple[T, float]]) -> None:
+        """Run a transfer's receive phase. Its reported duration excludes any overlap with the previous transfer."""
         try:
-            next(halves)
+            next(phases)
         except StopIteration as end:
             began_s, self._arrived_s = max(began_s, self._arrived_s), time.monotonic()
             done.set_result((end.value, self._arrived_s - began_s))
         except BaseException as error:
             done.set_exception(error)
 
-    # -- whole vectors -----------------------------------------------------------------------------------------
-
     def collective(
         self, act: Callable[..., T], *arguments: Any, side_step: int | None = None
     ) -> Transfer[tuple[bool, T | None]]:
-        """Start `act(rail, cluster, clusters, *arguments)`, one of `fabric.collectives`; gateways only.
+        """Start the collective `act(rail, cluster, clusters, *arguments)` in the background. Gateways only.
 
-        Args:
-            act: communicates over the rail it is given.
-            arguments: what it takes.
-            side_step: run it on the side rail, where it may outlast steps, as of this fleet step; after a `begin_step`.
-
-        Returns:
-            whether it went well, and its result. A failure on the rail fails the step, one on the side rail nothing.
+        The transfer returns (succeeded, result), and a failure fails the current step. If `side_step` is given, the
+        collective instead runs on the side rail, tagged with that step number. It may then span several steps, and
+        its failure affects none of them. `begin_step` must have been called first.
         """
         if side_step is None:
             return self._submit(self._collective, act, arguments)
-        if self._met is not None:  # the others have tried it before that meeting, on links that are closed
+        if self._pending_quorum is not None:  # the peers already tried this, on links that are now closed
             return self._submit(lambda: (False, None))
         transfer = self._submit(self._side_collective, act, arguments, side_step, thread=self._side_thread)
-        self._side_is_idle = transfer.is_through
+        self._side_is_idle = transfer.done
         return transfer
 
-    def beside(self, act: Callable[..., T], *arguments: Any) -> Transfer[tuple[bool, T | None]]:
-        """A `collective` that is a part of the step, and stands or falls with it; but on the side rail, where it waits
-        for no answer to what has been sent before, and nothing waits for it.
-        """
-        if self._met is not None:  # see `collective`
+    def overlapped_collective(
+        self, act: Callable[..., T], *arguments: Any
+    ) -> Transfer[tuple[bool, T | None]]:
+        """Start a collective on the side rail, concurrently with token transfers. Its failure fails the step."""
+        if self._pending_quorum is not None:  # see `collective`
             return self._submit(lambda: (False, None))
         sent = self._thread.submit(lambda: None)
-        transfer = self._submit(self._beside, act, arguments, thread=self._side_thread, after=sent.result)
-        self._side_is_idle = transfer.is_through
+        transfer = self._submit(
+            self._run_overlapped, act, arguments, thread=self._side_thread, after=sent.result
+        )
+        self._side_is_idle = transfer.done
         return transfer
 
-    def _beside(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
+    def _run_overlapped(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
         assert self._side is not None, "the fabric was connected without a side rail"
         self._side.begin_step(self._step)
         self._step_needs_side = True
@@ -234,12 +224,12 @@ class Fabric(Decisions):
 
     def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
         super()._fail(error, lost=lost)
-        if self._step_needs_side and self._side is not None:  # which would wait as long as for a start
-            for peer in self.everybody:
+        if self._step_needs_side and self._side is not None:  # or it would wait for the join timeout
+            for peer in self.all_clusters:
                 self._side.hang_up(peer, str(error))
 
-    def over_the_rail(self, act: Callable[[Rail], T]) -> T | None:
-        """What `act` makes of this gateway's rail, in the thread that asks; None after a failure of the step."""
+    def run_on_rail(self, act: Callable[[Rail], T]) -> T | None:
+        """Run `act` on this gateway's rail in the calling thread. Return its result, or None if the step has failed."""
         return self._collective(lambda rail, *_: act(rail), ())[1]
 
     def _collective(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
@@ -255,7 +245,7 @@ class Fabric(Decisions):
     def _side_collective(
         self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
     ) -> tuple[bool, T | None]:
-        """Do it on the side rail's thread, so that a transfer begins when the one before it is through."""
+        """Run a collective on the side rail. Called on that rail's single thread, which serializes its transfers."""
         assert self._side is not None, "the fabric was connected without a side rail"
         try:
             self._side.begin_step(step)
@@ -266,12 +256,9 @@ class Fabric(Decisions):
             return False, None
 
     def mailbox(self, channel: str = "trunk", *, outlasts: bool = False) -> Mailbox:
-        """Messages over the side rail's links; gateways only, and instead of transfers there. No thread may use the one
-        before any more.
+        """Switch the side rail from collectives to point-to-point messages, metered under `channel`. Gateways only.
 
-        Args:
-            channel: what the meter files them under.
-            outlasts: they do not end when the clusters meet.
+        Any previous mailbox must no longer be in use. The next rendezvous shuts the mailbox down unless `outlasts`.
         """
         assert self._side is not None, "the fabric was connected without a side rail"
         self._side.begin_step(self._step)
@@ -280,9 +267,9 @@ class Fabric(Decisions):
         return mailbox
 
     def fleet_sum(self, values: torch.Tensor) -> torch.Tensor:
-        """Sum of a small host tensor over all ranks of the fleet, over the first rail; collective over the fleet.
+        """Sum a small CPU tensor over all ranks of the fleet, using rail 0. Collective over the quorum.
 
-        The result is the same to the bit everywhere. After a failure it is undefined and the step is discarded.
+        The result is bit-identical on all ranks. After a failure it is undefined, and the step is discarded.
         """
         self.cluster_sum(values)
         if self._rail is not None and self.lane.layout.rail == 0:
@@ -293,10 +280,14 @@ class Fabric(Decisions):
             dist.broadcast(values, src=0, group=self.control)
         return values
 
+    def share_address(self, address: tuple[str, int] | None) -> tuple[str, int] | None:
+        """Broadcast a (host, port) pair from local rank 0 to all ranks of this cluster."""
+        return self.cluster_broadcast(address)
+
     def close(self) -> None:
-        """Finish what is under way and leave the fleet."""
+        """Wait for pending transfers, leave the fleet and close all links."""
         self._thread.shutdown(wait=True)
-        self._arrivals.shutdown(wait=True)
+        self._receiver.shutdown(wait=True)
         self._side_thread.shutdown(wait=True)
         if self._member is not None:
             self._member.leave()
@@ -307,3 +298,34 @@ class Fabric(Decisions):
         for held in self._keep:
             if isinstance(held, LinkEmulator):
                 held.close()
+
+    adopted = Alias("failed_over")
+    adopts = Alias("failover_requested")
+    alone = Alias("local_commit_scope")
+    arriving = Alias("catching_up")
+    begin_apart = Alias("begin_async")
+    beside = Alias("overlapped_collective")
+    can_adopt = Alias("can_fail_over")
+    cause = Alias("failure_reason")
+    comes_late = Alias("is_late_joiner")
+    everybody = Alias("all_clusters")
+    everyone = Alias("run_on_all_ranks")
+    exchange_copies = Alias("on_backup_links")
+    gone = Alias("lost_clusters")
+    has_met = Alias("has_new_quorum")
+    here = Alias("filter_present")
+    is_given_up = Alias("is_evicted")
+    is_sent_away = Alias("is_preempted")
+    is_to_leave = Alias("should_leave")
+    is_to_stop = Alias("should_stop")
+    lose = Alias("abort_links")
+    meet = Alias("rendezvous")
+    meet_anew = Alias("request_rendezvous")
+    meeting = Alias("commit_scope")
+    must_meet = Alias("needs_rendezvous")
+    over_the_rail = Alias("run_on_rail")
+    pace = Alias("sequence_time_s")
+    paces = Alias("sequence_times_s")
+    reading = Alias("contributing")
+    share = Alias("cluster_broadcast")
+    verdict = Alias("vote")

@@ -1,4 +1,4 @@
-"""The ranks of one cluster among themselves, over host memory: what all of them must know or decide alike."""
+"""Small CPU collectives that keep the ranks of one cluster in agreement."""
 
 from __future__ import annotations
 
@@ -16,12 +16,8 @@ from moe_fragment.fabric.transfer import WaitClock
 T = TypeVar("T")
 
 
-class Inside:
-    """One rank's side of it; every method is collective over the cluster.
-
-    Args:
-        control: host-memory group of all ranks of this cluster, or None for a cluster of one rank.
-    """
+class ClusterGroup:
+    """Collectives over `control`, a gloo group of all ranks in this cluster (None for a single rank)."""
 
     def __init__(self, control: dist.ProcessGroup | None) -> None:
         self.control = control
@@ -43,16 +39,16 @@ class Inside:
 
     @property
     def local_rank(self) -> int:
-        """This rank's place in its cluster."""
+        """This rank's index within its cluster."""
         return dist.get_rank(self.control) if self.control is not None else 0
 
     @property
     def local_ranks(self) -> int:
-        """How many ranks this cluster has."""
+        """The number of ranks in this cluster."""
         return dist.get_world_size(self.control) if self.control is not None else 1
 
     def cluster_gather(self, value: Any) -> list[Any]:
-        """One picklable value per rank of this cluster, in rank order."""
+        """All-gather one picklable value from each rank of this cluster, in rank order."""
         if self.control is None:
             return [value]
         values: list[Any] = [None] * self.local_ranks
@@ -60,7 +56,7 @@ class Inside:
         return values
 
     def cluster_min(self, value: int) -> int:
-        """Smallest `value` over the ranks of this cluster."""
+        """Return the minimum of `value` over the ranks of this cluster."""
         if self.control is None:
             return value
         data = torch.tensor([value], dtype=torch.int64)
@@ -69,33 +65,29 @@ class Inside:
         return int(data)
 
     def cluster_sum(self, values: torch.Tensor) -> torch.Tensor:
-        """Sum of a host tensor over the ranks of this cluster, in place."""
+        """Sum a CPU tensor in place over the ranks of this cluster."""
         if self.control is not None:
             with self.clock.waiting(local=True):
                 dist.all_reduce(values, group=self.control)
         return values
 
-    def share(self, value: T) -> T:
-        """The first rank's picklable value, on every rank of this cluster."""
+    def cluster_broadcast(self, value: T) -> T:
+        """Broadcast a picklable value from local rank 0 to all ranks of this cluster."""
         if self.control is None:
             return value
         box = [value]
         dist.broadcast_object_list(box, src=0, group=self.control)
         return box[0]
 
-    def share_address(self, address: tuple[str, int] | None) -> tuple[str, int] | None:
-        """The same for a host and port."""
-        return self.share(address)
-
-    def everyone(self, act: Callable[..., None], *arguments: Any) -> None:
-        """Run `act` on this rank; when it raises on one rank of the cluster, all of them raise."""
+    def run_on_all_ranks(self, act: Callable[..., None], *arguments: Any) -> None:
+        """Call `act(*arguments)` collectively. If it raises on any rank of this cluster, raise on all of them."""
         error: Exception | None = None
         try:
             act(*arguments)
         except Exception as caught:
             error = caught
-        heard = next(filter(None, self.cluster_gather(str(error) if error else None)), None)
-        if error is None and heard:
-            raise FleetError(heard)
+        first_error = next(filter(None, self.cluster_gather(str(error) if error else None)), None)
+        if error is None and first_error:
+            raise FleetError(first_error)
         if error is not None:
             raise error

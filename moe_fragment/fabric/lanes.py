@@ -1,9 +1,9 @@
-"""A lane: the ranks of one cluster that use the same gateway, over the cluster's fast local network.
+"""A lane is the set of ranks in a cluster that share one gateway and reach it over the local network.
 
-With R rails, local rank r belongs to the lane of gateway r mod R. If a cluster runs a pipeline, its ranks are numbered
-stage by stage, each stage has the same number of rails of its own, and the rule holds within it: tokens meet those of
-the same layers. A lane of one rank (every rank its own gateway) moves nothing. All methods are collective over the lane
-and issued in the same order by all its ranks.
+With R rails, local rank r uses gateway r mod R. With pipeline parallelism, ranks are numbered stage by stage and the
+rails are divided equally among stages. The rule then applies within each stage, so a rail connects ranks that hold
+the same layers. A single-rank lane needs no communication. All ranks of a lane must issue its collectives in the
+same order.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ import torch.distributed as dist
 
 @dataclass(frozen=True)
 class LaneLayout:
-    """Which lane a rank is on: `members` are local ranks, the first is the gateway."""
+    """The local ranks that share one rail. The first of `members` is the gateway."""
 
     rail: int
     members: tuple[int, ...]
 
     @staticmethod
     def of(local_rank: int, cluster_size: int, rails: int, stages: int = 1) -> LaneLayout:
-        """The lane of `local_rank` in a cluster of `cluster_size` ranks, `rails` gateways and `stages`."""
-        width, own_rails = cluster_size // stages, rails // stages
-        stage, place = divmod(local_rank, width)
-        first, end = stage * width + place % own_rails, (stage + 1) * width
-        return LaneLayout(stage * own_rails + place % own_rails, tuple(range(first, end, own_rails)))
+        """Return the lane of `local_rank` in a cluster with the given numbers of ranks, rails and pipeline stages."""
+        width, stage_rails = cluster_size // stages, rails // stages
+        stage, offset = divmod(local_rank, width)
+        first, end = stage * width + offset % stage_rails, (stage + 1) * width
+        return LaneLayout(stage * stage_rails + offset % stage_rails, tuple(range(first, end, stage_rails)))
 
     @staticmethod
     def all(cluster_size: int, rails: int, stages: int = 1) -> tuple[LaneLayout, ...]:
-        """The lanes of a cluster, by rail."""
-        found = {
+        """Return all lanes of a cluster, in rail order."""
+        by_rail = {
             lane.rail: lane
             for lane in (LaneLayout.of(rank, cluster_size, rails, stages) for rank in range(cluster_size))
         }
-        return tuple(found[rail] for rail in range(rails))
+        return tuple(by_rail[rail] for rail in range(rails))
 
     @property
     def gateway(self) -> int:
@@ -45,13 +45,10 @@ class LaneLayout:
 
 
 class Lane:
-    """Row matrices (uint8 [n, b]) between a gateway and the other ranks of its lane.
+    """Gathers and scatters packed token rows (uint8 [n, b]) between a gateway and the ranks that use it.
 
-    Args:
-        layout: who is on the lane.
-        local_rank: of this process, within its cluster (equals its rank in the default group).
-        group: host-memory (gloo) group of the lane's members, None for a lane of one.
-        back: another one, for what the gateway tells the others: one thread may collect while another hands out.
+    `group` is a gloo group of these ranks, or None for a single rank. `back` is a second group for traffic from the
+    gateway, so that one thread can scatter while another gathers.
     """
 
     def __init__(
@@ -68,21 +65,21 @@ class Lane:
         self._group, self._back = group, back or group
 
     def share(self, total: int, position: int | None = None) -> tuple[int, int]:
-        """Rows [low, high) of `total` arriving rows that the member at `position` computes: an even split."""
+        """Split `total` rows evenly, and return the range [low, high) for `position` (default: this rank)."""
         position = self.position if position is None else position
         return total * position // self.size, total * (position + 1) // self.size
 
     def all_gather(self, values: list[int]) -> list[list[int]]:
-        """Every member's `values` (all of one length), in member order."""
+        """All-gather integer lists of equal length from the lane's ranks, in member order."""
         if self.size == 1:
             return [values]
-        mine = torch.tensor(values, dtype=torch.int64)
-        gathered = [torch.empty_like(mine) for _ in range(self.size)]
-        dist.all_gather(gathered, mine, group=self._group)
+        local = torch.tensor(values, dtype=torch.int64)
+        gathered = [torch.empty_like(local) for _ in range(self.size)]
+        dist.all_gather(gathered, local, group=self._group)
         return [row.tolist() for row in gathered]
 
     def broadcast(self, values: list[int] | None, length: int) -> list[int]:
-        """The gateway's `values`, on every member."""
+        """Broadcast `length` integers from the gateway to all ranks of the lane."""
         if self.size == 1:
             assert values is not None
             return values
@@ -91,15 +88,7 @@ class Lane:
         return data.tolist()
 
     def gather(self, rows: torch.Tensor, counts: list[int]) -> list[torch.Tensor]:
-        """Collect every member's rows at the gateway.
-
-        Args:
-            rows: uint8 [n, b] of this member.
-            counts: number of rows of each member, known to all.
-
-        Returns:
-            at the gateway, one uint8 [counts[i], b] per member; elsewhere an empty list.
-        """
+        """Gather uint8 [counts[i], b] from each member i. Return the list on the gateway, and [] on other ranks."""
         if self.size == 1:
             return [rows]
         if not self.is_gateway:
@@ -118,14 +107,14 @@ class Lane:
         return parts
 
     def scatter(self, parts: list[torch.Tensor], count: int, row_bytes: int) -> torch.Tensor:
-        """Hand part i to member i; returns this member's uint8 [count, row_bytes]."""
+        """Send the gateway's `parts[i]` to member i, and return this rank's part, uint8 [count, row_bytes]."""
         if self.size == 1:
             return parts[0]
         if not self.is_gateway:
-            mine = torch.empty((count, row_bytes), dtype=torch.uint8)
-            if mine.numel():
-                dist.recv(mine, src=self.layout.members[0], group=self._back)
-            return mine
+            local = torch.empty((count, row_bytes), dtype=torch.uint8)
+            if local.numel():
+                dist.recv(local, src=self.layout.members[0], group=self._back)
+            return local
         for part, member in zip(parts[1:], self.layout.members[1:], strict=True):
             if part.numel():
                 dist.send(part.contiguous(), dst=member, group=self._back)

@@ -1,7 +1,7 @@
-"""Messages between two gateways over one or more TCP connections, and the loop that moves many of them at once.
+"""Framed messages between two gateways over one or more TCP connections, and the poll loop that drives them.
 
-A message goes out when it is there, whatever its size, and the system holds what the other side has not taken yet. One
-thread at a time sends on a link, and one receives.
+Messages of any size are sent eagerly, and the kernel buffers what the peer has not read yet. On each link, one
+thread may send while another receives.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ from itertools import pairwise
 import torch
 
 from moe_fragment.coordination.activity import Activity
-from moe_fragment.coordination.protocol import hang_up, is_cut
-from moe_fragment.fabric.wire import FAREWELL, FRAME_BYTES, Frame
+from moe_fragment.coordination.protocol import hang_up, is_unreachable
+from moe_fragment.fabric.wire import CLOSE, FRAME_BYTES, Frame
 
-_FAREWELL_BYTES = 1000
-_PART_BYTES = 1 << 18
-"""What is worth a connection of its own."""
-_LOOK_S = 1.0
-"""How often a wait looks whether the others are still there."""
-Admit = Callable[[Frame], None]
-"""Raises when the frame that has arrived is not the one that is waited for."""
+_MAX_REASON_BYTES = 1000
+_STRIPE_BYTES = 1 << 18
+"""A message uses one more parallel connection for each multiple of this size."""
+_CHECK_INTERVAL_S = 1.0
+"""The interval at which a blocked transfer checks that its peers are reachable."""
+Validator = Callable[[Frame], None]
+"""A callback that raises if a received frame header is not the expected one."""
 
 
 class LinkError(ConnectionError):
-    """A link that broke, or on which nothing came in time.
+    """Raised when a link breaks or times out.
 
     Attributes:
-        lost: whether the other side has said that the step is lost.
-        silent: name of the cluster whose host does not answer, if that is the reason.
+        lost: whether the peer reported that the current step has failed.
+        silent: the name of the cluster whose host is unreachable, if that is the cause.
     """
 
     def __init__(self, message: str, *, lost: bool = False, silent: str = "") -> None:
@@ -44,21 +44,17 @@ class LinkError(ConnectionError):
         self.lost, self.silent = lost, silent
 
 
-class Way:
-    """One connection of a link: what is to go out on it, and the memory for what is to come."""
+class _Stream:
+    """One non-blocking connection of a link, with its send queue and the unfilled part of its receive buffer."""
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setblocking(False)
         self.connection = connection
         self.outgoing: deque[memoryview] = deque()
-        self.missing = memoryview(b"")
+        self.unfilled = memoryview(b"")
 
     def write(self) -> bool:
-        """Send what the system takes; whether that is all.
-
-        Raises:
-            OSError: the connection is broken.
-        """
+        """Send without blocking, and return whether the queue is empty. Raise OSError if the connection broke."""
         try:
             while self.outgoing:
                 sent = self.connection.sendmsg(self.outgoing)
@@ -71,30 +67,23 @@ class Way:
         return True
 
     def read(self) -> bool:
-        """Take what has arrived; whether nothing is missing.
-
-        Raises:
-            OSError: the connection is broken, or closed.
-        """
+        """Receive without blocking, and return whether the buffer is full. Raise OSError if the connection ended."""
         try:
-            while len(self.missing):
-                count = self.connection.recv_into(self.missing)
+            while len(self.unfilled):
+                count = self.connection.recv_into(self.unfilled)
                 if not count:
                     raise BrokenPipeError(errno.EPIPE, "closed")
-                self.missing = self.missing[count:]
+                self.unfilled = self.unfilled[count:]
         except BlockingIOError:
             return False
         return True
 
 
 class Link:
-    """One end of it.
+    """One end of a message channel to the gateway of cluster `name`, over authenticated sockets.
 
-    Args:
-        connection: to a gateway that has proven to be of this fleet.
-        name: of its cluster.
-        heartbeat_timeout_s: how long its host may not answer.
-        beside: more connections to it, in the same order on both sides. Large messages are spread over all.
+    Large messages are striped over `connection` and the `extra` connections, which both ends must list in the same
+    order. The link fails if the peer's host is unreachable for `heartbeat_timeout_s`.
     """
 
     def __init__(
@@ -102,60 +91,56 @@ class Link:
         connection: socket.socket,
         name: str,
         heartbeat_timeout_s: float = math.inf,
-        beside: Sequence[socket.socket] = (),
+        extra: Sequence[socket.socket] = (),
     ) -> None:
         self.name = name
         self._heartbeat_s = heartbeat_timeout_s
-        self._ways = [Way(each) for each in (connection, *beside)]
-        self._first = self._ways[0]
+        self._streams = [_Stream(sock) for sock in (connection, *extra)]
+        self._first = self._streams[0]
         self._head = bytearray(FRAME_BYTES)
-        self._first.missing = memoryview(self._head)
+        self._first.unfilled = memoryview(self._head)
         self._frame: Frame | None = None
         self._body = torch.empty(0, dtype=torch.uint8)
-        self._why = ""
-        self.head_at_s = self.whole_at_s = 0.0
-        """When the first and the last byte of the last message were taken."""
+        self._reason = ""
+        self.head_at_s = self.complete_at_s = 0.0
+        """The monotonic times at which the latest message's header and last byte were received."""
 
     def took_s(self, frame: Frame) -> float:
-        """From the first byte of the last message until it was whole, and an emulated link had let it through."""
-        return max(self.whole_at_s, frame.deliver_at_s) - self.head_at_s
+        """Return how long the latest message took to receive, from its first byte, including any emulated delay."""
+        return max(self.complete_at_s, frame.deliver_at_s) - self.head_at_s
 
-    def waits(self, *, sends: bool, receives: bool) -> Iterator[tuple[int, int]]:
-        """The descriptor of each connection, and what is to be polled for there; 0 for nothing."""
-        for way in self._ways:
-            events = select.POLLOUT * (sends and bool(way.outgoing))
-            yield way.connection.fileno(), events | select.POLLIN * (receives and bool(way.missing))
+    def poll_events(self, *, sends: bool, receives: bool) -> Iterator[tuple[int, int]]:
+        """Yield (file descriptor, poll event mask) for each connection. The mask is 0 if nothing is pending."""
+        for stream in self._streams:
+            events = select.POLLOUT * (sends and bool(stream.outgoing))
+            yield stream.connection.fileno(), events | select.POLLIN * (receives and bool(stream.unfilled))
 
     @property
     def is_open(self) -> bool:
-        """Whether neither side has closed it, as far as this host knows; what has arrived stays to be read."""
+        """Whether neither side is known to have closed the link. Checking does not consume received data."""
         poll = select.poll()
-        for way in self._ways:
-            poll.register(way.connection, select.POLLRDHUP)
+        for stream in self._streams:
+            poll.register(stream.connection, select.POLLRDHUP)
         return not poll.poll(0)
 
     def check(self) -> None:
-        """Notice that the other host no longer answers.
-
-        Raises:
-            LinkError: it does not.
-        """
-        if any(is_cut(way.connection, self._heartbeat_s) for way in self._ways):
-            why = f"cluster {self.name} cannot be reached: its host does not answer"
-            raise LinkError(why, silent=self.name)
+        """Raise LinkError if the peer's host has stopped acknowledging TCP packets."""
+        if any(is_unreachable(stream.connection, self._heartbeat_s) for stream in self._streams):
+            reason = f"cluster {self.name} cannot be reached: its host does not answer"
+            raise LinkError(reason, silent=self.name)
 
     def put(self, frame: Frame, body: torch.Tensor) -> None:
-        """Have a message sent by `write`; `body` (uint8 1-D, contiguous, host memory) stays as it is until then."""
+        """Queue a message for `write`. `body`, a contiguous 1-D uint8 CPU tensor, must not change until it is sent."""
         self._first.outgoing.append(memoryview(frame.encode()))
-        for way, part in zip(self._ways, self._spread(body), strict=False):
-            way.outgoing.append(part)
+        for stream, part in zip(self._streams, self._stripe(body), strict=False):
+            stream.outgoing.append(part)
 
     def connections(self, size: int) -> int:
-        """How many a message of so many bytes takes."""
-        return min(len(self._ways), 1 + size // _PART_BYTES)
+        """Return the number of connections over which a message of `size` bytes is striped."""
+        return min(len(self._streams), 1 + size // _STRIPE_BYTES)
 
-    def _spread(self, body: torch.Tensor) -> list[memoryview]:
-        """What of a message takes which connection: both sides see that from its size."""
+    def _stripe(self, body: torch.Tensor) -> list[memoryview]:
+        """Split a message body into one slice per connection. Both ends derive the same split from its size."""
         if not body.numel():
             return []
         data: memoryview = body.numpy().data
@@ -163,158 +148,142 @@ class Link:
         ends = [len(data) * at // number for at in range(number + 1)]
         return [data[begin:end] for begin, end in pairwise(ends)]
 
-    def write(self, *, hears: bool = True) -> bool:
-        """Send what the system takes; whether that is all.
+    def write(self, *, may_read: bool = True) -> bool:
+        """Send without blocking, and return whether everything was sent. Raise LinkError if the link is broken.
 
-        Args:
-            hears: no other thread receives, so that this one may read why a link is broken.
-
-        Raises:
-            LinkError: the link is broken.
+        Set `may_read` to False if another thread is receiving. Otherwise, a failed send reads the peer's close
+        reason.
         """
         try:
-            return all([way.write() for way in self._ways])  # noqa: C419 - each sends what it can
+            return all([stream.write() for stream in self._streams])  # noqa: C419 - must not short-circuit
         except OSError as error:
-            for way in self._ways:
-                way.outgoing.clear()
-            if hears:
-                self.read(_nothing)  # perhaps it has said why
+            for stream in self._streams:
+                stream.outgoing.clear()
+            if may_read:
+                self.read(accept_any_frame)  # raises with the peer's close reason, if it sent one
             raise self._broken(error) from None
 
-    def read(self, admit: Admit) -> tuple[Frame, torch.Tensor] | None:
-        """Take what has arrived; the message once it is whole.
-
-        Raises:
-            LinkError: the link is broken.
-            Exception: what `admit` raises.
-        """
+    def read(self, validate: Validator) -> tuple[Frame, torch.Tensor] | None:
+        """Receive without blocking, and return the message once it is complete. Raise LinkError on a broken link."""
         try:
             if self._frame is None:
                 if not self._first.read():
                     return None
                 frame = Frame.decode(self._head)
-                if frame.kind == FAREWELL:
-                    raise self._farewell(frame)
-                admit(frame)
+                if frame.kind == CLOSE:
+                    raise self._close_error(frame)
+                validate(frame)
                 self._frame, self.head_at_s = frame, time.monotonic()
                 self._body = torch.empty(frame.size, dtype=torch.uint8)
-                for way, part in zip(self._ways, self._spread(self._body), strict=False):
-                    way.missing = part
-            if not all([way.read() for way in self._ways]):  # noqa: C419 - each takes what is there
+                for stream, part in zip(self._streams, self._stripe(self._body), strict=False):
+                    stream.unfilled = part
+            if not all([stream.read() for stream in self._streams]):  # noqa: C419 - must not short-circuit
                 return None
         except LinkError:
             raise
         except OSError as error:
             raise self._broken(error) from None
         message = self._frame, self._body
-        self._frame, self._first.missing = None, memoryview(self._head)
+        self._frame, self._first.unfilled = None, memoryview(self._head)
         return message
 
-    def _farewell(self, frame: Frame) -> LinkError:
-        """What the other side says before it closes the link; a short message that comes in one piece."""
+    def _close_error(self, frame: Frame) -> LinkError:
+        """Build an error from the peer's close message, which is short enough to arrive in one piece."""
         try:
-            said = self._first.connection.recv(min(frame.size, _FAREWELL_BYTES))
-            why = said.decode(errors="replace")
+            text = self._first.connection.recv(min(frame.size, _MAX_REASON_BYTES))
+            reason = text.decode(errors="replace")
         except OSError:
-            why = f"cluster {self.name} closed the link"
-        return LinkError(why, lost=bool(frame.sequence))
+            reason = f"cluster {self.name} closed the link"
+        return LinkError(reason, lost=bool(frame.sequence))
 
     def _broken(self, error: OSError) -> LinkError:
-        if self._why:
-            return LinkError(f"cluster {self.name} is gone: {self._why}")
+        if self._reason:
+            return LinkError(f"cluster {self.name} is gone: {self._reason}")
         if error.errno in (errno.EPIPE, errno.ECONNRESET):
             return LinkError(f"cluster {self.name} closed the link")
         return LinkError(f"cluster {self.name} cannot be reached: {error.strerror}")
 
-    def hang_up(self, why: str) -> None:
-        """Break the link for a thread that uses it; any thread may call it."""
-        self._why = self._why or why
-        for way in self._ways:
-            hang_up(way.connection)
+    def hang_up(self, reason: str) -> None:
+        """Shut down the link, so that any thread using it fails with `reason`. Thread-safe."""
+        self._reason = self._reason or reason
+        for stream in self._streams:
+            hang_up(stream.connection)
 
-    def close(self, why: str = "", *, lost: bool = False) -> None:
-        """The other side notices at once, and hears why if that is known.
-
-        Args:
-            why: a sentence.
-            lost: whether the step that is under way is lost.
-        """
-        if why and not self._first.outgoing:
-            said = why.encode()[:_FAREWELL_BYTES]
+    def close(self, reason: str = "", *, lost: bool = False) -> None:
+        """Close the link. If `reason` is given, send it to the peer, with `lost` set if the current step has failed."""
+        if reason and not self._first.outgoing:
+            text = reason.encode()[:_MAX_REASON_BYTES]
             with contextlib.suppress(OSError):
-                self._first.connection.send(Frame(0, int(lost), FAREWELL, len(said)).encode() + said)
-        for way in self._ways:
-            hang_up(way.connection)
-            way.connection.close()
+                self._first.connection.send(Frame(0, int(lost), CLOSE, len(text)).encode() + text)
+        for stream in self._streams:
+            hang_up(stream.connection)
+            stream.connection.close()
 
 
-def _nothing(_frame: Frame) -> None:
-    """Whatever has come, the link is broken."""
+def accept_any_frame(*_: object) -> None:
+    """Accept any frame header without validation."""
 
 
 def move(
     sending: Collection[Link],
     receiving: Collection[Link],
     timeout_s: float,
-    admit: Callable[[Link, Frame], None],
+    validate: Callable[[Link, Frame], None] = accept_any_frame,
     *,
-    hears: bool = True,
+    may_read: bool = True,
     activity: Activity | None = None,
 ) -> dict[Link, tuple[Frame, torch.Tensor]]:
-    """Send all that was put on some links, and receive a message from each of others, all at once.
+    """Flush the `sending` links while receiving one message from each `receiving` link. A link may be in both.
 
     Args:
-        sending, receiving: may overlap.
-        timeout_s: the longest silence. A transfer may take any time while bytes flow.
-        admit: raises when a frame is not the one that is waited for.
-        hears: see `Link.write`.
-        activity: records this transfer's progress, and restarts the time-out when a peer makes progress.
+        timeout_s: the maximum time without progress. A transfer may take any time while bytes flow.
+        validate: raises if a received frame header is not the expected one.
+        may_read: False if another thread is receiving on the `sending` links.
+        activity: records this transfer's progress, and restarts the timeout when a peer makes progress.
 
     Raises:
-        LinkError: a link broke, or was silent for too long.
-        ValueError: something else than a message came.
-        Exception: what `admit` raises.
+        LinkError: a link broke or timed out.
+        ValueError: the received bytes are not a valid frame.
     """
     activity = activity or Activity()
-    heard: dict[Link, tuple[Frame, torch.Tensor]] = {}
-    unsent = {link for link in sending if not link.write(hears=hears)}
+    received: dict[Link, tuple[Frame, torch.Tensor]] = {}
+    unsent = {link for link in sending if not link.write(may_read=may_read)}
     awaited = {*receiving}
     poll = select.poll()
     waiting: dict[int, Link] = {}
 
     def watch(link: Link) -> None:
-        for number, events in link.waits(sends=link in unsent, receives=link in awaited):
+        for fd, events in link.poll_events(sends=link in unsent, receives=link in awaited):
             if events:
-                poll.register(number, events)
-                waiting[number] = link
-            elif waiting.pop(number, None) is not None:
-                poll.unregister(number)
+                poll.register(fd, events)
+                waiting[fd] = link
+            elif waiting.pop(fd, None) is not None:
+                poll.unregister(fd)
 
     for link in unsent | awaited:
         watch(link)
     moved_at_s = checked_at_s = time.monotonic()
     while unsent or awaited:
         left_s = activity.remaining_s(moved_at_s, timeout_s)
-        ready = poll.poll(max(0.0, min(left_s, _LOOK_S)) * 1e3)
-        if (
-            time.monotonic() - checked_at_s >= _LOOK_S
-        ):  # traffic on one link must not hide that another is cut
+        ready = poll.poll(max(0.0, min(left_s, _CHECK_INTERVAL_S)) * 1e3)
+        # Traffic on one link must not hide that another is broken.
+        if time.monotonic() - checked_at_s >= _CHECK_INTERVAL_S:
             checked_at_s = time.monotonic()
-            for link in (unsent | awaited) - {waiting[number] for number, _ in ready}:
+            for link in (unsent | awaited) - {waiting[fd] for fd, _ in ready}:
                 link.check()
         if not ready and activity.remaining_s(moved_at_s, timeout_s) <= 0:
             names = " and ".join(sorted({link.name for link in awaited or unsent}))
-            raise LinkError(f"cluster {names} {'sent' if awaited else 'took'} nothing for {timeout_s:g} s")
-        for link in dict.fromkeys(waiting[number] for number, _ in ready):
-            if link in unsent and link.write(hears=hears):
+            raise LinkError(f"cluster {names} {'sent' if awaited else 'read'} nothing for {timeout_s:g} s")
+        for link in dict.fromkeys(waiting[fd] for fd, _ in ready):
+            if link in unsent and link.write(may_read=may_read):
                 unsent.discard(link)
             if link in awaited:
-                message = link.read(lambda frame, link=link: admit(link, frame))  # type: ignore[misc]
+                message = link.read(lambda frame, link=link: validate(link, frame))  # type: ignore[misc]
                 if message is not None:
-                    heard[link], link.whole_at_s = message, time.monotonic()
+                    received[link], link.complete_at_s = message, time.monotonic()
                     awaited.discard(link)
             if link in unsent or link in awaited:
                 activity.record_transfer()
             moved_at_s = time.monotonic()
             watch(link)
-    return heard
+    return received

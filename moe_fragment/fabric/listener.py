@@ -1,7 +1,7 @@
-"""Where the gateways of other clusters knock: a gateway's only listening socket, or its office where there is none.
+"""Establishes the connections between gateways after a rendezvous, over TCP or an object store.
 
-Who knocks proves first that it is of the fleet, then says for which meeting and rail it comes. Of two clusters the
-later one by index knocks at the earlier one's door.
+In each pair of clusters, the one with the higher index connects to the other's listener. It authenticates and then
+sends a connection id.
 """
 
 from __future__ import annotations
@@ -15,70 +15,66 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from moe_fragment.coordination import FleetError, StrangerError, fleet_secret, prove
-from moe_fragment.coordination.object_store import Office
-from moe_fragment.coordination.protocol import hang_up, watch_link
+from moe_fragment.coordination import AuthenticationError, FleetError, authenticate, fleet_secret
+from moe_fragment.coordination.object_store import StoreEndpoint
+from moe_fragment.coordination.protocol import enable_keepalive, hang_up
 from moe_fragment.coordination.secret import read_exactly
 
 log = logging.getLogger(__name__)
 
-_CARD = struct.Struct("!QII")
-"""What a knocking gateway says of itself: meeting, which of the connections of the meeting, cluster index."""
-_GREETING_S = 10.0
-_GREETINGS = 5
-"""Heartbeat time-outs that a greeting through a store may take. Who has greeted counts itself as connected, and the
-store may refuse for as long as one of them before it shows that."""
-_STRANGERS = 64
-"""Connections that have proven nothing yet; more are not taken."""
-_TRY_AGAIN_S = 0.1
-_DOUBTED_S = 1.5
-"""How long a cluster whose host has been silent gets to show that it can be reached again."""
+_CONNECTION_ID = struct.Struct("!QII")
+"""The wire format of a connection id: quorum number, slot within that quorum, and the connecting cluster's index."""
+_HANDSHAKE_TIMEOUT_S = 10.0
+_STORE_HANDSHAKE_FACTOR = 5
+"""The handshake timeout over an object store, in heartbeat timeouts.
+The peer considers itself connected after its last write, which a store outage can hide for a full heartbeat timeout.
+"""
+_MAX_HANDSHAKES = 64
+"""The maximum number of connections that may be authenticating at once. Further connections are dropped."""
+_RETRY_S = 0.1
+_SUSPECT_TIMEOUT_S = 1.5
+"""The shortened connection timeout for a cluster that was unreachable in the previous quorum."""
 
-Card = tuple[int, int, int]
+ConnectionId = tuple[int, int, int]
 
 
-class MissedError(FleetError):
-    """Clusters that have met do not reach each other.
-
-    Attributes:
-        peers: indices of those that this one misses.
-    """
+class PeerUnreachableError(FleetError):
+    """Raised when link setup fails after a rendezvous. `peers` holds the indices of the unreachable clusters."""
 
     def __init__(self, message: str, peers: Collection[int]) -> None:
         super().__init__(message)
         self.peers = peers
 
 
-class Door:
-    """Takes connections until it is closed.
+class Listener:
+    """Accepts connections from other gateways on a free port of `host` (all interfaces if empty).
 
-    Args:
-        host: address of this machine to listen at; empty for all.
-        heartbeat_timeout_s: how long the other host may not answer.
-        office: takes and makes connections through a store instead; who has it closes it.
+    If `endpoint` is given, all connections go through that object-store endpoint instead. The caller must close it.
     """
 
-    def __init__(self, host: str, heartbeat_timeout_s: float, office: Office | None = None) -> None:
+    def __init__(self, host: str, heartbeat_timeout_s: float, endpoint: StoreEndpoint | None = None) -> None:
         self._heartbeat_s = heartbeat_timeout_s
-        self._greeting_s = (
-            _GREETING_S if office is None else max(_GREETING_S, _GREETINGS * heartbeat_timeout_s)
+        self._handshake_timeout_s = (
+            _HANDSHAKE_TIMEOUT_S
+            if endpoint is None
+            else max(_HANDSHAKE_TIMEOUT_S, _STORE_HANDSHAKE_FACTOR * heartbeat_timeout_s)
         )
         self._secret = fleet_secret()
-        self._office = office
+        self._endpoint = endpoint
         self._listener: socket.socket | None = None
         self.port = 0
-        if office is None:
+        if endpoint is None:
             self._listener = socket.create_server((host, 0), backlog=1024)
             self.port = self._listener.getsockname()[1]
-        self._arrived: dict[Card, socket.socket] = {}
+        self._arrived: dict[ConnectionId, socket.socket] = {}
         self._absent: dict[int, tuple[int, str]] = {}
-        """Clusters that do not call, after which meeting, and why."""
-        self._knocking: set[tuple[int, socket.socket]] = set()
-        """Clusters, and connections to them that have not been answered yet."""
+        """The clusters known not to be connecting, each with the quorum number and the reason."""
+        self._dialing: set[tuple[int, socket.socket]] = set()
+        """The (cluster index, socket) of each outgoing connection whose handshake is in progress."""
         self._changed = threading.Condition()
-        self._strangers = threading.BoundedSemaphore(_STRANGERS)
+        self._handshakes = threading.BoundedSemaphore(_MAX_HANDSHAKES)
         self._closed = False
-        threading.Thread(target=self._listen, name="door", daemon=True).start()
+        threading.Thread(target=self._listen, name="listener", daemon=True).start()
 
     def _listen(self) -> None:
         while True:
@@ -89,162 +85,164 @@ class Door:
                     if self._listener is not None:
                         self._listener.close()
                     return
-                time.sleep(_TRY_AGAIN_S)  # out of descriptors, for instance
+                time.sleep(_RETRY_S)  # out of descriptors, for instance
                 continue
-            if not self._strangers.acquire(blocking=False):
+            if not self._handshakes.acquire(blocking=False):
                 connection.close()
                 continue
-            threading.Thread(target=self._greet, args=(connection,), name="knock", daemon=True).start()
+            threading.Thread(
+                target=self._handshake, args=(connection,), name="handshake", daemon=True
+            ).start()
 
     def _accept(self) -> socket.socket:
-        if self._office is not None:
-            return self._office.accept()
+        if self._endpoint is not None:
+            return self._endpoint.accept()
         assert self._listener is not None
         return self._listener.accept()[0]
 
-    def _greet(self, connection: socket.socket) -> None:
+    def _handshake(self, connection: socket.socket) -> None:
         try:
-            connection.settimeout(self._greeting_s)
-            prove(connection, self._secret, connecting=False)
-            card = _CARD.unpack(read_exactly(connection, _CARD.size))
-            watch_link(connection, self._heartbeat_s)
+            connection.settimeout(self._handshake_timeout_s)
+            authenticate(connection, self._secret, connecting=False)
+            key = _CONNECTION_ID.unpack(read_exactly(connection, _CONNECTION_ID.size))
+            enable_keepalive(connection, self._heartbeat_s)
             with self._changed:
                 if self._closed:
-                    raise ConnectionError("too late")
-                if (earlier := self._arrived.pop(card, None)) is not None:
+                    raise ConnectionError("the listener is closed")
+                if (earlier := self._arrived.pop(key, None)) is not None:
                     earlier.close()
-                self._arrived[card] = connection
+                self._arrived[key] = connection
                 self._changed.notify_all()
         except (OSError, struct.error) as error:
             connection.close()
-            if isinstance(error, StrangerError):
+            if isinstance(error, AuthenticationError):
                 log.warning("a connection was refused: %s", error)
         finally:
-            self._strangers.release()
+            self._handshakes.release()
 
     def connect(
         self,
-        meeting: int,
-        own: int,
-        doors: Mapping[int, str],
-        places: Mapping[int, Sequence[int]],
+        quorum_id: int,
+        cluster: int,
+        addresses: Mapping[int, str],
+        slots: Mapping[int, Sequence[int]],
         timeout_s: float,
-        doubted: Collection[int] = (),
+        suspects: Collection[int] = (),
     ) -> dict[int, dict[int, socket.socket]]:
-        """Connections to the gateways of other clusters that call it for the same meeting too.
+        """Connect to the other gateways of a quorum, and return the sockets by cluster index and slot.
 
         Args:
-            meeting: its number; earlier ones are over.
-            own: index of this cluster.
-            doors: `host:port` of the others, by index.
-            places: which of the connections of the meeting to have with each of them; both ends say the same.
-            timeout_s: longest wait.
-            doubted: those that could not be reached before, for which `_DOUBTED_S` are enough; they know it too.
-
-        Returns:
-            by cluster and place.
+            quorum_id: the quorum's number. Connections for earlier quorums are discarded.
+            cluster: this cluster's index.
+            addresses: each peer's listener address.
+            slots: the ids of the connections to open with each peer. Both ends must pass the same ids.
+            suspects: previously unreachable peers, for which both ends use a short timeout.
 
         Raises:
-            MissedError: some cannot be reached, or do not come.
+            PeerUnreachableError: some connections could not be established.
         """
-        if self._office is not None:  # a store takes its time
-            doubted = ()
+        if self._endpoint is not None:  # an object store is too slow for the short timeout
+            suspects = ()
         now_s = time.monotonic()
         deadlines = {
-            peer: now_s + min(timeout_s, _DOUBTED_S if peer in doubted else timeout_s) for peer in doors
+            peer: now_s + min(timeout_s, _SUSPECT_TIMEOUT_S if peer in suspects else timeout_s)
+            for peer in addresses
         }
-        wanted = [(peer, place) for peer in doors for place in places[peer]]
-        earlier = [(peer, place) for peer, place in wanted if peer < own]
-        with ThreadPoolExecutor(min(_STRANGERS, 1 + len(earlier)), thread_name_prefix="knock") as threads:
-            knocking = {
-                (peer, place): threads.submit(
-                    self._knock, peer, doors[peer], (meeting, place, own), deadlines[peer]
+        wanted = [(peer, slot) for peer in addresses for slot in slots[peer]]
+        earlier = [(peer, slot) for peer, slot in wanted if peer < cluster]
+        with ThreadPoolExecutor(
+            min(_MAX_HANDSHAKES, 1 + len(earlier)), thread_name_prefix="handshake"
+        ) as threads:
+            dialing = {
+                (peer, slot): threads.submit(
+                    self._dial, peer, addresses[peer], (quorum_id, slot, cluster), deadlines[peer]
                 )
-                for peer, place in earlier
+                for peer, slot in earlier
             }
-        found: dict[int, dict[int, socket.socket]] = {peer: {} for peer in doors}
-        missed: dict[int, str] = {}
-        for peer, place in wanted:
-            if peer in missed:
+        sockets: dict[int, dict[int, socket.socket]] = {peer: {} for peer in addresses}
+        errors: dict[int, str] = {}
+        for peer, slot in wanted:
+            if peer in errors:
                 continue
             try:
-                found[peer][place] = (
-                    knocking.pop((peer, place)).result()
-                    if peer < own
-                    else self._await((meeting, place, peer), doors[peer], deadlines[peer])
+                sockets[peer][slot] = (
+                    dialing.pop((peer, slot)).result()
+                    if peer < cluster
+                    else self._await((quorum_id, slot, peer), addresses[peer], deadlines[peer])
                 )
             except FleetError as error:
-                missed[peer] = str(error)
-        if missed:
-            left = [knock.result() for knock in knocking.values() if knock.exception() is None]
-            for connection in (*left, *(each for by_place in found.values() for each in by_place.values())):
+                errors[peer] = str(error)
+        if errors:
+            left = [future.result() for future in dialing.values() if future.exception() is None]
+            for connection in (*left, *(sock for by_slot in sockets.values() for sock in by_slot.values())):
                 connection.close()
-            raise MissedError(
-                " and ".join(missed.values()), [peer for peer in missed if not self._has_ended(peer, meeting)]
+            raise PeerUnreachableError(
+                " and ".join(errors.values()),
+                [peer for peer in errors if not self._is_absent(peer, quorum_id)],
             )
-        return found
+        return sockets
 
-    def give_up(self, peer: int, why: str, meeting: int) -> None:
-        """Wait no longer for a cluster that will not call after this meeting; any thread may say so."""
+    def mark_absent(self, peer: int, reason: str, quorum_id: int) -> None:
+        """Stop waiting for `peer` to connect for this quorum. Thread-safe."""
         with self._changed:
-            self._absent[peer] = meeting, why
+            self._absent[peer] = quorum_id, reason
             self._changed.notify_all()
-            for cluster, connection in self._knocking:
+            for cluster, connection in self._dialing:
                 if cluster == peer:
                     hang_up(connection)
 
-    def _knock(self, peer: int, door: str, card: Card, deadline: float) -> socket.socket:
+    def _dial(self, peer: int, address: str, key: ConnectionId, deadline: float) -> socket.socket:
         while True:
             left_s = max(0.1, deadline - time.monotonic())
             try:
-                connection = self._call(door, left_s)
+                connection = self._open_socket(address, left_s)
                 with self._changed:
-                    self._knocking.add((peer, connection))
+                    self._dialing.add((peer, connection))
                 try:
-                    prove(connection, self._secret, connecting=True)
-                    connection.sendall(_CARD.pack(*card))
-                    watch_link(connection, self._heartbeat_s)
+                    authenticate(connection, self._secret, connecting=True)
+                    connection.sendall(_CONNECTION_ID.pack(*key))
+                    enable_keepalive(connection, self._heartbeat_s)
                 except BaseException:
                     connection.close()
                     raise
                 finally:
                     with self._changed:
-                        self._knocking.discard((peer, connection))
+                        self._dialing.discard((peer, connection))
                 return connection
             except OSError as error:
-                # A door is open before anybody hears of it, so that one that is shut stays shut.
-                final = isinstance(error, (StrangerError, ConnectionRefusedError))
-                if final or self._has_ended(peer, card[0]) or time.monotonic() + _TRY_AGAIN_S > deadline:
-                    raise FleetError(f"{door} cannot be reached: {error.strerror or error}") from None
-                time.sleep(_TRY_AGAIN_S)
+                # A listener opens before its address is published, so a refusal means that it has closed permanently.
+                final = isinstance(error, (AuthenticationError, ConnectionRefusedError))
+                if final or self._is_absent(peer, key[0]) or time.monotonic() + _RETRY_S > deadline:
+                    raise FleetError(f"{address} cannot be reached: {error.strerror or error}") from None
+                time.sleep(_RETRY_S)
 
-    def _call(self, door: str, timeout_s: float) -> socket.socket:
-        if self._office is not None:
-            connection = self._office.call(door)
+    def _open_socket(self, address: str, timeout_s: float) -> socket.socket:
+        if self._endpoint is not None:
+            connection = self._endpoint.connect(address)
             connection.settimeout(timeout_s)
             return connection
-        host, _, port = door.rpartition(":")
+        host, _, port = address.rpartition(":")
         return socket.create_connection((host, int(port)), timeout=timeout_s)
 
-    def _await(self, card: Card, door: str, deadline: float) -> socket.socket:
+    def _await(self, key: ConnectionId, address: str, deadline: float) -> socket.socket:
         with self._changed:
-            for old in [other for other in self._arrived if other[0] < card[0]]:
+            for old in [other for other in self._arrived if other[0] < key[0]]:
                 self._arrived.pop(old).close()
-            meeting, _, peer = card
+            quorum_id, _, peer = key
             self._changed.wait_for(
-                lambda: card in self._arrived or self._has_ended(peer, meeting),
+                lambda: key in self._arrived or self._is_absent(peer, quorum_id),
                 max(0.0, deadline - time.monotonic()),
             )
-            if card not in self._arrived:
-                why = self._absent[peer][1] if self._has_ended(peer, meeting) else "it does not answer"
-                raise FleetError(f"nobody has come from {door}: {why}")
-            return self._arrived.pop(card)
+            if key not in self._arrived:
+                reason = self._absent[peer][1] if self._is_absent(peer, quorum_id) else "timed out"
+                raise FleetError(f"the gateway at {address} did not connect: {reason}")
+            return self._arrived.pop(key)
 
-    def _has_ended(self, peer: int, meeting: int) -> bool:
-        return self._absent.get(peer, (-1, ""))[0] >= meeting
+    def _is_absent(self, peer: int, quorum_id: int) -> bool:
+        return self._absent.get(peer, (-1, ""))[0] >= quorum_id
 
     def close(self) -> None:
-        """Take nobody any more."""
+        """Stop accepting connections, and close those that were accepted but never used."""
         with self._changed:
             self._closed = True
             for connection in self._arrived.values():

@@ -1,4 +1,4 @@
-"""One gateway's place in the fleet: its line to the coordinator, and its links to the gateways of other clusters."""
+"""A gateway's membership in the fleet: its coordinator client, and the setup of its links to other clusters."""
 
 from __future__ import annotations
 
@@ -9,41 +9,38 @@ import uuid
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from moe_fragment.coordination import FleetError, Lead, Meeting, Member
+from moe_fragment.coordination import FleetError, LeaderElection, Member, Quorum
 from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.network import address_towards
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.fabric.link import Link
-from moe_fragment.fabric.listener import Door, MissedError
+from moe_fragment.fabric.listener import Listener, PeerUnreachableError
 from moe_fragment.fabric.nccl import Nccl, NcclLink
 from moe_fragment.settings.fabric import FabricConfig
 
 _ADOPTED = "adopted"
-"""What clusters need not agree on when they join."""
-MAIN, SIDE, COPIES = 0, 1, 2
-_PLACES = 3
-"""Places of a meeting: links for steps, for what outlasts them, and for copies that clusters keep for each other."""
+"""The key under which joining clusters list failed-over clusters. Unlike the other keys, its values may differ."""
+MAIN, SIDE, BACKUP = 0, 1, 2
+_LINK_KINDS = 3
+"""The number of link kinds: main (per-step traffic), side (transfers that span steps) and expert backup."""
 
 
 class Membership:
-    """Joins when it is made.
+    """Registers a gateway with the coordinator on construction, and opens its links for each quorum.
 
     Args:
-        config: time-outs.
-        coordinator: `host:port`, or the fleet's folder in a store.
-        names: of all clusters.
-        index: of this one.
-        rail, rails: which gateway this is, and of how many.
-        life: what the gateways of one start of the cluster have in common.
-        address: configured for this cluster; other clusters reach this gateway there if it is this machine's.
-        streams: connections that a link to each cluster has, by index.
-        side: connect side links too.
-        copies: connect links to `partners` too.
-        gone: told the index of a cluster that can no longer be heard, and why.
+        coordinator: `host:port`, or the fleet's folder in an object store.
+        names, index: the names of all clusters, and this cluster's index.
+        rail, rails: this gateway's rail index, and the number of rails.
+        attempt: an id shared by all gateways of one launch of this cluster.
+        address: the cluster's configured address. The gateway listens there if it belongs to this machine.
+        streams: the number of parallel connections to each cluster.
+        side, copies: whether to also open side-rail links and expert-backup links.
+        on_lost: called with (cluster index, reason) when a cluster's heartbeats stop.
         activity: the progress that heartbeats report and receive.
 
     Raises:
-        FleetError: the coordinator does not answer, or refuses this cluster.
+        FleetError: the coordinator does not respond, or rejects this cluster.
     """
 
     def __init__(
@@ -55,164 +52,135 @@ class Membership:
         index: int,
         rail: int,
         rails: int,
-        life: str,
+        attempt: str,
         address: str,
         streams: Sequence[int],
         side: bool,
         copies: bool,
-        gone: Callable[[int, str], None],
+        on_lost: Callable[[int, str], None],
         activity: Activity | None = None,
     ) -> None:
         self._config, self._names, self._index, self._rail = config, names, index, rail
         self._streams = streams
         self._nccl = Nccl() if config.nccl else None
-        self._places = (MAIN, *(SIDE,) * side, *(COPIES,) * copies)
-        self._lead: Lead | None = None
+        self._kinds = (MAIN, *(SIDE,) * side, *(BACKUP,) * copies)
+        self._election: LeaderElection | None = None
         if is_store(coordinator):
-            self._lead = Lead(
+            self._election = LeaderElection(
                 coordinator, clusters=len(names), heartbeat_timeout_s=config.heartbeat_timeout_s
             )
-            self._door = Door("", config.heartbeat_timeout_s, self._lead.office)
-            door = self._lead.office.address
+            self._listener = Listener("", config.heartbeat_timeout_s, self._election.endpoint)
+            advertised = self._election.endpoint.address
         else:
-            listens_at, known_as = door_address(address, coordinator)
-            self._door = Door(listens_at, config.heartbeat_timeout_s)
-            door = f"{known_as}:{self._door.port}" if known_as else str(self._door.port)
+            listens_at, known_as = listener_address(address, coordinator)
+            self._listener = Listener(listens_at, config.heartbeat_timeout_s)
+            advertised = f"{known_as}:{self._listener.port}" if known_as else str(self._listener.port)
         try:
-            self._member = Member(
-                self._lead or coordinator,
+            self.client = Member(
+                self._election or coordinator,
                 cluster=names[index],
                 names=names,
                 rail=rail,
                 rails=rails,
-                life=life,
-                door=door,
+                life=attempt,
+                door=advertised,
                 heartbeat_timeout_s=config.heartbeat_timeout_s,
                 patience_s=config.exchange_timeout_s,
-                gone=lambda cluster, why: gone(names.index(cluster), why),
-                absent=lambda cluster, why, meeting: self._door.give_up(names.index(cluster), why, meeting),
+                gone=lambda cluster, reason: on_lost(names.index(cluster), reason),
+                absent=lambda cluster, reason, quorum_id: self._listener.mark_absent(
+                    names.index(cluster), reason, quorum_id
+                ),
                 activity=activity,
             )
         except BaseException:
-            self._door.close()
+            self._listener.close()
             self.close()
             raise
 
-    @property
-    def fleet(self) -> str:
-        """What all gateways of the fleet have in common."""
-        return self._member.fleet
-
-    @property
-    def is_given_up(self) -> bool:
-        """See `Member.is_given_up`."""
-        return self._member.is_given_up
-
-    @property
-    def is_awaited(self) -> bool:
-        """See `Member.is_awaited`."""
-        return self._member.is_awaited
-
-    @property
-    def stops(self) -> bool:
-        """See `Member.stops`."""
-        return self._member.stops
-
-    @property
-    def is_late(self) -> bool:
-        """See `Member.is_late`."""
-        return self._member.is_late
-
-    def hear(self, topic: str, value: Any, timeout_s: float, **options: Any) -> dict[str, Any]:
-        """See `Member.hear`."""
-        return self._member.hear(topic, value, timeout_s, **options)
-
-    def meet(self, value: Any, timeout_s: float, **options: Any) -> Meeting:
-        """See `Member.meet`."""
-        return self._member.meet(value, timeout_s, **options)
-
-    def connect(self, meeting: Meeting) -> dict[int, dict[int, Link]]:
-        """New links to those who take part in a meeting, by place and cluster index.
-
-        Raises:
-            MissedError: some cannot be reached.
-        """
-        doors = {
-            peer: meeting.doors[name][self._rail]
+    def connect(self, quorum: Quorum) -> dict[int, dict[int, Link]]:
+        """Open links to the quorum's clusters, keyed by link kind and cluster index, or raise PeerUnreachableError."""
+        addresses = {
+            peer: quorum.addresses[name][self._rail]
             for peer, name in enumerate(self._names)
-            if name in meeting.heard
+            if name in quorum.reports
         }
-        near = partners(self._index, sorted(doors))
-        own = self._names[self._index]
-        doubted = {self._names.index(name) for pair in meeting.cuts if own in pair for name in pair}
-        del doors[self._index]
+        near = backup_partners(self._index, sorted(addresses))
+        local = self._names[self._index]
+        suspects = {self._names.index(name) for pair in quorum.broken_links if local in pair for name in pair}
+        del addresses[self._index]
         wanted = {
-            peer: [place for place in self._places if place != COPIES or peer in near] for peer in doors
+            peer: [kind for kind in self._kinds if kind != BACKUP or peer in near] for peer in addresses
         }
-        # The first connection of a place has its number, those beside it follow in steps of `_PLACES`.
-        connections = self._door.connect(
-            meeting.number,
+        # Stream s of a link uses connection slot `kind + _LINK_KINDS * s`.
+        connections = self._listener.connect(
+            quorum.number,
             self._index,
-            doors,
+            addresses,
             {
-                peer: [place + _PLACES * way for place in places for way in range(self._ways(peer, place))]
-                for peer, places in wanted.items()
+                peer: [
+                    kind + _LINK_KINDS * stream
+                    for kind in kinds
+                    for stream in range(self._num_streams(peer, kind))
+                ]
+                for peer, kinds in wanted.items()
             },
             self._config.exchange_timeout_s,
-            doubted,
+            suspects,
         )
         links = {
-            place: {
-                peer: (NcclLink if self._nccl and place == MAIN else Link)(
-                    by_place[place],
+            kind: {
+                peer: (NcclLink if self._nccl and kind == MAIN else Link)(
+                    by_slot[kind],
                     self._names[peer],
                     self._config.heartbeat_timeout_s,
-                    [by_place[place + _PLACES * way] for way in range(1, self._ways(peer, place))],
+                    [
+                        by_slot[kind + _LINK_KINDS * stream]
+                        for stream in range(1, self._num_streams(peer, kind))
+                    ],
                 )
-                for peer, by_place in connections.items()
-                if place in by_place
+                for peer, by_slot in connections.items()
+                if kind in by_slot
             }
-            for place in self._places
+            for kind in self._kinds
         }
         if self._nccl is not None:
-            self._agree(self._nccl, links)
+            self._negotiate_nccl(self._nccl, links)
         return links
 
-    def _agree(self, nccl: Nccl, links: dict[int, dict[int, Link]]) -> None:
-        """Have NCCL carry what steps send, where the other end can too."""
+    def _negotiate_nccl(self, nccl: Nccl, links: dict[int, dict[int, Link]]) -> None:
+        """Enable NCCL on each main link whose peer supports it."""
         for peer, link in sorted(links[MAIN].items()):
             assert isinstance(link, NcclLink)
             try:
-                link.agree(nccl, first=self._index < peer, timeout_s=self._config.exchange_timeout_s)
+                link.negotiate(nccl, first=self._index < peer, timeout_s=self._config.exchange_timeout_s)
             except (OSError, RuntimeError) as error:
-                for each in (each for by_peer in links.values() for each in by_peer.values()):
-                    each.close()
-                raise MissedError(f"NCCL does not reach cluster {link.name}: {error}", []) from None
+                for by_peer in links.values():
+                    for opened in by_peer.values():
+                        opened.close()
+                raise PeerUnreachableError(
+                    f"NCCL cannot connect to cluster {link.name}: {error}", []
+                ) from None
 
-    def _ways(self, peer: int, place: int) -> int:
-        """Connections of a link; copies are to take a small part of it."""
-        return self._streams[peer] if place != COPIES else 1
+    def _num_streams(self, peer: int, kind: int) -> int:
+        """Return a link's number of parallel connections. Backup links get one, to limit their bandwidth."""
+        return self._streams[peer] if kind != BACKUP else 1
 
     def leave(self) -> None:
-        """Say goodbye."""
-        self._member.leave()
-        self._door.close()
+        """Deregister from the coordinator and stop accepting connections."""
+        self.client.leave()
+        self._listener.close()
 
     def close(self) -> None:
-        """After `leave`, and when all links are closed: wait until the store has what was said on them."""
-        if self._lead is not None:
-            self._lead.close()
+        """Flush outgoing messages to the object store, if any. Call this after `leave` and closing all links."""
+        if self._election is not None:
+            self._election.close()
 
 
-def partners(cluster: int, present: Sequence[int]) -> list[int]:
-    """Whom a cluster exchanges copies with: first who keeps its own, then who else gives it theirs.
+def backup_partners(cluster: int, present: Sequence[int]) -> list[int]:
+    """Return the clusters with which `cluster` exchanges expert backups. The first one stores this cluster's backup.
 
-    Clusters keep them in pairs, and a last odd one gives its own to the first. So few losses of two clusters at once
-    cost both the original and the copy.
-
-    Args:
-        cluster: one of those present.
-        present: their indices, ascending.
+    The clusters in `present` (ascending) are paired, and an unpaired last cluster backs up to the first. With pairs,
+    few simultaneous losses of two clusters destroy both an expert and its backup.
     """
     at, last = present.index(cluster), len(present) - 1
     if not last:
@@ -223,13 +191,13 @@ def partners(cluster: int, present: Sequence[int]) -> list[int]:
     return [present[at ^ 1], *((present[last],) if odd and at == 0 else ())]
 
 
-def new_life() -> str:
-    """What tells this start of a cluster from earlier ones."""
+def new_attempt_id() -> str:
+    """Return a unique id that distinguishes this launch of a cluster from earlier ones."""
     return uuid.uuid4().hex
 
 
 def join_fleet(
-    membership: Membership,
+    member: Member,
     name: str,
     names: Sequence[str],
     facts: dict[str, Any],
@@ -237,25 +205,21 @@ def join_fleet(
     least: int = 0,
     adopted: Sequence[str] = (),
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Wait until every cluster is there, and refuse the fleet when they do not run the same thing.
+    """Wait for the clusters in `names` to join, and check that their configuration matches that of cluster `name`.
 
     Args:
-        membership: of this cluster's first gateway.
-        name: this cluster.
-        names: all clusters of the topology, in order.
-        facts: what must agree, by name (recipe, versions, tokenizer, data), as JSON-able values.
-        timeout_s: longest wait.
-        least: how many clusters may begin when it is over; 0 if all must be there.
-        adopted: clusters whose experts others have taken over, as far as this one knows; nobody waits long for them.
+        facts: named JSON-serializable values that must match, such as the recipe, versions, tokenizer and data.
+        least: the number of clusters that may start after the timeout; 0 requires all.
+        adopted: the clusters whose experts are known to have failed over. They are awaited only briefly.
 
     Returns:
-        the clusters that begin, as others come later; and all that anybody of these knows to be adopted.
+        The clusters that start now, and the union of their `adopted` lists.
 
     Raises:
-        FleetError: a cluster did not appear (named), or a fact differs (named, both values).
+        FleetError: a cluster did not join in time, or one of the `facts` differs.
     """
     facts = json.loads(json.dumps(facts))
-    heard = membership.hear(
+    reports = member.all_gather(
         "facts",
         {**facts, _ADOPTED: [*adopted]},
         timeout_s,
@@ -265,26 +229,26 @@ def join_fleet(
         lacks="did not join",
         setting="fabric.join_timeout",
     )
-    for other in (each for each in names if each in heard and each != name):
-        for fact, mine in facts.items():
-            if (theirs := heard[other].get(fact)) != mine:
-                raise FleetError(f"clusters {name} and {other} differ in {fact}: {mine!r} against {theirs!r}")
-    known = {each for said in heard.values() for each in said[_ADOPTED]}
-    return tuple(each for each in names if each in heard), tuple(each for each in names if each in known)
+    for other in (peer for peer in names if peer in reports and peer != name):
+        for fact, ours in facts.items():
+            if (theirs := reports[other].get(fact)) != ours:
+                raise FleetError(f"clusters {name} and {other} differ in {fact}: {ours!r} against {theirs!r}")
+    known = {peer for report in reports.values() for peer in report[_ADOPTED]}
+    return tuple(peer for peer in names if peer in reports), tuple(peer for peer in names if peer in known)
 
 
-def door_address(configured: str, coordinator: str) -> tuple[str, str]:
-    """Where a gateway listens, and where others reach it; empty for the address that the coordinator is called from.
+def listener_address(configured: str, coordinator: str) -> tuple[str, str]:
+    """Return a gateway's (bind address, advertised address).
 
-    That is the cluster's configured address if it has one of this machine's, else, as on the other hosts of a cluster,
-    whatever leads to the coordinator. A name that this machine alone takes for a loopback address, as Debian does with
-    a host's own, does not say where others reach it.
+    The configured address is used if it belongs to this machine. Otherwise the gateway binds to the interface that
+    reaches the coordinator, and an empty advertised address stands for that interface. A hostname that resolves to
+    loopback only on this machine (as on Debian) is never used for binding.
     """
     with contextlib.suppress(OSError):
-        own = _resolve(configured) if configured else ""
-        if own and not _is_loopback_here_only(configured, own):
-            socket.create_server((own, 0)).close()
-            return own, configured
+        local = _resolve(configured) if configured else ""
+        if local and not _is_loopback_here_only(configured, local):
+            socket.create_server((local, 0)).close()
+            return local, configured
     host = coordinator.rpartition(":")[0]
     try:
         towards = address_towards(_resolve(host))

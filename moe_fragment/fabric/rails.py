@@ -1,16 +1,14 @@
-"""A rail: links between exactly one gateway of each cluster, and one collective over them.
+"""A rail connects one gateway from each cluster and provides an all-to-all of byte buffers between them.
 
-Everything that crosses between clusters is an all-to-all of byte buffers: dispatch and combine as they are, an
-all-reduce as reduce-scatter plus all-gather (see `collectives`). One primitive means one place that counts bytes, holds
-messages back on emulated links, checks frames and turns errors into a result instead of an exception.
+Dispatch, combine and the collectives are all built on this exchange, so byte counting, link emulation, header
+validation and error handling live in one place.
 
-How it does not deadlock: all gateways of a rail issue the same exchanges in the same order, and each sends its messages
-without waiting for anybody's, then waits for those of all peers before it ends. So whoever is furthest behind has all
-that it waits for on its way. Each exchange is legal with zero bytes for any peer. After a failure a gateway closes its
-links; its peers notice, fail too, and everybody meets again.
+Why this cannot deadlock: all gateways of a rail issue the same exchanges in the same order, and each sends its
+messages without waiting to receive. Everything that the slowest gateway waits for is therefore already in flight.
+Empty messages are allowed. After a failure a gateway closes its links, so its peers fail too and all rendezvous.
 
-Several exchanges may be on their way at once: one thread posts them, and another one collects in the same order.
-Neighbours in a chain of clusters have messages of their own before them (`hand`, `take`).
+Several exchanges can be in flight: one thread posts them and another collects them in order. Neighbors in a
+cross-cluster pipeline also send point-to-point messages (`send_to`, `receive_from`) before a step's first exchange.
 """
 
 from __future__ import annotations
@@ -24,16 +22,16 @@ import torch
 from moe_fragment.coordination.activity import Activity
 from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.emulation import LinkEmulator
-from moe_fragment.fabric.link import Link, LinkError, move
+from moe_fragment.fabric.link import Link, LinkError, accept_any_frame, move
 from moe_fragment.fabric.wire import FRAME_BYTES, KINDS, Frame, kind_name
 
 
 class ExchangeError(RuntimeError):
-    """A cross-cluster exchange that did not complete; the step it belongs to is discarded.
+    """Raised when a cross-cluster exchange fails, which causes its step to be discarded.
 
     Attributes:
-        lost: whether another cluster has said so already.
-        silent: name of the cluster whose host does not answer, if that is the reason.
+        lost: whether a peer has already reported that the step failed.
+        silent: the name of the cluster whose host is unreachable, if that is the cause.
     """
 
     def __init__(self, message: str, *, lost: bool = False, silent: str = "") -> None:
@@ -42,28 +40,23 @@ class ExchangeError(RuntimeError):
 
 
 @dataclass(frozen=True)
-class Posted:
-    """An exchange whose messages are to go out."""
+class PostedExchange:
+    """A handle to an exchange whose outgoing messages are queued."""
 
     frame: Frame
-    """Without a size."""
+    """The header that identifies the exchange. Its size field is unused."""
     channel: str
     links: dict[int, Link]
-    """To all peers."""
+    """The links to all peers at the time of posting, by cluster index."""
     sending: tuple[Link, ...]
     timeout_s: float
 
 
 class Rail:
-    """Exchanges bytes with the gateways of the other clusters.
+    """Exchanges byte buffers with one gateway of each other cluster.
 
-    Args:
-        names: cluster names, for messages.
-        meter: counts the bytes.
-        timeout_s: the longest silence during an exchange.
-        patience_s: longest wait for the first exchange of a step, to which clusters come when they are ready.
-        emulator: holds messages back, or None for the links as they are.
-        activity: the gateway's progress reports.
+    `timeout_s` is the maximum time without progress in an exchange. The first exchange of a step may instead wait
+    for `patience_s`, because clusters reach it at different times.
     """
 
     def __init__(
@@ -78,12 +71,11 @@ class Rail:
     ) -> None:
         self._activity = activity or Activity()
         self.emulator = emulator
-        """Holds messages back, or None."""
         self.links: dict[int, Link] = {}
-        """To the gateways of the other clusters, by index."""
+        """The links to the other clusters' gateways, by cluster index."""
         self._connected = len(names) == 1
-        """Whether `links` leads to all who are present; there may be nobody else."""
-        self._newer: dict[int, Link] | None = None
+        """Whether `links` covers the whole quorum, which may consist of this cluster alone."""
+        self._staged: dict[int, Link] | None = None
         self._names = names
         self._meter = meter
         self._timeout_s = timeout_s
@@ -91,48 +83,48 @@ class Rail:
         self._step = 0
         self._sequence = 0
 
-    def offer(self, links: Mapping[int, Link]) -> None:
-        """Links of a new meeting, for `begin_step`; a transfer under way keeps those that it has."""
-        self._withdraw()
-        self._newer = {**links}
+    def stage_links(self, links: Mapping[int, Link]) -> None:
+        """Stage a new quorum's links for the next `begin_step`. A transfer in flight keeps its old links."""
+        self._close_staged()
+        self._staged = {**links}
 
-    def _withdraw(self) -> None:
-        links, self._newer = self._newer or {}, None
+    def _close_staged(self) -> None:
+        links, self._staged = self._staged or {}, None
         for link in links.values():
             link.close()
 
     def begin_step(self, step: int) -> None:
-        """Number the exchanges that follow as those of fleet step `step`."""
+        """Tag subsequent exchanges with `step`, restart their sequence numbers, and switch to any staged links."""
         self._step, self._sequence = step, 0
-        if self._newer is not None:
+        if self._staged is not None:
             self.drop()
-            self.links, self._newer, self._connected = self._newer, None, True
+            self.links, self._staged, self._connected = self._staged, None, True
 
     @property
-    def is_whole(self) -> bool:
-        """Whether no link has been closed on either side."""
+    def is_intact(self) -> bool:
+        """Whether the rail is connected and none of its links has been closed by either side."""
         return self._connected and all(link.is_open for link in self.links.values())
 
     @property
     def emulated_round_trip_s(self) -> float:
-        """Round trip to the peer that is farthest on the emulated links; 0 without emulation."""
+        """The emulated round-trip time to the farthest peer, or 0 without link emulation."""
         return self.emulator.slowest_round_trip_s if self.emulator else 0.0
 
-    def hang_up(self, cluster: int, why: str) -> None:
-        """End the links to a cluster, also under a thread that waits for it."""
-        for links in (self.links, self._newer or {}):
+    def hang_up(self, cluster: int, reason: str) -> None:
+        """Shut down the links to `cluster`, and wake any thread blocked on them."""
+        for links in (self.links, self._staged or {}):
             if (link := links.get(cluster)) is not None:
-                link.hang_up(why)
+                link.hang_up(reason)
 
-    def drop(self, why: str = "", *, lost: bool = False) -> None:
-        """Close the links, so that peers notice at once, and hear why; see `Link.close`."""
+    def drop(self, reason: str = "", *, lost: bool = False) -> None:
+        """Close the active links so that peers fail at once with `reason`. `lost` tells them that the step failed."""
         links, self.links, self._connected = self.links, {}, len(self._names) == 1
         for link in links.values():
-            link.close(why, lost=lost)
+            link.close(reason, lost=lost)
 
     def close(self) -> None:
-        """Close those that nobody has used yet too."""
-        self._withdraw()
+        """Close the active links and any links staged for the next step."""
+        self._close_staged()
         self.drop()
 
     def exchange(
@@ -145,35 +137,27 @@ class Rail:
         to: Collection[int] | None = None,
         source: Collection[int] | None = None,
     ) -> list[torch.Tensor]:
-        """Send one byte buffer to every cluster and receive one from each; or to and from some of them.
-
-        Every gateway of the rail calls it, also one that has nobody to talk to this time.
+        """Run an all-to-all of byte buffers. Every gateway of the rail must call this, even if it has no data.
 
         Args:
-            kind: one of `wire.KINDS`.
-            send_C: uint8 [n] per cluster index (the own entry is ignored), contiguous, in host memory.
-            channel: what the meter files it under.
-            expect_C: bytes that must come from each cluster, where this side knows them.
-            to, source: indices of the clusters to send to and to receive from; None for all. Whom one side names
-                in `to` must name it in `source`.
+            kind, channel: the message type from `wire.KINDS`, and the byte meter's traffic category.
+            send_C: a contiguous 1-D uint8 CPU tensor per cluster. This cluster's entry is ignored.
+            expect_C: the number of bytes expected from each cluster, if known.
+            to, source: the clusters to send to and receive from; None means all. Senders and receivers must match.
 
         Returns:
-            uint8 [n] per cluster index; empty for the own cluster and for clusters not on the rail.
+            A 1-D uint8 tensor per cluster, empty for this cluster and for clusters that sent nothing.
 
         Raises:
-            ExchangeError: a peer is gone, too late, or out of step, or it sent another size than expected.
+            ExchangeError: a peer was lost, timed out, is in a different exchange, or sent an unexpected size.
         """
         posted = self.post(kind, send_C, channel, to=to)
         return self.collect(posted, expect_C, source=source, sending=posted.sending)
 
     def post(
         self, kind: str, send_C: list[torch.Tensor], channel: str, *, to: Collection[int] | None = None
-    ) -> Posted:
-        """The first half of an exchange, see there: put its messages on the links, for `send` or `collect`.
-
-        Raises:
-            ExchangeError: there are no links.
-        """
+    ) -> PostedExchange:
+        """Queue the outgoing messages of an exchange for `send` or `collect`. Raise ExchangeError if disconnected."""
         self._sequence += 1
         sent = {cluster: data for cluster, data in enumerate(send_C) if to is None or cluster in to}
         timeout_s = self._patience_s if self._sequence == 1 else self._timeout_s
@@ -181,120 +165,105 @@ class Rail:
 
     def _put(
         self, kind: str, number: int, sent: Mapping[int, torch.Tensor], channel: str, timeout_s: float
-    ) -> Posted:
-        mine = Frame(self._step, number, KINDS.index(kind))
+    ) -> PostedExchange:
+        header = Frame(self._step, number, KINDS.index(kind))
         links = dict(self.links)
         if not self._connected:
-            raise ExchangeError(f"{self._place(mine)} failed: the rail is not connected")
+            raise ExchangeError(f"{self._describe(header)} failed: the rail is not connected")
         sending = {link: cluster for cluster, link in links.items() if cluster in sent}
         for link, cluster in sending.items():
             data = sent[cluster]
             stamp = self.emulator.reserve(cluster, data.numel() + FRAME_BYTES) if self.emulator else 0.0
-            link.put(Frame(mine.step, mine.sequence, mine.kind, data.numel(), stamp), data)
+            link.put(Frame(header.step, header.sequence, header.kind, data.numel(), stamp), data)
             self._meter.count(cluster, channel, sent=data.numel(), sent_framing=FRAME_BYTES)
-        return Posted(mine, channel, links, tuple(sending), timeout_s)
+        return PostedExchange(header, channel, links, tuple(sending), timeout_s)
 
-    def hand(self, cluster: int, number: int, data: torch.Tensor, channel: str) -> None:
-        """Send one cluster a message that the others know nothing of, before the step's first exchange.
+    def send_to(self, cluster: int, number: int, data: torch.Tensor, channel: str) -> None:
+        """Send the step's `number`-th point-to-point message (contiguous uint8, CPU) to `cluster`.
 
-        One thread at a time hands something to a cluster, and one takes from it. Either may wait as long as a step.
-
-        Args:
-            cluster: its index.
-            number: of the message among those to it in this step.
-            data: uint8 [n], contiguous, in host memory.
-            channel: what the meter files it under.
-
-        Raises:
-            ExchangeError: see `send`.
+        This must precede the step's first exchange. For each peer, one thread may send while another receives, and
+        either may block for a whole step. A lost peer or a timeout raises ExchangeError.
         """
         self.send(self._put("handover", number, {cluster: data}, channel, self._patience_s))
 
-    def take(self, cluster: int, number: int, size_bytes: int, channel: str) -> torch.Tensor:
-        """What a cluster hands to this one; see there.
-
-        Raises:
-            ExchangeError: see `exchange`.
-        """
+    def receive_from(self, cluster: int, number: int, size_bytes: int, channel: str) -> torch.Tensor:
+        """Receive the step's `number`-th point-to-point message from `cluster`. Raise ExchangeError on failure."""
         awaited = self._put("handover", number, {}, channel, self._patience_s)
         if cluster not in awaited.links:
             raise ExchangeError(
-                f"{self._place(awaited.frame)} failed: no link to cluster {self._names[cluster]}"
+                f"{self._describe(awaited.frame)} failed: no link to cluster {self._names[cluster]}"
             )
         return self.collect(awaited, [size_bytes] * len(self._names), source=(cluster,))[cluster]
 
-    def send(self, posted: Posted) -> None:
-        """Send what was put on the links, while another thread collects.
-
-        Raises:
-            ExchangeError: a peer is gone, or takes nothing.
-        """
-        self._move(posted, posted.sending, (), _any_frame, hears=False)
+    def send(self, posted: PostedExchange) -> None:
+        """Flush a posted exchange while another thread collects it. Raise ExchangeError on a lost or stalled peer."""
+        self._move(posted, posted.sending, (), accept_any_frame, may_read=False)
 
     def collect(
         self,
-        posted: Posted,
+        posted: PostedExchange,
         expect_C: list[int] | None = None,
         *,
         source: Collection[int] | None = None,
         sending: Collection[Link] = (),
     ) -> list[torch.Tensor]:
-        """The second half of an exchange, see there; `sending` are links on which its messages still have to go out."""
-        mine = posted.frame
+        """Receive a posted exchange's messages, by cluster index, while flushing the links in `sending`."""
+        header = posted.frame
         receiving = {
             link: cluster for cluster, link in posted.links.items() if source is None or cluster in source
         }
 
-        def admit(link: Link, frame: Frame) -> None:
-            if not frame.agrees(mine):
+        def validate(link: Link, frame: Frame) -> None:
+            if not frame.agrees(header):
                 raise ExchangeError(
-                    f"cluster {link.name} is at {self._place(frame)}, this cluster at {self._place(mine)}"
+                    f"cluster {link.name} is at {self._describe(frame)}, this cluster at {self._describe(header)}"
                 )
             if expect_C is not None and frame.size != expect_C[receiving[link]]:
                 raise ExchangeError(
-                    f"cluster {link.name} sent {frame.size} bytes in {self._place(mine)}, "
+                    f"cluster {link.name} sent {frame.size} bytes in {self._describe(header)}, "
                     f"expected {expect_C[receiving[link]]}"
                 )
 
-        heard = self._move(posted, sending, receiving, admit)
+        messages = self._move(posted, sending, receiving, validate)
         received = [torch.empty(0, dtype=torch.uint8) for _ in self._names]
         deliver_at_s = 0.0
-        for link, (frame, data) in heard.items():
+        for link, (frame, data) in messages.items():
             cluster = receiving[link]
             received[cluster] = data
             deliver_at_s = max(deliver_at_s, frame.deliver_at_s)
             self._meter.count(cluster, posted.channel, received=frame.size, received_framing=FRAME_BYTES)
             self._meter.time(cluster, posted.channel, link.took_s(frame))
         if self.emulator:
-            self._hold(deliver_at_s - time.monotonic())
+            self._emulate_delay(deliver_at_s - time.monotonic())
         return received
 
     def _move(
         self,
-        posted: Posted,
+        posted: PostedExchange,
         sending: Collection[Link],
         receiving: Collection[Link],
-        admit: Callable[[Link, Frame], None],
+        validate: Callable[[Link, Frame], None],
         *,
-        hears: bool = True,
+        may_read: bool = True,
     ) -> dict[Link, tuple[Frame, torch.Tensor]]:
         try:
-            return move(sending, receiving, posted.timeout_s, admit, hears=hears, activity=self._activity)
+            return move(
+                sending, receiving, posted.timeout_s, validate, may_read=may_read, activity=self._activity
+            )
         except LinkError as error:
-            place = "" if error.lost else f"{self._place(posted.frame)} failed: "  # who said so has named it
-            raise ExchangeError(f"{place}{error}", lost=error.lost, silent=error.silent) from None
+            # A failure that a peer reported already names the exchange.
+            prefix = "" if error.lost else f"{self._describe(posted.frame)} failed: "
+            raise ExchangeError(f"{prefix}{error}", lost=error.lost, silent=error.silent) from None
         except ValueError as error:
-            raise ExchangeError(f"something else came in {self._place(posted.frame)}: {error}") from None
+            raise ExchangeError(
+                f"received an invalid frame in {self._describe(posted.frame)}: {error}"
+            ) from None
 
-    def _hold(self, wait_s: float) -> None:
-        """Wait for an emulated link, on which bytes would be flowing."""
+    def _emulate_delay(self, wait_s: float) -> None:
+        """Sleep for an emulated link's delay while reporting progress, as a real transfer would."""
         with self._activity.busy(wait_s):
             time.sleep(max(0.0, wait_s))
 
     @staticmethod
-    def _place(frame: Frame) -> str:
+    def _describe(frame: Frame) -> str:
         return f"exchange {frame.sequence} ({kind_name(frame.kind)}) of step {frame.step}"
-
-
-def _any_frame(_link: Link, _frame: Frame) -> None:
-    """Nothing is received."""

@@ -1,5 +1,6 @@
-"""Who is present. Clusters meet at the coordinator at the beginning, when one of them is lost or wants to come, and
-after a step that has failed; they get new links there.
+"""Rendezvous: the clusters agree through the coordinator on the current members (the quorum) and open new links.
+
+This happens at startup, after a failed step, and when a cluster is lost or wants to join.
 """
 
 from __future__ import annotations
@@ -13,36 +14,25 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from moe_fragment.coordination import FleetError, Meeting
+from moe_fragment.coordination import FleetError, Quorum
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.byte_meter import ByteMeter
-from moe_fragment.fabric.intra_cluster import Inside
+from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.lanes import Lane
-from moe_fragment.fabric.listener import MissedError
-from moe_fragment.fabric.membership import COPIES, MAIN, SIDE, Membership, partners
+from moe_fragment.fabric.listener import PeerUnreachableError
+from moe_fragment.fabric.membership import BACKUP, MAIN, SIDE, Membership, backup_partners
 from moe_fragment.fabric.rails import ExchangeError, Rail
 from moe_fragment.fabric.transfer import Transfer
 
 log = logging.getLogger(__name__)
 
-_ROUND_S = 7 * 24 * 3600.0
-"""How long a newcomer waits for the others to meet, which some strategies do seldom."""
+_ADMISSION_TIMEOUT_S = 7 * 24 * 3600.0
+"""How long a joining cluster waits to be admitted. Some sync strategies rendezvous only rarely."""
 T = TypeVar("T")
 
 
-class Meetings(Inside):
-    """One rank's part in them.
-
-    Args:
-        cluster: index of this rank's cluster.
-        names: of all clusters, in order.
-        lane: this rank's lane.
-        control: see `Inside`.
-        meter: byte counters (counted on gateways).
-        join_timeout_s: longest wait for another cluster outside steps.
-        quorum_timeout_s: longest wait for another cluster that is to come to a meeting.
-        min_clusters: how many go on when others are gone; None for all.
-    """
+class RendezvousClient(ClusterGroup):
+    """The base class of `Fabric` that tracks the quorum and rebuilds the links when it changes."""
 
     def __init__(
         self,
@@ -67,49 +57,49 @@ class Meetings(Inside):
         self._rail: Rail | None = None
         self._side: Rail | None = None
         self._side_is_idle: Callable[[], bool] = lambda: True
-        self.exchange_copies: Callable[[Mailbox, Sequence[int]], None] | None = None
-        """Told of new links to the clusters that this one exchanges copies with, and of their indices (`partners`)."""
+        self.on_backup_links: Callable[[Mailbox, Sequence[int]], None] | None = None
+        """Called after each rendezvous with a new mailbox for expert backups and the indices of the backup partners."""
         self._member: Membership | None = None
-        self.present: tuple[int, ...] = self.everybody
-        """Indices of the clusters that take part in exchanges, ascending. It changes when they meet."""
-        self.arriving: tuple[int, ...] = ()
-        """Those of them that serve experts but read no data yet, as they do not have the whole trunk."""
-        self.gone: dict[str, str] = {}
-        """Who took part before the last meeting and does not any more, and why."""
-        self.comes_late = False
-        """Whether the fleet had begun to train when this cluster came; the same on all its ranks."""
-        self.adopted: tuple[str, ...] = ()
-        """Clusters whose experts others have taken over."""
-        self.paces: tuple[float, ...] = ()
-        """What each has told with the last verdict that anybody has heard; none after somebody has come."""
-        self._awaited = False
-        """Whether a newcomer waits; the same on all ranks of those present."""
-        self._scattered = True
-        """Whether the clusters have to meet before they exchange anything; the same on all ranks of the cluster."""
+        self.present: tuple[int, ...] = self.all_clusters
+        """The indices of the clusters in the current quorum, in ascending order."""
+        self.catching_up: tuple[int, ...] = ()
+        """The rejoined clusters that serve experts but train on no data until they have received the trunk weights."""
+        self.lost_clusters: dict[str, str] = {}
+        """The clusters removed at the last rendezvous, each with the reason."""
+        self.is_late_joiner = False
+        """Whether the fleet was already training when this cluster connected. Identical on all its ranks."""
+        self.failed_over: tuple[str, ...] = ()
+        """The names of the clusters whose experts have been taken over by other clusters."""
+        self.sequence_times_s: tuple[float, ...] = ()
+        """Each cluster's time per sequence from the last completed commit vote. Cleared when a cluster joins."""
+        self._joiner_waiting = False
+        """Whether a cluster is waiting to join. Identical on all ranks in the quorum."""
+        self._rendezvous_due = True
+        """Whether a rendezvous must precede the next exchange. Identical on all ranks of this cluster."""
         self._step = 0
-        self._meeting = self._verdicts = 0
-        """Number of the last meeting, and of the last verdict since."""
+        self._quorum_id = self._vote_count = 0
+        """The number of the latest quorum, and the number of commit votes started in it."""
         self._mailbox: Mailbox | None = None
-        self._apart = -1
-        """Number of the meeting from which clusters went their own ways, with mail between them."""
+        self._async_quorum_id = -1
+        """The number of the quorum in which `begin_async` was last called."""
         self._lost = False
-        """Whether the step under way is lost for all."""
-        self._gives_up = False
-        """Whether links could not be made after the last meeting."""
-        self._missed: list[str] = []
-        """Clusters that could not be reached since the last meeting."""
-        self._decided: dict[str, Any] | None = None
-        """The last verdict that was heard here, for a cluster that has not heard it."""
-        self._begun_at = 0
-        """`_verdicts` when the step, or whatever else it is, began."""
-        self._met: tuple[tuple[int, ...], dict[str, str]] | None = None
-        """`present` and `gone` of a meeting that does not count here yet: others came to it from further on."""
-        self._given_up = 0
-        """How many verdicts they have given up on their way, which this cluster has still to come to."""
+        """Whether the current step is certain to fail on all clusters."""
+        self._link_setup_failed = False
+        """Whether link setup failed after the last rendezvous."""
+        self._unreachable: list[str] = []
+        """The clusters that could not be reached since the last rendezvous."""
+        self._last_vote: dict[str, Any] | None = None
+        """The last complete vote result, kept for peers whose vote was interrupted."""
+        self._votes_before_step = 0
+        """The vote count at the start of the current step or commit scope."""
+        self._pending_quorum: tuple[tuple[int, ...], dict[str, str]] | None = None
+        """A new quorum's (members, lost clusters), deferred until this cluster reaches the vote its peers failed in."""
+        self._votes_to_skip = 0
+        """The number of upcoming commit votes that already failed on the peers and must also fail here."""
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="fabric")
-        self._under_way: Future[None] | None = None
-        """The last transfer whose second half has been given to another thread; known to `_thread`."""
-        self._failing = threading.Lock()
+        self._in_flight: Future[None] | None = None
+        """The receive phase of the latest token transfer. Accessed only from `_thread`."""
+        self._failure_lock = threading.Lock()
 
     @property
     def clusters(self) -> int:
@@ -117,263 +107,255 @@ class Meetings(Inside):
         return len(self.names)
 
     @property
-    def everybody(self) -> tuple[int, ...]:
-        """Indices of all clusters."""
+    def all_clusters(self) -> tuple[int, ...]:
+        """The indices of all clusters in the topology, whether or not they are in the quorum."""
         return tuple(range(self.clusters))
 
     @property
-    def reading(self) -> tuple[int, ...]:
-        """Indices of the clusters present that have the whole trunk, and read data."""
-        return tuple(cluster for cluster in self.present if cluster not in self.arriving)
+    def contributing(self) -> tuple[int, ...]:
+        """The indices of the clusters that train on data: those in the quorum that are not still catching up."""
+        return tuple(cluster for cluster in self.present if cluster not in self.catching_up)
 
-    def here(self, clusters: Sequence[int]) -> tuple[int, ...]:
-        """Those of them that are present."""
+    def filter_present(self, clusters: Sequence[int]) -> tuple[int, ...]:
+        """Return the indices in `clusters` that belong to the current quorum."""
         return tuple(cluster for cluster in clusters if cluster in self.present)
 
     @property
     def is_gateway(self) -> bool:
-        """Whether this rank is on a rail itself."""
+        """Whether this rank communicates directly with other clusters."""
         return self._rail is not None
 
     def resume_at(self, step: int) -> None:
-        """Has no effect: exchanges say of which step they are."""
+        """Do nothing. Kept for backward compatibility; every exchange carries its own step number."""
 
     def begin_step(self, step: int) -> None:
-        """Begin fleet step `step` with the other clusters; collective over those present.
-
-        That takes no message, unless the last step failed: then all who are left meet at the coordinator, and get new
-        links.
+        """Start `step`, running a rendezvous first if one is due after a failure. Collective over the quorum.
 
         Raises:
-            FleetError: too few clusters are left, or the fleet is at another step.
+            FleetError: too few clusters remain, or the clusters are at different steps.
         """
         self._step = step
-        if self._given_up:
+        if self._votes_to_skip:
             return
         self.failure, self._lost = None, False
-        if self._scattered:
-            self._meet({"step": step})
+        if self._rendezvous_due:
+            self._rendezvous({"step": step})
         self._begin_exchanges()
 
     def _begin_exchanges(self) -> None:
-        self._catch_up()
-        self._begun_at = self._verdicts
+        self._apply_quorum()
+        self._votes_before_step = self._vote_count
         if self._rail is not None:
             self._rail.begin_step(self._step)
 
-    def _catch_up(self) -> None:
-        """From here on the last meeting counts."""
-        self._given_up = 0
-        if self._met is not None:
-            (self.present, self.gone), self._met = self._met, None
+    def _apply_quorum(self) -> None:
+        """Apply the membership from the last rendezvous, if it has not taken effect yet."""
+        self._votes_to_skip = 0
+        if self._pending_quorum is not None:
+            (self.present, self.lost_clusters), self._pending_quorum = self._pending_quorum, None
 
-    def meet(self, step: int, *, apart: bool = False) -> tuple[int, tuple[int, ...]]:
-        """Let in the clusters that wait for it, before fleet step `step`; collective over those present.
+    def rendezvous(self, step: int, *, apart: bool = False) -> tuple[int, tuple[int, ...]]:
+        """Rendezvous before `step` if a cluster failed or is waiting to join. Collective over the quorum.
 
-        Args:
-            step: that this cluster is at.
-            apart: others may be at other steps, and no verdict says that one is gone or waits. `begin_apart` follows
-                if they have met (`has_met`).
+        Set `apart` in asynchronous training, where clusters may be at different steps and no commit vote reports
+        membership changes. If `has_new_quorum` is then true, call `begin_async` next.
 
         Returns:
-            the step that newcomers begin at, and their indices; they have no state yet.
+            The step at which the newly admitted clusters start, and their indices. They have no training state yet.
 
         Raises:
-            FleetError: see `begin_step`.
+            FleetError: too few clusters remain, or the clusters are at different steps.
         """
-        if self._given_up:
+        if self._votes_to_skip:
             return step, ()
-        self._catch_up()
-        if apart and not self.has_met and self.cluster_min(int(self._is_undisturbed())) == 0:
-            self._scattered = True
-        if not (self._scattered or self._awaited) or self.clusters == 1:
+        self._apply_quorum()
+        if apart and not self.has_new_quorum and self.cluster_min(int(self._is_membership_stable())) == 0:
+            self._rendezvous_due = True
+        if not (self._rendezvous_due or self._joiner_waiting) or self.clusters == 1:
             return step, ()
         self.failure, self._lost, self._step = None, False, step
-        self._awaited = False
-        reports = self._meet({"step": step, **({"apart": True} if apart else {})}, welcomes=True)
+        self._joiner_waiting = False
+        reports = self._rendezvous({"step": step, **({"apart": True} if apart else {})}, welcomes=True)
         if newcomers := self._newcomers(reports):
-            self.paces = ()
+            self.sequence_times_s = ()
         return _step_of(reports), newcomers
 
-    def _is_undisturbed(self) -> bool:
-        """Whether all are there as far as this gateway knows, and nobody waits for them to meet."""
+    def _is_membership_stable(self) -> bool:
+        """Return whether all of this gateway's links are open and no cluster is waiting to join."""
         if self._rail is None or self._member is None:
             return True
-        return self._rail.is_whole and not self._member.is_awaited
+        return self._rail.is_intact and not self._member.client.has_pending_joiner
 
     @property
-    def has_met(self) -> bool:
-        """Whether the clusters have met since they last began to go their own ways (`begin_apart`)."""
-        return self._meeting != self._apart
+    def has_new_quorum(self) -> bool:
+        """Whether a rendezvous has taken place since the last `begin_async`."""
+        return self._quorum_id != self._async_quorum_id
 
     @property
-    def must_meet(self) -> bool:
-        """Whether clusters that went their own ways have to `begin_apart` again before they exchange anything."""
-        return self._scattered or self.has_met
+    def needs_rendezvous(self) -> bool:
+        """Whether asynchronously training clusters must call `begin_async` again before their next exchange."""
+        return self._rendezvous_due or self.has_new_quorum
 
-    def begin_apart(self, step: int) -> None:
-        """Begin to go their own ways, together: meet the other clusters, whatever steps they are at, unless that has
-        just happened. Collective over those present.
+    def begin_async(self, step: int) -> None:
+        """Start a phase in which clusters train asynchronously, each at its own step. Collective over the quorum.
 
-        Raises:
-            FleetError: too few clusters are left.
+        This runs a rendezvous unless one has just completed, and raises FleetError if too few clusters remain.
         """
         self.failure, self._lost, self._step = None, False, 0
-        if self._scattered or not self.has_met:
-            self._meet({"step": step, "apart": True})
-        self._apart = self._meeting
+        if self._rendezvous_due or not self.has_new_quorum:
+            self._rendezvous({"step": step, "apart": True})
+        self._async_quorum_id = self._quorum_id
         self._begin_exchanges()
 
     def join(self) -> tuple[int, tuple[int, ...]]:
-        """Wait until a fleet that trains lets this cluster in; collective over the cluster.
+        """Wait until a running fleet admits this cluster, or raise FleetError. Collective over this cluster.
 
         Returns:
-            the step that it is at, and indices of all clusters that come now, this one among them.
-
-        Raises:
-            FleetError: it does not.
+            The fleet's current step, and the indices of all newly admitted clusters, including this one.
         """
-        reports = self._meet({"joins": True})
+        reports = self._rendezvous({"joins": True})
         return _step_of(reports), self._newcomers(reports)
 
     def _newcomers(self, reports: Mapping[int, dict[str, Any]]) -> tuple[int, ...]:
         return tuple(cluster for cluster, report in reports.items() if "joins" in report)
 
-    def _meet(self, report: dict[str, Any], *, welcomes: bool = False) -> dict[int, dict[str, Any]]:
-        """Come together with the other clusters, which do so as soon as they notice that something is wrong.
+    def _rendezvous(self, report: dict[str, Any], *, welcomes: bool = False) -> dict[int, dict[str, Any]]:
+        """Run a rendezvous and return each cluster's report. With `welcomes`, waiting clusters may be admitted.
 
-        Args:
-            report: `step` that this cluster is at, and `undecided` if it has not heard a verdict (true if it can ask
-                again), or `apart` if others may be at other steps; or `joins`.
-            welcomes: newcomers may be let in.
-
-        Returns:
-            the reports of all, by cluster; `verdict` is the last that one has come to, `decided` the last that it has
-            heard.
+        `report` holds either `joins` or this cluster's `step`. It also holds `undecided` if a vote was interrupted
+        (true if it can be repeated), or `apart` if steps may differ. The returned reports add `verdict`, the id of
+        the cluster's last started vote, and `decided`, its last complete vote result.
 
         Raises:
-            FleetError: too few are there, or they are at different steps.
+            FleetError: too few clusters remain, or the clusters are at different steps.
         """
         with self.clock.waiting():
-            return self._come_together(report, welcomes)
+            return self._form_quorum(report, welcomes)
 
-    def _come_together(self, report: dict[str, Any], welcomes: bool) -> dict[int, dict[str, Any]]:
+    def _form_quorum(self, report: dict[str, Any], welcomes: bool) -> dict[int, dict[str, Any]]:
         if self._rail is not None:
-            self._rail.close()  # whoever waits for this cluster comes too
+            self._rail.close()  # peers blocked on this cluster fail and join the rendezvous
         if self._side is not None and "undecided" in report and self._side_is_idle():
-            self._side.close()  # who has heard the verdict may have begun a transfer there
+            self._side.close()  # a peer that completed the vote may have started a transfer there
         if self._mailbox is not None:
             self._mailbox.hang_up()
-        found: list[Meeting] = []
-        ranks = self.cluster_gather((self._missed, self._gives_up))
-        self._missed = sorted({name for missed, _ in ranks for name in missed})
-        self._gives_up = any(gives_up for _, gives_up in ranks)
-        told = {**report, "verdict": [self._meeting, self._verdicts], "decided": self._decided}
-        self.everyone(self._visit, told, welcomes, found)
-        meeting = self.share(found[0] if found else None)
-        if meeting is None:  # a fabric without others
-            self._scattered = False
+        result: list[Quorum] = []
+        ranks = self.cluster_gather((self._unreachable, self._link_setup_failed))
+        self._unreachable = sorted({name for missed, _ in ranks for name in missed})
+        self._link_setup_failed = any(failed for _, failed in ranks)
+        request = {**report, "verdict": [self._quorum_id, self._vote_count], "decided": self._last_vote}
+        self.run_on_all_ranks(self._request_quorum, request, welcomes, result)
+        quorum = self.cluster_broadcast(result[0] if result else None)
+        if quorum is None:  # the fabric is not connected to a coordinator
+            self._rendezvous_due = False
             return {}
-        reports = {self.names.index(name): said for name, said in meeting.heard.items()}
+        reports = {self.names.index(name): peer for name, peer in quorum.reports.items()}
         reports = dict(sorted(reports.items()))
         steps = {
-            cluster: said["step"]
-            for cluster, said in reports.items()
-            if said.keys().isdisjoint(("undecided", "apart", "joins"))
+            cluster: peer["step"]
+            for cluster, peer in reports.items()
+            if peer.keys().isdisjoint(("undecided", "apart", "joins"))
         }
         if len(set(steps.values())) > 1:
-            places = " and ".join(f"{self.names[cluster]} at step {step}" for cluster, step in steps.items())
-            raise FleetError(f"the clusters are not at the same step: {places}")
-        self._meeting, self._verdicts, self._scattered = meeting.number, 0, False
-        self._met, self._missed, self._gives_up = (tuple(reports), dict(meeting.gone)), [], False
+            details = " and ".join(f"{self.names[cluster]} at step {step}" for cluster, step in steps.items())
+            raise FleetError(f"the clusters are not at the same step: {details}")
+        self._quorum_id, self._vote_count, self._rendezvous_due = quorum.number, 0, False
+        self._pending_quorum, self._unreachable, self._link_setup_failed = (
+            (tuple(reports), dict(quorum.gone)),
+            [],
+            False,
+        )
         if "undecided" not in report:
-            self._catch_up()
+            self._apply_quorum()
         if self._member is not None:
             try:
-                links = self._member.connect(meeting)
-                for rail, place in ((self._rail, MAIN), (self._side, SIDE)):
+                links = self._member.connect(quorum)
+                for rail, kind in ((self._rail, MAIN), (self._side, SIDE)):
                     if rail is not None:
-                        rail.offer(links[place])
-                if COPIES in links:
-                    assert self.exchange_copies is not None
-                    mailbox = Mailbox(links[COPIES], meter=self.meter, channel="heal")
-                    self.exchange_copies(mailbox, partners(self.cluster, tuple(reports)))
-            except MissedError as error:  # the step fails like any other
-                self._missed, self._gives_up = [self.names[cluster] for cluster in error.peers], True
-                self._fail(ExchangeError(f"the clusters met, but {error}"))
+                        rail.stage_links(links[kind])
+                if BACKUP in links:
+                    assert self.on_backup_links is not None
+                    mailbox = Mailbox(links[BACKUP], meter=self.meter, channel="heal")
+                    self.on_backup_links(mailbox, backup_partners(self.cluster, tuple(reports)))
+            except PeerUnreachableError as error:  # the step fails like any other
+                self._unreachable, self._link_setup_failed = (
+                    [self.names[cluster] for cluster in error.peers],
+                    True,
+                )
+                self._fail(ExchangeError(f"link setup failed after the rendezvous: {error}"))
         return reports
 
-    def _visit(self, report: dict[str, Any], welcomes: bool, found: list[Meeting]) -> None:
+    def _request_quorum(self, report: dict[str, Any], welcomes: bool, result: list[Quorum]) -> None:
         if self._member is None or self.lane.layout.rail:
             return
         joins = "joins" in report
-        timeout_s = _ROUND_S if joins else self._quorum_timeout_s
+        timeout_s = _ADMISSION_TIMEOUT_S if joins else self._quorum_timeout_s
         least = self._min_clusters or self.clusters
-        found.append(
-            self._member.meet(
+        result.append(
+            self._member.client.rendezvous(
                 report,
                 timeout_s,
                 joins=joins,
                 welcomes=welcomes,
                 least=least,
-                misses=self._missed,
-                gives_up=self._gives_up,
+                misses=self._unreachable,
+                gives_up=self._link_setup_failed,
             )
         )
         assert self._rail is not None
         time.sleep(self._rail.emulated_round_trip_s)
 
     @property
-    def is_given_up(self) -> bool:
-        """Whether the other clusters have gone on without this one; known to gateways."""
-        return self._member is not None and self._member.is_given_up
+    def is_evicted(self) -> bool:
+        """Whether the fleet has removed this cluster and continued without it. Always False on non-gateway ranks."""
+        return self._member is not None and self._member.client.is_evicted
 
     def gather(self, key: str, value: Any, *, kept: bool = False, among: Sequence[str] = ()) -> list[Any]:
-        """One JSON-able value per cluster present, in order, through the coordinator; collective over them.
+        """All-gather local rank 0's JSON-serializable `value` across clusters, through the coordinator.
 
         Args:
-            key: a name that is used once.
-            value: of this cluster, as its first rank has it.
-            kept: a cluster that comes later gets the values of the beginning, its own of then included.
-            among: the clusters to wait for; default those present.
+            key: a unique name for this exchange.
+            kept: keep the result, so that late or restarted clusters receive the original values, including their
+                own.
+            among: the clusters whose ranks all call this, in the order of the result. Defaults to the quorum.
 
         Raises:
-            FleetError: a cluster did not answer within the join time-out.
+            FleetError: a cluster did not respond within the join timeout.
         """
-        heard: list[Any] = []
-        self.everyone(self._gather, key, value, kept, among, heard)
-        return self.share(heard)
+        values: list[Any] = []
+        self.run_on_all_ranks(self._gather, key, value, kept, among, values)
+        return self.cluster_broadcast(values)
 
-    def _gather(self, key: str, value: Any, kept: bool, among: Sequence[str], heard: list[Any]) -> None:
+    def _gather(self, key: str, value: Any, kept: bool, among: Sequence[str], values: list[Any]) -> None:
         if self._member is None or self.lane.layout.rail:
             return
         among = among or [self.names[cluster] for cluster in self.present]
-        found = self._member.hear(
-            key if kept else f"{key} after meeting {self._meeting}",
+        result = self._member.client.all_gather(
+            key if kept else f"{key} after meeting {self._quorum_id}",
             value,
             self._join_timeout_s,
             among=among,
             kept=kept,
-            lacks=f"did not say its {key}",
+            lacks=f"did not report its {key}",
             setting="fabric.join_timeout",
         )
-        heard += [found[name] for name in among if name in found]
+        values += [result[name] for name in among if name in result]
 
-    def lose(self, cluster: int, why: str) -> None:
-        """End all waits for a cluster that is gone; for all of them if this one has been given up. Any thread may."""
+    def abort_links(self, cluster: int, why: str) -> None:
+        """Shut down the links to a lost cluster, or all links if `cluster` is this one. Thread-safe."""
         for rail in filter(None, (self._rail, self._side)):
-            for peer in self.everybody if cluster == self.cluster else (cluster,):
+            for peer in self.all_clusters if cluster == self.cluster else (cluster,):
                 rail.hang_up(peer, why)
 
     def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
-        """Close the rail; `lost` unless this cluster may have been heard to say that all is well."""
-        with self._failing:
-            if self.failure is not None:  # of an exchange that went on beside this one
+        """Record an exchange error and close the rail. `lost` is False if peers may already have our vote to commit."""
+        with self._failure_lock:
+            if self.failure is not None:  # a concurrent exchange failed first
                 return
             # The traceback's frames would keep the failed transfers, and with them the connections, alive.
             self.failure, self._lost = error.with_traceback(None), lost
         if error.silent:
-            self._missed = [error.silent]
+            self._unreachable = [error.silent]
         error.__cause__ = error.__context__ = None
         log.warning("%s", error)
         if self._rail is not None:
@@ -386,12 +368,12 @@ class Meetings(Inside):
         thread: ThreadPoolExecutor | None = None,
         after: Callable[[], object] = lambda: None,
     ) -> Transfer[T]:
-        """Start `act` on a thread; what `after` waits for is no part of its time. The rail is then its own."""
+        """Run and time `act` in the background, after `after()` returns and earlier transfers on its rail finish."""
 
         def timed() -> tuple[T, float]:
             after()
-            if thread is None and self._under_way is not None:
-                wait([self._under_way])
+            if thread is None and self._in_flight is not None:
+                wait([self._in_flight])
             started = time.monotonic()
             result = act(*arguments)
             return result, time.monotonic() - started
@@ -399,12 +381,12 @@ class Meetings(Inside):
         return Transfer((thread or self._thread).submit(timed), self.clock)
 
     def leave(self) -> None:
-        """Say goodbye at once, whatever is under way, so that nobody waits for this cluster; `close` follows."""
-        self.lose(self.cluster, "this cluster has left")
+        """Leave the fleet at once, aborting pending transfers so that no peer waits. Call `close` afterwards."""
+        self.abort_links(self.cluster, "this cluster has left")
         if self._member is not None:
             self._member.leave()
 
 
 def _step_of(reports: Mapping[int, dict[str, Any]]) -> int:
-    """That of a meeting; where clusters are at steps of their own, of the one furthest behind."""
-    return min(said["step"] for said in reports.values() if "joins" not in said)
+    """Return the lowest step that an existing member reported at a rendezvous."""
+    return min(peer["step"] for peer in reports.values() if "joins" not in peer)

@@ -1,15 +1,14 @@
-"""Routes: the way a batch of rows took to the other clusters, kept so that answers and gradients go the same way.
+"""A route records how a batch of tokens was dispatched, so that expert outputs and gradients follow the same path.
 
-Dispatch opens a route and sends rows along it, combine comes back along it; in backward, the gradient of combine goes
-forward and the gradient of dispatch comes back. How many rows arrive follows from the size of the first message.
+Dispatch opens a route and combine reverses it. In the backward pass, the gradient of combine goes forward and the
+gradient of dispatch comes back. Receivers infer the row count from the size of the first message.
 
-How it does not deadlock: the steps of a transfer are (1) lane members tell each other their counts, (2) rows are
-gathered at the gateway, (3) gateways exchange rows, (4) the gateway tells its lane what arrived, (5) rows are
-scattered. Steps 1, 2, 4 and 5 happen on every member whatever became of 3: a failed exchange is "no rows arrived"
-(forward) or zeros (reverse), never an exception half-way.
+Why this cannot deadlock: in a transfer, (1) the lane's ranks all-gather their counts, (2) the gateway gathers their
+rows, (3) the gateways exchange rows, (4) the gateway broadcasts the received counts and (5) scatters the rows. Every
+rank runs steps 1, 2, 4 and 5 even if step 3 fails: a failure yields no rows or zeros, never an exception.
 
-A transfer yields in the middle of 3, when its messages can go out. What follows may run in another thread, while the
-next transfers begin in this one.
+A transfer is a generator that yields in step 3, once its messages are queued. The rest can run on another thread
+while this thread starts the next transfer.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ from typing import TypeVar
 
 import torch
 
+from moe_fragment._attribute_alias import Alias
 from moe_fragment.fabric.lanes import Lane
-from moe_fragment.fabric.rails import ExchangeError, Posted, Rail
+from moe_fragment.fabric.rails import ExchangeError, PostedExchange, Rail
 
 T = TypeVar("T")
-Halves = Generator[Callable[[], None] | None, None, T]
-"""A transfer in two halves. The first ends with what sends its messages, None for none; the second, which may run
-meanwhile, returns the result."""
+TwoPhase = Generator[Callable[[], None] | None, None, T]
+"""A generator that queues a transfer, yields its send function (or None), and then receives and returns the result."""
 
 
 @dataclass
 class Route:
-    """Row counts of one opened way; `sent_C` and `arrived_C` are this rank's own."""
+    """The row counts of one token dispatch. `sent_C` and `arrived_C` are this rank's counts per peer cluster."""
 
     sent_C: list[int]
     arrived_C: list[int] = field(default_factory=list)
@@ -40,32 +39,31 @@ class Route:
     gateway_arrived_C: list[int] = field(default_factory=list)
     failed: bool = False
     where: str = ""
-    """What it is about, for errors."""
+    """A label for error messages, such as the layer that opened the route."""
 
     @property
     def sent(self) -> int:
-        """Rows this rank sends along the route."""
+        """The number of rows that this rank sends along the route."""
         return sum(self.sent_C)
 
     @property
     def arrived(self) -> int:
-        """Rows that arrive at this rank."""
+        """The number of rows that this rank receives along the route."""
         return sum(self.arrived_C)
 
-    def located(self, error: ExchangeError) -> ExchangeError:
-        """An error with the word on where it happened, unless another cluster has said that already."""
+    def with_label(self, error: ExchangeError) -> ExchangeError:
+        """Prefix `error` with this route's label, unless it came from a peer that already added one."""
         if not self.where or error.lost:
             return error
         return ExchangeError(f"{self.where}: {error}", silent=error.silent)
 
+    located = Alias("with_label")
+
 
 class RouteTable:
-    """Moves rows along routes for one rank: its lane always, its rail if it is a gateway.
+    """Runs one rank's part of token transfers: to and from its gateway, and across clusters if it is the gateway.
 
-    Args:
-        lane: the ranks that share this rank's gateway.
-        clusters: number of clusters in the fleet.
-        on_failure: told about a failed exchange; `healthy()` then stays false until the next step.
+    A failed exchange calls `on_failure`, after which `healthy()` must return False until the next step.
     """
 
     def __init__(
@@ -77,7 +75,7 @@ class RouteTable:
         healthy: Callable[[], bool],
     ) -> None:
         self.rail: Rail | None = None
-        """Set on gateways."""
+        """The rail to the other clusters, or None if this rank is not a gateway."""
         self._lane = lane
         self._clusters = clusters
         self._on_failure = on_failure
@@ -85,27 +83,25 @@ class RouteTable:
 
     def open(
         self, rows: torch.Tensor, sent_C: list[int], channel: str, where: str = ""
-    ) -> Halves[tuple[Route, torch.Tensor]]:
-        """Open a route with `rows` (uint8 [sum(sent_C), b], grouped by destination cluster) and send them along it.
-
-        `where` is named by errors of the route.
+    ) -> TwoPhase[tuple[Route, torch.Tensor]]:
+        """Dispatch `rows` (uint8 [sum(sent_C), b], grouped by destination) on a new route labeled `where`.
 
         Returns:
-            the route and the rows that arrived, uint8 [route.arrived, b], grouped by source cluster.
+            The route and the received rows, uint8 [route.arrived, b], grouped by source cluster.
         """
         route = Route(sent_C, lane_sent_LC=self._lane.all_gather(sent_C), where=where)
         return route, (yield from self._forward(route, rows, channel, opening=True))
 
-    def forward(self, route: Route, rows: torch.Tensor, channel: str) -> Halves[torch.Tensor]:
+    def forward(self, route: Route, rows: torch.Tensor, channel: str) -> TwoPhase[torch.Tensor]:
         """Send new rows along an opened route: uint8 [route.sent, b] in, uint8 [route.arrived, b] out."""
         return self._forward(route, rows, channel, opening=False)
 
     def _forward(
         self, route: Route, rows: torch.Tensor, channel: str, *, opening: bool
-    ) -> Halves[torch.Tensor]:
+    ) -> TwoPhase[torch.Tensor]:
         row_bytes = rows.shape[1]
         members = self._lane.gather(rows, [sum(counts) for counts in route.lane_sent_LC])
-        posted: Posted | None = None
+        posted: PostedExchange | None = None
         if self.rail is not None:
             send_C = group_by_cluster(members, route.lane_sent_LC, self._clusters)
             posted = self._post(route, "dispatch", send_C, channel)
@@ -124,18 +120,20 @@ class RouteTable:
             parts = [everything[low:high] for low, high in bounds]
         return self._lane.scatter(parts, route.arrived, row_bytes)
 
-    def _post(self, route: Route, kind: str, send_C: list[torch.Tensor], channel: str) -> Posted | None:
-        """None if the exchange has failed already."""
+    def _post(
+        self, route: Route, kind: str, send_C: list[torch.Tensor], channel: str
+    ) -> PostedExchange | None:
+        """Queue an exchange on the rail. Return None if the route or the step has failed."""
         if route.failed or not self._healthy():
             return None
         assert self.rail is not None
         try:
             return self.rail.post(kind, send_C, channel)
         except ExchangeError as error:
-            self._on_failure(route.located(error))
+            self._on_failure(route.with_label(error))
             return None
 
-    def _sender(self, route: Route, posted: Posted | None) -> Callable[[], None] | None:
+    def _sender(self, route: Route, posted: PostedExchange | None) -> Callable[[], None] | None:
         if posted is None:
             return None
         assert self.rail is not None
@@ -145,21 +143,23 @@ class RouteTable:
             try:
                 send_all()
             except ExchangeError as error:
-                self._on_failure(route.located(error))
+                self._on_failure(route.with_label(error))
 
         return send
 
-    def _collect(self, route: Route, posted: Posted, expect_C: list[int] | None) -> list[torch.Tensor] | None:
-        """What every cluster has sent; None if the exchange fails."""
+    def _collect(
+        self, route: Route, posted: PostedExchange, expect_C: list[int] | None
+    ) -> list[torch.Tensor] | None:
+        """Return the buffer received from each cluster, or None if the exchange fails."""
         assert self.rail is not None
         try:
             return self.rail.collect(posted, expect_C)
         except ExchangeError as error:
-            self._on_failure(route.located(error))
+            self._on_failure(route.with_label(error))
             return None
 
     def _arrived(
-        self, route: Route, posted: Posted, row_bytes: int, *, opening: bool
+        self, route: Route, posted: PostedExchange, row_bytes: int, *, opening: bool
     ) -> list[torch.Tensor] | None:
         expect_C = None if opening else [count * row_bytes for count in route.gateway_arrived_C]
         arrived_C = self._collect(route, posted, expect_C)
@@ -167,15 +167,17 @@ class RouteTable:
             return None
         if any(part.numel() % row_bytes for part in arrived_C):
             sizes = [part.numel() for part in arrived_C]
-            error = ExchangeError(f"clusters sent {sizes} bytes, which are no rows of {row_bytes} bytes each")
-            self._on_failure(route.located(error))
+            error = ExchangeError(
+                f"clusters sent {sizes} bytes; expected multiples of the row size {row_bytes}"
+            )
+            self._on_failure(route.with_label(error))
             return None
         if opening:
             route.gateway_arrived_C = [part.numel() // row_bytes for part in arrived_C]
         return arrived_C
 
     def _announce(self, route: Route, *, ok: bool) -> None:
-        """Tell the lane what arrived at its gateway, and cut each member's share out of it."""
+        """Broadcast the gateway's received row counts to its lane, and compute this rank's share of them."""
         if self._lane.is_gateway and not ok:
             route.gateway_arrived_C = [0] * self._clusters
         report = [int(ok), *route.gateway_arrived_C] if self._lane.is_gateway else None
@@ -188,17 +190,17 @@ class RouteTable:
             route.arrived_C.append(max(0, min(high, start + total) - max(low, start)))
             start += total
 
-    def reverse(self, route: Route, rows: torch.Tensor, channel: str) -> Halves[torch.Tensor]:
-        """Answer along a route: uint8 [route.arrived, b] in, uint8 [route.sent, b] out, in the order they were sent.
+    def reverse(self, route: Route, rows: torch.Tensor, channel: str) -> TwoPhase[torch.Tensor]:
+        """Return results to their senders, in dispatch order: uint8 [route.arrived, b] in, [route.sent, b] out.
 
-        A failed exchange answers with zeros.
+        A failed exchange produces zeros.
         """
         row_bytes = rows.shape[1]
         shares = [
             self._lane.share(sum(route.gateway_arrived_C), position) for position in range(self._lane.size)
         ]
         members = self._lane.gather(rows, [high - low for low, high in shares])
-        posted: Posted | None = None
+        posted: PostedExchange | None = None
         if self.rail is not None and not route.failed:
             send_C = [part.reshape(-1) for part in torch.split(join(members), route.gateway_arrived_C)]
             posted = self._post(route, "combine", send_C, channel)
@@ -218,7 +220,7 @@ class RouteTable:
 
 
 def join(parts: list[torch.Tensor]) -> torch.Tensor:
-    """Parts end to end; the part itself when it is the only one with anything in it."""
+    """Concatenate tensors, avoiding the copy if only one of them is non-empty."""
     filled = [part for part in parts if part.numel()]
     return filled[0] if len(filled) == 1 else torch.cat(parts)
 
@@ -226,7 +228,7 @@ def join(parts: list[torch.Tensor]) -> torch.Tensor:
 def group_by_cluster(
     members: list[torch.Tensor], counts_LC: list[list[int]], clusters: int
 ) -> list[torch.Tensor]:
-    """Members' rows (each grouped by cluster) as one flat uint8 buffer per cluster, members in order."""
+    """Regroup the lane members' rows into one flat uint8 buffer per destination cluster, in member order."""
     split = [torch.split(rows, counts) for rows, counts in zip(members, counts_LC, strict=True)]
     return [join([pieces[cluster] for pieces in split]).reshape(-1) for cluster in range(clusters)]
 
@@ -234,7 +236,7 @@ def group_by_cluster(
 def split_by_member(
     answers_C: list[torch.Tensor], counts_LC: list[list[int]], row_bytes: int
 ) -> list[torch.Tensor]:
-    """Inverse of `group_by_cluster`: per member uint8 [n, row_bytes] in the order it sent its rows."""
+    """Split per-cluster reply buffers into one uint8 [n, row_bytes] per lane member, in dispatch order."""
     per_cluster = [
         torch.split(answer.view(-1, row_bytes), [counts[cluster] for counts in counts_LC])
         for cluster, answer in enumerate(answers_C)

@@ -1,7 +1,7 @@
-"""A fleet in one process: each cluster is a thread, on the real fabric.
+"""Runs a fleet inside one process, with one thread per cluster on the real fabric.
 
-To try something out where there is no launcher, in a notebook above all: does `fragment` take this model, and does it
-compute what it computed before? Training needs processes; threads share a device, a random state and Python itself.
+Use it without a launcher, for example in a notebook, to check that `fragment` supports a model and preserves its
+outputs. Training needs separate processes, because threads share the device, the RNG state and the GIL.
 """
 
 from __future__ import annotations
@@ -24,36 +24,31 @@ T = TypeVar("T")
 
 
 def in_threads(topology: Topology, act: Callable[[Fabric], T]) -> dict[str, T]:
-    """Run `act` once on every cluster, all together, as one step of a fleet.
+    """Call `act(fabric)` concurrently for every cluster as one fleet step, and return the results by cluster name.
 
-    Args:
-        topology: clusters of one process on this machine; their links are as fast as memory.
-        act: gets the fabric of its cluster. Gradients are on, whatever the caller's mode is: that belongs to a thread.
-
-    Returns:
-        what `act` returned, by cluster.
+    Links are not emulated. Grad mode is thread-local, so gradients are enabled regardless of the caller's mode.
 
     Raises:
-        ValueError: the topology has other machines or larger clusters.
-        FleetError: the clusters lost each other.
+        ValueError: the topology has remote hosts, or a cluster with more than one rank.
+        FleetError: communication between the clusters failed.
     """
     if not topology.is_local or set(topology.sizes) != {1}:
         raise ValueError(
-            "a fleet in threads has clusters of one process on this machine; this topology has others"
+            "in_threads needs clusters of one process on this machine; remove remote hosts and extra ranks"
         )
     own_group = not dist.is_initialized()
-    if own_group:  # each cluster's world is its one process, which they share
+    if own_group:  # all clusters share one single-rank process group
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     coordinator = Coordinator(len(topology.names))
 
     def run(cluster: str) -> T:
         fabric = connect(topology, FabricConfig(), cluster=cluster, coordinator=coordinator.address, facts={})
         try:
-            # A GPU's backward passes would all run in one thread, where clusters cannot wait for each other.
-            with torch.autograd.set_multithreading_enabled(False), fabric.meeting(0) as meeting:
+            # Autograd would run all backward passes for a GPU on one thread, where the clusters would deadlock.
+            with torch.autograd.set_multithreading_enabled(False), fabric.commit_scope(0) as scope:
                 result = act(fabric)
-                if meeting.decide().outcome != OK:  # also: nobody leaves before all have what they need
-                    raise FleetError(fabric.cause() or "another cluster failed")
+                if scope.vote().outcome != OK:  # also a barrier, so that no cluster disconnects early
+                    raise FleetError(fabric.failure_reason() or "another cluster failed")
             return result
         finally:
             fabric.close()
@@ -62,7 +57,7 @@ def in_threads(topology: Topology, act: Callable[[Fabric], T]) -> dict[str, T]:
         with ThreadPoolExecutor(len(topology.names), thread_name_prefix="cluster") as threads:
             running = {name: threads.submit(run, name) for name in topology.names}
         failed = [error for future in running.values() if (error := future.exception()) is not None]
-        if failed:  # what a cluster says of the others is not the cause
+        if failed:  # prefer the root cause to the FleetErrors that it triggered
             raise min(failed, key=lambda error: isinstance(error, FleetError))
         return {name: future.result() for name, future in running.items()}
     finally:

@@ -1,8 +1,7 @@
-"""A transfer under way, and the clock that tells waits the caller felt from those it did not.
+"""Handles for background transfers, and accounting of exposed and hidden communication time.
 
-Work for an accelerator is queued, and a wait of the thread that queues it costs nothing as long as the queue is not
-empty. So what is felt there is the time between the end of what was queued before the wait and the beginning of what
-comes after it, as the device's own events tell.
+On an accelerator, blocking the launching thread costs nothing while kernels are still queued. Exposed time is
+therefore measured with device events, from the last kernel before a wait to the first kernel after it.
 """
 
 from __future__ import annotations
@@ -16,22 +15,24 @@ from typing import Generic, Protocol, TypeVar
 
 import torch
 
+from moe_fragment._attribute_alias import Alias
+
 T = TypeVar("T")
-_LOOK_S = 1e-4
-"""How often a wait that may be filled looks whether the accelerator has run out of work."""
+_POLL_S = 1e-4
+"""The interval at which a wait checks whether the accelerator is idle and can run deferred work."""
 
 
 class Filler(Protocol):
-    """Pieces of work that may be done at any time."""
+    """A queue of deferred work, such as weight gradients, that can run while waiting for a transfer."""
 
     def __len__(self) -> int: ...
 
     def do_one(self) -> None:
-        """Do the next piece."""
+        """Run the next item of deferred work."""
 
 
-class Moment:
-    """Now; on an accelerator, when everything that has been queued for it is done."""
+class Timestamp:
+    """A point in time: the host's current time or, on an accelerator, an event recorded on the current stream."""
 
     def __init__(self, device: torch.device | None = None) -> None:
         self._at_s = time.monotonic()
@@ -41,12 +42,12 @@ class Moment:
             self._event.record()
 
     @property
-    def has_come(self) -> bool:
-        """Whether it is past."""
+    def is_reached(self) -> bool:
+        """Whether the device has finished all work queued before this timestamp."""
         return self._event is None or self._event.query()
 
-    def seconds_to(self, later: Moment) -> float:
-        """From here to a later one; waits for it to come."""
+    def seconds_to(self, later: Timestamp) -> float:
+        """Return the seconds from this timestamp to `later`, waiting for the device to reach it."""
         if self._event is None or later._event is None:
             return later._at_s - self._at_s
         later._event.synchronize()
@@ -55,74 +56,76 @@ class Moment:
 
 @dataclass
 class WaitClock:
-    """Seconds since the last `reset`: waits for other clusters that the caller felt, and those it did not."""
+    """Accumulates exposed and hidden (overlapped) cross-cluster communication time, and intra-cluster wait time."""
 
     exposed_s: float = 0.0
     hidden_s: float = 0.0
     local_s: float = 0.0
     device: torch.device | None = None
-    """Where the work is done that waits keep up; None for the host."""
+    """The accelerator whose idle time is measured, or None to use the host's clock."""
     filler: Filler | None = None
-    """What is done instead of waiting for a transfer, as long as there is any of it."""
-    _queued: list[tuple[Moment, Moment, float | None]] = field(default_factory=list, repr=False)
-    """Waits of an accelerator that may be to come, and how long each transfer took; None for a local one."""
+    """Deferred work to run instead of blocking on a transfer."""
+    _queued: list[tuple[Timestamp, Timestamp, float | None]] = field(default_factory=list, repr=False)
+    """Waits whose device events are not yet resolved: (start, end, transfer duration or None if intra-cluster)."""
 
     def reset(self) -> WaitClock:
-        """Returns what was counted and starts at zero; waits for the accelerator to come here."""
-        for before, after, took_s in self._queued:
-            self._book(before.seconds_to(after), took_s)
+        """Return the accumulated times and reset them to zero. Synchronizes with the recorded device events."""
+        for before, after, duration_s in self._queued:
+            self._record(before.seconds_to(after), duration_s)
         self._queued.clear()
         counted = WaitClock(self.exposed_s, self.hidden_s, self.local_s)
         self.exposed_s = self.hidden_s = self.local_s = 0.0
         return counted
 
     def wait(self, future: Future[tuple[T, float]]) -> T:
-        """Result of a transfer that took so many seconds."""
-        # An accelerator gets one piece at a time: all of them would hold up what comes after the wait.
-        before = Moment(self.device)
+        """Wait for a future of (result, duration), record its exposed and hidden time, and return the result."""
+        # Queue one item at a time. Queuing all of them would delay the kernels that follow the wait.
+        before = Timestamp(self.device)
         while self.filler and not future.done():
-            if before.has_come:
+            if before.is_reached:
                 self.filler.do_one()
-                before = Moment(self.device)
+                before = Timestamp(self.device)
             else:
-                wait([future], _LOOK_S)
-        result, took_s = future.result()
-        self._felt(before, took_s)
+                wait([future], _POLL_S)
+        result, duration_s = future.result()
+        self._end_wait(before, duration_s)
         return result
 
     @contextmanager
     def waiting(self, *, local: bool = False) -> Iterator[None]:
-        """What happens inside is a wait for other clusters, or for other ranks of this one."""
-        before = Moment(self.device)
+        """Count the block's duration as exposed cross-cluster wait time, or as intra-cluster wait time if `local`."""
+        before = Timestamp(self.device)
         yield
-        self._felt(before, None if local else 0.0)
+        self._end_wait(before, None if local else 0.0)
 
-    def _felt(self, before: Moment, took_s: float | None) -> None:
-        after = Moment(self.device)
+    def _end_wait(self, before: Timestamp, duration_s: float | None) -> None:
+        after = Timestamp(self.device)
         if self.device is None:
-            self._book(before.seconds_to(after), took_s)
+            self._record(before.seconds_to(after), duration_s)
         else:
-            self._queued.append((before, after, took_s))
+            self._queued.append((before, after, duration_s))
 
-    def _book(self, felt_s: float, took_s: float | None) -> None:
-        if took_s is None:
-            self.local_s += felt_s
+    def _record(self, waited_s: float, duration_s: float | None) -> None:
+        if duration_s is None:
+            self.local_s += waited_s
             return
-        self.exposed_s += felt_s
-        self.hidden_s += max(0.0, took_s - felt_s)
+        self.exposed_s += waited_s
+        self.hidden_s += max(0.0, duration_s - waited_s)
 
 
 class Transfer(Generic[T]):
-    """A running transfer; `wait()` returns its result and books the time."""
+    """A handle to a background transfer. `wait()` returns its result and records the time spent waiting."""
 
     def __init__(self, future: Future[tuple[T, float]], clock: WaitClock) -> None:
         self._future = future
         self._clock = clock
 
-    def is_through(self) -> bool:
-        """Whether `wait` would return at once."""
+    def done(self) -> bool:
+        """Return whether the transfer has finished, so that `wait` would not block."""
         return self._future.done()
 
     def wait(self) -> T:
-        """Block until the transfer is through; only programming errors raise."""
+        """Block until the transfer finishes and return its result. A link failure does not raise."""
         return self._clock.wait(self._future)
+
+    is_through = Alias("done")

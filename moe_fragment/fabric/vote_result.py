@@ -1,19 +1,19 @@
-"""How a step ended, as the fleet decides it."""
+"""The result of the commit vote that ends a step."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 OK, OVERFLOW, FAILED = 2, 1, 0
-"""Outcome of a step: committed; discarded because of non-finite numbers; discarded and tried again."""
+"""Step outcomes: committed, skipped because of non-finite values, or discarded and retried."""
 
 
 @dataclass(frozen=True)
-class Verdict:
-    """What the fleet decided about a step."""
+class VoteResult:
+    """The fleet's decision on whether to commit a step: the worst outcome reported by any cluster."""
 
     outcome: int
     values_CV: list[list[float]]
-    """The vector of each cluster that it contributed; zeros for a cluster that was absent or could not be heard."""
+    """The values that each cluster sent with its vote; zeros for an absent or unreachable cluster."""
     present: tuple[int, ...] = (0,)
-    """Indices of the clusters that decided; the same on all of them, also if one is gone since."""
+    """The indices of the clusters that voted. Identical on all of them, even if one has since been lost."""

@@ -1,7 +1,7 @@
-"""What a cross-cluster message looks like: a fixed frame, then whole rows of bytes.
+"""The wire format of cross-cluster messages: a fixed-size frame header followed by the payload.
 
-The frame says which exchange of which step this is, so that two clusters that fell out of step are told so by name
-instead of adding each other's gradients up, and when an emulated link lets the message through.
+The header identifies the step and the exchange, so clusters that are out of sync get an error instead of summing
+unrelated gradients. It also carries the delivery time on an emulated link.
 """
 
 from __future__ import annotations
@@ -12,50 +12,46 @@ from dataclasses import dataclass
 _LAYOUT = struct.Struct("<5qd")
 _MAGIC = 0x6D6F652D66726167  # "moe-frag"
 FRAME_BYTES = _LAYOUT.size
-LARGEST_BYTES = 2**40
-"""Of a message. Memory that one announces is taken as it arrives."""
+MAX_MESSAGE_BYTES = 2**40
+"""The maximum payload size. The receive buffer's pages are committed only as data arrives."""
 
 
 @dataclass(frozen=True)
 class Frame:
-    """Header of one message: `sequence` counts the exchanges of a step, `kind` says what travels, `size` how much."""
+    """A message header. `sequence` numbers the exchanges within a step, and `kind` is an index into `KINDS`."""
 
     step: int
     sequence: int
     kind: int
     size: int = 0
-    """Bytes that follow the frame."""
+    """The size in bytes of the payload that follows the header."""
     deliver_at_s: float = 0.0
-    """Monotonic time before which an emulated link does not let the message through."""
+    """The monotonic time at which an emulated link delivers the message."""
 
     def encode(self) -> bytes:
-        """FRAME_BYTES bytes."""
+        """Serialize the header to `FRAME_BYTES` bytes."""
         return _LAYOUT.pack(_MAGIC, self.step, self.sequence, self.kind, self.size, self.deliver_at_s)
 
     @staticmethod
     def decode(data: bytes | bytearray) -> Frame:
-        """Inverse of `encode`; what follows does not matter.
-
-        Raises:
-            ValueError: it is not a frame of ours.
-        """
+        """Parse the header at the start of `data`. Raise ValueError if it is invalid."""
         magic, step, sequence, kind, size, deliver_at_s = _LAYOUT.unpack_from(data)
         if magic != _MAGIC:
             raise ValueError("the message does not start with a moe_fragment frame")
-        if not 0 <= size <= LARGEST_BYTES:
-            raise ValueError(f"a message of {size} bytes is announced")
+        if not 0 <= size <= MAX_MESSAGE_BYTES:
+            raise ValueError(f"the frame announces an invalid payload size of {size} bytes")
         return Frame(step, sequence, kind, size, deliver_at_s)
 
     def agrees(self, other: Frame) -> bool:
-        """Whether both frames belong to the same exchange of the same step."""
+        """Return whether both headers belong to the same exchange of the same step."""
         return (self.step, self.sequence, self.kind) == (other.step, other.sequence, other.kind)
 
 
 KINDS = ("dispatch", "combine", "trunk", "verdict", "heal", "farewell", "handover")
-FAREWELL = KINDS.index("farewell")
-"""Says why the link ends; `sequence` is 1 if the step is lost, 0 if the sender does not know."""
+CLOSE = KINDS.index("farewell")
+"""The kind of message that gives the reason for closing a link. Its `sequence` is 1 if the step is known to fail."""
 
 
 def kind_name(kind: int) -> str:
-    """Name of a frame's kind for messages to people."""
+    """Return the name of a message kind, for error messages."""
     return KINDS[kind] if 0 <= kind < len(KINDS) else f"unknown kind {kind}"

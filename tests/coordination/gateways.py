@@ -1,4 +1,4 @@
-"""Gateways of a fleet without anything to train, in this process."""
+"""Helpers that run coordinator clients in this process, without any training."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NAMES = ("ada", "bob", "cyd")
 
 
 def member(coordinator: Coordinator | str, name: str, **options: Any) -> Member:
-    """A cluster's only gateway."""
+    """Connect a single-gateway cluster named `name` to the coordinator."""
     arguments: dict[str, Any] = {
         "names": NAMES[:2],
         "rail": 0,
@@ -21,25 +21,25 @@ def member(coordinator: Coordinator | str, name: str, **options: Any) -> Member:
         "door": "1",
         "heartbeat_timeout_s": 5.0,
         "patience_s": 10.0,
-        "gone": lambda cluster, why: None,
+        "gone": lambda cluster, reason: None,
     }
     address = coordinator if isinstance(coordinator, str) else coordinator.address
     return Member(address, cluster=name, **{**arguments, **options})
 
 
 def at_once(*acts: Callable[[], Any]) -> list[Any]:
-    """Results of all, or the `FleetError` that one ended with."""
-    found: list[Any] = [None] * len(acts)
+    """Run the callables concurrently, and return each one's result or the `FleetError` it raised."""
+    results: list[Any] = [None] * len(acts)
 
     def run(index: int) -> None:
         try:
-            found[index] = acts[index]()
+            results[index] = acts[index]()
         except FleetError as error:
-            found[index] = error
+            results[index] = error
 
     threads = [threading.Thread(target=run, args=(index,)) for index in range(len(acts))]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    return found
+    return results

@@ -1,4 +1,4 @@
-"""How a fleet starts, and the one sentence when it cannot."""
+"""Tests for fleet startup and its error messages."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from tests.patience import patient
 
 
 def join_all(facts_of: dict[str, dict[str, Any]]) -> list[Any]:
-    """Every cluster joins at once; their errors, or None."""
+    """Join all clusters concurrently, and return each one's error or None."""
     coordinator = Coordinator(len(facts_of))
     members = {name: member(coordinator, name) for name in facts_of}
 
     def join(name: str) -> None:
         join_fleet(members[name], name, tuple(facts_of), facts_of[name], patient(10.0))  # type: ignore[arg-type]
 
-    found = at_once(*(lambda name=name: join(name) for name in facts_of))  # type: ignore[misc]
-    for each in members.values():
-        each.leave()
+    errors = at_once(*(lambda name=name: join(name) for name in facts_of))  # type: ignore[misc]
+    for client in members.values():
+        client.leave()
     coordinator.close()
-    return found
+    return errors
 
 
 def test_clusters_that_agree_start() -> None:
     assert join_all({"ada": {"recipe": ("x", 1)}, "bob": {"recipe": ("x", 1)}}) == [None, None]
 
 
-def test_what_differs_is_named_with_both_values() -> None:
+def test_config_mismatch_reports_both_values() -> None:
     errors = join_all({"ada": {"recipe": "x", "torch": "2.13"}, "bob": {"recipe": "x", "torch": "2.12"}})
     assert list(map(str, errors)) == [
         "clusters ada and bob differ in torch: '2.13' against '2.12'",
@@ -54,8 +54,7 @@ def test_a_missing_cluster_is_named_within_the_timeout() -> None:
     coordinator.close()
 
 
-def test_a_name_used_twice_is_refused_and_free_again_afterwards() -> None:
-    """A second launcher of the cluster is one too many, one that comes after the first is welcome."""
+def test_duplicate_cluster_is_rejected_until_the_first_one_leaves() -> None:
     coordinator = Coordinator(2)
     first = member(coordinator, "ada", life="1", heartbeat_timeout_s=0.5)
     with pytest.raises(FleetError, match="cluster ada has joined this fleet already: another launcher"):
@@ -65,8 +64,8 @@ def test_a_name_used_twice_is_refused_and_free_again_afterwards() -> None:
     coordinator.close()
 
 
-def test_a_taken_port_is_named() -> None:
-    """pytorch#126510: EADDRINUSE is a sentence with the port in it."""
+def test_port_in_use_is_reported() -> None:
+    """The error must include the port number (pytorch#126510)."""
     first = Coordinator(1)
     port = int(first.address.rpartition(":")[2])
     with pytest.raises(FleetError, match=f"cannot listen on port {port}"):
@@ -74,7 +73,8 @@ def test_a_taken_port_is_named() -> None:
     first.close()
 
 
-def test_no_coordinator_is_named_within_the_timeout() -> None:
+@pytest.mark.slow
+def test_missing_coordinator_is_reported_within_the_timeout() -> None:
     port = free_port()
     began = time.monotonic()
     with pytest.raises(FleetError, match=f"no coordinator answers at localhost:{port} within 1 s"):
@@ -90,12 +90,12 @@ def test_no_coordinator_is_named_within_the_timeout() -> None:
         ({"join_timeout": "2 minutes"}, "quorum_timeout"),
     ],
 )
-def test_timeouts_form_a_chain(section: dict[str, str], field: str) -> None:
+def test_timeouts_must_be_ordered(section: dict[str, str], field: str) -> None:
     with pytest.raises((ConfigError, ValueError), match=f"{field}.*heartbeat < exchange < quorum < join"):
         FabricConfig(**section)  # type: ignore[arg-type]
 
 
-def test_shipped_timeouts_are_a_chain() -> None:
+def test_default_timeouts_are_ordered() -> None:
     config = FabricConfig()
     assert (
         config.heartbeat_timeout_s

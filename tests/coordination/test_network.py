@@ -1,4 +1,4 @@
-"""Which addresses and interfaces of this machine lead to other hosts."""
+"""Tests for selecting local addresses and interfaces."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ def on(network: str | None) -> Cluster:
 
 
 @pytest.mark.parametrize("network", ["lo", "127.0.0.0/8", "127.0.0.5/8", "127.0.0.1"])
-def test_an_interface_or_a_subnet_names_a_network(network: str) -> None:
+def test_network_can_be_an_interface_or_a_subnet(network: str) -> None:
     assert address_in(on(network), "outer_network") == "127.0.0.1" == address_towards("localhost")
     assert interface_of("127.0.0.1") == "lo"
 
 
-def test_a_host_outside_the_network_says_what_it_has() -> None:
+def test_missing_network_error_lists_the_local_addresses() -> None:
     assert address_in(on(None), "outer_network") == ""
     where = "^topology.clusters: outer_network of cluster ada: .* has"
     with pytest.raises(

@@ -1,4 +1,4 @@
-"""Stores as they have to be, and connections through them on good days and bad ones."""
+"""Tests for the object-store implementations, streams over them, outages and leader election."""
 
 from __future__ import annotations
 
@@ -15,10 +15,16 @@ import fsspec
 import pytest
 from fsspec.asyn import AsyncFileSystem
 
-from moe_fragment.coordination import FleetError, Lead, Member, check_store, store_trains
-from moe_fragment.coordination.object_store import Depot, Office, StoreError, open_store
+from moe_fragment.coordination import (
+    FleetError,
+    LeaderElection,
+    Member,
+    check_store,
+    is_fleet_training_in_store,
+)
+from moe_fragment.coordination.object_store import StoreClient, StoreEndpoint, StoreError, open_store
 from moe_fragment.coordination.object_store import stream as streams
-from moe_fragment.coordination.secret import SECRET, StrangerError, read_exactly
+from moe_fragment.coordination.secret import SECRET, AuthenticationError, read_exactly
 from moe_fragment.schema import ConfigError
 from tests.coordination.gateways import at_once
 from tests.patience import patient
@@ -26,7 +32,7 @@ from tests.s3 import BUCKET, S3, s3
 
 
 class Remote(AsyncFileSystem):
-    """A file system of fsspec that creates an object only if there is none, as those of Google and Azure do."""
+    """An in-memory fsspec file system with atomic create-if-absent, like those for GCS and Azure."""
 
     protocol = "remote"
     objects: ClassVar[dict[str, bytes]] = {}
@@ -69,13 +75,13 @@ class Remote(AsyncFileSystem):
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[S3]:
-    with pytest.MonkeyPatch.context() as patch, s3(patch.setenv) as found:
-        yield found
+    with pytest.MonkeyPatch.context() as patch, s3(patch.setenv) as running:
+        yield running
 
 
 @pytest.fixture(params=["directory", "bucket", "fsspec"])
 def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """Of a place in each kind of store that nobody has used."""
+    """Return an unused address in each type of store."""
     if request.param == "directory":
         return str(tmp_path / "shared")
     if request.param == "bucket":
@@ -85,7 +91,7 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"remote://{tmp_path.name}"
 
 
-def test_a_store_keeps_whole_objects_by_name(address: str) -> None:
+def test_store_operations(address: str) -> None:
     store = open_store(address)
     assert (store.names("a"), store.read("a/1")) == ([], None)
     store.write("a/1", b"one")
@@ -101,7 +107,7 @@ def test_a_store_keeps_whole_objects_by_name(address: str) -> None:
     assert store.names("c") == []
 
 
-def test_of_several_that_create_an_object_one_does(address: str) -> None:
+def test_exactly_one_concurrent_create_succeeds(address: str) -> None:
     store = open_store(address)
     with ThreadPoolExecutor(8) as threads:
         created = list(threads.map(lambda number: store.create("lead/1", b"%d" % number), range(8)))
@@ -109,77 +115,78 @@ def test_of_several_that_create_an_object_one_does(address: str) -> None:
     assert store.read("lead/1") == b"%d" % created.index(True)
 
 
-def test_what_others_write_is_refused_and_what_moves_too(tmp_path: Path) -> None:
-    ours, theirs = (Depot(str(tmp_path), secret) for secret in ("one", "other"))
+def test_wrongly_signed_or_renamed_objects_are_rejected(tmp_path: Path) -> None:
+    ours, theirs = (StoreClient(str(tmp_path), secret) for secret in ("one", "other"))
     ours.write("a/1", b"word")
     assert ours.read("a/1") == b"word"
-    with pytest.raises(StrangerError, match="was written with another secret"):
+    with pytest.raises(AuthenticationError, match="was written with another secret"):
         theirs.read("a/1")
     (tmp_path / "a" / "1").rename(tmp_path / "a" / "2")
-    with pytest.raises(StrangerError):
+    with pytest.raises(AuthenticationError):
         ours.read("a/2")
 
 
-def offices(address: str) -> tuple[Office, Office]:
-    """Of two processes."""
-    one, other = (Office(Depot(address, "secret"), 60.0) for _ in range(2))
+def endpoints(address: str) -> tuple[StoreEndpoint, StoreEndpoint]:
+    """Create two endpoints in the same store."""
+    one, other = (StoreEndpoint(StoreClient(address, "secret"), 60.0) for _ in range(2))
     return one, other
 
 
 def digest_of(connection: socket.socket) -> str:
-    """Of all that comes until the connection ends."""
-    found = hashlib.sha256()
+    """Return the SHA-256 of all data received until end-of-file."""
+    digest = hashlib.sha256()
     while part := connection.recv(1 << 20):
-        found.update(part)
-    return found.hexdigest()
+        digest.update(part)
+    return digest.hexdigest()
 
 
 def test_bytes_arrive_in_order_and_nothing_stays(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ways at once, in more objects than fly together; an end comes after all that was said before."""
+    """Both sides send more objects than can be in flight, and end-of-file follows all earlier data."""
     monkeypatch.setattr(streams, "_OBJECT_BYTES", 2**18)
-    caller, called = offices(address)
+    initiator, acceptor = endpoints(address)
     data = bytes(range(256)) * 2**13
-    ours = caller.call(called.address)
+    ours = initiator.connect(acceptor.address)
     ours.sendall(b"hello")
-    theirs = called.accept()
+    theirs = acceptor.accept()
     assert read_exactly(theirs, 5) == b"hello"
 
-    def say(connection: socket.socket) -> None:
+    def send(connection: socket.socket) -> None:
         connection.sendall(data)
         connection.sendall(b"end")
 
-    _, _, heard, answer = at_once(
-        lambda: say(ours),
-        lambda: say(theirs),
+    _, _, received, answer = at_once(
+        lambda: send(ours),
+        lambda: send(theirs),
         lambda: read_exactly(theirs, len(data) + 3),
         lambda: read_exactly(ours, len(data) + 3),
     )
-    assert heard == answer == data + b"end"
+    assert received == answer == data + b"end"
     ours.sendall(data)
     ours.close()
     assert digest_of(theirs) == hashlib.sha256(data).hexdigest()
     with pytest.raises(BrokenPipeError):
         theirs.sendall(data)
     theirs.close()
-    for office in (caller, called):
-        office.close(patient(10.0))
+    for endpoint in (initiator, acceptor):
+        endpoint.close(patient(10.0))
     store = open_store(address)
-    assert [store.names(f"to/{office.address}") for office in (caller, called)] == [[], []]
+    assert [store.names(f"to/{endpoint.address}") for endpoint in (initiator, acceptor)] == [[], []]
 
 
-def test_a_store_on_a_bad_day_costs_time_and_nothing_else(
+@pytest.mark.slow
+def test_streams_survive_a_store_outage(
     server: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It refuses everything for a while, is slow, and shows objects late, in any order: nobody counts as late then."""
+    """The store fails for a while, responds slowly and lists objects late. The timeout clock pauses meanwhile."""
     monkeypatch.setattr(streams, "_OBJECT_BYTES", 2**18)
-    caller, called = offices(f"s3://{BUCKET}/{tmp_path.name}")
+    initiator, acceptor = endpoints(f"s3://{BUCKET}/{tmp_path.name}")
     data = bytes(range(256)) * 2**13
     monkeypatch.setattr(server, "slow_s", 0.05)
     monkeypatch.setattr(server, "late_s", 0.5)
-    ours = caller.call(called.address)
+    ours = initiator.connect(acceptor.address)
     ours.sendall(data)
-    theirs = called.accept()
-    began_s, clock_s = time.monotonic(), called._depot.now()
+    theirs = acceptor.accept()
+    began_s, clock_s = time.monotonic(), acceptor._client.now()
     server.refuses_until_s = began_s + 3.0
     server.refused = 0
     ours.sendall(data)
@@ -188,16 +195,16 @@ def test_a_store_on_a_bad_day_costs_time_and_nothing_else(
     took_s = time.monotonic() - began_s
     assert took_s > 3.0
     assert server.refused
-    assert called._depot.now() - clock_s < took_s - 2.0
-    assert "does not answer, and is asked again" in caplog.text
+    assert acceptor._client.now() - clock_s < took_s - 2.0
+    assert "failed and will be retried" in caplog.text
     theirs.close()
-    for office in (caller, called):
-        office.close(patient(10.0))
+    for endpoint in (initiator, acceptor):
+        endpoint.close(patient(10.0))
 
 
-def gateway(address: str, name: str, heartbeat_s: float, **options: Any) -> tuple[Lead, Member]:
-    """A cluster's only one, without anything to train."""
-    lead = Lead(address, clusters=2, heartbeat_timeout_s=heartbeat_s)
+def gateway(address: str, name: str, heartbeat_s: float, **options: Any) -> tuple[LeaderElection, Member]:
+    """Connect a single-gateway cluster through the object store."""
+    election = LeaderElection(address, clusters=2, heartbeat_timeout_s=heartbeat_s)
     arguments: dict[str, Any] = {
         "gone": lambda *_: None,
         "patience_s": patient(60.0),
@@ -206,86 +213,88 @@ def gateway(address: str, name: str, heartbeat_s: float, **options: Any) -> tupl
     }
     names = ("ada", "bob")
     member = Member(
-        lead,
+        election,
         cluster=name,
         names=names,
         rail=0,
         rails=1,
-        door=lead.office.address,
+        door=election.endpoint.address,
         heartbeat_timeout_s=heartbeat_s,
         **arguments,
     )
-    return lead, member
+    return election, member
 
 
-def test_clusters_find_each_other_and_go_on_when_the_leader_is_cut_off(tmp_path: Path) -> None:
-    """The other one takes the lead, with all that was said before, and hears that the first is gone."""
+def test_new_leader_is_elected_when_the_leader_loses_the_store(tmp_path: Path) -> None:
+    """The new leader recovers the membership state and learns that the old leader is lost."""
     address, heartbeat_s = str(tmp_path / "fleet"), patient(1.0)
     absent = threading.Event()
-    assert not store_trains(address, heartbeat_s)
-    ada_lead, ada = gateway(address, "ada", heartbeat_s)
-    bob_lead, bob = gateway(address, "bob", heartbeat_s, absent=lambda *_: absent.set())
-    assert (ada_lead._hosted is not None, bob_lead._hosted is not None) == (True, False)
-    first = at_once(*(lambda each=each: each.meet({}, patient(30.0), least=2) for each in (ada, bob)))
-    assert [sorted(meeting.heard) for meeting in first] == [["ada", "bob"]] * 2
-    assert store_trains(address, heartbeat_s)
+    assert not is_fleet_training_in_store(address, heartbeat_s)
+    ada_election, ada = gateway(address, "ada", heartbeat_s)
+    bob_election, bob = gateway(address, "bob", heartbeat_s, absent=lambda *_: absent.set())
+    assert (ada_election._hosted is not None, bob_election._hosted is not None) == (True, False)
+    first = at_once(
+        *(lambda client=client: client.rendezvous({}, patient(30.0), least=2) for client in (ada, bob))
+    )
+    assert [sorted(quorum.reports) for quorum in first] == [["ada", "bob"]] * 2
+    assert is_fleet_training_in_store(address, heartbeat_s)
 
-    class Nowhere:
+    class Unreachable:
         def __getattr__(self, name: str) -> Any:
-            raise ConnectionError("the line is cut")
+            raise ConnectionError("the store is unreachable")
 
-    ada_lead._depot._store = Nowhere()  # type: ignore[assignment]
+    ada_election._client._store = Unreachable()  # type: ignore[assignment]
     assert absent.wait(patient(30.0))
-    second = bob.meet({}, patient(30.0))
-    assert (second.number, [*second.heard], [*second.gone]) == (2, ["bob"], ["ada"])
-    assert bob_lead._hosted is not None
-    ada_lead._depot.close()
+    second = bob.rendezvous({}, patient(30.0))
+    assert (second.number, [*second.reports], [*second.gone]) == (2, ["bob"], ["ada"])
+    assert bob_election._hosted is not None
+    ada_election._client.close()
     bob.leave()
-    bob_lead.close()
-    assert not store_trains(address, heartbeat_s)
+    bob_election.close()
+    assert not is_fleet_training_in_store(address, heartbeat_s)
 
 
-def test_a_leader_that_ends_is_followed_at_once(tmp_path: Path) -> None:
+def test_leader_that_exits_cleanly_is_replaced_immediately(tmp_path: Path) -> None:
     address = str(tmp_path / "fleet")
-    ada_lead, ada = gateway(address, "ada", patient(30.0))
-    bob_lead, bob = gateway(address, "bob", patient(30.0))
+    ada_election, ada = gateway(address, "ada", patient(30.0))
+    bob_election, bob = gateway(address, "bob", patient(30.0))
     began_s = time.monotonic()
     ada.leave()
-    ada_lead.close()
-    assert bob.hear("topic", 1, patient(20.0), among=["bob"], lacks="", setting="") == {"bob": 1}
+    ada_election.close()
+    assert bob.all_gather("topic", 1, patient(20.0), among=["bob"], lacks="", setting="") == {"bob": 1}
     assert time.monotonic() - began_s < patient(15.0)
-    assert bob_lead._hosted is not None
+    assert bob_election._hosted is not None
     bob.leave()
-    bob_lead.close()
+    bob_election.close()
 
 
-def test_another_secret_is_refused_in_a_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_secret_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SECRET, "one")
-    lead, member = gateway(str(tmp_path), "ada", 5.0)
+    election, member = gateway(str(tmp_path), "ada", 5.0)
     monkeypatch.setenv(SECRET, "other")
     with pytest.raises(FleetError, match="was written with another secret"):
         gateway(str(tmp_path), "bob", 5.0)
     member.leave()
-    lead.close()
+    election.close()
 
 
 @pytest.mark.parametrize(
-    ("address", "said"),
+    ("address", "text"),
     [
         ("s3://nowhere-at-all/x", "s3://nowhere-at-all: there is no such bucket"),
-        ("memory://x", "MemoryFileSystem cannot create a file only if there is none"),
+        ("memory://x", "MemoryFileSystem lacks atomic create-if-absent"),
         ("nonsense://x", "Protocol not known: nonsense"),
         ("/dev/null/x", "/dev/null/x cannot be used: Not a directory"),
     ],
 )
-def test_a_store_that_cannot_be_used_is_refused_before_anything_starts(
-    server: S3, address: str, said: str
-) -> None:
-    with pytest.raises(ConfigError, match=f"fabric.through: .*{said}"):
+def test_preflight_rejects_an_unusable_store(server: S3, address: str, text: str) -> None:
+    with pytest.raises(ConfigError, match=f"fabric.object_store: .*{text}"):
         check_store(address)
 
 
-def test_a_store_in_which_two_could_lead_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_preflight_rejects_a_store_without_atomic_create(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fsspec.register_implementation("remote", Remote, clobber=True)
     check_store("remote://sound")
 
@@ -298,7 +307,7 @@ def test_a_store_in_which_two_could_lead_is_refused(tmp_path: Path, monkeypatch:
         check_store("remote://careless")
 
 
-def test_without_credentials_it_says_what_to_do(server: S3, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_credentials_error_has_a_hint(server: S3, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
-    with pytest.raises(StoreError, match="there are no credentials; give them as to Amazon's own tools"):
+    with pytest.raises(StoreError, match="there are no credentials for S3; run `aws configure`"):
         open_store(f"s3://{BUCKET}/x")

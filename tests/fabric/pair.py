@@ -1,4 +1,4 @@
-"""Two or more clusters of one rank each as threads of one process, joined by socket pairs, with no coordinator."""
+"""Test fabrics whose single-rank clusters are threads connected by socket pairs, with a fake coordinator."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from moe_fragment.coordination import FleetError, Meeting
+from moe_fragment.coordination import FleetError, Quorum
 from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.fabric import Fabric
@@ -24,12 +24,12 @@ from tests.patience import patient
 
 NAMES = ("ada", "bob", "cyd", "dan", "eve", "fay", "gus", "hal")
 LARGE = 1 << 20
-"""More bytes than a socket holds."""
+"""A message size that exceeds the socket buffer."""
 Intercept = Callable[[bytes], bytes | None]
 
 
 class TamperedLink(Link):
-    """Its outgoing messages may be changed or swallowed."""
+    """A link whose outgoing messages can be modified or dropped."""
 
     intercept: Intercept | None = None
 
@@ -38,7 +38,7 @@ class TamperedLink(Link):
         weakref.finalize(self, connection.close)  # no test closes its fabrics
 
     def put(self, frame: Frame, body: torch.Tensor) -> None:
-        """Have what has become of the message sent."""
+        """Queue the message after passing it through `intercept`."""
         super().put(frame, body)
         if self.intercept is not None:
             message = self.intercept(b"".join(self._first.outgoing))
@@ -48,104 +48,102 @@ class TamperedLink(Link):
 
 
 class Network:
-    """Where the threads meet."""
+    """An in-memory stand-in for the coordinator and the network."""
 
     def __init__(self, size: int) -> None:
-        self.meetings = 0
+        self.quorum_id = 0
         self._members = {*NAMES[:size]}
         self._gone: dict[str, str] = {}
         self._changed = threading.Condition()
-        self._said: dict[str, dict[str, Any]] = {}
-        self._heard: dict[int, Meeting | None] = {}
+        self._values: dict[str, dict[str, Any]] = {}
+        self._results: dict[int, Quorum | None] = {}
         self._kept: list[dict[str, Any]] = []
-        """So that no two have the same `id`."""
+        """References to completed exchanges, so that their `id` is never reused."""
         self._pairs: dict[tuple[int, int, int, int], tuple[socket.socket, socket.socket]] = {}
 
-    def hear(self, topic: str, name: str, value: Any, timeout_s: float) -> Meeting:
-        """What all members say, once they have; at a meeting those who join them too."""
+    def all_gather(self, topic: str, name: str, value: Any, timeout_s: float) -> Quorum:
+        """Wait for a value from every member. A rendezvous also includes the clusters that are waiting to join."""
         with self._changed:
-            said = self._said.setdefault(topic, {})
-            said[name] = value
+            values = self._values.setdefault(topic, {})
+            values[name] = value
             self._settle()
-            if not self._changed.wait_for(lambda: id(said) in self._heard, patient(timeout_s)):
-                raise FleetError("the clusters did not meet")
-            if (heard := self._heard[id(said)]) is None:
-                raise FleetError("another cluster is gone, or meets the others")
-            return heard
+            if not self._changed.wait_for(lambda: id(values) in self._results, patient(timeout_s)):
+                raise FleetError("the rendezvous timed out")
+            if (result := self._results[id(values)]) is None:
+                raise FleetError("another cluster was lost or requested a rendezvous")
+            return result
 
     def lose(self, name: str) -> None:
-        """A cluster is gone."""
+        """Remove a cluster from the membership."""
         with self._changed:
             self._members.discard(name)
             self._gone[name] = "it was lost"
             self._settle()
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether somebody waits to join the members."""
-        return bool(self._said.get("meeting", {}).keys() - self._members)
+    def has_pending_joiner(self) -> bool:
+        """Whether a cluster is waiting to join."""
+        return bool(self._values.get("rendezvous", {}).keys() - self._members)
 
     def _settle(self) -> None:
-        meets = self._said.get("meeting", {}).keys() & self._members
-        for topic, said in list(self._said.items()):
-            if self._members <= said.keys():
-                self.meetings += topic == "meeting"
-                self._heard[id(said)] = Meeting(self.meetings, said, {}, dict(self._gone))
-                if topic == "meeting":
-                    self._members, self._gone = {*said}, {}
-            elif topic != "meeting" and (self._gone or meets - said.keys()):
-                self._heard[id(said)] = None
+        meets = self._values.get("rendezvous", {}).keys() & self._members
+        for topic, values in list(self._values.items()):
+            if self._members <= values.keys():
+                self.quorum_id += topic == "rendezvous"
+                self._results[id(values)] = Quorum(self.quorum_id, values, {}, dict(self._gone))
+                if topic == "rendezvous":
+                    self._members, self._gone = {*values}, {}
+            elif topic != "rendezvous" and (self._gone or meets - values.keys()):
+                self._results[id(values)] = None
             else:
                 continue
-            del self._said[topic]
-            self._kept.append(said)
+            del self._values[topic]
+            self._kept.append(values)
         self._changed.notify_all()
 
-    def end(self, meeting: int, place: int, own: int, peer: int) -> socket.socket:
-        """This cluster's end of a connection."""
+    def end(self, quorum_id: int, kind: int, own: int, peer: int) -> socket.socket:
+        """Return cluster `own`'s end of its socket pair with `peer`."""
         first, second = sorted((own, peer))
         with self._changed:
-            key = meeting, place, first, second
+            key = quorum_id, kind, first, second
             if key not in self._pairs:
                 self._pairs[key] = socket.socketpair()
                 return self._pairs[key][own > peer]
             return self._pairs.pop(key)[own > peer]
 
 
-class Attendance:
-    """What a fabric needs of its membership."""
+class FakeMembership:
+    """A stand-in for both `Membership` and its coordinator client."""
 
     def __init__(self, network: Network, index: int) -> None:
         self.network, self._index = network, index
+        self.client = self
         self.links: list[dict[int, TamperedLink]] = [{}, {}]
-        """Those of the last meeting."""
+        """The main and side links of the current quorum."""
         self.next: list[Intercept | None] = [None, None]
-        """What happens to the messages of those of the next one."""
+        """The interceptors to install on the next quorum's main and side links."""
 
-    stops = False
+    stop_requested = False
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether somebody waits to join."""
-        return self.network.is_awaited
+    def has_pending_joiner(self) -> bool:
+        return self.network.has_pending_joiner
 
-    def hear(self, topic: str, value: Any, timeout_s: float, **_options: Any) -> Any:
-        """What all clusters say."""
-        return self.network.hear(topic, NAMES[self._index], value, timeout_s).heard
+    def all_gather(self, topic: str, value: Any, timeout_s: float, **_options: Any) -> Any:
+        return self.network.all_gather(topic, NAMES[self._index], value, timeout_s).reports
 
-    def meet(self, value: Any, timeout_s: float, **_options: Any) -> Meeting:
-        """Who is there."""
-        return self.network.hear("meeting", NAMES[self._index], value, timeout_s)
+    def rendezvous(self, value: Any, timeout_s: float, **_options: Any) -> Quorum:
+        return self.network.all_gather("rendezvous", NAMES[self._index], value, timeout_s)
 
-    def connect(self, meeting: Meeting) -> list[dict[int, TamperedLink]]:
-        """New links, for steps and for what outlasts them."""
-        peers = [peer for peer, name in enumerate(NAMES) if name in meeting.heard and peer != self._index]
+    def connect(self, quorum: Quorum) -> list[dict[int, TamperedLink]]:
+        """Create new main and side links to the quorum's clusters."""
+        peers = [peer for peer, name in enumerate(NAMES) if name in quorum.reports and peer != self._index]
         self.links = [
             {
-                peer: TamperedLink(self.network.end(meeting.number, place, self._index, peer), NAMES[peer])
+                peer: TamperedLink(self.network.end(quorum.number, kind, self._index, peer), NAMES[peer])
                 for peer in peers
             }
-            for place in (0, 1)
+            for kind in (0, 1)
         ]
         for links, intercept in zip(self.links, self.next, strict=True):
             for link in links.values():
@@ -154,11 +152,10 @@ class Attendance:
         return self.links
 
     def leave(self) -> None:
-        """The others hear it."""
         self.network.lose(NAMES[self._index])
 
     def close(self) -> None:
-        """There is nothing to wait for."""
+        """Do nothing; there is no object store to flush."""
 
 
 def fabrics(
@@ -169,7 +166,7 @@ def fabrics(
     topology: Topology | None = None,
     key: str = "",
 ) -> list[Fabric]:
-    """Connected fabrics of `size` clusters; with a topology their links are emulated."""
+    """Create connected fabrics for `size` clusters. Links are emulated if a topology is given."""
     network = Network(size)
     emulators = [
         LinkEmulator(topology, index, key=key) if topology is not None else None for index in range(size)
@@ -181,9 +178,9 @@ def fabrics(
 
 
 def back(lost: Fabric, *, timeout_s: float = 10.0) -> Fabric:
-    """Another life of a cluster that has left: `join` it to the others."""
-    attendance: Any = lost._member
-    return _fabric(attendance.network, lost.cluster, lost.clusters, timeout_s, None)
+    """Create a new fabric for a cluster that has left. Call its `join` to rejoin the fleet."""
+    membership: Any = lost._member
+    return _fabric(membership.network, lost.cluster, lost.clusters, timeout_s, None)
 
 
 def _fabric(
@@ -214,12 +211,12 @@ def _fabric(
         )
         for _ in range(2)
     )
-    fabric.attach(rail, Attendance(network, index), (emulator,), side)  # type: ignore[arg-type]
+    fabric.attach(rail, FakeMembership(network, index), (emulator,), side)  # type: ignore[arg-type]
     return fabric
 
 
 def together(fabrics_C: list[Fabric], act: Callable[[Fabric], Any]) -> list[Any]:
-    """Run `act` on every cluster at once, each in a thread of its own; returns results in order, or raises."""
+    """Run `act` concurrently on every cluster. Return the results in order, or raise the first error."""
     results: list[Any] = [None] * len(fabrics_C)
     errors: list[BaseException] = []
 
@@ -238,30 +235,30 @@ def together(fabrics_C: list[Fabric], act: Callable[[Fabric], Any]) -> list[Any]
         raise errors[0]
     if any(thread.is_alive() for thread in threads):
         faulthandler.dump_traceback(2)
-        raise AssertionError("the clusters wait for each other")
+        raise AssertionError("the clusters deadlocked")
     return results
 
 
-class Ends:
-    """A cluster's ends of its links."""
+class FaultInjector:
+    """Injects faults into one cluster's links."""
 
     def __init__(self, fabric: Fabric, *, side: bool) -> None:
         self._rail: Any = fabric._side if side else fabric._rail
-        self._attendance: Any = fabric._member
+        self._membership: Any = fabric._member
         self._side = side
 
     def tamper(self, intercept: Intercept) -> None:
-        """Change or swallow what is sent, until the clusters meet anew; before they have met, after that."""
-        if not (links := self._attendance.links[self._side]):
-            self._attendance.next[self._side] = intercept
+        """Modify or drop outgoing messages on the current links, or on the first links if none exist yet."""
+        if not (links := self._membership.links[self._side]):
+            self._membership.next[self._side] = intercept
         for link in links.values():
             link.intercept = intercept
 
     def drop(self) -> None:
-        """Close them."""
+        """Close the links."""
         self._rail.drop()
 
 
-def ends_of(fabric: Fabric, *, side: bool = False) -> Ends:
-    """Those of a fabric's rail, or of its side rail."""
-    return Ends(fabric, side=side)
+def ends_of(fabric: Fabric, *, side: bool = False) -> FaultInjector:
+    """Return a fault injector for the fabric's main or side rail."""
+    return FaultInjector(fabric, side=side)

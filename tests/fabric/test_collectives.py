@@ -1,4 +1,4 @@
-"""Collectives of whole vectors: sums among all or some clusters, to the bit and to the byte."""
+"""Tests for cross-cluster collectives: bit-identical results, exact byte counts and the side rail."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.patience import patient
 
 
 def sent(fabric: Fabric) -> int:
-    """Payload bytes since the last call."""
+    """Return the payload bytes sent since the last call."""
     return sum(traffic.sent for traffic in fabric.meter.drain().values())
 
 
@@ -28,7 +28,8 @@ def sent(fabric: Fabric) -> int:
     size=st.sampled_from([0, 1, 7, 64, LARGE]),
     act=st.sampled_from([all_reduce, butterfly]),
 )
-def test_sums_among_some(clusters: int, out: set[int], size: int, act: Any) -> None:
+@pytest.mark.slow
+def test_all_reduce_over_a_subset_of_clusters(clusters: int, out: set[int], size: int, act: Any) -> None:
     among = tuple(cluster for cluster in range(clusters) if cluster not in out) or (0,)
     vectors = [torch.randn(size, generator=torch.Generator().manual_seed(at)) for at in range(clusters)]
     expected = torch.stack([vectors[cluster].double() for cluster in among]).sum(0)
@@ -36,7 +37,7 @@ def test_sums_among_some(clusters: int, out: set[int], size: int, act: Any) -> N
     def run(fabric: Fabric) -> Any:
         vector = vectors[fabric.cluster].clone()
         fabric.begin_step(0)
-        for _ in range(2):  # the numbering of exchanges stays in step for those who take no part
+        for _ in range(2):  # non-participants must keep their sequence numbers aligned
             vector = vectors[fabric.cluster].clone()
             ok, _ = fabric.collective(act, vector, "trunk", among).wait()
             assert ok
@@ -52,30 +53,30 @@ def test_sums_among_some(clusters: int, out: set[int], size: int, act: Any) -> N
 
 
 @pytest.mark.parametrize("clusters", [2, 3, 4, 8])
-def test_bytes(clusters: int) -> None:
+def test_bytes_sent_match_the_closed_forms(clusters: int) -> None:
     """Ring-equivalent all-reduce 2 (C - 1) / C S, all-gather (C - 1) S, butterfly log2 C S, mixing S."""
-    size = 840  # divisible by all of them
+    size = 840  # divisible by every cluster count
 
     def run(fabric: Fabric) -> Any:
         fabric.begin_step(0)
-        found = []
-        everybody = fabric.everybody
+        ratios = []
+        among = fabric.all_clusters
         for act, more in ((all_reduce, ()), (butterfly, ()), (mixing_round, (0,))):
-            fabric.collective(act, torch.ones(size), "trunk", everybody, *more).wait()
-            found.append(sent(fabric) / (4 * size))
-        fabric.collective(all_gather, torch.ones(100, dtype=torch.uint8), "trunk", everybody).wait()
-        return [*found, sent(fabric) / 100]
+            fabric.collective(act, torch.ones(size), "trunk", among, *more).wait()
+            ratios.append(sent(fabric) / (4 * size))
+        fabric.collective(all_gather, torch.ones(100, dtype=torch.uint8), "trunk", among).wait()
+        return [*ratios, sent(fabric) / 100]
 
-    for found in together(fabrics(clusters), run):
+    for ratios in together(fabrics(clusters), run):
         rounds = {2: 1, 4: 2, 8: 3}.get(clusters)
-        assert found[0] == pytest.approx(2 * (clusters - 1) / clusters)
-        assert found[1] == rounds if rounds else found[1] <= 2
-        assert found[2:] == [1, clusters - 1]
+        assert ratios[0] == pytest.approx(2 * (clusters - 1) / clusters)
+        assert ratios[1] == rounds if rounds else ratios[1] <= 2
+        assert ratios[2:] == [1, clusters - 1]
 
 
 @pytest.mark.parametrize("clusters", range(1, 9))
-def test_mixing_keeps_the_mean_and_comes_together(clusters: int) -> None:
-    """With 2^m clusters m rounds are an exact average; with others copies come closer and the mean stays."""
+def test_mixing_preserves_the_mean_and_converges(clusters: int) -> None:
+    """With 2^m clusters, m rounds give the exact average."""
     values = torch.arange(1.0, clusters + 1)
 
     def run(fabric: Fabric) -> Any:
@@ -83,7 +84,7 @@ def test_mixing_keeps_the_mean_and_comes_together(clusters: int) -> None:
         seen = []
         for number in range(12):
             fabric.begin_step(number)
-            fabric.collective(mixing_round, vector, "trunk", fabric.everybody, number).wait()
+            fabric.collective(mixing_round, vector, "trunk", fabric.all_clusters, number).wait()
             seen.append(float(vector[0]))
         return seen
 
@@ -96,49 +97,48 @@ def test_mixing_keeps_the_mean_and_comes_together(clusters: int) -> None:
 
 
 def test_gathers_payloads_of_any_size() -> None:
-    """pytorch#156627: clusters give as much as they have, nothing included."""
+    """Payload sizes may differ between clusters and may be zero (pytorch#156627)."""
     payloads = [torch.full((size,), size % 251, dtype=torch.uint8) for size in (0, 3, 2 * LARGE)]
 
     def run(fabric: Fabric) -> Any:
         fabric.begin_step(0)
         return fabric.collective(all_gather, payloads[fabric.cluster], "trunk", (0, 1, 2)).wait()
 
-    for ok, heard in together(fabrics(3), run):
+    for ok, received in together(fabrics(3), run):
         assert ok
-        assert all(torch.equal(one, other) for one, other in zip(heard, payloads, strict=True))
+        assert all(torch.equal(one, other) for one, other in zip(received, payloads, strict=True))
 
 
-def test_what_goes_beside_a_step_ends_with_it() -> None:
+def test_step_failure_aborts_an_overlapped_collective() -> None:
     """The other cluster is stuck, and sends nothing on either rail."""
-    through = threading.Event()
+    done = threading.Event()
 
     def run(fabric: Fabric) -> Any:
         fabric.begin_step(0)
         if fabric.cluster:
-            return through.wait(patient(10.0))
+            return done.wait(patient(10.0))
         assert fabric._side is not None
         fabric._side._patience_s = 1e3
-        beside = fabric.beside(all_reduce, torch.ones(10), "trunk", fabric.everybody)
-        fabric.collective(all_reduce, torch.ones(3), "trunk", fabric.everybody).wait()
-        ok, _ = beside.wait()
-        through.set()
+        overlapped = fabric.overlapped_collective(all_reduce, torch.ones(10), "trunk", fabric.all_clusters)
+        fabric.collective(all_reduce, torch.ones(3), "trunk", fabric.all_clusters).wait()
+        ok, _ = overlapped.wait()
+        done.set()
         return ok, "sent nothing" in str(fabric.failure)
 
     assert together(fabrics(2, timeout_s=0.3), run) == [(False, True), True]
 
 
-def test_side_rail_outlasts_steps_and_fails_by_itself() -> None:
-    """A transfer on the side rail flies while steps go on; its failure fails no step."""
+def test_side_rail_transfer_spans_steps_and_fails_independently() -> None:
 
     barrier = threading.Barrier(2)
 
     def run(fabric: Fabric) -> Any:
         fabric.begin_step(0)
         vector = torch.ones(10) * (fabric.cluster + 1)
-        transfer = fabric.collective(all_reduce, vector, "trunk", fabric.everybody, side_step=0)
+        transfer = fabric.collective(all_reduce, vector, "trunk", fabric.all_clusters, side_step=0)
         for step in (1, 2):
             fabric.begin_step(step)
-            fabric.collective(all_reduce, torch.ones(3), "trunk", fabric.everybody).wait()
+            fabric.collective(all_reduce, torch.ones(3), "trunk", fabric.all_clusters).wait()
         ok, _ = transfer.wait()
         assert ok
         assert vector[0] == 3.0
@@ -146,9 +146,9 @@ def test_side_rail_outlasts_steps_and_fails_by_itself() -> None:
             assert fabric._side is not None
             fabric._side.drop()
         fabric.begin_step(3)
-        transfer = fabric.collective(all_reduce, vector, "trunk", fabric.everybody, side_step=3)
+        transfer = fabric.collective(all_reduce, vector, "trunk", fabric.all_clusters, side_step=3)
         ok, _ = transfer.wait()
-        barrier.wait()  # a quorum, which waits longer than a message may take
-        return ok, fabric.verdict(2, []).outcome
+        barrier.wait()  # keep the vote from timing out
+        return ok, fabric.vote(2, []).outcome
 
     assert together(fabrics(2, timeout_s=1.0), run) == [(False, 2), (False, 2)]

@@ -1,4 +1,4 @@
-"""A verdict that breaks off reaches some clusters and not others. All that are left come to the same all the same."""
+"""Tests that the surviving clusters agree when an interrupted commit vote reaches only some of them."""
 
 from __future__ import annotations
 
@@ -17,16 +17,18 @@ from tests.patience import patient
 from tests.sync.copies import AVERAGE, SIZES, Copy, synced
 
 NEVER_S = 3600.0
-"""A time-out that nobody may need."""
+"""A timeout so long that no test can pass by waiting for it."""
 BOB = 1
 
 
 class DeadError(Exception):
-    """Bob's end."""
+    """Simulates the crash of cluster bob."""
 
 
-def break_off(fabric: Fabric, number: int, hearing: tuple[int, ...], *, dies: bool, through: Barrier) -> None:
-    """Bob says his verdict of that number to some only. When he and they have heard all, he or his links are gone."""
+def interrupt_vote(
+    fabric: Fabric, number: int, recipients: tuple[int, ...], *, dies: bool, barrier: Barrier
+) -> None:
+    """Deliver bob's `number`-th vote only to `recipients`, and then crash bob or drop its links."""
     rail: Any = fabric._rail
     exchange, seen = rail.exchange, 0
 
@@ -35,34 +37,34 @@ def break_off(fabric: Fabric, number: int, hearing: tuple[int, ...], *, dies: bo
         seen += kind == "verdict"
         if kind != "verdict" or seen != number:
             return exchange(kind, *arguments, **options)
-        heard = exchange(kind, *arguments, to=hearing if fabric.cluster == BOB else None)
-        through.wait(patient(30.0))
+        received = exchange(kind, *arguments, to=recipients if fabric.cluster == BOB else None)
+        barrier.wait(patient(30.0))
         if fabric.cluster == BOB:
             if dies:
                 raise DeadError
             rail.drop()
-        return heard
+        return received
 
-    if fabric.cluster in (BOB, *hearing):
+    if fabric.cluster in (BOB, *recipients):
         rail.exchange = partly
 
 
 def survivors(
-    size: int, run: Callable[[Fabric], Any], number: int, hearing: tuple[int, ...], *, dies: bool
+    size: int, run: Callable[[Fabric], Any], number: int, recipients: tuple[int, ...], *, dies: bool
 ) -> list[Any]:
-    """What `run` returns on those that are left."""
-    through = Barrier(1 + len(hearing))
+    """Run `run` with an interrupted vote, and return the results of the surviving clusters."""
+    barrier = Barrier(1 + len(recipients))
 
     def live(fabric: Fabric) -> Any:
-        break_off(fabric, number, hearing, dies=dies, through=through)
+        interrupt_vote(fabric, number, recipients, dies=dies, barrier=barrier)
         try:
             return run(fabric)
         except DeadError:
             fabric.leave()
             return None
 
-    found = together(fabrics(size, timeout_s=NEVER_S), live)
-    return [each for cluster, each in enumerate(found) if not (dies and cluster == BOB)]
+    results = together(fabrics(size, timeout_s=NEVER_S), live)
+    return [result for cluster, result in enumerate(results) if not (dies and cluster == BOB)]
 
 
 def summed(fabric: Fabric) -> float:
@@ -72,53 +74,55 @@ def summed(fabric: Fabric) -> float:
 
 
 def train(fabric: Fabric, *, sums: bool, merges: str) -> list[Any]:
-    """As a run does: a step is tried until it holds, a merge once. What held, and who was thought to be there then."""
-    held: list[Any] = []
+    """Retry each step until it commits, and try each outer step once. Return the committed results and quorums."""
+    committed: list[Any] = []
     for step in range(4):
-        fabric.meet(step)
+        fabric.rendezvous(step)
         for _ in range(3):
-            with fabric.meeting(step) as meeting:
+            with fabric.commit_scope(step) as scope:
                 total = summed(fabric) if sums else 0.0
-                verdict = meeting.decide(OK, [1.0 + step])
-            if verdict.outcome != FAILED:
+                vote = scope.vote(OK, [1.0 + step])
+            if vote.outcome != FAILED:
                 break
-        held.append((verdict, total, fabric.present))
+        committed.append((vote, total, fabric.present))
         if merges:
-            with fabric.meeting(step + 1) as meeting:
-                if meeting.decide().outcome == OK:
+            with fabric.commit_scope(step + 1) as scope:
+                if scope.vote().outcome == OK:
                     total = summed(fabric) if merges == "sum" else 0.0
-                    if meeting.decide().outcome == OK:
-                        held.append((step, total))
-    assert [each[0].outcome for each in held if len(each) == 3] == [OK] * 4
-    return held
+                    if scope.vote().outcome == OK:
+                        committed.append((step, total))
+    assert [result[0].outcome for result in committed if len(result) == 3] == [OK] * 4
+    return committed
 
 
-ENDS = pytest.mark.parametrize("dies", [True, False], ids=["dies", "is cut off"])
+FAILURE_MODES = pytest.mark.parametrize("dies", [True, False], ids=["dies", "is cut off"])
 
 
-@pytest.mark.parametrize(("size", "hearing"), [(3, (0,)), (3, ()), (4, (0, 3))])
-@ENDS
-@pytest.mark.parametrize("merges", ["", "sum", "verdicts only"])
-@pytest.mark.parametrize("sums", [True, False], ids=["steps sum", "steps only decide"])
-def test_all_take_the_same_steps(
-    size: int, hearing: tuple[int, ...], dies: bool, merges: str, sums: bool
+@pytest.mark.parametrize(("size", "recipients"), [(3, (0,)), (3, ()), (4, (0, 3))])
+@FAILURE_MODES
+@pytest.mark.parametrize("merges", ["", "sum", "votes only"])
+@pytest.mark.parametrize("sums", [True, False], ids=["with all-reduce", "without all-reduce"])
+@pytest.mark.slow
+def test_survivors_commit_the_same_steps(
+    size: int, recipients: tuple[int, ...], dies: bool, merges: str, sums: bool
 ) -> None:
-    """Who has heard it goes on, and fails in whatever follows, before the others learn anything."""
+    """Clusters that completed the vote continue, and fail in their next exchange before their peers recover."""
     for number in (1, 2, 3):
         first, *others = survivors(
-            size, lambda fabric: train(fabric, sums=sums, merges=merges), number, hearing, dies=dies
+            size, lambda fabric: train(fabric, sums=sums, merges=merges), number, recipients, dies=dies
         )
         assert others == [first] * len(others), number
-        if hearing and number == 1:
+        if recipients and number == 1:
             assert first[0][0].present == tuple(range(size))
         assert not merges or first[-1][0] == 3
 
 
-@ENDS
+@FAILURE_MODES
 @pytest.mark.parametrize("overlap", [0, 1])
-@pytest.mark.parametrize("meets", [True, False], ids=["tokens travel", "tokens stay"])
-def test_all_make_the_same_merges(dies: bool, overlap: int, meets: bool) -> None:
-    """Nobody is a round apart, and the trunks are equal at the end."""
+@pytest.mark.parametrize("dispatches", [True, False], ids=["cross-cluster dispatch", "local routing"])
+@pytest.mark.slow
+def test_survivors_apply_the_same_outer_steps(dies: bool, overlap: int, dispatches: bool) -> None:
+    """No cluster skips or repeats a round, and the final trunk weights are equal."""
 
     def run(fabric: Fabric) -> Any:
         copy = Copy(SIZES, 0.0)
@@ -126,18 +130,18 @@ def test_all_make_the_same_merges(dies: bool, overlap: int, meets: bool) -> None
         merged = []
         for step in range(10):
             if not sync.is_under_way:
-                fabric.meet(step)
-            while meets:
-                with fabric.meeting(step) as meeting:
+                fabric.rendezvous(step)
+            while dispatches:
+                with fabric.commit_scope(step) as scope:
                     summed(fabric)
-                    if meeting.decide().outcome == OK:
+                    if scope.vote().outcome == OK:
                         break
             copy.flat += 1.0 + fabric.cluster
             reports = sync.after_step(step + 1, 10, last=step == 9)
             merged += [(report.step, report.outcome) for report in reports]
         return merged, copy.flat.tolist()
 
-    for number in range(1, 7 if meets else 4):
+    for number in range(1, 7 if dispatches else 4):
         first, *others = survivors(3, run, number, (0,), dies=dies)
         assert others == [first] * len(others), number
         assert first[0][-1] == (10, "merged")

@@ -1,4 +1,4 @@
-"""Emulated links: rate, delay, jitter and loss per direction, and time that passes while the caller computes."""
+"""Tests for link emulation: bandwidth, latency, jitter, loss and overlap with computation."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.fabric.pair import fabrics, together
 from tests.patience import patient
 
 SLACK_S = patient(0.02)
-"""Calls themselves take time, more so on a busy machine."""
+"""The timing tolerance, which covers call overhead on a busy machine."""
 Emulators = Callable[..., LinkEmulator]
 
 
 def topology(forth: dict[str, str], back: dict[str, str] | None = None) -> Topology:
-    """Clusters ada and bob with these links."""
+    """Build a two-cluster topology with the given link in each direction."""
     return Topology.from_dict(
         {
             "clusters": [{"name": "ada", "processes": 1}, {"name": "bob", "processes": 1}],
@@ -52,14 +52,14 @@ def emulators() -> Iterator[Emulators]:
 SLOW = {"bandwidth": "8 Mbit/s", "one_way": "50 ms"}
 
 
-def test_a_message_takes_its_bytes_and_the_delay(emulators: Emulators) -> None:
+def test_delivery_time_is_transmission_plus_latency(emulators: Emulators) -> None:
     link = emulators(topology(SLOW))
     began = time.monotonic()
     assert link.reserve(1, 100_000) - began == pytest.approx(0.1 + 0.05, abs=SLACK_S)
 
 
 def test_tokens_share_the_link_with_a_long_transfer(emulators: Emulators) -> None:
-    """They do not queue behind what the side rail sends; while that lasts, each gets half of the rate."""
+    """The main rail does not queue behind the side rail, but gets half the bandwidth while both are busy."""
     fleet = topology(SLOW)
     main, side = emulators(fleet), emulators(fleet, side=True)
     began = time.monotonic()
@@ -69,7 +69,7 @@ def test_tokens_share_the_link_with_a_long_transfer(emulators: Emulators) -> Non
 
 
 def test_concurrent_senders_share_the_rate(emulators: Emulators) -> None:
-    """Two gateways of one cluster: the second message leaves when the first has left; the delay is not queued for."""
+    """Transmission times of two gateways add up, but their latencies overlap."""
     fleet = topology(SLOW)
     one, other = emulators(fleet), emulators(fleet)
     began = time.monotonic()
@@ -98,23 +98,23 @@ def test_jitter_is_bounded(emulators: Emulators) -> None:
 
 
 def test_loss_lowers_the_rate() -> None:
-    """Mathis: 1460 bytes a round trip times sqrt(1.5 / loss)."""
+    """The Mathis limit is 1460 bytes per round trip times sqrt(1.5 / loss)."""
     assert lossy_rate(0.0, 0.1) == float("inf")
     assert lossy_rate(0.015, 0.1) == pytest.approx(146_000.0)
 
 
 def test_a_transfer_hides_behind_computation() -> None:
-    """Its exposed time shrinks by what the caller computes meanwhile; both add up to the whole."""
+    """Computation reduces the exposed time, and exposed plus hidden time equals the transfer time."""
     fleet = topology({"bandwidth": "1 Gbit/s", "one_way": "200 ms"})
 
-    def travel(busy_s: float) -> Callable[[Fabric], Any]:
+    def dispatch(busy_s: float) -> Callable[[Fabric], Any]:
         def act(fabric: Fabric) -> Any:
             counts = [0, 0]
             counts[1 - fabric.cluster] = 1
             fabric.begin_step(0)
             fabric.clock.reset()
             transfer = fabric.open_route(torch.zeros(1, 8, dtype=torch.uint8), counts)
-            time.sleep(busy_s)  # any work that is not the fabric's
+            time.sleep(busy_s)  # stands in for computation
             transfer.wait()
             clock = fabric.clock.reset()
             return clock.exposed_s, clock.hidden_s
@@ -123,7 +123,7 @@ def test_a_transfer_hides_behind_computation() -> None:
 
     for busy_s in (0.0, 0.15, 0.4):
         clusters = fabrics(2, topology=fleet, key=uuid4().hex)
-        for exposed_s, hidden_s in together(clusters, travel(busy_s)):
+        for exposed_s, hidden_s in together(clusters, dispatch(busy_s)):
             assert exposed_s == pytest.approx(max(0.0, 0.2 - busy_s), abs=5 * SLACK_S)
             assert exposed_s + hidden_s == pytest.approx(0.2, abs=5 * SLACK_S)
         for fabric in clusters:

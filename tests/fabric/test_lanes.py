@@ -1,4 +1,4 @@
-"""Lanes, and the regrouping of rows between lane members and clusters."""
+"""Tests for lane layouts and for regrouping token rows between lane members and clusters."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_every_rank_is_on_one_lane_with_one_gateway(size: int, rails: int) -> No
 
 @given(stages=st.integers(1, 4), widths=st.lists(st.integers(1, 5), min_size=2, max_size=3), data=st.data())
 def test_a_rail_stays_within_a_stage(stages: int, widths: list[int], data: st.DataObject) -> None:
-    """In clusters of any width: the same rail is the same stage everywhere, and each rail has one gateway."""
+    """A rail serves the same pipeline stage in clusters of any size, with one gateway in each."""
     rails = stages * data.draw(st.integers(1, min(widths)))
     stage_of_rail: dict[int, set[int]] = {}
     for width in widths:
@@ -48,7 +48,7 @@ def test_shares_tile_the_arrived_rows(total: int, size: int) -> None:
 
 @given(counts_LC=st.lists(st.lists(st.integers(0, 4), min_size=3, max_size=3), min_size=1, max_size=4))
 def test_split_by_member_is_the_inverse_of_group_by_cluster(counts_LC: list[list[int]]) -> None:
-    """pytorch#43256: counts of zero anywhere."""
+    """Includes zero counts in any position (pytorch#43256)."""
     width = 3
     members = [
         (torch.arange(sum(counts) * width, dtype=torch.int64) + 50 * index).to(torch.uint8).view(-1, width)
@@ -62,8 +62,7 @@ def test_split_by_member_is_the_inverse_of_group_by_cluster(counts_LC: list[list
         assert torch.equal(one, other)
 
 
-def test_a_failure_is_located_once() -> None:
-    """By the cluster that it happened to; who hears of it from there does not add its own place."""
+def test_route_label_is_added_to_an_error_only_once() -> None:
     route = Route([], where="layer 1")
-    assert str(route.located(ExchangeError("a link broke"))) == "layer 1: a link broke"
-    assert str(route.located(ExchangeError("layer 0: a link broke", lost=True))) == "layer 0: a link broke"
+    assert str(route.with_label(ExchangeError("a link broke"))) == "layer 1: a link broke"
+    assert str(route.with_label(ExchangeError("layer 0: a link broke", lost=True))) == "layer 0: a link broke"

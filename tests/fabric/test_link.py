@@ -1,4 +1,4 @@
-"""Messages over one connection and over several."""
+"""Tests for links over one or several TCP connections."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ PART = 1 << 18
 
 
 def ends(streams: int) -> tuple[Link, Link, list[tuple[socket.socket, socket.socket]]]:
-    """Of one link."""
+    """Return both ends of a link with `streams` connections, and the underlying socket pairs."""
     pairs = [socket.socketpair() for _ in range(streams)]
     ada, bob = (
-        Link(mine[0], name, beside=mine[1:])
-        for name, mine in (("bob", [pair[0] for pair in pairs]), ("ada", [pair[1] for pair in pairs]))
+        Link(sockets[0], name, extra=sockets[1:])
+        for name, sockets in (("bob", [pair[0] for pair in pairs]), ("ada", [pair[1] for pair in pairs]))
     )
     return ada, bob, pairs
 
 
 def exchange(link: Link, bodies: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Send these, and take as many."""
-    heard = []
+    """Send each body while receiving one from the peer, and return the received bodies."""
+    received = []
     for number, body in enumerate(bodies):
         link.put(Frame(0, number, 0, body.numel()), body)
-        (moved,) = move([link], [link], patient(20.0), lambda *_: None).values()
+        (moved,) = move([link], [link], patient(20.0)).values()
         assert moved[0].sequence == number
-        heard.append(moved[1])
-    return heard
+        received.append(moved[1])
+    return received
 
 
 @pytest.mark.parametrize("streams", [1, 2, 5])
@@ -45,16 +45,16 @@ def test_messages_of_any_size_arrive_whole(streams: int) -> None:
     sizes = [0, 1, PART - 1, PART, 7 * PART + 13, 3, 2 * PART]
     bodies = [torch.randint(0, 256, (size,), dtype=torch.uint8) for size in sizes]
     others = bodies[::-1]
-    heard: dict[str, Any] = {}
-    thread = threading.Thread(target=lambda: heard.update(bob=exchange(bob, others)))
+    received: dict[str, Any] = {}
+    thread = threading.Thread(target=lambda: received.update(bob=exchange(bob, others)))
     thread.start()
-    heard["ada"] = exchange(ada, bodies)
+    received["ada"] = exchange(ada, bodies)
     thread.join(patient(20.0))
-    assert all(map(torch.equal, heard["ada"], others))
-    assert all(map(torch.equal, heard["bob"], bodies))
-    ada.close("it has seen enough")
-    with pytest.raises(LinkError, match="it has seen enough"):
-        move([], [bob], patient(5.0), lambda *_: None)
+    assert all(map(torch.equal, received["ada"], others))
+    assert all(map(torch.equal, received["bob"], bodies))
+    ada.close("shutting down")
+    with pytest.raises(LinkError, match="shutting down"):
+        move([], [bob], patient(5.0))
     bob.close()
 
 
@@ -65,13 +65,13 @@ def test_one_connection_of_several_breaks() -> None:
     pairs[2][1].close()
     assert not ada.is_open
     with pytest.raises(LinkError, match="cluster bob closed the link"):
-        move([ada], [], patient(5.0), lambda *_: None)
+        move([ada], [], patient(5.0))
     for link in (ada, bob):
         link.close()
 
 
 @pytest.mark.parametrize(
-    ("link", "rails", "found"),
+    ("link", "rails", "expected"),
     [
         ({"bandwidth": "1 Gbit/s", "rtt": "80 ms"}, 1, 8),
         ({"bandwidth": "1 Gbit/s", "rtt": "80 ms"}, 4, 2),
@@ -80,11 +80,15 @@ def test_one_connection_of_several_breaks() -> None:
         ({"bandwidth": "100 Mbit/s", "rtt": "100 ms", "loss": "0.01 %"}, 1, 7),
     ],
 )
-def test_streams_fill_the_path(link: dict[str, Any], rails: int, found: int) -> None:
+def test_default_stream_count_covers_the_bandwidth_delay_product(
+    link: dict[str, Any], rails: int, expected: int
+) -> None:
     fleet = Topology.from_dict(
         {
             "clusters": [{"name": name, "processes": 4} for name in ("ada", "bob")],
             "links": [{"between": ["ada", "bob"], **link}],
         }
     )
-    assert streams_between(fleet, "ada", "bob", rails) == streams_between(fleet, "bob", "ada", rails) == found
+    assert (
+        streams_between(fleet, "ada", "bob", rails) == streams_between(fleet, "bob", "ada", rails) == expected
+    )

@@ -1,4 +1,4 @@
-"""Where a gateway listens, where others are told to find it, and how it does without."""
+"""Tests for a gateway's listener addresses and for link setup through an object store."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ import torch
 
 from moe_fragment.fabric import FabricConfig
 from moe_fragment.fabric.link import LinkError, move
-from moe_fragment.fabric.membership import MAIN, SIDE, Membership, door_address
+from moe_fragment.fabric.membership import MAIN, SIDE, Membership, listener_address
 from moe_fragment.fabric.wire import Frame
 from tests.coordination.gateways import at_once
 from tests.patience import limits, patient
 
 
 @pytest.mark.parametrize(
-    ("configured", "coordinator", "found"),
+    ("configured", "coordinator", "expected"),
     [
         ("localhost", "localhost:1", ("127.0.0.1", "localhost")),
         ("127.0.0.1", "elsewhere:1", ("127.0.0.1", "127.0.0.1")),
@@ -31,10 +31,10 @@ from tests.patience import limits, patient
         ("unknown", "unknown:1", ("", "")),
     ],
 )
-def test_where_others_reach_a_gateway(
-    configured: str, coordinator: str, found: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+def test_bind_and_advertised_addresses(
+    configured: str, coordinator: str, expected: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A host's own name is a loopback address on Debian, which the other hosts must not be told."""
+    """Debian resolves its own hostname to a loopback address, which must not be advertised."""
     known = {"debian": "127.0.1.1", "elsewhere": "192.0.2.1", "localhost": "127.0.0.1"}
 
     def look_up(name: str, *_: Any) -> list[Any]:
@@ -43,17 +43,17 @@ def test_where_others_reach_a_gateway(
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (known.get(name, name), 0))]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    assert door_address(configured, coordinator) == found
+    assert listener_address(configured, coordinator) == expected
 
 
 def listening() -> set[Any]:
-    """Where this process takes TCP connections."""
-    found = psutil.Process().net_connections("inet")
-    return {connection.laddr for connection in found if connection.status == psutil.CONN_LISTEN}
+    """Return the TCP addresses on which this process listens."""
+    connections = psutil.Process().net_connections("inet")
+    return {connection.laddr for connection in connections if connection.status == psutil.CONN_LISTEN}
 
 
-def test_gateways_connect_through_a_store_and_nobody_listens(tmp_path: Path) -> None:
-    """More than a socket holds crosses both ways; when one says why it goes, the other hears it."""
+def test_object_store_links_need_no_listening_socket(tmp_path: Path) -> None:
+    """Large messages arrive in both directions, and the peer receives the reason for closing."""
     before, names = listening(), ("ada", "bob", "cyd")
     config = FabricConfig(through=str(tmp_path), **limits(heartbeat=10, exchange=20, quorum=30, join=40))
     body = torch.arange(1 << 20, dtype=torch.uint8)
@@ -66,33 +66,33 @@ def test_gateways_connect_through_a_store_and_nobody_listens(tmp_path: Path) -> 
             index=index,
             rail=0,
             rails=1,
-            life=names[index],
+            attempt=names[index],
             address="localhost",
             streams=[1, 1, 1],
             side=True,
             copies=False,
-            gone=lambda *_: None,
+            on_lost=lambda *_: None,
         )
-        found = membership.connect(membership.meet({}, patient(20.0), least=len(names)))
+        by_kind = membership.connect(membership.client.rendezvous({}, patient(20.0), least=len(names)))
         assert listening() == before
-        heard: list[torch.Tensor] = []
-        for place in (MAIN, SIDE):
-            links = found[place]
+        received: list[torch.Tensor] = []
+        for kind in (MAIN, SIDE):
+            links = by_kind[kind]
             for link in links.values():
                 link.put(Frame(0, 0, 0, body.numel()), body)
             moved = move(links.values(), links.values(), patient(20.0), lambda *_: None)
-            heard += [each for _, each in moved.values()]
+            received += [data for _, data in moved.values()]
             if index < 2:
-                with pytest.raises(LinkError, match="it has seen enough"):
+                with pytest.raises(LinkError, match="shutting down"):
                     move([], [links[2]], patient(20.0), lambda *_: None)
-                while links[2].is_open:  # until this side has seen the end too
+                while links[2].is_open:  # wait for end-of-file
                     time.sleep(0.01)
             for link in links.values():
-                link.close("it has seen enough")
+                link.close("shutting down")
         membership.leave()
         membership.close()
-        return heard
+        return received
 
-    for heard in at_once(*(lambda index=index: act(index) for index in range(len(names)))):  # type: ignore[misc]
-        assert len(heard) == 4
-        assert all(torch.equal(each, body) for each in heard)
+    for received in at_once(*(lambda index=index: act(index) for index in range(len(names)))):  # type: ignore[misc]
+        assert len(received) == 4
+        assert all(torch.equal(data, body) for data in received)

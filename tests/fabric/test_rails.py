@@ -1,4 +1,4 @@
-"""What a rail does with messages that are late, missing, of another exchange or of another size."""
+"""Tests for rail exchanges, including late, missing, out-of-sequence and wrongly sized messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.patience import patient
 
 
 def rows_of(fabric: Fabric, counts_C: list[int], width: int = 4) -> torch.Tensor:
-    """uint8 rows that say where they come from and go to."""
+    """Create uint8 rows whose values encode their source and destination cluster."""
     return torch.cat(
         [
             torch.full((count, width), 16 * fabric.cluster + cluster, dtype=torch.uint8)
@@ -35,11 +35,10 @@ def rows_of(fabric: Fabric, counts_C: list[int], width: int = 4) -> torch.Tensor
     ],
     ids=["all", "one", "none"],
 )
-def test_rows_go_there_and_back(counts_CC: list[list[int]]) -> None:
-    """pytorch#43256 and #88245: splits of zero, all of them zero; sglang#38773: an island without rows, and all of
-    them."""
+def test_dispatch_and_combine_round_trip(counts_CC: list[list[int]]) -> None:
+    """Includes empty splits (pytorch#43256, pytorch#88245) and clusters without any rows (sglang#38773)."""
 
-    def travel(fabric: Fabric) -> Any:
+    def dispatch(fabric: Fabric) -> Any:
         counts = counts_CC[fabric.cluster]
         rows = rows_of(fabric, counts)
         fabric.begin_step(0)
@@ -51,15 +50,15 @@ def test_rows_go_there_and_back(counts_CC: list[list[int]]) -> None:
         assert torch.equal(again, arrived)
         return arrived[:, 0].tolist()
 
-    arrived = together(fabrics(3), travel)
-    for here, values in enumerate(arrived):
+    arrived = together(fabrics(3), dispatch)
+    for target, values in enumerate(arrived):
         assert values == [
-            16 * there + here for there, counts in enumerate(counts_CC) for _ in range(counts[here])
+            16 * source + target for source, counts in enumerate(counts_CC) for _ in range(counts[target])
         ]
 
 
-def test_messages_larger_than_a_socket_holds() -> None:
-    def travel(fabric: Fabric) -> Any:
+def test_messages_larger_than_the_socket_buffer() -> None:
+    def dispatch(fabric: Fabric) -> Any:
         counts = [0, 0]
         counts[1 - fabric.cluster] = LARGE // 200 + fabric.cluster
         rows = torch.randint(0, 255, (sum(counts), 200), dtype=torch.uint8)
@@ -69,29 +68,29 @@ def test_messages_larger_than_a_socket_holds() -> None:
         traffic = fabric.meter.drain()[1 - fabric.cluster, "dispatch"]
         assert (traffic.sent, traffic.received) == (rows.numel(), arrived.numel())
 
-    together(fabrics(2), travel)
+    together(fabrics(2), dispatch)
 
 
-def exchange_and_judge(fabric: Fabric) -> tuple[str, int]:
-    """One dispatch and its answer, then the verdict; nothing may raise."""
+def exchange_and_vote(fabric: Fabric) -> tuple[str, int]:
+    """Run a dispatch, a combine and a commit vote. Return the failure message and the outcome."""
     counts = [0 if cluster == fabric.cluster else 2 for cluster in range(fabric.clusters)]
     rows = rows_of(fabric, counts)
     fabric.begin_step(7)
     route, arrived = fabric.open_route(rows, counts).wait()
     back = fabric.reverse(route, arrived, "combine").wait()
     assert back.shape == rows.shape
-    verdict = fabric.verdict(OK, [1.0])
-    why = str(fabric.failure or "")
-    if verdict.outcome == FAILED:
-        # As a run does. A link that closes in the middle of a message cannot say that the step is lost, and the other
-        # side waits for this meeting to learn it.
+    result = fabric.vote(OK, [1.0])
+    reason = str(fabric.failure or "")
+    if result.outcome == FAILED:
+        # Retry like the trainer. A link that closes mid-message cannot report the failed step, so the peer learns of
+        # it only at this rendezvous.
         fabric.begin_step(7)
-    return why, verdict.outcome
+    return reason, result.outcome
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_a_cluster_out_of_step_is_named(size: int) -> None:
-    """pytorch#117486: a wrong frame is an error that names the cluster, not a hang and not a wrong sum."""
+def test_out_of_sequence_cluster_is_reported(size: int) -> None:
+    """A mismatched header must not cause a hang or a wrong sum (pytorch#117486)."""
     clusters = fabrics(size, timeout_s=1.0)
 
     def shift(message: bytes) -> bytes:
@@ -100,14 +99,14 @@ def test_a_cluster_out_of_step_is_named(size: int) -> None:
         return wrong.encode() + message[48:]
 
     ends_of(clusters[1]).tamper(shift)
-    results = together(clusters, exchange_and_judge)
+    results = together(clusters, exchange_and_vote)
     assert [outcome for _, outcome in results] == [FAILED] * size
-    # By whoever noticed first; others may find its link closed before they have read bob's message.
+    # Only the first cluster to notice is sure to report it. Others may see a closed link first.
     named = "cluster bob is at exchange 4 (dispatch) of step 7, this cluster at exchange 1 (dispatch)"
-    assert any(named in said for said, _ in results)
+    assert any(named in text for text, _ in results)
 
 
-def test_a_wrong_count_is_named() -> None:
+def test_wrong_message_size_is_reported() -> None:
     """pytorch#117486: fewer rows come back than were sent."""
     clusters = fabrics(2, timeout_s=1.0)
 
@@ -118,31 +117,31 @@ def test_a_wrong_count_is_named() -> None:
         return Frame(frame.step, frame.sequence, frame.kind, 4).encode() + message[48:52]
 
     ends_of(clusters[1]).tamper(shorten)
-    (why, first), (_, second) = together(clusters, exchange_and_judge)
+    (reason, first), (_, second) = together(clusters, exchange_and_vote)
     assert (first, second) == (FAILED, FAILED)
-    assert "cluster bob sent 4 bytes in exchange 2 (combine) of step 7, expected 8" in why
+    assert "cluster bob sent 4 bytes in exchange 2 (combine) of step 7, expected 8" in reason
 
 
-def test_something_else_is_no_message() -> None:
+def test_invalid_frame_is_reported() -> None:
     clusters = fabrics(2, timeout_s=1.0)
     ends_of(clusters[1]).tamper(lambda message: bytes(len(message)))
-    (why, first), (_, second) = together(clusters, exchange_and_judge)
+    (reason, first), (_, second) = together(clusters, exchange_and_vote)
     assert (first, second) == (FAILED, FAILED)
-    assert "something else came in exchange 1 (dispatch) of step 7" in why
+    assert "received an invalid frame in exchange 1 (dispatch) of step 7" in reason
 
 
 def test_a_lost_message_fails_within_the_timeout() -> None:
-    """After the first failure nobody waits again in this step."""
+    """After the first failure, the step's remaining exchanges return immediately."""
     clusters = fabrics(2, timeout_s=0.5)
     ends_of(clusters[1]).tamper(lambda _message: None)
-    results = together(clusters, exchange_and_judge)
+    results = together(clusters, exchange_and_vote)
     assert [outcome for _, outcome in results] == [FAILED, FAILED]
-    # Ada has waited for bob's message as long as he for her next one: either may give up first.
+    # Both clusters start waiting at about the same time, so either may time out first.
     assert re.search(r"of step 7 failed: cluster (ada|bob) sent nothing for", results[0][0])
 
 
-def test_a_slower_cluster_is_waited_for() -> None:
-    """hivemind#676: it comes to each step three times as late as any message of one may be, and no step is lost."""
+def test_straggler_does_not_fail_the_step() -> None:
+    """One cluster starts each step three exchange timeouts late (hivemind#676)."""
 
     def run(fabric: Fabric) -> list[int]:
         outcomes = []
@@ -152,17 +151,17 @@ def test_a_slower_cluster_is_waited_for() -> None:
                 time.sleep(patient(0.6))
             for _ in range(3):
                 fabric.fleet_sum(torch.ones(1, dtype=torch.float64))
-            outcomes.append(fabric.verdict(OK, []).outcome)
+            outcomes.append(fabric.vote(OK, []).outcome)
         return outcomes
 
     assert together(fabrics(2, timeout_s=0.2, patience_s=20.0), run) == [[OK] * 3] * 2
 
 
-def test_after_a_failure_come_no_rows_and_zeros() -> None:
-    """A route opened before keeps its shapes: what was received in forward is what backward is asked for."""
+def test_transfers_after_a_failure_return_zeros_or_no_rows() -> None:
+    """An already open route keeps its shapes, so that the backward pass matches the forward pass."""
     clusters = fabrics(2, timeout_s=1.0)
 
-    def travel(fabric: Fabric) -> Any:
+    def dispatch(fabric: Fabric) -> Any:
         counts = [0, 0]
         counts[1 - fabric.cluster] = 3
         rows = rows_of(fabric, counts) + 1
@@ -177,14 +176,14 @@ def test_after_a_failure_come_no_rows_and_zeros() -> None:
         assert nothing.shape == (0, rows.shape[1])
         assert torch.equal(fabric.reverse(new, nothing, "combine").wait(), torch.zeros_like(rows))
         vector = torch.ones(5)
-        fabric.collective(all_reduce, vector, "trunk", fabric.everybody).wait()
-        return fabric.verdict(OK, [2.0]).outcome
+        fabric.collective(all_reduce, vector, "trunk", fabric.all_clusters).wait()
+        return fabric.vote(OK, [2.0]).outcome
 
-    assert together(clusters, travel) == [FAILED, FAILED]
+    assert together(clusters, dispatch) == [FAILED, FAILED]
 
 
-def test_who_missed_a_failed_verdict_is_in_step_again() -> None:
-    """It hears of it when the others meet because of it, and does not wait for another meeting."""
+def test_cluster_that_missed_a_failed_vote_recovers() -> None:
+    """The cluster learns the result at the rendezvous caused by that failure, and needs no second one."""
 
     def run(fabric: Fabric) -> Any:
         outcomes = []
@@ -193,26 +192,26 @@ def test_who_missed_a_failed_verdict_is_in_step_again() -> None:
             fails = step == fabric.cluster == 0
             if fails:
                 ends_of(fabric).tamper(lambda _message: None)
-            outcomes.append(fabric.verdict(FAILED if fails else OK, []).outcome)
+            outcomes.append(fabric.vote(FAILED if fails else OK, []).outcome)
         return outcomes
 
     assert together(fabrics(2, timeout_s=1.0), run) == [[FAILED, OK, OK]] * 2
 
 
-def test_the_worst_outcome_wins_and_values_travel_exactly() -> None:
+def test_vote_returns_the_worst_outcome_and_exact_values() -> None:
     third = 1.0 / 3.0
 
-    def judge(fabric: Fabric) -> Any:
+    def vote(fabric: Fabric) -> Any:
         fabric.begin_step(0)
-        return fabric.verdict(2 - fabric.cluster % 2, [third * (fabric.cluster + 1), float("inf")])
+        return fabric.vote(2 - fabric.cluster % 2, [third * (fabric.cluster + 1), float("inf")])
 
-    for verdict in together(fabrics(3), judge):
-        assert verdict.outcome == 1
-        assert verdict.values_CV == [[third * (index + 1), float("inf")] for index in range(3)]
+    for result in together(fabrics(3), vote):
+        assert result.outcome == 1
+        assert result.values_CV == [[third * (index + 1), float("inf")] for index in range(3)]
 
 
-def test_fleet_sum_is_equal_to_the_bit() -> None:
-    """pytorch#162338: sums, not averages."""
+def test_fleet_sum_is_bit_identical() -> None:
+    """The result must be a sum, not an average (pytorch#162338)."""
 
     def total(fabric: Fabric) -> Any:
         fabric.begin_step(0)

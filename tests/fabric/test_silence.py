@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from moe_fragment.coordination import activity
-from moe_fragment.coordination.membership_state import Caller, Question, Roll, Visit
+from moe_fragment.coordination.membership_state import Gateway, MembershipState, RendezvousRequest, Request
 from moe_fragment.coordination.protocol import Message
 from moe_fragment.fabric import Fabric, link, nccl, threads
 from moe_fragment.fabric.wire import Frame
@@ -72,23 +72,23 @@ def test_local_work_counts_only_up_to_its_limit_and_not_while_waiting() -> None:
 
 def test_only_the_progress_of_members_extends_a_wait() -> None:
     now_s, answers = 0.0, list[Message]()
-    roll = Roll(2, lambda: now_s)
-    ada, bob, newcomer = (Caller(name, 0, name, "", answers.append) for name in ("ada", "bob", "cyd"))
+    state = MembershipState(2, lambda: now_s)
+    ada, bob, newcomer = (Gateway(name, 0, name, "", answers.append) for name in ("ada", "bob", "cyd"))
     for member in (ada, bob):
-        roll.enter(member, rails=1)
-        roll.visit(Visit(None, Question(member, 1, 600.0)))
-    roll.enter(newcomer, rails=1)
+        state.register(member, rails=1)
+        state.rendezvous(RendezvousRequest(None, Request(member, 1, 600.0)))
+    state.register(newcomer, rails=1)
     answers.clear()
-    roll.ask(Question(ada, 2, 600.0, 600.0), "saved", None, ["ada", "bob"])
+    state.all_gather(Request(ada, 2, 600.0, 600.0), "saved", None, ["ada", "bob"])
     now_s, bob.is_loading = 30.0, True
-    assert roll.silent(5.0) == [ada, newcomer]
+    assert state.silent(5.0) == [ada, newcomer]
     for worker in (bob, bob, bob, newcomer, newcomer):
         assert not answers
         now_s += 500.0
-        roll.record_progress(worker)
-        roll.settle()
+        state.record_progress(worker)
+        state.resolve()
     assert [answer["said"] for answer in answers] == [["ada"]]
-    assert bob in roll.silent(5.0)
+    assert bob in state.silent(5.0)
 
 
 @pytest.mark.parametrize("cause", ["loading", "saving", "slow link"])
@@ -110,7 +110,7 @@ def test_peers_wait_for_a_cluster_that_makes_progress(monkeypatch: pytest.Monkey
     def act(fabric: Fabric) -> list[int]:
         if cause == "slow link":
             body, peers = torch.zeros(size, dtype=torch.uint8), () if fabric.cluster == 2 else (0, 1)
-            fabric.over_the_rail(
+            fabric.run_on_rail(
                 lambda rail: rail.exchange("trunk", [body] * 3, "trunk", to=peers, source=peers)
             )
         elif fabric.cluster == 1:

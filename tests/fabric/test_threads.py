@@ -1,4 +1,4 @@
-"""A fleet of threads computes what the whole model computes, and ends when a cluster fails."""
+"""Tests for `in_threads`: parity with the unsharded model, and error propagation."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from tests.patience import patient
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:The 'warn' method is deprecated"
-)  # torchft's, at every quorum
+)  # raised by torchft at every quorum
 
 
-def test_logits_of_the_fragments_are_those_of_the_whole_model() -> None:
+def test_sharded_logits_match_the_full_model() -> None:
     model, fleet = build("qwen3").eval(), topology_of((1, 1))
     placement = place_experts(fleet, num_experts=EXPERTS, layers=LAYERS)
     tokens = torch.randint(0, VOCABULARY, (2, 9), generator=torch.Generator().manual_seed(1))
@@ -30,30 +30,30 @@ def test_logits_of_the_fragments_are_those_of_the_whole_model() -> None:
     def logits(fabric: Fabric) -> torch.Tensor:
         with torch.no_grad():
             part = fragment(copy.deepcopy(model), placement, fabric)
-            found = part(input_ids=tokens).logits
+            output = part(input_ids=tokens).logits
         assert fabric.meter.drain()[1 - fabric.cluster, "dispatch"].sent > 0
-        return found
+        return output
 
     with torch.no_grad():
         whole = model(input_ids=tokens).logits
-    found = in_threads(fleet, logits)
-    assert list(found) == ["ada", "bob"]
-    for part in found.values():
+    output = in_threads(fleet, logits)
+    assert list(output) == ["ada", "bob"]
+    for part in output.values():
         torch.testing.assert_close(part, whole, rtol=0, atol=1e-6)
     assert not dist.is_initialized()
 
 
-def test_what_one_cluster_raises_ends_all_at_once() -> None:
-    """Also the one that waits for its tokens to come back."""
+def test_error_in_one_cluster_aborts_all_clusters() -> None:
+    """Includes a cluster that is blocked in a token dispatch."""
 
     def act(fabric: Fabric) -> None:
         if fabric.cluster:
-            raise RuntimeError("bob had enough")
+            raise RuntimeError("bob failed")
         rows = torch.zeros(4, 8, dtype=torch.uint8)
         fabric.open_route(rows, [0, 4]).wait()
 
     started = time.monotonic()
-    with pytest.raises(RuntimeError, match="bob had enough"):
+    with pytest.raises(RuntimeError, match="bob failed"):
         in_threads(topology_of((1, 1)), act)
     assert time.monotonic() - started < patient(30.0)  # exchanges wait for 60 s
     assert not dist.is_initialized()

@@ -1,4 +1,4 @@
-"""Waits are told from hidden time by the clock of whatever computes."""
+"""Tests for the accounting of exposed and hidden communication time."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ import torch
 from moe_fragment.fabric import Transfer, WaitClock, transfer
 
 
-class Queue:
-    """An accelerator's: its events come when it is through with what was queued before them."""
+class FakeStream:
+    """A simulated accelerator stream whose events complete after the work queued before them."""
 
     def __init__(self) -> None:
         self.busy_until_s = self.now_s = 0.0
 
     def work(self, seconds: float) -> None:
-        """Queue some."""
+        """Queue a kernel that runs for `seconds`."""
         self.busy_until_s = max(self.busy_until_s, self.now_s) + seconds
 
     def event(self, *_: object, **_options: object) -> mock.Mock:
-        """Stands for `torch.Event`."""
+        """Create a mock `torch.Event` on this stream."""
         event = mock.Mock()
 
         def record() -> None:
@@ -35,27 +35,25 @@ class Queue:
         return event
 
 
-class Later(Future):
-    """The result comes when the host has waited so long for it."""
+class DelayedFuture(Future):
+    """A future that completes after `took_s` of simulated time."""
 
-    def __init__(self, queue: Queue, took_s: float) -> None:
+    def __init__(self, queue: FakeStream, took_s: float) -> None:
         super().__init__()
         self._queue, self._took_s = queue, took_s
 
     def result(self, timeout: float | None = None) -> tuple[str, float]:
-        """The host waits, the accelerator works on."""
+        """Advance the simulated clock while the accelerator keeps running."""
         self._queue.now_s += self._took_s
         return "rows", self._took_s
 
 
 @pytest.mark.parametrize(("queued_s", "exposed_s"), [(0.0, 2.0), (1.5, 0.5), (5.0, 0.0)])
-def test_an_accelerator_feels_a_wait_only_when_it_has_nothing_to_do(
-    queued_s: float, exposed_s: float
-) -> None:
-    queue, clock = Queue(), WaitClock(device=torch.device("cuda"))
+def test_wait_is_exposed_only_while_the_accelerator_is_idle(queued_s: float, exposed_s: float) -> None:
+    queue, clock = FakeStream(), WaitClock(device=torch.device("cuda"))
     with mock.patch.object(torch, "Event", queue.event):
         queue.work(queued_s)
-        assert Transfer(Later(queue, 2.0), clock).wait() == "rows"
+        assert Transfer(DelayedFuture(queue, 2.0), clock).wait() == "rows"
         queue.work(1.0)
         with clock.waiting(local=True):
             queue.now_s += 4.0
@@ -65,41 +63,40 @@ def test_an_accelerator_feels_a_wait_only_when_it_has_nothing_to_do(
     assert clock.reset() == WaitClock()
 
 
-class Pieces(list):
-    """Work that fills waits: each piece is a function."""
+class DeferredWork(list):
+    """A queue of deferred work in which each item is a function."""
 
     def do_one(self) -> None:
-        """The first."""
         self.pop(0)()
 
 
-def test_a_wait_is_filled_until_its_transfer_is_through() -> None:
+def test_deferred_work_runs_until_the_transfer_finishes() -> None:
     future: Future = Future()
-    pieces = Pieces([lambda: None, lambda: future.set_result(("rows", 1.0)), lambda: None])
+    pieces = DeferredWork([lambda: None, lambda: future.set_result(("rows", 1.0)), lambda: None])
     clock = WaitClock(filler=pieces)
     assert [Transfer(future, clock).wait() for _ in range(2)] == ["rows", "rows"]
     assert len(pieces) == 1
 
 
-def test_an_accelerator_gets_a_piece_when_it_has_run_out_of_work() -> None:
-    """With 1 s queued, a transfer of 2.5 s leaves room to begin two pieces of 1 s; nothing of it is felt."""
-    queue, future = Queue(), Future()
+def test_deferred_work_is_queued_only_when_the_accelerator_is_idle() -> None:
+    """With 1 s already queued, two 1 s items start during a 2.5 s transfer and hide it completely."""
+    queue, future = FakeStream(), Future()
 
-    def look(*_: object) -> None:
+    def poll(*_: object) -> None:
         queue.now_s += 0.25
         if queue.now_s >= 2.5:
             future.set_result(("rows", 2.5))
 
-    pieces = Pieces([lambda: queue.work(1.0)] * 5)
+    pieces = DeferredWork([lambda: queue.work(1.0)] * 5)
     clock = WaitClock(device=torch.device("cuda"), filler=pieces)
-    with mock.patch.object(torch, "Event", queue.event), mock.patch.object(transfer, "wait", look):
+    with mock.patch.object(torch, "Event", queue.event), mock.patch.object(transfer, "wait", poll):
         queue.work(1.0)
         assert Transfer(future, clock).wait() == "rows"
         counted = clock.reset()
     assert (len(pieces), counted.exposed_s, counted.hidden_s) == (3, 0.0, 2.5)
 
 
-def test_the_host_feels_all_of_it() -> None:
+def test_host_wait_is_fully_exposed() -> None:
     clock = WaitClock()
     with clock.waiting():
         time.sleep(0.02)

@@ -1,4 +1,4 @@
-"""Frames."""
+"""Tests for encoding and validating frame headers."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from moe_fragment.fabric.wire import FRAME_BYTES, KINDS, LARGEST_BYTES, Frame, kind_name
+from moe_fragment.fabric.wire import FRAME_BYTES, KINDS, MAX_MESSAGE_BYTES, Frame, kind_name
 
 COUNT = st.integers(0, 2**62)
-SIZE = st.integers(0, LARGEST_BYTES)
+SIZE = st.integers(0, MAX_MESSAGE_BYTES)
 
 
 @given(step=COUNT, sequence=COUNT, kind=st.integers(0, len(KINDS) - 1), size=SIZE, at=st.floats(0, 1e9))
@@ -20,11 +20,11 @@ def test_decode_is_the_inverse_of_encode(step: int, sequence: int, kind: int, si
     assert Frame.decode(data) == frame
 
 
-def test_other_bytes_are_no_frame() -> None:
+def test_invalid_headers_are_rejected() -> None:
     with pytest.raises(ValueError, match="does not start with a moe_fragment frame"):
         Frame.decode(bytes(FRAME_BYTES))
-    with pytest.raises(ValueError, match=f"a message of {LARGEST_BYTES + 1} bytes is announced"):
-        Frame.decode(Frame(1, 2, 0, LARGEST_BYTES + 1).encode())
+    with pytest.raises(ValueError, match=f"invalid payload size of {MAX_MESSAGE_BYTES + 1} bytes"):
+        Frame.decode(Frame(1, 2, 0, MAX_MESSAGE_BYTES + 1).encode())
 
 
 def test_frames_agree_on_the_exchange_not_on_its_size() -> None:

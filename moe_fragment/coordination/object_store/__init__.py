@@ -1,7 +1,7 @@
-"""Connections through a store that all clusters reach, a bucket or a directory, where none of them may listen."""
+"""Socket-like connections through a shared bucket or directory, for clusters that cannot accept TCP connections."""
 
-from moe_fragment.coordination.object_store.client import Depot
-from moe_fragment.coordination.object_store.endpoint import Office
+from moe_fragment.coordination.object_store.client import StoreClient
+from moe_fragment.coordination.object_store.endpoint import StoreEndpoint
 from moe_fragment.coordination.object_store.store import StoreError, is_store, open_store
 
-__all__ = ["Depot", "Office", "StoreError", "is_store", "open_store"]
+__all__ = ["StoreClient", "StoreEndpoint", "StoreError", "is_store", "open_store"]

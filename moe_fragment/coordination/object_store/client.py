@@ -1,7 +1,7 @@
-"""A fleet's folder in a store: asks until the store answers, and knows the fleet's own objects.
+"""An object-store client that retries failed requests and authenticates objects.
 
-Each object has a keyed hash of its name and content (HMAC-SHA-256). So nobody who can write to the store but does not
-know the fleet's secret can say anything, nor pass off an object as another.
+Each object carries an HMAC-SHA-256 of its name and content. Without the fleet's secret, write access to the store is
+not enough to forge a message or to substitute one object for another.
 """
 
 from __future__ import annotations
@@ -15,31 +15,27 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from moe_fragment.coordination.object_store.store import StoreError, open_store
-from moe_fragment.coordination.secret import SECRET, SECRET_FILE, StrangerError
+from moe_fragment.coordination.secret import SECRET, SECRET_FILE, AuthenticationError
 
 log = logging.getLogger(__name__)
 
 _HASH_BYTES = 32
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.2, 5.0
-"""Before the store is asked once more."""
-_LASTING = (PermissionError, NotADirectoryError, FileNotFoundError)
-"""What does not pass if it is the first that the store says."""
+"""The initial and maximum backoff between retries."""
+_PERMANENT_ERRORS = (PermissionError, NotADirectoryError, FileNotFoundError)
+"""Errors that are treated as permanent if no request to the store has succeeded yet."""
 T = TypeVar("T")
 
 
 class ClosedError(ConnectionError):
-    """Nobody wants the answer any more."""
+    """Raised when the client is closed while it is retrying a request."""
 
 
-class Depot:
-    """Every method but `close` waits until the store answers; any thread may call it.
-
-    Args:
-        address: of the fleet's folder; see `open_store`.
-        secret: of the fleet.
+class StoreClient:
+    """Thread-safe access to the fleet's folder at `address`. Requests are retried until they succeed.
 
     Raises:
-        StoreError: the store is not there, or refuses.
+        StoreError: the store does not exist, or denies the first request.
     """
 
     def __init__(self, address: str, secret: str) -> None:
@@ -48,61 +44,57 @@ class Depot:
         self._key = hashlib.sha256(secret.encode()).digest()
         self._closed = threading.Event()
         self._lock = threading.Lock()
-        self._silent_since_s: float | None = None
-        """Since when the store has not answered; None while it does."""
-        self._lost_s = 0.0
-        self._is_known = False
-        """Whether the store has answered before: what fails then may pass."""
+        self._outage_start_s: float | None = None
+        """When the current store outage began; None while the store is responding."""
+        self._total_outage_s = 0.0
+        self._has_succeeded = False
+        """Whether any request has succeeded. After that, all errors are treated as transient."""
 
     def now(self) -> float:
-        """Seconds in which the store has answered: while it does not, nobody can be heard, and nobody is late."""
+        """Return a monotonic time in seconds that pauses during store outages, so that no peer times out in one."""
         with self._lock:
             now_s = time.monotonic()
-            return (now_s if self._silent_since_s is None else self._silent_since_s) - self._lost_s
+            return (now_s if self._outage_start_s is None else self._outage_start_s) - self._total_outage_s
 
     def names(self, folder: str) -> list[str]:
-        """What is in a folder, in order."""
-        return sorted(self._ask(lambda: self._store.names(folder)))
+        """Return the sorted names of the entries in `folder`."""
+        return sorted(self._retry(lambda: self._store.names(folder)))
 
     def read(self, name: str) -> bytes | None:
-        """The content of an object; None if it is not there, or not yet.
-
-        Raises:
-            StrangerError: somebody with another secret has written it.
-        """
-        data = self._ask(lambda: self._store.read(name))
+        """Return an object's content, or None if it is not visible. Raise AuthenticationError on a bad signature."""
+        data = self._retry(lambda: self._store.read(name))
         if data is None:
             return None
         if not hmac.compare_digest(data[:_HASH_BYTES], self._sign(name, memoryview(data)[_HASH_BYTES:])):
-            raise StrangerError(
+            raise AuthenticationError(
                 f"{self.address}/{name} was written with another secret ({SECRET} or {SECRET_FILE})"
             )
         return data[_HASH_BYTES:]
 
     def write(self, name: str, content: bytes | bytearray) -> None:
-        """Write an object."""
+        """Sign and write an object, replacing any existing one."""
         data = self._sign(name, content) + content
-        self._ask(lambda: self._store.write(name, data))
+        self._retry(lambda: self._store.write(name, data))
 
     def create(self, name: str, content: bytes) -> bool:
-        """Write an object if nobody else has; `content` is like nobody else's."""
+        """Create an object if it does not exist, and return whether this caller did. `content` must be unique."""
         data = self._sign(name, content) + content
-        # Of a request whose answer got lost the next one finds the own object.
-        return self._ask(lambda: self._store.create(name, data)) or (
-            self._ask(lambda: self._store.read(name)) == data
+        # If the response to a successful request was lost, the retry finds our own object.
+        return self._retry(lambda: self._store.create(name, data)) or (
+            self._retry(lambda: self._store.read(name)) == data
         )
 
     def remove(self, names: Sequence[str]) -> None:
-        """Remove objects."""
+        """Delete the named objects, ignoring any that do not exist."""
         if names:
-            self._ask(lambda: self._store.remove(names))
+            self._retry(lambda: self._store.remove(names))
 
     def clear(self, folder: str) -> None:
-        """Remove a folder."""
-        self._ask(lambda: self._store.clear(folder))
+        """Delete `folder` and everything in it."""
+        self._retry(lambda: self._store.clear(folder))
 
     def close(self) -> None:
-        """End all waits for the store, with `ClosedError`."""
+        """Stop retrying. Requests that are waiting for a retry raise `ClosedError`."""
         self._closed.set()
 
     def _sign(self, name: str, content: bytes | bytearray | memoryview) -> bytes:
@@ -110,40 +102,42 @@ class Depot:
         signature.update(content)
         return signature.digest()
 
-    def _ask(self, act: Callable[[], T]) -> T:
+    def _retry(self, request: Callable[[], T]) -> T:
         wait_s = _FIRST_WAIT_S
         while True:
             began_s = time.monotonic()
             try:
-                found = act()
+                result = request()
             except (OSError, StoreError) as error:
-                if not self._is_known and isinstance(error, StoreError):
+                if not self._has_succeeded and isinstance(error, StoreError):
                     raise
-                if not self._is_known and isinstance(error, _LASTING):
-                    raise StoreError(f"{self.address} cannot be used: {_said(error)}") from None
-                self._fails(began_s, error)
+                if not self._has_succeeded and isinstance(error, _PERMANENT_ERRORS):
+                    raise StoreError(f"{self.address} cannot be used: {_describe(error)}") from None
+                self._record_failure(began_s, error)
                 if self._closed.wait(wait_s):
-                    raise ClosedError(f"{self.address} does not answer: {_said(error)}") from None
+                    raise ClosedError(f"{self.address} does not answer: {_describe(error)}") from None
                 wait_s = min(2 * wait_s, _LONGEST_WAIT_S)
             else:
-                self._answers()
-                return found
+                self._record_success()
+                return result
 
-    def _fails(self, began_s: float, error: Exception) -> None:
+    def _record_failure(self, began_s: float, error: Exception) -> None:
         with self._lock:
-            if self._silent_since_s is not None:
+            if self._outage_start_s is not None:
                 return
-            self._silent_since_s = began_s
-        log.warning("%s does not answer, and is asked again: %s", self.address, _said(error))
+            self._outage_start_s = began_s
+        log.warning(
+            "a request to object store %s failed and will be retried: %s", self.address, _describe(error)
+        )
 
-    def _answers(self) -> None:
-        """Whoever is answered ends the time that was lost, for all."""
-        self._is_known = True
+    def _record_success(self) -> None:
+        """Record a successful request, which ends the current outage for all threads."""
+        self._has_succeeded = True
         with self._lock:
-            if self._silent_since_s is not None:
-                self._lost_s += time.monotonic() - self._silent_since_s
-                self._silent_since_s = None
+            if self._outage_start_s is not None:
+                self._total_outage_s += time.monotonic() - self._outage_start_s
+                self._outage_start_s = None
 
 
-def _said(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -1,8 +1,7 @@
-"""One process's connections through a store: all that others write to it arrives in one folder, which it looks into.
+"""A process's endpoint in an object store: it polls one inbox folder and routes the objects to their connections.
 
-How often it looks follows from what it waits for: soon after something was said or heard, and the longer nothing comes
-the more seldom, so that waits are a fifth longer than they have to be, and `_SELDOM_S` at most. Signs of life hurry
-nobody.
+Polling is fast after recent traffic and slows down when idle. It lengthens a wait by about one fifth, and by at most
+`_MAX_POLL_S`. Heartbeats do not count as traffic.
 """
 
 from __future__ import annotations
@@ -15,131 +14,129 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from moe_fragment.coordination.object_store.client import Depot
+from moe_fragment.coordination.object_store.client import StoreClient
 from moe_fragment.coordination.object_store.stream import Stream
 
 FOLDER = "to"
-"""Has a folder for each process."""
-_SOONEST_S, _SELDOM_S = 0.1, 5.0
-_LOOKS = 10
-"""How often it looks at least within a heartbeat time-out."""
-_SHARE = 0.2
-_SIGN_OF_LIFE_BYTES = 8
-"""Largest size of a message that says nothing: `{}` after its length."""
+"""The folder that holds one inbox per process."""
+_MIN_POLL_S, _MAX_POLL_S = 0.1, 5.0
+_POLLS_PER_TIMEOUT = 10
+"""The minimum number of inbox polls per heartbeat timeout."""
+_IDLE_FRACTION = 0.2
+_HEARTBEAT_BYTES = 8
+"""Messages up to this size are treated as heartbeats, which are a length prefix followed by `{}`."""
 _THREADS = 16
 _PART = re.compile(r"(([0-9a-f]{16})-[0-9a-f]{8})\.([0-9]{8})")
-"""Name of an object: the connection, which begins with who has opened it, and a number."""
+"""Matches an object's name: the connection id, which starts with the initiator's address, and a sequence number."""
 
 
-class Office:
-    """Opens connections, and takes those that others open.
+class StoreEndpoint:
+    """Opens and accepts connections through an object store. `heartbeat_s` is the fleet's heartbeat timeout."""
 
-    Args:
-        depot: of the fleet.
-        heartbeat_s: silence after which a process is gone.
-    """
-
-    def __init__(self, depot: Depot, heartbeat_s: float) -> None:
+    def __init__(self, client: StoreClient, heartbeat_s: float) -> None:
         self.address = secrets.token_hex(8)
-        """Under which other processes reach this one."""
-        self._depot = depot
+        """The random id that other processes use to connect to this endpoint."""
+        self._client = client
         self._folder = f"{FOLDER}/{self.address}"
-        self._seldom_s = min(_SELDOM_S, heartbeat_s / _LOOKS)
+        self._max_poll_s = min(_MAX_POLL_S, heartbeat_s / _POLLS_PER_TIMEOUT)
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="store")
         self._lock = threading.Lock()
         self._streams: dict[str, Stream] = {}
-        self._over: set[str] = set()
-        """Connections that have ended; what still comes for them is removed."""
+        self._finished: set[str] = set()
+        """The ids of closed connections. Objects that still arrive for them are deleted."""
         self._arrived: queue.SimpleQueue[socket.socket | None] = queue.SimpleQueue()
-        self._stirred = threading.Event()
-        self._lively_s = time.monotonic()
+        self._wakeup = threading.Event()
+        self._last_traffic_s = time.monotonic()
         self._closed = False
-        self._looks = threading.Thread(target=self._look, name="store", daemon=True)
-        self._looks.start()
+        self._poller = threading.Thread(target=self._poll, name="store", daemon=True)
+        self._poller.start()
 
-    def call(self, address: str) -> socket.socket:
-        """A connection to another process, which may never answer."""
+    def connect(self, address: str) -> socket.socket:
+        """Open a connection to the endpoint at `address`, without checking that it is alive."""
         return self._open(f"{self.address}-{secrets.token_hex(4)}", address).socket
 
     def accept(self) -> socket.socket:
-        """The next connection that another process opens.
-
-        Raises:
-            OSError: none will come, as the office is closed.
-        """
+        """Wait for the next incoming connection. Raise OSError once the endpoint is closed."""
         connection = self._arrived.get()
         if connection is None:
             self._arrived.put(None)
-            raise OSError("closed")
+            raise OSError("the object-store endpoint is closed")
         return connection
 
     def _open(self, name: str, peer: str) -> Stream:
         with self._lock:
             if self._closed:
-                raise ConnectionError("the process leaves the fleet")
+                raise ConnectionError("cannot open a connection: this process is leaving the fleet")
             stream = Stream(
-                self._depot, f"{FOLDER}/{peer}/{name}.", f"{self._folder}/{name}.", self._threads, self._hurry
+                self._client,
+                f"{FOLDER}/{peer}/{name}.",
+                f"{self._folder}/{name}.",
+                self._threads,
+                self._on_traffic,
             )
             self._streams[name] = stream
         return stream
 
-    def _hurry(self, size: int) -> None:
-        """So much was said or heard, after which more is to be expected."""
-        if size > _SIGN_OF_LIFE_BYTES:
-            self._lively_s = time.monotonic()
-            self._stirred.set()
+    def _on_traffic(self, size: int) -> None:
+        """Speed up polling after `size` bytes were sent or received, unless they were only a heartbeat."""
+        if size > _HEARTBEAT_BYTES:
+            self._last_traffic_s = time.monotonic()
+            self._wakeup.set()
 
-    # -- what arrives ------------------------------------------------------------------------------------------
-
-    def _look(self) -> None:
+    def _poll(self) -> None:
         while not self._closed:
             try:
-                self._sort(self._depot.names(self._folder))
-            except ConnectionError:  # the process leaves the fleet
+                self._route(self._client.names(self._folder))
+            except ConnectionError:  # this process is leaving the fleet
                 return
-            quiet_s = time.monotonic() - self._lively_s
-            self._stirred.wait(min(max(_SHARE * quiet_s - _SOONEST_S, 0.0), self._seldom_s))
-            self._stirred.clear()
-            time.sleep(_SOONEST_S)
+            quiet_s = time.monotonic() - self._last_traffic_s
+            self._wakeup.wait(min(max(_IDLE_FRACTION * quiet_s - _MIN_POLL_S, 0.0), self._max_poll_s))
+            self._wakeup.clear()
+            time.sleep(_MIN_POLL_S)
 
-    def _sort(self, names: list[str]) -> None:
-        """Show each connection what has come for it."""
-        self._forget()
+    def _route(self, names: list[str]) -> None:
+        """Route the objects listed in the inbox to their streams, and accept new connections."""
+        self._reap_streams()
         parts: dict[str, dict[int, str]] = {}
         for name in names:
-            if found := _PART.fullmatch(name):
-                parts.setdefault(found[1], {})[int(found[3])] = name
+            if match := _PART.fullmatch(name):
+                parts.setdefault(match[1], {})[int(match[3])] = name
         for connection, numbers in parts.items():
             stream = self._streams.get(connection)
             opener = connection.partition("-")[0]
-            if stream is None and connection not in self._over and opener != self.address and 0 in numbers:
+            if (
+                stream is None
+                and connection not in self._finished
+                and opener != self.address
+                and 0 in numbers
+            ):
                 stream = self._open(connection, opener)
                 self._arrived.put(stream.socket)
             if stream is not None:
-                stream.show(numbers)
-            elif connection in self._over:
-                self._depot.remove([f"{self._folder}/{name}" for name in numbers.values()])
+                stream.notify_listed(numbers)
+            elif connection in self._finished:
+                self._client.remove([f"{self._folder}/{name}" for name in numbers.values()])
 
-    def _forget(self) -> None:
+    def _reap_streams(self) -> None:
         with self._lock:
-            for name in [name for name, stream in self._streams.items() if stream.is_over]:
+            for name in [name for name, stream in self._streams.items() if stream.is_finished]:
                 self._streams.pop(name).close()
-                self._over.add(name)
+                self._finished.add(name)
 
     def close(self, timeout_s: float) -> None:
-        """Take nothing more; returns when all that was said is in the store, or when that takes longer."""
+        """Stop accepting connections, and wait up to `timeout_s` for outgoing data to be written to the store."""
         deadline = time.monotonic() + timeout_s
         with self._lock:
             self._closed = True
             streams = list(self._streams.values())
         self._arrived.put(None)
-        self._stirred.set()
+        self._wakeup.set()
         for stream in streams:
             stream.finish()
         for stream in streams:
             stream.join(deadline)
-        self._looks.join(max(0.0, deadline - time.monotonic()))
+        self._poller.join(max(0.0, deadline - time.monotonic()))
         self._threads.shutdown(wait=False, cancel_futures=True)
-        self._forget()
+        self._reap_streams()
         if not self._streams:
-            self._depot.clear(self._folder)
+            self._client.clear(self._folder)

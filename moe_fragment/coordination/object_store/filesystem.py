@@ -1,4 +1,4 @@
-"""A directory that all clusters reach, such as one on NFS."""
+"""An object store backed by a directory that all clusters mount, for example over NFS."""
 
 from __future__ import annotations
 
@@ -15,11 +15,7 @@ _NO_LINKS = (errno.EPERM, errno.ENOTSUP)
 
 
 class SharedDirectory:
-    """See `Store`. A file gets its name when it is whole; a link can be made once only, on NFS too.
-
-    Args:
-        path: of the directory, which is made if it is not there.
-    """
+    """A `Store` in a directory, created on demand. Renames and hard links make writes atomic, even on NFS."""
 
     def __init__(self, path: str) -> None:
         self._path = Path(path).expanduser().absolute()
@@ -35,24 +31,26 @@ class SharedDirectory:
         return None
 
     def write(self, name: str, data: bytes | bytearray) -> None:
-        os.replace(self._written(name, data), self._path / name)
+        os.replace(self._write_temporary(name, data), self._path / name)
 
     def create(self, name: str, data: bytes | bytearray) -> bool:
-        written = self._written(name, data)
+        written = self._write_temporary(name, data)
         try:
             os.link(written, self._path / name)
         except FileExistsError:
             return False
         except OSError as error:
             if error.errno in _NO_LINKS:
-                raise StoreError(f"{self._path} is on a file system without hard links") from None
+                raise StoreError(
+                    f"{self._path} is on a file system without hard links; use another one"
+                ) from None
             raise
         finally:
             written.unlink()
         return True
 
-    def _written(self, name: str, data: bytes | bytearray) -> Path:
-        """A file beside the place that it is for."""
+    def _write_temporary(self, name: str, data: bytes | bytearray) -> Path:
+        """Write `data` to a hidden temporary file next to the object's final path, and return that file's path."""
         path = self._path / name
         partial = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
         try:

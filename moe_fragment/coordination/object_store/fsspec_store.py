@@ -1,4 +1,4 @@
-"""Any other store that fsspec knows and that can create an object only if there is none, such as `gs://`."""
+"""An object store backed by any fsspec file system that has atomic create-if-absent, such as `gs://`."""
 
 from __future__ import annotations
 
@@ -10,14 +10,11 @@ from typing import Any
 from moe_fragment.coordination.object_store.store import StoreError
 
 
-class Other:
-    """See `Store`.
-
-    Args:
-        address: as fsspec takes it, whose own settings hold.
+class FsspecStore:
+    """A `Store` at an fsspec URL, configured through fsspec's own settings.
 
     Raises:
-        StoreError: fsspec does not know it, or it cannot do that.
+        StoreError: fsspec does not support the URL, or its file system lacks atomic create-if-absent.
     """
 
     def __init__(self, address: str) -> None:
@@ -30,51 +27,51 @@ class Other:
             raise StoreError(str(error)) from None
         self._files: Any = files
         self._root = root.rstrip("/")
-        # What fsspec itself does for those that have no way of their own is to look first and write then.
+        # fsspec's fallback checks for the file and then writes it, which is not atomic.
         creates = getattr(type(files), "_pipe_file", AsyncFileSystem._pipe_file)
         if creates is AsyncFileSystem._pipe_file or "mode" not in inspect.signature(creates).parameters:
             raise StoreError(
-                f"{type(files).__name__} cannot create a file only if there is none, so that two clusters could both "
-                f"take the lead; use s3://, gs://, abfs:// or a directory"
+                f"{type(files).__name__} lacks atomic create-if-absent, so two clusters could both become "
+                "the leader; use s3://, gs://, abfs:// or a directory"
             )
 
     def names(self, folder: str) -> list[str]:
         path = f"{self._root}/{folder}"
         self._files.invalidate_cache(path)
-        with _explained(), contextlib.suppress(FileNotFoundError):
-            found = (str(each).rstrip("/") for each in self._files.ls(path, detail=False))
-            return [each.rpartition("/")[2] for each in found if each != path]
+        with _translate_errors(), contextlib.suppress(FileNotFoundError):
+            entries = (str(entry).rstrip("/") for entry in self._files.ls(path, detail=False))
+            return [entry.rpartition("/")[2] for entry in entries if entry != path]
         return []
 
     def read(self, name: str) -> bytes | None:
-        with _explained(), contextlib.suppress(FileNotFoundError):
+        with _translate_errors(), contextlib.suppress(FileNotFoundError):
             data: bytes = self._files.cat_file(f"{self._root}/{name}")
             return data
         return None
 
     def write(self, name: str, data: bytes | bytearray) -> None:
-        with _explained():
+        with _translate_errors():
             self._files.pipe_file(f"{self._root}/{name}", bytes(data))
 
     def create(self, name: str, data: bytes | bytearray) -> bool:
-        with _explained(), contextlib.suppress(FileExistsError):
+        with _translate_errors(), contextlib.suppress(FileExistsError):
             self._files.pipe_file(f"{self._root}/{name}", bytes(data), mode="create")
             return True
         return False
 
     def remove(self, names: Sequence[str]) -> None:
         for name in names:
-            with _explained(), contextlib.suppress(FileNotFoundError):
+            with _translate_errors(), contextlib.suppress(FileNotFoundError):
                 self._files.rm_file(f"{self._root}/{name}")
 
     def clear(self, folder: str) -> None:
-        with _explained(), contextlib.suppress(FileNotFoundError):
+        with _translate_errors(), contextlib.suppress(FileNotFoundError):
             self._files.rm(f"{self._root}/{folder}", recursive=True)
 
 
 @contextlib.contextmanager
-def _explained() -> Iterator[None]:
-    """Whatever a file system's own client raises counts as an error of the connection."""
+def _translate_errors() -> Iterator[None]:
+    """Convert the storage library's own exceptions to ConnectionError so that the request is retried."""
     try:
         yield
     except OSError:

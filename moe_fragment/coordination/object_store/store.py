@@ -1,4 +1,4 @@
-"""What a store has to do to carry a fleet's messages, and which kinds there are."""
+"""The object-store interface, and the selection of an implementation from an address."""
 
 from __future__ import annotations
 
@@ -10,54 +10,47 @@ _FILE = "file://"
 
 
 class StoreError(RuntimeError):
-    """The store cannot be used, and trying again does not help; the message says what to do."""
+    """Raised for a permanent object-store error that a retry cannot fix."""
 
 
 class Store(Protocol):
-    """Whole objects by name; a name is `folder/object`. Any thread may use it.
-
-    An error that may pass is raised as it is, any other as `StoreError`.
-    """
+    """Thread-safe storage of objects named `folder/object`. Permanent errors raise StoreError, others OSError."""
 
     def names(self, folder: str) -> list[str]:
-        """The objects of a folder and its folders; none if there is no such folder."""
+        """List the objects and subfolders in `folder`. A missing folder is treated as empty."""
 
     def read(self, name: str) -> bytes | None:
-        """An object; None if it is not there."""
+        """Return an object's content, or None if it does not exist."""
 
     def write(self, name: str, data: bytes | bytearray) -> None:
-        """Nobody sees the object before it is whole."""
+        """Write an object atomically, so that readers never see partial content."""
 
     def create(self, name: str, data: bytes | bytearray) -> bool:
-        """Write the object if there is none of that name: of several that try, one succeeds."""
+        """Atomically create an object if it does not exist, and return whether it was created."""
 
     def remove(self, names: Sequence[str]) -> None:
-        """Objects, whether they are there or not."""
+        """Delete the named objects, ignoring any that do not exist."""
 
     def clear(self, folder: str) -> None:
-        """Remove a folder with all that is in it; without a name, all that there is."""
+        """Delete `folder` recursively. An empty name deletes everything under the store's root."""
 
 
 def is_store(address: str) -> bool:
-    """Whether an address is that of a store, and not `host:port`."""
+    """Return whether `address` is an object-store path or URL rather than `host:port`."""
     return "/" in address
 
 
 def open_store(address: str) -> Store:
-    """The store at a directory's path, or at `s3://bucket/prefix`.
-
-    Raises:
-        StoreError: there is none of that kind, or what it takes is not installed.
-    """
+    """Open a directory path, `s3://bucket/prefix` or fsspec URL. Raise StoreError if no installed library can."""
     if address.startswith(_S3):
-        from moe_fragment.coordination.object_store.s3 import Bucket
+        from moe_fragment.coordination.object_store.s3 import S3Store
 
-        return Bucket(address.partition("://")[2])
+        return S3Store(address.partition("://")[2])
     path = address.removeprefix(_FILE)
     if "://" not in path:
         from moe_fragment.coordination.object_store.filesystem import SharedDirectory
 
         return SharedDirectory(path)
-    from moe_fragment.coordination.object_store.fsspec_store import Other
+    from moe_fragment.coordination.object_store.fsspec_store import FsspecStore
 
-    return Other(address)
+    return FsspecStore(address)

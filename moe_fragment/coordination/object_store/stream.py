@@ -1,9 +1,8 @@
-"""A connection of two processes as numbered objects: each writes into the other's folder what its own side sends.
+"""A bidirectional byte stream made of numbered objects that each process writes to the other's inbox.
 
-What uses the connection holds one end of a pair of sockets; two threads serve the other end. What is sent within a
-moment goes into one object, and several objects are on their way at once. The reader takes them by their numbers,
-whenever they appear, and removes them. The last one says that the connection has ended; a process that dies writes
-none.
+The application holds one end of a socket pair, and two threads serve the other end. Writes in quick succession are
+batched into one object, and several objects can be in flight. The receiver reads objects in sequence, whatever order
+they appear in, and deletes them. A final object marks the end of the stream; a crashed process never writes it.
 """
 
 from __future__ import annotations
@@ -17,40 +16,41 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, Future
 
-from moe_fragment.coordination.object_store.client import ClosedError, Depot
+from moe_fragment.coordination.object_store.client import ClosedError, StoreClient
 from moe_fragment.coordination.protocol import hang_up, readable
-from moe_fragment.coordination.secret import StrangerError
+from moe_fragment.coordination.secret import AuthenticationError
 
 log = logging.getLogger(__name__)
 
-_MOMENT_S = 0.02
+_BATCH_WINDOW_S = 0.02
 _OBJECT_BYTES = 8 * 2**20
-_AT_ONCE = 4
-"""Objects on their way in one direction."""
+_MAX_IN_FLIGHT = 4
+"""The maximum number of concurrent object transfers in each direction."""
 _READ_BYTES = 2**18
-_GOES_ON, _ENDS = 0, 1
-"""First byte of an object."""
-_UNSEEN_S = 0.2
-"""How long an object stays unread that was listed but could not be read yet."""
+_MORE, _END = 0, 1
+"""Values of an object's first byte: more objects follow, or the stream ends."""
+_RETRY_S = 0.2
+"""The delay before retrying an object that was listed but is not yet readable."""
 
 
 class Stream:
-    """One end.
+    """One end of a connection through an object store.
 
-    Args:
-        depot: of the fleet.
-        outgoing, incoming: names of the objects up to their numbers.
-        threads: which read and write objects.
-        talks: told how many bytes were said or heard.
+    `outgoing` and `incoming` are object-name prefixes. `on_traffic` is called with each byte count sent or received.
     """
 
     def __init__(
-        self, depot: Depot, outgoing: str, incoming: str, threads: Executor, talks: Callable[[int], None]
+        self,
+        client: StoreClient,
+        outgoing: str,
+        incoming: str,
+        threads: Executor,
+        on_traffic: Callable[[int], None],
     ) -> None:
         self.socket, self._served = socket.socketpair()
-        """For whoever uses the connection."""
-        self._depot, self._outgoing, self._incoming = depot, outgoing, incoming
-        self._threads, self._talks = threads, talks
+        """The socket that the application reads from and writes to."""
+        self._client, self._outgoing, self._incoming = client, outgoing, incoming
+        self._threads, self._on_traffic = threads, on_traffic
         self._changed = threading.Condition()
         self._listed: set[int] = set()
         self._ended = False
@@ -61,107 +61,103 @@ class Stream:
             thread.start()
 
     @property
-    def is_over(self) -> bool:
-        """Whether nothing will come or go any more."""
+    def is_finished(self) -> bool:
+        """Whether both the sender and the receiver thread have exited."""
         return not any(thread.is_alive() for thread in self._serving)
 
-    def show(self, numbers: Mapping[int, str]) -> None:
-        """These objects have been seen."""
+    def notify_listed(self, numbers: Mapping[int, str]) -> None:
+        """Tell the receiver thread that objects with these sequence numbers have appeared in the inbox."""
         with self._changed:
             self._listed.update(numbers)
             self._changed.notify_all()
 
     def finish(self) -> None:
-        """Take nothing more from this side; what it has said still goes out."""
+        """Reject further writes from the application. Data that is already buffered is still sent."""
         with contextlib.suppress(OSError):
             self._served.shutdown(socket.SHUT_RD)
 
     def join(self, until_s: float) -> None:
-        """After `finish`, wait until what this side has said is in the store, or until then on the monotonic clock."""
+        """After `finish`, wait until buffered data is in the store or the monotonic clock reaches `until_s`."""
         for thread in self._serving:
             thread.join(max(0.0, until_s - time.monotonic()))
 
     def close(self) -> None:
-        """Release what is left of it when it is over."""
+        """Release the internal socket of a finished stream."""
         self._served.close()
 
-    # -- outwards ----------------------------------------------------------------------------------------------
-
     def _send(self) -> None:
-        flying: deque[Future[None]] = deque()
-        number, goes_on = 0, True
+        uploads: deque[Future[None]] = deque()
+        number, has_more = 0, True
         with contextlib.suppress(ClosedError):
-            while goes_on:
-                part = self._gathered()
-                goes_on = part[0] == _GOES_ON
-                if self._ended:  # the other side has, and reads nothing more
+            while has_more:
+                part = self._next_batch()
+                has_more = part[0] == _MORE
+                if self._ended:  # the peer has closed the stream
                     break
-                self._talks(len(part) - 1)
+                self._on_traffic(len(part) - 1)
                 name = f"{self._outgoing}{number:08d}"
                 if len(part) <= _OBJECT_BYTES:
-                    self._depot.write(name, part)  # here: signs of life do not queue behind what is large
+                    self._client.write(name, part)  # inline, so heartbeats do not queue behind large uploads
                 else:
-                    if len(flying) == _AT_ONCE:
-                        flying.popleft().result()
-                    flying.append(self._threads.submit(self._depot.write, name, part))
+                    if len(uploads) == _MAX_IN_FLIGHT:
+                        uploads.popleft().result()
+                    uploads.append(self._threads.submit(self._client.write, name, part))
                 number += 1
-            for future in flying:
+            for future in uploads:
                 future.result()
         self._end()
 
-    def _gathered(self) -> bytearray:
-        """What this side says within a moment, after a byte that tells whether that is all."""
-        part = bytearray([_GOES_ON])
-        while len(part) <= _OBJECT_BYTES and (len(part) == 1 or readable(self._served, _MOMENT_S)):
+    def _next_batch(self) -> bytearray:
+        """Batch the application's next writes into one object, prefixed with the end-of-stream flag."""
+        part = bytearray([_MORE])
+        while len(part) <= _OBJECT_BYTES and (len(part) == 1 or readable(self._served, _BATCH_WINDOW_S)):
             try:
                 more = self._served.recv(_READ_BYTES)
             except OSError:
                 more = b""
             if not more:
-                part[0] = _ENDS
+                part[0] = _END
                 break
             part += more
         return part
 
-    # -- inwards -----------------------------------------------------------------------------------------------
-
     def _receive(self) -> None:
-        number, goes_on = 0, True
-        ahead: dict[int, Future[bytes | None]] = {}
-        while goes_on:
+        number, has_more = 0, True
+        prefetched: dict[int, Future[bytes | None]] = {}
+        while has_more:
             with self._changed:
                 self._changed.wait_for(lambda: number in self._listed or self._ended)  # noqa: B023
                 if self._ended:
                     return
-                following = [each for each in range(number + 1, number + _AT_ONCE) if each in self._listed]
-            for each in following:
-                if each not in ahead:
-                    ahead[each] = self._threads.submit(self._depot.read, self._named(each))
+                following = [n for n in range(number + 1, number + _MAX_IN_FLIGHT) if n in self._listed]
+            for n in following:
+                if n not in prefetched:
+                    prefetched[n] = self._threads.submit(self._client.read, self._object_name(n))
             try:
-                part = ahead.pop(number).result() if number in ahead else None
-                part = part or self._depot.read(self._named(number))
-            except (ClosedError, StrangerError) as error:
+                part = prefetched.pop(number).result() if number in prefetched else None
+                part = part or self._client.read(self._object_name(number))
+            except (ClosedError, AuthenticationError) as error:
                 log.warning("a connection through the store has ended: %s", error)
                 break
-            if part is None:  # it was listed, and cannot be read yet
+            if part is None:  # listed but not yet readable
                 with self._changed:
-                    self._changed.wait_for(lambda: self._ended, _UNSEEN_S)
+                    self._changed.wait_for(lambda: self._ended, _RETRY_S)
                 continue
-            self._threads.submit(self._depot.remove, [self._named(number)])
-            self._talks(len(part) - 1)
-            goes_on = part[0] == _GOES_ON
+            self._threads.submit(self._client.remove, [self._object_name(number)])
+            self._on_traffic(len(part) - 1)
+            has_more = part[0] == _MORE
             try:
                 self._served.sendall(memoryview(part)[1:])
             except OSError:
-                return  # this side has ended the connection, which `_send` tells the other
+                return  # the application closed its socket; `_send` tells the peer
             number += 1
         self._end()
 
-    def _named(self, number: int) -> str:
+    def _object_name(self, number: int) -> str:
         return f"{self._incoming}{number:08d}"
 
     def _end(self) -> None:
-        """One of the sides has ended the connection: both ends do, and what has arrived stays readable."""
+        """Shut down the stream in both directions. Data that was already received stays readable."""
         with self._changed:
             self._ended = True
             self._changed.notify_all()
