@@ -1,7 +1,7 @@
-"""Groups of processes that run benchmark cases together, started once and driven in turns.
+"""Shared benchmark utilities: persistent groups of worker processes, memory measurement and result output.
 
-Two groups may be up at the same time, one per side of a comparison: while one works, the other waits in a pipe and
-costs nothing, so the sides can take turns (A B A B ...) and a busy machine slows both alike. Every rank has one thread.
+A comparison can start one group per variant. An idle group blocks on a pipe and uses no CPU, so the variants can
+alternate (A B A B ...) and background load affects both equally. Every rank uses one thread.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ _PRELOAD = ["torch", "deepspeed", "transformers.models.qwen3_moe.modeling_qwen3_
 
 @dataclass(frozen=True, kw_only=True)
 class Wiring:
-    """How the processes of a group are joined.
+    """The cluster layout and network of a group of benchmark processes.
 
-    `sizes` are ranks per cluster. Without `fabric` all of them are one plain torch.distributed world.
-    `bandwidth` and `rtt` are emulated on the links between clusters; None leaves them as fast as the machine is. The
-    ranks of a cluster may be a pipeline of `stages`.
-
-    `links`, as a topology writes them, stand for bandwidth and rtt where pairs differ. With a `network` nothing is
-    emulated: each cluster runs in a namespace of its own, and its packets take the network's time. `side` connects a
-    side rail, for syncs that outlast steps.
-
-    On the `device` cuda all ranks share the first GPU, so that clusters must have one rank each: NCCL takes no two.
+    Attributes:
+        sizes: the number of ranks in each cluster.
+        fabric: if False, all ranks form one plain torch.distributed world.
+        bandwidth, rtt: emulated link properties. None leaves the links unthrottled.
+        stages: the number of pipeline stages in each cluster.
+        links: per-pair links in topology format, instead of `bandwidth` and `rtt`.
+        network: runs each cluster in a network namespace with real packet delays instead of emulation.
+        side: whether to connect a side rail for overlapped syncs.
+        device: with `cuda`, all ranks share GPU 0, so NCCL limits each cluster to one rank.
     """
 
     sizes: tuple[int, ...]
@@ -68,15 +68,15 @@ class Wiring:
 
     @property
     def emulated(self) -> bool:
-        """Whether the fabric holds messages back."""
+        """Whether the fabric emulates slow links."""
         return self.network is None and (self.bandwidth is not None or bool(self.links))
 
     def address(self, cluster: int) -> str:
-        """Where others reach the ranks of a cluster."""
+        """Return the address at which a cluster's ranks are reachable."""
         return self.network.addresses[cluster] if self.network is not None else "localhost"
 
     def topology(self) -> Topology:
-        """Clusters and links."""
+        """Build the `Topology` for this layout."""
         from moe_fragment.topology import Topology
 
         links = self.links or [
@@ -92,7 +92,7 @@ class Wiring:
 
 @dataclass
 class Rank:
-    """What a case gets: its place, the fabric if there is one, and a dict that lives as long as the process."""
+    """The per-process context passed to a benchmark case. `keep` holds state that persists between cases."""
 
     cluster: int
     local_rank: int
@@ -103,25 +103,25 @@ class Rank:
 
     @property
     def place(self) -> int:
-        """Position among all ranks of the group."""
+        """This rank's global index across all clusters."""
         return sum(self.wiring.sizes[: self.cluster]) + self.local_rank
 
 
 class Group:
-    """Running processes; see `start`."""
+    """A group of worker processes that run benchmark cases. Create one with `start`."""
 
     def __init__(self, wiring: Wiring) -> None:
         from moe_fragment.fabric import Coordinator
         from moe_fragment.runtime.process_group import free_port
 
         os.environ.update(DS_ACCELERATOR=wiring.device, OMP_NUM_THREADS="1")
-        # Of a network, the coordinator is in the first cluster.
+        # With network namespaces, the coordinator runs in the first cluster's namespace.
         with inside(wiring.network.namespaces[0]) if wiring.network is not None else contextlib.nullcontext():
             self._coordinator = (
                 Coordinator(len(wiring.sizes), host=wiring.address(0)) if wiring.fabric else None
             )
         address = self._coordinator.address if self._coordinator else ""
-        # What has looked for a GPU cannot be forked any more.
+        # A process that has initialized CUDA cannot be forked.
         context = multiprocessing.get_context("forkserver" if wiring.device == "cpu" else "spawn")
         context.set_forkserver_preload(_PRELOAD)
         self._pipes: list[Connection] = []
@@ -141,34 +141,34 @@ class Group:
 
     def ready(self) -> None:
         """Wait until every rank has joined."""
-        self._answers()
+        self._collect_results()
 
     def run(self, case: Callable[..., Any], *arguments: Any) -> list[Any]:
-        """Run `case(rank, *arguments)` on every rank; returns the answers by place.
+        """Run `case(rank, *arguments)` on every rank and return the results in global rank order.
 
         Raises:
-            RuntimeError: a rank raised, died or did not answer; the message has its traceback.
+            RuntimeError: a rank raised, exited or timed out. The message includes any traceback.
         """
         for pipe in self._pipes:
             pipe.send_bytes(pickle.dumps((case, arguments)))
-        return self._answers()
+        return self._collect_results()
 
-    def _answers(self) -> list[Any]:
+    def _collect_results(self) -> list[Any]:
         answers = []
-        for place, pipe in enumerate(self._pipes):
+        for index, pipe in enumerate(self._pipes):
             if not pipe.poll(ANSWER_TIMEOUT_S):
-                raise RuntimeError(f"rank {place} did not answer within {ANSWER_TIMEOUT_S:g} s")
+                raise RuntimeError(f"rank {index} did not answer within {ANSWER_TIMEOUT_S:g} s")
             try:
                 ok, answer = pickle.loads(pipe.recv_bytes())
             except EOFError:
-                raise RuntimeError(f"rank {place} ended") from None
+                raise RuntimeError(f"rank {index} exited unexpectedly") from None
             if not ok:
-                raise RuntimeError(f"rank {place}: {answer}")
+                raise RuntimeError(f"rank {index}: {answer}")
             answers.append(answer)
         return answers
 
     def close(self) -> None:
-        """End the processes."""
+        """Kill the worker processes and stop the coordinator."""
         for process in self._processes:
             process.kill()
         for process in self._processes:
@@ -179,7 +179,7 @@ class Group:
 
 @contextmanager
 def start(*wirings: Wiring) -> Iterator[list[Group]]:
-    """Groups of processes for the time of a `with` block, one per wiring."""
+    """Start one group of workers per layout, and stop them when the `with` block exits."""
     groups = [Group(wiring) for wiring in wirings]
     try:
         for group in groups:
@@ -193,7 +193,7 @@ def start(*wirings: Wiring) -> Iterator[list[Group]]:
 def _serve(
     wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator: str, pipe: Connection
 ) -> None:
-    os.dup2(2, 1)  # standard output belongs to the benchmark's answer
+    os.dup2(2, 1)  # reserve standard output for the results
     try:
         if wiring.network is not None:
             enter(wiring.network.namespaces[cluster])
@@ -206,23 +206,23 @@ def _serve(
         pass
     except BaseException:
         pipe.send_bytes(pickle.dumps((False, traceback.format_exc())))
-    os._exit(0)  # without the destructors of process groups, which wait for their peers
+    os._exit(0)  # skip the process groups' destructors, which wait for their peers
 
 
 def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator: str) -> Rank:
-    size = here = wiring.sizes[cluster]
+    size = local_size = wiring.sizes[cluster]
     first = 0
     if not wiring.fabric:
         size, first = sum(wiring.sizes), sum(wiring.sizes[:cluster])
         if wiring.network is None:
-            here = size
+            local_size = size
         else:
             os.environ["GLOO_SOCKET_IFNAME"] = INTERFACE
     os.environ.update(
         RANK=str(first + local_rank),
         LOCAL_RANK=str(local_rank),
         WORLD_SIZE=str(size),
-        LOCAL_SIZE=str(here),
+        LOCAL_SIZE=str(local_size),
         MASTER_ADDR="localhost" if wiring.fabric else wiring.address(0),
         MASTER_PORT=str(port),
     )
@@ -230,7 +230,7 @@ def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator:
 
     torch.set_num_threads(1)
     if wiring.device != "cpu":
-        torch.cuda.init()  # `settle` and what is below it ask whether that has been done
+        torch.cuda.init()  # `settle` and the memory helpers check for this
     from moe_fragment.runtime.process_group import init_cluster
 
     init_cluster("gloo" if wiring.device == "cpu" else "nccl")
@@ -252,7 +252,7 @@ def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator:
 
 
 def settle() -> None:
-    """Wait until the GPU has done what this process gave it, if it uses one."""
+    """Synchronize with the GPU, if this process uses one."""
     import torch
 
     if torch.cuda.is_initialized():
@@ -260,21 +260,21 @@ def settle() -> None:
 
 
 def held_bytes() -> int:
-    """Memory that this process has now: the GPU's if it uses one."""
+    """Return this process's allocated GPU memory, or its resident set size if it uses no GPU."""
     import torch
 
     return torch.cuda.memory_allocated() if torch.cuda.is_initialized() else _status_bytes("VmRSS")
 
 
 def peak_bytes() -> int:
-    """The largest since `forget_peak`."""
+    """Return this process's peak memory (GPU if used, otherwise resident) since the last `forget_peak`."""
     import torch
 
     return torch.cuda.max_memory_allocated() if torch.cuda.is_initialized() else _status_bytes("VmHWM")
 
 
 def forget_peak() -> None:
-    """Start `peak_bytes` anew at the memory this process has now."""
+    """Reset the peak memory statistic to the current usage."""
     import torch
 
     if torch.cuda.is_initialized():
@@ -291,59 +291,52 @@ def _status_bytes(field: str) -> int:
 
 
 def median_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> float:
-    """Median over turns of one side over the other, turn by turn."""
+    """Return the median ratio of paired measurements."""
     return statistics.median(n / d for n, d in zip(numerators, denominators, strict=True))
 
 
 def say(text: str) -> None:
-    """Progress, on standard error."""
+    """Print a progress message to standard error."""
     print(text, file=sys.stderr, flush=True)
 
 
 def table(columns: dict[str, str], rows: Sequence[dict[str, Any]]) -> str:
-    """A markdown table.
-
-    Args:
-        columns: heading to format of the row's value, such as `"{time_s:.3f}"`.
-        rows: what the formats refer to.
-    """
+    """Format `rows` as a Markdown table. `columns` maps each heading to a format such as `"{time_s:.3f}"`."""
     lines = ["| " + " | ".join(columns) + " |", "|" + "---|" * len(columns)]
     lines += ["| " + " | ".join(text.format(**row) for text in columns.values()) + " |" for row in rows]
     return "\n".join(lines)
 
 
 def command_line(name: str, about: str | None, columns: str = "") -> argparse.ArgumentParser:
-    """The parser of one program, with `--json`.
+    """Create a benchmark's argument parser, with a `--json` flag and a legend of the table's `columns`.
 
-    Args:
-        name: of its module.
-        about: its docstring.
-        columns: what the columns of its table say, a line each.
+    The usage line shows the module that was run with `python -m`, or `name` if the benchmark is called from code.
     """
+    module = getattr(sys.modules["__main__"].__spec__, "name", "")
     parser = argparse.ArgumentParser(
-        prog=f"python -m benchmarks.{name}",
+        prog=f"python -m {module}" if module.startswith("benchmarks.") else name,
         description=about,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        epilog=columns and f"what the columns say:\n{columns}",
+        epilog=columns and f"columns:\n{columns}",
     )
-    parser.add_argument("--json", action="store_true", help="one JSON object instead of tables")
+    parser.add_argument("--json", action="store_true", help="print one JSON object instead of tables")
     return parser
 
 
 def read_rows(path: Path) -> list[dict[str, Any]]:
-    """Results as `write_rows` left them; all values are text."""
+    """Read result rows from a CSV file. All values are strings."""
     with path.open(newline="") as file:
         return list(csv.DictReader(file))
 
 
 def write_rows(path: Path, rows: Sequence[Mapping[str, Any]]) -> None:
-    """Results as a CSV file."""
+    """Write result rows to a CSV file."""
     with path.open("w", newline="") as file:
         writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)
 
 
-def answer(name: str, found: dict[str, Any], text: str, *, as_json: bool) -> None:
-    """Print what a program has found, for programs or for people."""
-    print(json.dumps({"benchmark": name} | found) if as_json else text)
+def answer(name: str, results: dict[str, Any], text: str, *, as_json: bool) -> None:
+    """Print a benchmark's `results` as JSON if `as_json`, and otherwise print `text`."""
+    print(json.dumps({"benchmark": name} | results) if as_json else text)

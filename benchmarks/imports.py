@@ -1,7 +1,6 @@
-"""How long it takes until a recipe is read, against what pydantic takes, which checks it.
+"""Measure the time to import the package and load a recipe, relative to importing pydantic.
 
-Every program is a process of its own, and they take turns. Figures are CPU time without the interpreter's start;
-a ratio is the median over turns.
+Each program runs in a fresh process, in interleaved repetitions. Times are CPU time excluding interpreter startup.
 """
 
 from __future__ import annotations
@@ -29,36 +28,35 @@ TIMED = "import time\nbefore = time.process_time()\n{}\nprint(time.process_time(
 
 
 def seconds(program: str) -> float:
-    """CPU time of a program in a process of its own."""
+    """Run Python source code in a new process and return its CPU time."""
     command = [sys.executable, "-c", TIMED.format(program)]
     return float(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "imports",
         __doc__,
-        """  CPU, ms        median over turns
+        """  CPU, ms        median over repetitions
   ratio          to pydantic and one model""",
     )
-    parser.add_argument("--turns", type=int, default=9, help="of all programs (9)")
+    parser.add_argument("--turns", type=int, default=9, help="repetitions of each program (default: 9)")
     options = parser.parse_args()
     for program in PROGRAMS.values():
-        seconds(program)  # compiles what nobody has imported yet
-    taken: dict[str, list[float]] = {name: [] for name in PROGRAMS}
+        seconds(program)  # warm the bytecode cache
+    timings: dict[str, list[float]] = {name: [] for name in PROGRAMS}
     for turn in range(options.turns):
-        fleet.say(f"turn {turn + 1} of {options.turns}")
+        fleet.say(f"repetition {turn + 1} of {options.turns}")
         for name, program in PROGRAMS.items():
-            taken[name].append(seconds(program))
-    plain = taken["pydantic and one model"]
+            timings[name].append(seconds(program))
+    baseline = timings["pydantic and one model"]
     rows = [
         {
             "program": name,
             "cpu_ms": 1e3 * statistics.median(times),
-            "ratio": fleet.median_ratio(times, plain),
+            "ratio": fleet.median_ratio(times, baseline),
         }
-        for name, times in taken.items()
+        for name, times in timings.items()
     ]
     columns = {"program": "`{program}`", "CPU, ms": "{cpu_ms:.0f}", "**ratio**": "**{ratio:.2f}**"}
     fleet.answer("imports", {"imports": rows}, fleet.table(columns, rows), as_json=options.json)

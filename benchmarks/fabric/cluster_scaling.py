@@ -1,8 +1,8 @@
-"""How a step's time grows with the number of clusters, where links are what takes it.
+"""Measure how step time scales with the number of clusters when training is communication-bound.
 
-The same small model and batch, spread over more clusters of one rank each, which hold the experts evenly; tokens travel
-and gradients are summed in every step. All clusters share this machine's cores, so the round trip is long enough for
-most of a step to be spent on the links.
+The same small model and global batch run on 2, 4 and 8 single-rank clusters, with expert dispatch and a gradient
+all-reduce in every step. All clusters share this machine's cores, so the default round-trip time is high enough for
+communication to dominate.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ STEPS, SKIPPED = 14, 4
 SIZES = (2, 4, 8)
 COLUMNS = {
     "clusters": "{clusters}",
-    "a step, s": "{step_s:.2f}",
-    "waits for links, s": "{wait_s:.2f}",
-    "**over that of two**": "**{ratio:.2f}**",
+    "step time, s": "{step_s:.2f}",
+    "communication wait, s": "{wait_s:.2f}",
+    "**relative to 2 clusters**": "**{ratio:.2f}**",
 }
 
 
-def measured(clusters: int, rtt: str, home: Path) -> dict[str, Any]:
-    """Medians over the steps of one fleet."""
+def measure(clusters: int, rtt: str, home: Path) -> dict[str, Any]:
+    """Train with `clusters` clusters and return the median step time and communication wait."""
     names = [f"c{at}" for at in range(clusters)]
     recipe = yaml.safe_load((fleet.ROOT / "recipes" / "demo.yaml").read_text())
     recipe |= {
@@ -58,12 +58,11 @@ def measured(clusters: int, rtt: str, home: Path) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Entry point."""
     parser = fleet.command_line("clusters", __doc__)
-    parser.add_argument("--rtt", default="100 ms", help="between any two clusters (default 100 ms)")
+    parser.add_argument("--rtt", default="100 ms", help="round-trip time between clusters (default: 100 ms)")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="clusters-") as home:
-        rows = [measured(clusters, options.rtt, Path(home)) for clusters in SIZES]
+        rows = [measure(clusters, options.rtt, Path(home)) for clusters in SIZES]
     for row in rows:
         row["ratio"] = row["step_s"] / rows[0]["step_s"]
     fleet.answer("clusters", {"fleets": rows}, fleet.table(COLUMNS, rows), as_json=options.json)
