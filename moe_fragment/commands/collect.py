@@ -1,4 +1,4 @@
-"""`moe-fragment collect`: a run of several machines in one place."""
+"""`moe-fragment collect`: copy the results of remote clusters to this machine."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import typer
 
 from moe_fragment.commands import Json, Overrides, Quiet, print_json, shipped_or_file
 from moe_fragment.commands.export import export_command
+from moe_fragment.commands.script import Script, with_script
 
 
 def collect(
@@ -16,37 +17,38 @@ def collect(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="The recipe that was launched.",
+            help="The recipe or fleet config that was launched.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],
     overrides: Overrides = None,
     step: Annotated[
         int | None,
-        typer.Option(metavar="STEP", help="Which checkpoint; default the newest that all clusters have."),
+        typer.Option(metavar="STEP", help="Checkpoint to copy. Default: the latest common to all clusters."),
     ] = None,
     as_json: Json = False,
     quiet: Quiet = False,
+    script: Script = None,
 ) -> None:
-    """Copy what clusters elsewhere have written to this machine.
+    """Copy logs and a checkpoint from remote clusters.
 
-    That is their logs and a checkpoint, by ssh, as an export needs them. The run may still train. What is here already
-    is not copied again.
+    Fetches over ssh what `export` needs. The run may still be training. Files that are already here are skipped.
 
     \b
       moe-fragment collect recipe.yaml
     """
     from moe_fragment.launch.remote.collect import collect as start
-    from moe_fragment.settings.recipe import Recipe
+    from moe_fragment.settings.recipe import load_config
     from moe_fragment.units import format_size
 
-    outcome = start(Recipe.load(recipe, overrides or []), step=step, quiet=quiet)
+    config = load_config(recipe, with_script(overrides, script))
+    outcome = start(config, step=step, quiet=quiet)
     if as_json:
         print_json(outcome)
         return
     run = outcome["run_dir"]
     print(f"copied {format_size(outcome['bytes'])} of {len(outcome['clusters'])} clusters to {run}")
-    if outcome["step"]:
-        print(f"next: {export_command(run)}")
-    else:
+    if not outcome["step"]:
         print("the clusters have no checkpoint in common yet")
+    elif not config.script:
+        print(f"next: {export_command(run)}")

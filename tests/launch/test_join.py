@@ -19,7 +19,7 @@ import yaml
 from moe_fragment.coordination import Coordinator
 from moe_fragment.launch import LaunchError
 from moe_fragment.launch import join as joining
-from moe_fragment.launch import restart_policy as recovery
+from moe_fragment.launch import restart_policy as policy
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.run_directory import RunLock
@@ -63,7 +63,7 @@ def run(
         return launcher
 
     def send(launcher: Launcher) -> None:
-        while "phase" not in launcher.said() and launcher.process.poll() is None:
+        while "phase" not in launcher.output() and launcher.process.poll() is None:
             time.sleep(0.01)
         for number in signals:
             time.sleep(1.2)  # longer than `join` takes to look, and than signals that belong together
@@ -72,7 +72,7 @@ def run(
 
     monkeypatch.setattr(Launcher, "run", begin)
     monkeypatch.setattr(joining, "fleet_trains", lambda *_: trains)
-    monkeypatch.setattr(recovery, "_FIRST_WAIT_S", 0.01)
+    monkeypatch.setattr(policy, "_FIRST_WAIT_S", 0.01)
     with keep_handlers():
         try:
             return join(recipe, "ada", coordinator="localhost:1", **options)
@@ -141,7 +141,7 @@ def test_a_cluster_that_dies_is_started_again(
     """Until it could only end the same way."""
     with pytest.raises(ConfigError, match="moe-fragment: no such file"):
         run(recipe, monkeypatch, [f"{TRAINS}exit(1)", "print('moe-fragment: no such file'); exit(2)"])
-    assert "cluster ada is started again in 0.01 s" in capsys.readouterr().err
+    assert "cluster ada restarts in 0.01 s" in capsys.readouterr().err
 
 
 def test_it_is_not_when_the_fleet_is_gone(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,7 +150,7 @@ def test_it_is_not_when_the_fleet_is_gone(recipe: Path, monkeypatch: pytest.Monk
 
 
 def test_an_end_before_the_end_is_none(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(LaunchError, match="run run has stopped before its end: another cluster has left"):
+    with pytest.raises(LaunchError, match="run run stopped early: another cluster has left"):
         run(recipe, monkeypatch, [TRAINS])
 
 
@@ -168,7 +168,7 @@ def test_what_is_missing_is_named(recipe: Path, monkeypatch: pytest.MonkeyPatch)
         join(recipe, "ada")
     with pytest.raises(ConfigError, match="--coordinator: expected 'host:port', got 'here'"):
         join(recipe, "ada", coordinator="here")
-    with pytest.raises(ConfigError, match="--notice: expected more than 1 s, which"):
+    with pytest.raises(ConfigError, match="--grace-period: expected more than 1 s, which"):
         join(recipe, "ada", coordinator="localhost:1", notice_s=0.5)
     monkeypatch.setenv("MOE_FRAGMENT_SECRET", "right")
     coordinator = Coordinator(2)
