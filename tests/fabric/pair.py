@@ -123,7 +123,7 @@ class FakeMembership:
         self.next: list[Intercept | None] = [None, None]
         """The interceptors to install on the next quorum's main and side links."""
 
-    stop_requested = False
+    stop_requested = is_evicted = False
 
     @property
     def has_pending_joiner(self) -> bool:
