@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from moe_fragment.checkpoint.train_state import ModelInfo
     from moe_fragment.coordination import FleetError
     from moe_fragment.fabric import Fabric
+    from moe_fragment.integrations.hf_trainer import FleetTrainerMixin
     from moe_fragment.models import FragmentMoeConfig, FragmentMoeForCausalLM
     from moe_fragment.models.fragment import fragment
     from moe_fragment.observe import RunLog
@@ -44,6 +45,7 @@ __all__ = [
     "FleetConfig",
     "FleetError",
     "FleetManager",
+    "FleetTrainerMixin",
     "FragmentMoeConfig",
     "FragmentMoeForCausalLM",
     "ModelInfo",
@@ -71,6 +73,7 @@ _HOMES = {
     "FleetConfig": "moe_fragment.settings.fleet",
     "FleetError": "moe_fragment.coordination",
     "FleetManager": "moe_fragment.runtime.manager",
+    "FleetTrainerMixin": "moe_fragment.integrations.hf_trainer",
     "FragmentMoeConfig": "moe_fragment.models",
     "FragmentMoeForCausalLM": "moe_fragment.models",
     "ModelInfo": "moe_fragment.checkpoint.train_state",

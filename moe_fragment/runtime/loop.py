@@ -71,6 +71,7 @@ class TrainLoop:
         self.progress = Progress()
         self.merge_failures = OuterStepFailures(fleet.config.fabric.max_retries)
         self.policy = RollbackPolicy(self) if state.info.pipeline_layers else ContinuePolicy(self)
+        self.save_requested = False
         self._skipped_in_a_row = 0
         self._route_for_training()
 
@@ -127,7 +128,10 @@ class TrainLoop:
                 self._finish_catch_up()
             if is_last or (train.eval_every and self.progress.step % train.eval_every == 0):
                 self._evaluate()
-            if self._schedule.is_due(self.progress.step, asynchronous=self._config.sync.is_asynchronous):
+            is_requested, self.save_requested = self.save_requested, False
+            if is_requested or self._schedule.is_due(
+                self.progress.step, asynchronous=self._config.sync.is_asynchronous
+            ):
                 self.save()
             if not is_last:
                 self.stop_if_requested()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import importlib.metadata
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict
 from typing import Any
 
@@ -25,6 +25,7 @@ from moe_fragment.fault_tolerance.watchdog import Peer
 from moe_fragment.launch.startup_phases import tell
 from moe_fragment.models.fragment import fragment
 from moe_fragment.models.placement import place_model
+from moe_fragment.models.router import routers
 from moe_fragment.run_directory import (
     adopted_by,
     ask_again,
@@ -109,7 +110,7 @@ class FleetManager:
         """
         config, cluster, coordinator = launcher_settings()
         fleet = cls(config, init_world(config, cluster=cluster, coordinator=coordinator))
-        fleet._loading.enter_context(fleet.fabric.busy(config.fabric.load_timeout_s, loading=True))
+        fleet._loading.enter_context(fleet.local_work(loading=True))
         atexit.register(fleet.close)
         return fleet
 
@@ -149,6 +150,10 @@ class FleetManager:
         before moving the model to its device, creating the optimizer, or wrapping the model in DDP or DeepSpeed.
         """
         experts = self.config.experts
+        if experts.home_bias and not routers(model):
+            raise ConfigError(
+                f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove it"
+            )
         placement = place_model(model, self.config, self.topology)
         return fragment(model, placement, self.fabric, rows=ROW_LEVELS[experts.rows])
 
@@ -160,6 +165,7 @@ class FleetManager:
         steps: int,
         data: DataLoader[Any] | BatchSource | None = None,
         shard_data: bool = True,
+        data_seed: int | None = None,
         global_batch_size: int | None = None,
         gradient_accumulation_steps: int | None = None,
         sequence_length: int = 1024,
@@ -178,6 +184,7 @@ class FleetManager:
             steps: number of optimizer steps in the whole run.
             data: the source of `Step.batches`. The `batch_size` of a `DataLoader` is the micro-batch size of one rank.
             shard_data: whether all clusters have the same `DataLoader` and divide it. Pass False for site-local data.
+            data_seed: seed of a `DataLoader` that shuffles. Default: `train.seed`.
             global_batch_size: samples per step over all clusters. Default: full micro-batches on every rank.
             gradient_accumulation_steps: micro-batches per rank and step. Default: the DeepSpeed engine's, or 1.
             sequence_length: rough number of tokens per sample. It scales gradients until the exact count is known.
@@ -197,7 +204,7 @@ class FleetManager:
         if self._prepared is not None:
             raise RuntimeError("FleetManager.prepare() was already called; a manager trains one model once")
         self._loading.close()
-        with self.fabric.busy(self.config.fabric.load_timeout_s, loading=True):
+        with self.local_work(loading=True):
             backend = (
                 model
                 if isinstance(model, Backend)
@@ -215,7 +222,7 @@ class FleetManager:
                 sequence_length=sequence_length,
                 max_grad_norm=(backend.max_grad_norm or 0.0) if max_grad_norm is None else max_grad_norm,
             )
-            source = self._seekable(data, shard_data) if isinstance(data, DataLoader) else data
+            source = self._seekable(data, shard_data, data_seed) if isinstance(data, DataLoader) else data
             info = info or describe_model(backend.module)
             executor = build_executor(self, backend, info, sequence_length)
             train_state = build_state(
@@ -235,16 +242,15 @@ class FleetManager:
         if not self.config.train.only_measure:
             tell("taking the first step")
 
-    def _seekable(self, loader: DataLoader[Any], shard: bool) -> SeekableLoader:
+    def _seekable(self, loader: DataLoader[Any], shard: bool, seed: int | None) -> SeekableLoader:
         shares = self.config.batches(self.topology)
         if 0 in shares:
             raise ConfigError(
                 f"cluster {self.topology.names[shares.index(0)]} would read 0 samples per step from the DataLoader; "
                 "raise its batch share or global_batch_size"
             )
-        source = SeekableLoader(
-            loader, shares=shares, cluster=self.rank.index, seed=self.config.train.seed, shard=shard
-        )
+        seed = self.config.train.seed if seed is None else seed
+        source = SeekableLoader(loader, shares=shares, cluster=self.rank.index, seed=seed, shard=shard)
         self._cleanup.callback(source.close)
         return source
 
@@ -288,6 +294,17 @@ class FleetManager:
         """Save the current step between two steps, unless it is already saved. No older checkpoint is removed."""
         if not self._loop.is_saved:
             self._loop.save(scheduled=False)
+
+    def request_checkpoint(self) -> None:
+        """Add the current step to the checkpoint schedule. It is saved before the next step, with retention."""
+        self._loop.save_requested = True
+
+    def local_work(self, *, loading: bool = False) -> AbstractContextManager[None]:
+        """Keep peers from timing out, for up to `fabric.load_timeout`, during slow work between steps. Not collective.
+
+        Set `loading` if the work may hold Python's GIL for seconds, as loading a model does.
+        """
+        return self.fabric.busy(self.config.fabric.load_timeout_s, loading=loading)
 
     def batch_shares(self) -> tuple[int, ...]:
         """Return the number of samples that each cluster reads in the current step. Not collective."""

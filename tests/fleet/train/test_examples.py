@@ -9,12 +9,15 @@ import signal
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import moe_fragment
 from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.train.data_agreement import open_data
 from tests.fleet.commands import Command, belonging_to, free_port, nobody_outlives
+from tests.fleet.finetuning import save_base
 from tests.fleet.harness import topology_of
 from tests.fleet.launch.test_launch import losses
 from tests.fleet.recovery.test_cluster_loss import events, wait_for
@@ -41,6 +44,27 @@ def launch(home, example, *arguments, sizes=(1, 1), **sections):
     return Command(
         home, "moe-fragment", "launch", "fleet.yaml", "--quiet", "--script", script, "--", *arguments
     )
+
+
+def kill_and_rejoin(home, command):
+    """Kill cluster bob, wait until it has rejoined and trained on, and stop the run. Return the step of the rejoin."""
+    run = home / "script"
+    wait_for(command, lambda: saved_steps(run / "bob"))
+    (victim,) = (
+        process
+        for process in belonging_to(home)
+        if {("MOE_FRAGMENT_CLUSTER", "bob"), ("LOCAL_RANK", "0")} <= process.environ().items()
+        or {"--local_rank=0", "bob"} <= set(process.info["cmdline"])
+    )
+    victim.kill()
+    wait_for(command, lambda: events(home, "script", "joined"))
+    (lost,), (joined,) = events(home, "script", "gone"), events(home, "script", "joined")
+    wait_for(command, lambda: saved_steps(run / "bob")[-1] > joined["step"] + 20)
+    command.process.send_signal(signal.SIGINT)
+    assert command.ends() == 130, command.said
+
+    assert joined["step"] > lost["step"], "the survivor keeps training"
+    return joined["step"]
 
 
 @pytest.mark.parametrize("single", sorted(EXAMPLES.glob("*_single.py")), ids=lambda path: path.stem)
@@ -110,21 +134,7 @@ def test_killed_cluster_rejoins_with_an_identical_trunk(home, example, sizes):
     settings = {"train": {"checkpoint_every": 10}, "fabric": limits(heartbeat=2)}
     command = launch(home, example, "--steps", 100_000, sizes=sizes, **settings)
     run = home / "script"
-    wait_for(command, lambda: saved_steps(run / "bob"))
-    (victim,) = (
-        process
-        for process in belonging_to(home)
-        if {("MOE_FRAGMENT_CLUSTER", "bob"), ("LOCAL_RANK", "0")} <= process.environ().items()
-        or {"--local_rank=0", "bob"} <= set(process.info["cmdline"])
-    )
-    victim.kill()
-    wait_for(command, lambda: events(home, "script", "joined"))
-    (lost,), (joined,) = events(home, "script", "gone"), events(home, "script", "joined")
-    wait_for(command, lambda: saved_steps(run / "bob")[-1] > joined["step"] + 20)
-    command.process.send_signal(signal.SIGINT)
-    assert command.ends() == 130, command.said
-
-    assert joined["step"] > lost["step"], "the survivor keeps training"
+    kill_and_rejoin(home, command)
     last = saved_steps(run / "ada")[-1]
     assert len(losses(home, "script")["ada"]) == last
     ada, bob = (Checkpoint(checkpoint_path(run / name, last)) for name in ("ada", "bob"))
@@ -133,3 +143,42 @@ def test_killed_cluster_rejoins_with_an_identical_trunk(home, example, sizes):
     for name, size in trunk.items():
         for kind in ("weight", "exp_avg", "exp_avg_sq"):
             assert torch.equal(ada.read(kind, name, 0, size), bob.read(kind, name, 0, size)), (kind, name)
+
+
+def sft_arguments(home):
+    base, tokenizer = save_base(home / "base"), byte_tokenizer()
+    tokenizer.chat_template = (
+        "{% for message in messages %}{{ message.content[:24] + eos_token }}{% endfor %}"
+    )
+    tokenizer.save_pretrained(base)
+    return "--model", base
+
+
+@slow
+def test_single_cluster_sft_trainer_saves_an_adapter(home):
+    command = Command(home, "python", EXAMPLES / "sft_trainer_single.py", *sft_arguments(home), "--steps", 2)
+    assert command.ends() == 0, command.said
+    assert load_file(home / "runs/sft-output/adapter_model.safetensors")
+
+
+@slow
+def test_sft_trainer_rejoins_resumes_and_ends_with_one_adapter(home):
+    shipped = moe_fragment.schema.load_yaml(EXAMPLES / "fleet-diloco.yaml")
+    settings = {name: shipped[name] for name in ("placement", "experts", "sync")} | {
+        "fabric": limits(heartbeat=2)
+    }
+    arguments = sft_arguments(home)
+    joined = kill_and_rejoin(home, launch(home, "sft_trainer", *arguments, "--steps", 100_000, **settings))
+    steps = max(saved_steps(home / "script" / name)[-1] for name in ("ada", "bob")) + 7
+    command = launch(home, "sft_trainer", *arguments, "--steps", steps, **settings)
+    assert command.ends() == 0, command.said
+
+    output = home / "runs/sft-output"
+    ada, bob = (load_file(output / name / "adapter_model.safetensors") for name in ("ada", "bob"))
+    torch.testing.assert_close(ada, bob, rtol=0, atol=0)
+    history = json.loads((output / f"bob/checkpoint-{steps}/trainer_state.json").read_text())["log_history"]
+    logged = [entry["step"] for entry in history]
+    assert logged == sorted(set(logged))
+    assert {1, joined + 20, steps} <= set(logged)
+    assert joined not in logged
+    assert history[-1]["loss"] < history[0]["loss"]

@@ -1,0 +1,1 @@
+"""Adapters that run other training frameworks across clusters."""

@@ -1,0 +1,132 @@
+"""The transformers Trainer and TRL's SFTTrainer across clusters, compared with the same trainer in one process."""
+
+import contextlib
+import os
+from itertools import chain
+from unittest import mock
+
+import pytest
+import torch
+from accelerate.state import AcceleratorState
+from datasets import Dataset
+from peft import LoraConfig
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments, set_seed
+from trl import SFTConfig, SFTTrainer
+
+from moe_fragment import ConfigError, FleetConfig, FleetManager, FleetTrainerMixin, RunLog
+from moe_fragment.data.tokenizer import byte_tokenizer
+from tests.fleet.finetuning import save_base
+from tests.fleet.harness import topology_of
+from tests.train.runs import shared_world
+
+SIZES = (2, 1)
+REPLICATED = {"placement": {"policy": "replicated"}, "experts": {"exchange": "local"}}
+DILOCO = {**REPLICATED, "sync": {"strategy": "diloco", "every": 3}}
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    return str(save_base(tmp_path_factory.mktemp("base")))
+
+
+def build(kind, base, home, fleet=None, **overrides):
+    """Build a trainer for two epochs of three steps with a global batch of 12."""
+    ids = torch.randint(5, 40, (36, 10), generator=torch.Generator().manual_seed(0))
+    rows = {"input_ids": ids.tolist(), "labels": ids.masked_fill(ids < 15, -100).tolist()}
+    arguments = {
+        "per_device_train_batch_size": 2 if fleet else 6,
+        "gradient_accumulation_steps": 2,
+        "num_train_epochs": 2,
+        "learning_rate": 3e-3,
+        "train_sampling_strategy": "sequential",
+        "logging_steps": 1,
+        "save_steps": 2,
+        "use_cpu": True,
+        "bf16": False,
+        "disable_tqdm": True,
+        **overrides,
+    }
+    trainer_class, config_class, options = Trainer, TrainingArguments, {}
+    if kind == "sft":
+        trainer_class, config_class = SFTTrainer, SFTConfig
+        lora = LoraConfig(task_type="CAUSAL_LM", target_modules=["q_proj", "v_proj"])
+        options = {"peft_config": lora, "processing_class": byte_tokenizer()}
+        arguments["router_aux_loss_coef"] = 0.0  # it depends on how a batch is split
+    if fleet:
+        trainer_class, options["fleet"] = type("FleetTrainer", (FleetTrainerMixin, trainer_class), {}), fleet
+    model, dataset = AutoModelForCausalLM.from_pretrained(base), Dataset.from_dict(rows)
+    config = config_class(str(home / "output"), **arguments)
+    set_seed(config.seed + (fleet.rank.index if fleet else 0))
+    return trainer_class(model=model, args=config, train_dataset=dataset, eval_dataset=dataset, **options)
+
+
+class Crash(TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == 5:
+            raise InterruptedError
+
+
+def train(rank, kind, base, home, sections, overrides, crash=False):
+    topology = topology_of(SIZES).to_dict()
+    settings = {"name": "run", "out": str(home), "script": __file__, "topology": topology}
+    config = FleetConfig.from_dict({**settings, "train": {"checkpoint_every": 0}, **sections})
+    with mock.patch.dict(os.environ), shared_world(rank) as world, FleetManager(config, world) as fleet:
+        try:
+            trainer = build(kind, base, home, fleet, **overrides)
+            if crash:
+                trainer.add_callback(Crash())
+            with contextlib.suppress(InterruptedError):
+                trainer.train(resume_from_checkpoint=True)
+        except ConfigError as error:
+            return str(error)
+        finally:
+            AcceleratorState._reset_state(reset_partial_state=True)
+        return trainer.state.log_history
+
+
+def column(history, key):
+    return [entry[key] for entry in history if key in entry and "train_loss" not in entry]
+
+
+@pytest.mark.parametrize("kind", ["trainer", "sft"])
+def test_pinned_experts_match_one_process(fleets, base, tmp_path, kind):
+    reference = build(kind, base, tmp_path / "reference")
+    reference.train()
+    for history in chain(*fleets(*SIZES).run(train, kind, base, tmp_path, {}, {})):
+        assert column(history, "step") == [1, 2, 3, 4, 5, 6]
+        for key in ("loss", "grad_norm", "learning_rate", "epoch"):
+            assert column(history, key) == pytest.approx(
+                column(reference.state.log_history, key), abs=1e-5
+            ), key
+
+
+@pytest.mark.parametrize(("kind", "file"), [("trainer", "model"), ("sft", "adapter_model")])
+def test_diloco_resumes_exactly_with_its_history_and_evaluations(fleets, base, tmp_path, kind, file):
+    overrides = {"eval_strategy": "epoch", "train_sampling_strategy": "random"}
+    fleet, resumed = fleets(*SIZES), tmp_path / "resumed"
+    expected = fleet.run(train, kind, base, tmp_path, DILOCO, overrides)[0][0]
+    before = fleet.run(train, kind, base, resumed, DILOCO, overrides, True)[0][0]
+    actual = fleet.run(train, kind, base, resumed, DILOCO, overrides)[0][0]
+    assert actual[: len(before)] == before  # includes timings, so these entries were restored, not recomputed
+    for key in ("step", "loss", "learning_rate", "eval_loss"):
+        assert column(actual, key) == column(expected, key), key
+    assert RunLog(resumed / "run").summary()["eval_loss"] == pytest.approx(column(expected, "eval_loss")[1])
+    ada, bob = (
+        load_file(resumed / f"output/{name}/checkpoint-6/{file}.safetensors") for name in ("ada", "bob")
+    )
+    torch.testing.assert_close(ada, bob, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        ({"eval_strategy": "epoch"}, "evaluation needs placement.policy: replicated"),
+        ({"auto_find_batch_size": True}, "auto_find_batch_size is not supported across clusters"),
+        ({"optim": "adafactor"}, "Adafactor"),
+    ],
+)
+def test_unsupported_combination_is_refused_before_the_first_step(fleets, base, tmp_path, overrides, message):
+    for error in chain(*fleets(*SIZES).run(train, "trainer", base, tmp_path, {}, overrides)):
+        assert message in error
+    assert not list(tmp_path.rglob("metrics.jsonl"))
