@@ -91,7 +91,7 @@ _HOMES = {
     "plan": "moe_fragment.planning",
 }
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _aliases.install()
 _hooks.install()

@@ -126,7 +126,7 @@ class LogWriter:
 
     def evaluation(self, step: int, loss: float, tokens: int, sent_bytes: int, **evidence: Any) -> None:
         """A held-out loss in nats per token, what leaving the cluster it took, and what else its event is to hold."""
-        message = f"loss {loss:.4f}" + (f" on {tokens:,} tokens" if tokens else "")
+        message = f"loss {loss:.4f} on {tokens:,} tokens"
         if self._writer is not None:
             self._writer.evaluation(step, loss, tokens)
             self._writer.event("evaluation", message, step=step, wan_sent_bytes=sent_bytes, **evidence)

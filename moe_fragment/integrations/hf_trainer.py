@@ -66,6 +66,7 @@ class FleetTrainerMixin(Trainer):
     _tr_loss: Any
     _globalstep_last_logged: int
     current_flos: float
+    _eval_tokens = 0
 
     def __init__(self, *args: Any, fleet: FleetManager, shard_data: bool = True, **kwargs: Any) -> None:
         self.fleet, self._shard_data = fleet, shard_data
@@ -246,10 +247,18 @@ class FleetTrainerMixin(Trainer):
         if ends_epoch and not is_last:
             self._fire("on_epoch_begin")
 
+    def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate one batch, and count its tokens for the run log."""
+        self._eval_tokens += int(self._get_num_items_in_batch([inputs], self.args.device) or 1)
+        return super().prediction_step(model, inputs, *args, **kwargs)
+
     def _evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
+        self._eval_tokens = 0
         metrics: dict[str, float] = super()._evaluate(*args, **kwargs)
         if "eval_loss" in metrics:
-            self.fleet.log_evaluation(metrics["eval_loss"], 0)  # the Trainer does not count held-out tokens
+            self.fleet.log_evaluation(
+                metrics["eval_loss"], sum(self.fleet.fabric.cluster_gather(self._eval_tokens))
+            )
         return metrics
 
 

@@ -11,7 +11,6 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from moe_fragment import backends
 from moe_fragment.backends.base import Backend
 from moe_fragment.callbacks.base import Callback
 from moe_fragment.checkpoint.progress import Progress
@@ -36,7 +35,13 @@ from moe_fragment.run_directory import (
 from moe_fragment.runtime.loop import TrainLoop
 from moe_fragment.runtime.process_group import World, init_world, launcher_settings
 from moe_fragment.runtime.rank import RankInfo
-from moe_fragment.runtime.setup import agree_on_schedule, build_executor, build_state, describe_model
+from moe_fragment.runtime.setup import (
+    agree_on_schedule,
+    as_backend,
+    build_executor,
+    build_state,
+    describe_model,
+)
 from moe_fragment.runtime.step import BatchSource, Step
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
@@ -205,11 +210,7 @@ class FleetManager:
             raise RuntimeError("FleetManager.prepare() was already called; a manager trains one model once")
         self._loading.close()
         with self.local_work(loading=True):
-            backend = (
-                model
-                if isinstance(model, Backend)
-                else backends.wrap(model, optimizer, accumulation=gradient_accumulation_steps)
-            )
+            backend = as_backend(model, optimizer, gradient_accumulation_steps)
             if global_batch_size is None:
                 micro_batch_size = getattr(data, "batch_size", None) or 1
                 global_batch_size = micro_batch_size * backend.accumulation * self.topology.world_size

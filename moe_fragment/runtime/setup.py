@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
+from moe_fragment.backends import wrap
 from moe_fragment.backends.base import Backend
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
@@ -17,6 +18,14 @@ from moe_fragment.sync.health import slow_sync_warning
 
 if TYPE_CHECKING:
     from moe_fragment.runtime.manager import FleetManager
+
+
+def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:
+    """Wrap a user's model and optimizer. A refusal becomes a `ConfigError`, so that the launcher does not retry."""
+    try:
+        return model if isinstance(model, Backend) else wrap(model, optimizer, accumulation=accumulation)
+    except ValueError as error:
+        raise ConfigError(f"FleetManager.prepare: {error}") from error
 
 
 def agree_on_schedule(

@@ -40,6 +40,7 @@ def build(kind, base, home, fleet=None, **overrides):
         "num_train_epochs": 2,
         "learning_rate": 3e-3,
         "train_sampling_strategy": "sequential",
+        "adam_epsilon": 1e-5,  # keeps Adam from amplifying the rounding of gradients near zero
         "logging_steps": 1,
         "save_steps": 2,
         "use_cpu": True,
@@ -55,7 +56,7 @@ def build(kind, base, home, fleet=None, **overrides):
         arguments["router_aux_loss_coef"] = 0.0  # it depends on how a batch is split
     if fleet:
         trainer_class, options["fleet"] = type("FleetTrainer", (FleetTrainerMixin, trainer_class), {}), fleet
-    model, dataset = AutoModelForCausalLM.from_pretrained(base), Dataset.from_dict(rows)
+    model, dataset = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32), Dataset.from_dict(rows)
     config = config_class(str(home / "output"), **arguments)
     set_seed(config.seed + (fleet.rank.index if fleet else 0))
     return trainer_class(model=model, args=config, train_dataset=dataset, eval_dataset=dataset, **options)
