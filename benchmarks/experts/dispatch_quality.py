@@ -61,13 +61,13 @@ def measure(rank: Rank, step: int, rows: str, threshold: float) -> dict[str, Any
     dropping.set_thresholds([threshold * (cluster != rank.cluster) for cluster in range(2)])
     model.zero_grad()
     rank.fabric.meter.drain()
-    with rank.fabric.meeting(step) as meeting:
+    with rank.fabric.commit_scope(step) as scope:
         logits = model(input_ids=text[:, :-1], use_cache=False).logits
         losses = torch.nn.functional.cross_entropy(
             logits.flatten(0, 1), text[:, 1:].flatten(), reduction="none"
         )
         losses.mean().backward()
-        assert meeting.decide().outcome == OK
+        assert scope.vote().outcome == OK
     gradients: dict[str, list[torch.Tensor]] = {"trunk": [], "experts": []}
     for name, parameter in model.named_parameters():
         if parameter.requires_grad:

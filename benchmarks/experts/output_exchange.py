@@ -80,10 +80,10 @@ def summed(fabric: Fabric, local: torch.Tensor) -> torch.Tensor:
     """Sum a tensor over all clusters. Two clusters swap tensors, which saves one hop over an all-reduce."""
     total = local.detach().flatten().clone()
     if fabric.clusters == 2:
-        _, parts = fabric.collective(all_gather, as_bytes(total), "combine", fabric.everybody).wait()
+        _, parts = fabric.collective(all_gather, as_bytes(total), "combine", fabric.all_clusters).wait()
         total = from_bytes(parts[0], local.dtype) + from_bytes(parts[1], local.dtype)
     else:
-        fabric.collective(all_reduce, total, "combine", fabric.everybody).wait()
+        fabric.collective(all_reduce, total, "combine", fabric.all_clusters).wait()
     return total.view_as(local)
 
 
@@ -123,14 +123,14 @@ def step_outputs(rank: Rank, case: Case, step: int, _steps: int) -> dict[str, An
     model, optimizer, clock = rank.keep["model"], rank.keep["optimizer"], training.Clock()
     parts = [training.batch_of(case, step, place) for place in range(case.ranks)]
     batch = Batch(torch.cat([part.input_ids for part in parts]), torch.cat([part.labels for part in parts]))
-    with rank.fabric.meeting(step) as meeting:
+    with rank.fabric.commit_scope(step) as scope:
         losses = micro_batch_losses(model, batch)
         (losses.total / losses.tokens).backward()
         squares = [0.0, 0.0]
         for name, parameter in model.named_parameters():
             squares[".experts." in name] += float(parameter.grad.square().sum())
-        verdict = meeting.decide(OK, squares)
-    assert verdict.outcome == OK, rank.fabric.cause()
+        verdict = scope.vote(OK, squares)
+    assert verdict.outcome == OK, rank.fabric.failure_reason()
     norm = (squares[0] + sum(row[1] for row in verdict.values_CV)) ** 0.5
     torch.nn.utils.clip_grads_with_norm_(model.parameters(), training.CLIP_NORM, torch.tensor(norm))
     optimizer.step()

@@ -205,15 +205,15 @@ def ping(rank: Rank, rounds: int, attempt: int) -> dict[str, float]:
         started = time.monotonic()
         if fabric.is_gateway:
             payload = torch.zeros(size, dtype=torch.uint8)
-            fabric.collective(all_gather, payload, "trunk", fabric.everybody).wait()
+            fabric.collective(all_gather, payload, "trunk", fabric.all_clusters).wait()
         found[name].append(time.monotonic() - started)
 
     for step in range(attempt * rounds, (attempt + 1) * rounds):
-        with fabric.meeting(step) as meeting:
+        with fabric.commit_scope(step) as scope:
             exchange("small", SMALL_BYTES)
             exchange("small", SMALL_BYTES)
             exchange("large", LARGE_BYTES)
-            meeting.decide()
+            scope.vote()
     fabric.meter.drain()
     return {name: statistics.median(values) for name, values in found.items()}
 

@@ -33,21 +33,22 @@ class Evaluator(Callback):
         attempts = fleet.config.fabric.max_retries + 1
         for _ in range(attempts):
             fleet.wait_for_peers()
-            with fabric.meeting(fleet.progress.step) as meeting:
-                fleet.backend.fragmented.set_present_clusters(meeting.present)
-                vote = meeting.decide(OK, fabric.cluster_sum(self._local_sums()).tolist())
+            with fabric.commit_scope(fleet.progress.step) as scope:
+                fleet.backend.fragmented.set_present_clusters(scope.present)
+                vote = scope.vote(OK, fabric.cluster_sum(self._local_sums()).tolist())
             if vote.outcome != FAILED:
                 tokens, total = map(sum, zip(*vote.values_CV, strict=True))
                 fleet.log_evaluation(total / tokens if tokens else math.nan, int(tokens))
                 return
         raise FleetError(
-            f"the evaluation after step {fleet.progress.step} failed {attempts} times in a row: {fabric.cause()}"
+            f"the evaluation after step {fleet.progress.step} failed {attempts} times in a row: "
+            f"{fabric.failure_reason()}"
         )
 
     @torch.no_grad()
     def _local_sums(self) -> torch.Tensor:
         """Return the token count and the summed loss of this rank's batches."""
-        rank, readers = self.fleet.rank, self.fleet.fabric.reading
+        rank, readers = self.fleet.rank, self.fleet.fabric.contributing
         world_size = sum(rank.sizes[cluster] for cluster in readers)
         slot = rank.rank + sum(rank.sizes[cluster] for cluster in readers if cluster < rank.index)
         sums, batches = torch.zeros(2, dtype=torch.float64), iter(self._batches)

@@ -115,7 +115,7 @@ class IntegrityMonitor:
         self._look()  # if the step was given up
         own = [self._read_s, *self._text.surprise(self._batches), self._rate, len(self._changes)]
         self._read_s, self._batches, self._rate = 0.0, (), math.nan
-        if self._fabric.cluster in self._fabric.reading:  # else it is still being sent weights
+        if self._fabric.cluster in self._fabric.contributing:  # else it is still being sent weights
             self._sealed = seal([*self._shards.weight_tensors().values()])
         seen = torch.zeros(self._fabric.local_ranks, len(own), dtype=torch.float64)
         seen[self._fabric.local_rank] = torch.tensor(own, dtype=torch.float64)
@@ -149,7 +149,7 @@ class IntegrityMonitor:
 
     def recomputed(self) -> dict[str, Any]:
         """What came of it on each rank, and with which trunk; collective over the cluster."""
-        if self._fabric.cluster not in self._fabric.reading or self._engine.shared is not None:
+        if self._fabric.cluster not in self._fabric.contributing or self._engine.shared is not None:
             return {}
         return {
             "recomputed": self._fabric.cluster_gather(self._recomputed),

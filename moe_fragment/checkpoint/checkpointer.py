@@ -75,7 +75,7 @@ class Checkpointer:
         for part in self.fabric.cluster_gather(step_counts(state.shards)):
             steps.update(part)
         is_pipeline = bool(state.info.pipeline_layers)
-        needed = state.essential_clusters if is_pipeline else self.fabric.reading
+        needed = state.essential_clusters if is_pipeline else self.fabric.contributing
         user_state, user_tensors = collect_user_state(self._registered, self.fabric, progress.step)
         manifest = Manifest(
             **asdict(progress),
@@ -105,7 +105,7 @@ class Checkpointer:
             keep=self._keep if scheduled else None,
             protect=[step for step in (self.common_step, self._first_unconfirmed) if step is not None],
         )
-        if not scheduled or (not is_pipeline and self.fabric.reading != self.fabric.everybody):
+        if not scheduled or (not is_pipeline and self.fabric.contributing != self.fabric.all_clusters):
             return
         if self.state.lockstep:
             self.common_step = progress.step

@@ -31,7 +31,7 @@ class CheckpointSchedule:
         self._train, self._fabric, self._clock = train, fabric, clock
         self._started_s = clock()
         # A cluster that keeps rejoining must not postpone the checkpoints of its peers.
-        self._due_s = -math.inf if fabric.comes_late else self._started_s + self._interval_s(0.0)
+        self._due_s = -math.inf if fabric.is_late_joiner else self._started_s + self._interval_s(0.0)
 
     def before_step(self) -> None:
         """Set this cluster's vote for the next step; collective over the cluster."""

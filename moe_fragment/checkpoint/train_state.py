@@ -56,5 +56,5 @@ class TrainState:
         return [
             index
             for index, name in enumerate(self.placement.clusters)
-            if (name in layers if layers else self.placement.is_needed(index))
+            if (name in layers if layers else self.placement.is_sole_holder(index))
         ]

@@ -66,7 +66,9 @@ def collect_user_state(
     """Return the manifest's `user_state` and the tensors that this rank writes. Collective over the cluster."""
     records, tensors, rank = {}, dict[str, torch.Tensor](), fabric.local_rank
     serialized: dict[str, list[torch.Tensor]] = {}
-    fabric.everyone(lambda: serialized.update({name: serialize(name, objects[name]) for name in objects}))
+    fabric.run_on_all_ranks(
+        lambda: serialized.update({name: serialize(name, objects[name]) for name in objects})
+    )
     for name in sorted(objects):
         parts, digest = serialized[name], hashlib.blake2b()
         for part in parts:

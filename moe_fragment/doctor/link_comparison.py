@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 
-from moe_fragment.coordination import FleetError, StrangerError
+from moe_fragment.coordination import AuthenticationError, FleetError
 from moe_fragment.doctor import link_measurement
 from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, error, skipped, warning
@@ -35,7 +35,7 @@ def measure(
         )
     except FleetError as failure:
         finding = error(str(failure), "correct the file with the fleet's secret")
-    except StrangerError as failure:
+    except AuthenticationError as failure:
         finding = error(
             f"{to or at}: {failure}", "give both ends the same secret, and the address of a `doctor --listen`"
         )

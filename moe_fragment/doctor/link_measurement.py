@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from moe_fragment.coordination import fleet_secret, prove
-from moe_fragment.coordination.protocol import Line, Message
+from moe_fragment.coordination import authenticate, fleet_secret
+from moe_fragment.coordination.protocol import Message, MessageSocket
 from moe_fragment.doctor.machine import split_address
 
 _CONNECT_TIMEOUT_S = 5.0
@@ -66,7 +66,7 @@ def listen(address: str, cluster: str, wait_s: float) -> LinkMeasurement | None:
                     break
                 try:
                     connection.settimeout(_REPLY_TIMEOUT_S)
-                    prove(connection, secret, connecting=False)
+                    authenticate(connection, secret, connecting=False)
                 except OSError:  # authentication failed; keep waiting for the real peer
                     connection.close()
                 else:
@@ -110,7 +110,7 @@ def call(address: str, cluster: str, streams: int) -> LinkMeasurement:
     def dial() -> socket.socket:
         connection = socket.create_connection(peer_address, timeout=_REPLY_TIMEOUT_S)
         try:
-            prove(connection, secret, connecting=True)
+            authenticate(connection, secret, connecting=True)
         except BaseException:
             connection.close()
             raise
@@ -153,15 +153,15 @@ def _connect_with_retry(dial: Callable[[], socket.socket]) -> socket.socket:
 
 
 @contextlib.contextmanager
-def _line(connection: socket.socket) -> Iterator[Line]:
-    line = Line(connection)
+def _line(connection: socket.socket) -> Iterator[MessageSocket]:
+    line = MessageSocket(connection)
     try:
         yield line
     finally:
         line.close()
 
 
-def _receive(line: Line) -> Message:
+def _receive(line: MessageSocket) -> Message:
     message = line.receive(_SEND_S + _REPLY_TIMEOUT_S)
     if message is None:
         raise TimeoutError("the other end has stopped answering")

@@ -119,7 +119,7 @@ class ExpertPath:
         """Dispatcher among the ranks of this cluster, or None without expert parallelism."""
         if parallel is not None:
             self.local_path = ParallelPath(parallel, placement.local, fabric.clock)
-        self.present = fabric.everybody
+        self.present = fabric.all_clusters
         """Indices of the clusters whose experts `placement` routes to."""
         self.force_backward = False
         """Whether the input must require grad, because some rank may have no experts to start its backward."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from moe_fragment.fabric import Together, Verdict
+from moe_fragment.fabric import CommitScope, VoteResult
 from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.strategies import AsyncStrategy
 
@@ -36,9 +36,9 @@ class CatchUp:
     def begin_step(self, step: int) -> None:
         """Start the transfers that overlap with this attempt at a step."""
 
-    def vote(self, meeting: Together, outcome: int, values: Sequence[float]) -> Verdict:
+    def vote(self, meeting: CommitScope, outcome: int, values: Sequence[float]) -> VoteResult:
         """Hold the step's commit vote, appending any catch-up progress to `values`."""
-        return meeting.decide(outcome, values)
+        return meeting.vote(outcome, values)
 
     def after_step(self, step: int, *, synced: bool) -> None:
         """Continue the catch-up after a completed step. `synced` says whether an outer step followed that step."""
@@ -51,11 +51,11 @@ class CatchUp:
 
     def _donor(self, cluster: int, group: int) -> int | None:
         """Return the next up-to-date member of a replica group in ring order, which spreads newcomers over donors."""
-        holders = set(self._fabric.here(self._layout.groups[group].among)) - self._pending.keys()
+        holders = set(self._fabric.filter_present(self._layout.groups[group].among)) - self._pending.keys()
         return min(holders, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
 
     def _publish_pending(self) -> None:
-        self._fabric.arriving = tuple(sorted(self._pending))
+        self._fabric.catching_up = tuple(sorted(self._pending))
 
 
 class AsyncCatchUp(CatchUp):

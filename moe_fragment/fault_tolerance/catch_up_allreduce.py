@@ -17,8 +17,8 @@ from dataclasses import astuple, dataclass
 import torch
 
 from moe_fragment.checkpoint.canonical_state import step_counts, trunk_checksum
-from moe_fragment.fabric import FAILED, OK, FleetError, Together, Transfer, Verdict
-from moe_fragment.fabric.collectives import hand_over
+from moe_fragment.fabric import FAILED, OK, CommitScope, FleetError, Transfer, VoteResult
+from moe_fragment.fabric.collectives import send_recv
 from moe_fragment.fabric.rails import Rail
 from moe_fragment.fault_tolerance.catch_up import NO_DONOR, CatchUp
 from moe_fragment.sync.canonical import CanonicalVector
@@ -118,7 +118,7 @@ class AllReduceCatchUp(CatchUp):
         growth = _MAX_GROWTH
         if not blocking and took_s:
             growth = min(_MAX_GROWTH, max(1 / _MAX_GROWTH, _STEP_FRACTION * computed_s / took_s))
-        wanted = self._fabric.share(max(_MIN_WINDOW_ELEMENTS, round(window.size * growth)))
+        wanted = self._fabric.cluster_broadcast(max(_MIN_WINDOW_ELEMENTS, round(window.size * growth)))
         start = window.start + window.size
         left = self._sizes[window.group] - start
         if left:
@@ -128,15 +128,15 @@ class AllReduceCatchUp(CatchUp):
         return True
 
     def vote(
-        self, meeting: Together, outcome: int, values: Sequence[float], *, blocking: bool = False
-    ) -> Verdict:
+        self, scope: CommitScope, outcome: int, values: Sequence[float], *, blocking: bool = False
+    ) -> VoteResult:
         if not self._receive_window(blocking=blocking):
             outcome = FAILED
-        verdict = meeting.decide(outcome, [*values, *astuple(self._next), self._checksum])
+        verdict = scope.vote(outcome, [*values, *astuple(self._next), self._checksum])
         self._record_progress(verdict)
         return verdict
 
-    def _record_progress(self, verdict: Verdict) -> None:
+    def _record_progress(self, verdict: VoteResult) -> None:
         """Update every cluster's catch-up progress from a commit vote, and verify checksums. Not collective."""
         if verdict.outcome == FAILED:
             return
@@ -158,14 +158,14 @@ class AllReduceCatchUp(CatchUp):
     def finish(self, step: int, retries: int) -> None:
         was_pending = self._fabric.cluster in self._pending
         while self._pending or self._verifying:
-            with self._fabric.meeting(step) as meeting:
+            with self._fabric.commit_scope(step) as scope:
                 self.begin_step(step)
-                verdict = self.vote(meeting, OK, [], blocking=True)
+                verdict = self.vote(scope, OK, [], blocking=True)
             if verdict.outcome == FAILED:
                 retries -= 1
                 if retries < 0:
                     raise FleetError(
-                        f"the trunk did not reach a cluster that came back: {self._fabric.cause()}"
+                        f"the trunk did not reach a cluster that came back: {self._fabric.failure_reason()}"
                     )
         if was_pending:
             self._shards.publish_masters()
@@ -219,5 +219,5 @@ def _timed_transfer(
 ) -> float:
     """Send `values` from the donor to the receiver and return the duration in seconds."""
     began_s = time.monotonic()
-    hand_over(rail, cluster, clusters, values, "heal", donor, receiver)
+    send_recv(rail, cluster, clusters, values, "heal", donor, receiver)
     return time.monotonic() - began_s

@@ -82,7 +82,7 @@ class DiLoCoCatchUp(CatchUp):
 
     def after_step(self, step: int, *, synced: bool) -> None:
         self._advance_step(step)
-        if self._pending and not self._fabric.reading:
+        if self._pending and not self._fabric.contributing:
             raise FleetError(NO_DONOR)
         if self._pending and synced and not self._sync.in_flight:
             self._exchange_progress(step)
@@ -163,17 +163,17 @@ class DiLoCoCatchUp(CatchUp):
         """Exchange catch-up progress, and activate each newcomer whose weights are complete and verified."""
         fabric, next_group = self._fabric, self._fabric.cluster_min(self._next[0])
         for _ in range(_MAX_VOTE_TRIES):
-            with fabric.meeting(step) as meeting:
-                verdict = meeting.decide(OK, [float(next_group)])
-                progress = {i: int(verdict.values_CV[i][0]) for i in fabric.here([*self._pending])}
+            with fabric.commit_scope(step) as scope:
+                verdict = scope.vote(OK, [float(next_group)])
+                progress = {i: int(verdict.values_CV[i][0]) for i in fabric.filter_present([*self._pending])}
                 complete = [i for i, group in progress.items() if self._next_available(i, group) == self._end]
                 if complete and verdict.outcome != FAILED:
                     digest = self._sync.syncs[0].digest()
-                    verdict = meeting.decide(OK, [float(digest >> 32), float(digest & 0xFFFFFFFF)])
+                    verdict = scope.vote(OK, [float(digest >> 32), float(digest & 0xFFFFFFFF)])
             if verdict.outcome != FAILED:
                 break
         else:
-            raise FleetError(f"the clusters could not agree on who has the trunk: {fabric.cause()}")
+            raise FleetError(f"the clusters could not agree on who has the trunk: {fabric.failure_reason()}")
         reference = next((cluster for cluster in verdict.present if cluster not in self._pending), None)
         verified = [
             cluster

@@ -43,7 +43,7 @@ class Failover:
         self._polled_at_s: dict[int, float] = {}
         self._ready: list[str] = []
         """The names of the lost clusters whose experts this cluster can supply."""
-        fabric.can_adopt = lambda: bool(self._ready)
+        fabric.can_fail_over = lambda: bool(self._ready)
 
     def agreed(self) -> Sequence[str]:
         """Return the names of the clusters to fail over now. Collective over the fleet if there are any."""
@@ -51,9 +51,11 @@ class Failover:
             return ()
         if self._fabric.local_rank == 0:
             self._poll(self._after_s)
-        if not self._fabric.adopts:
+        if not self._fabric.failover_requested:
             return ()
-        self._fabric.adopts = False  # the next commit vote, which refreshes this flag, may be far off
+        self._fabric.failover_requested = (
+            False  # the next commit vote, which refreshes this flag, may be far off
+        )
         ready = self._fabric.gather("lost for good", self._ready)
         return [name for name in self._fabric.names if any(name in names for names in ready)]
 

@@ -103,7 +103,7 @@ class PeerRestore:
         inventories = {cluster: Inventory.from_json(message) for cluster, (_, message) in gathered.items()}
         chain = bool(state.info.pipeline_layers)
         donations = plan_donations(self._receivers, inventories, self._step, self._fabric.names, chain=chain)
-        with self._fabric.meeting(self._step):
+        with self._fabric.commit_scope(self._step):
             error = None
             for donation in donations:
                 if donation.donor != donation.receiver:

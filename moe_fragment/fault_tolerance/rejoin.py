@@ -70,11 +70,11 @@ class Rejoin(Restorer):
             return self._progress
         self._state.sync.start(step)
         self._seek_to_merged_position()
-        if self._may_be_ahead and self._fabric.share(max(saved_steps(self._directory))) > step:
+        if self._may_be_ahead and self._fabric.cluster_broadcast(max(saved_steps(self._directory))) > step:
             self._checkpointer.save(self._progress, scheduled=False)
             self._delete_later_checkpoints(step)
         message = f"takes part after step {step}, and gets the trunk on the way"
-        if self._state.placement.is_needed(self._fabric.cluster) and self._trains_experts:
+        if self._state.placement.is_sole_holder(self._fabric.cluster) and self._trains_experts:
             self._experts_step = loaded_step
             message += f"; its own experts are of step {loaded_step}"
         self._events.append(("healed", message))
@@ -95,7 +95,9 @@ class Rejoin(Restorer):
 
     def _preload(self) -> int | None:
         """Load the newest intact local checkpoint, if any, and return its step. The fleet is not waiting yet."""
-        saved: list[int] = self._fabric.share(saved_steps(self._directory) if self._catch_up.is_live else [])
+        saved: list[int] = self._fabric.cluster_broadcast(
+            saved_steps(self._directory) if self._catch_up.is_live else []
+        )
         for step in reversed(saved):
             events = None
             try:
@@ -122,7 +124,7 @@ class Rejoin(Restorer):
         if this in newcomers:
             if loaded_step is not None and (loaded_step <= step or self._may_be_ahead):
                 offer = {"age": step - loaded_step if self._trains_experts else 0}
-        elif this == next(cluster for cluster in self._fabric.reading if cluster not in newcomers):
+        elif this == next(cluster for cluster in self._fabric.contributing if cluster not in newcomers):
             offer = {
                 "progress": {**asdict(progress), "step": step},
                 "buffers": pack_buffers(self._state.model, self._fabric),

@@ -53,12 +53,12 @@ class Restorer:
     def _all_gather(self, key: str, value: Any, default: Any) -> list[Any]:
         """Return every cluster's `value`, with `default` for the clusters that are absent."""
         values = dict(zip(self._fabric.present, self._fabric.gather(key, value), strict=True))
-        return [values.get(cluster, default) for cluster in self._fabric.everybody]
+        return [values.get(cluster, default) for cluster in self._fabric.all_clusters]
 
     def _staleness_violation(self, ages: Mapping[int, int], limit: int | None) -> str:
         """Describe a cluster whose unreplicated experts are over `limit` steps old, if any. Not collective."""
         for cluster, age in ages.items():
-            if limit is not None and age > limit and self._state.placement.is_needed(cluster):
+            if limit is not None and age > limit and self._state.placement.is_sole_holder(cluster):
                 return (
                     f"the experts that cluster {self._clusters[cluster]} alone has are {age} steps older "
                     f"(fabric.stale_experts: {limit})"

@@ -66,7 +66,7 @@ class Resume(Restorer):
                 step, missing, errors = common, lacking, more
         if errors:
             self._events.append(("went_back", f"goes on from step {step}: {'; '.join(errors)}"))
-        missing = [*self._fabric.here(missing)]  # absent clusters rejoin later
+        missing = [*self._fabric.filter_present(missing)]  # absent clusters rejoin later
         moved = self._changed_placements(step) if step is not None else []
         if not (missing or moved):
             return self._start_from(step)
@@ -102,7 +102,7 @@ class Resume(Restorer):
         trains = self._all_gather("trainable experts", self._trains_experts, False) if missing else []
         ages = {
             cluster: step - max((earlier for earlier in saved[cluster] if earlier <= step), default=0)
-            for cluster in self._fabric.here(missing)
+            for cluster in self._fabric.filter_present(missing)
             if cluster in absent.get(step, ()) and trains[cluster]
         }
         return self._staleness_violation(
@@ -142,7 +142,7 @@ class Resume(Restorer):
         known = [digests for digests in gathered if digests]
         if len({digests[0] for digests in known}) > 1 and (common := set.intersection(*map(set, known))):
             agreed = min(common)
-            self._fabric.everyone(self._revert_placement, step, local, agreed)
+            self._fabric.run_on_all_ranks(self._revert_placement, step, local, agreed)
             gathered = [[agreed] if digests else [] for digests in gathered]
         wanted = _digest(self._state.placement, self._state.info.pipeline_layers)
         return [cluster for cluster, digests in enumerate(gathered) if digests and digests[0] != wanted]

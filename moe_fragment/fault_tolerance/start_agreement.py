@@ -15,7 +15,7 @@ from moe_fragment.schema import ConfigError
 def try_on_cluster(fabric: Fabric, function: Callable[..., None], *arguments: Any) -> Exception | None:
     """Call a function on every rank of the cluster, and return the error if any rank refuses."""
     try:
-        fabric.everyone(function, *arguments)
+        fabric.run_on_all_ranks(function, *arguments)
     except (ConfigError, FleetError) as error:
         return error
     return None

@@ -82,7 +82,7 @@ class FleetTrainerMixin(Trainer):
                     "the optimizer was created too early; call fleet.fragment(model) before creating it"
                 )
             fleet.fragment(self.model)
-        self._has_all_experts = self.model.fragmented.placement.is_everywhere
+        self._has_all_experts = self.model.fragmented.placement.is_fully_replicated
         self._can_evaluate = self._has_all_experts and fleet.config.experts.exchange == "local"
         self.args.output_dir = str(Path(self.args.output_dir, fleet.rank.cluster))
         self.args.save_only_model = True  # the optimizer state is in the fleet's checkpoints

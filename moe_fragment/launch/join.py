@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.coordination import FleetError, check_store, fleet_trains, store_trains
+from moe_fragment.coordination import FleetError, check_store, is_fleet_training, is_fleet_training_in_store
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.completion import ScriptAttempt, has_finished, total_steps
@@ -179,7 +179,7 @@ class _ClusterSupervisor:
         else:
             if self._progress is not None:
                 self._progress.wait(f"connecting to the coordinator at {self._address}")
-            fleet_trains(self._address, config.fabric.exchange_timeout_s)  # raises if unreachable
+            is_fleet_training(self._address, config.fabric.exchange_timeout_s)  # raises if unreachable
         self._report(f"starting cluster {name}; its output is in {self._directory}/launcher.log")
         script = ScriptAttempt(config, [name]) if config.script else None
         launchers = [start_cluster(name)]
@@ -225,8 +225,8 @@ class _ClusterSupervisor:
             return False
         try:
             if is_store(self._address):
-                return store_trains(self._address, self._config.fabric.heartbeat_timeout_s)
-            return fleet_trains(self._address, 1.0)
+                return is_fleet_training_in_store(self._address, self._config.fabric.heartbeat_timeout_s)
+            return is_fleet_training(self._address, 1.0)
         except FleetError:
             return True
 

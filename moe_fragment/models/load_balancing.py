@@ -105,12 +105,12 @@ class RouterBalance:
             if bias is not None
         ]
         sums_LE, ranks_LE = both = torch.zeros(2, *fragmented.statistics.load_LE.shape, dtype=torch.float64)
-        with fabric.meeting(step) as meeting:
-            for position, index, bias_E in entries if fabric.cluster in fabric.reading else ():
+        with fabric.commit_scope(step) as scope:
+            for position, index, bias_E in entries if fabric.cluster in fabric.contributing else ():
                 ranks_LE[position, list(fragmented.placement.experts_of(index, fabric.cluster))] = 1
                 sums_LE[position] = ranks_LE[position] * bias_E.cpu()
             sums_LE, ranks_LE = fabric.fleet_sum(both)
-            if meeting.decide().outcome != OK:
+            if scope.vote().outcome != OK:
                 return False
         for position, _, bias_E in entries:
             bias_E.copy_(

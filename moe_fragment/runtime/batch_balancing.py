@@ -71,7 +71,7 @@ class BatchBalancer:
         if not self._follows:
             return
         own = self._place.index
-        if share := self.shares(self._fabric.reading)[own]:
+        if share := self.shares(self._fabric.contributing)[own]:
             self._measured.append(compute_s / self._rounds(own, share))
         if len(self._measured) < _STEPS:
             return
@@ -79,13 +79,15 @@ class BatchBalancer:
         lately = statistics.median([*self._measured][-_STEPS:])
         if abs(lately - known) < _PLAIN * known:
             lately = statistics.median(self._measured) if len(self._measured) == _SURE else known
-        self._fabric.pace = lately
+        self._fabric.sequence_time_s = lately
 
     def follow(self) -> str:
         """Change the shares if that is worth it, after clusters may have decided together; returns what has changed."""
-        reading = self._fabric.reading
+        reading = self._fabric.contributing
         paces = {
-            cluster: self._fabric.paces[cluster] for cluster in reading if cluster < len(self._fabric.paces)
+            cluster: self._fabric.sequence_times_s[cluster]
+            for cluster in reading
+            if cluster < len(self._fabric.sequence_times_s)
         }
         if not self._follows or len(reading) < 2 or len(paces) < len(reading) or not all(paces.values()):
             return ""
@@ -99,7 +101,7 @@ class BatchBalancer:
             position.paces = earlier
             return ""
         self._measured.clear()
-        self._fabric.pace, self._fabric.paces = 0.0, ()
+        self._fabric.sequence_time_s, self._fabric.sequence_times_s = 0.0, ()
         shares = " and ".join(f"{self._topology.names[each]} {after[each]}" for each in reading)
         return f"clusters read by their pace from now on: {shares} sequences a step"
 

@@ -90,7 +90,7 @@ class TrainLoop:
             self._preemption.begin()
             cleanup.callback(self._preemption.end)
             asked_again(fleet.directory)  # clears the restart request of the previous attempt
-            fabric.is_sent_away = lambda: self._preemption.read() != STAY
+            fabric.is_preempted = lambda: self._preemption.read() != STAY
         needs_backup = config.chain is not None or not self.state.info.frozen_experts
         self._failover = Failover(
             config, fabric, self.state.essential_clusters, fleet.directory, needs_backup=needs_backup
@@ -138,7 +138,7 @@ class TrainLoop:
 
     def attempts(self) -> Iterator[Step]:
         """Yield attempts at the next step until one is applied or skipped."""
-        if self._rank.index in self._fabric.arriving and not self.executor.meets:
+        if self._rank.index in self._fabric.catching_up and not self.executor.meets:
             self._pass_step()
             return
         index, rng, attempts = self.progress.step, random_state(), self._config.fabric.max_retries + 1
@@ -201,7 +201,7 @@ class TrainLoop:
         """Advance without training while this cluster is still receiving the trunk under DiLoCo."""
         self.progress.step += 1
         self.executor.catch_up.wait_for_donor(self.progress.step)
-        readers = self._fabric.reading
+        readers = self._fabric.contributing
         _, syncs = self._sync(StepReport(OK, math.nan, 0, 0.0))
         self._update_progress(readers, syncs)
 
@@ -211,7 +211,7 @@ class TrainLoop:
         self.policy.record_lost_clusters(progress.step - 1)
         consumed, shares = progress.consumed_by, self.balancer.shares(readers)
         nominal = config.batches(self.fleet.topology)
-        for cluster in fabric.here(readers) if config.chain is None else fabric.everybody:
+        for cluster in fabric.filter_present(readers) if config.chain is None else fabric.all_clusters:
             name = fabric.names[cluster]
             consumed[name] = consumed.get(name, (progress.step - 1) * nominal[cluster]) + shares[cluster]
         if config.sync.is_gradient or any(sync.outcome == "merged" for sync in syncs):
@@ -273,7 +273,7 @@ class TrainLoop:
     def wait_for_peers(self, *, last: bool = False) -> None:
         """Wait until all asynchronous clusters have reached this step, and admit clusters that rejoin meanwhile."""
         while not self.executor.sync.barrier(self.progress.step, last=last):
-            if self._fabric.is_to_stop(alone=True):
+            if self._fabric.should_stop(alone=True):
                 raise FleetError(
                     f"the run was stopped while this cluster waited for its peers at step {self.progress.step}"
                 )
@@ -284,7 +284,7 @@ class TrainLoop:
         if self.progress.step == config.train.steps or config.sync.is_asynchronous:  # their only rendezvous
             self._average_router_biases()
         # Evaluation routes to all experts even if training does not.
-        has_all_experts = config.experts.exchange == "local" and self.state.placement.is_everywhere
+        has_all_experts = config.experts.exchange == "local" and self.state.placement.is_fully_replicated
         backend.fragmented.route_locally(has_all_experts or config.chain is not None)
         modes = {module: module.training for module in backend.module.modules()}
         backend.module.eval()
@@ -310,7 +310,8 @@ class TrainLoop:
             if self.executor.balance.merge(step):
                 return
         raise FleetError(
-            f"averaging the router biases after step {step} failed {attempts} times in a row: {self._fabric.cause()}"
+            f"averaging the router biases after step {step} failed {attempts} times in a row: "
+            f"{self._fabric.failure_reason()}"
         )
 
     def _finish_catch_up(self) -> None:
@@ -345,7 +346,7 @@ class TrainLoop:
 
         Inner steps since the last outer step would be lost, so the cluster waits for the next one if it has the time.
         """
-        if not self._fabric.is_to_leave(alone=not self.executor.meets):
+        if not self._fabric.should_leave(alone=not self.executor.meets):
             return False
         urgency = self._fabric.cluster_min(self._preemption.read() if self._rank.is_first else AFTER_A_MERGE)
         return urgency == NOW or self.progress.merged_by == self.progress.consumed_by
@@ -372,7 +373,7 @@ class TrainLoop:
 
     def save(self, *, scheduled: bool = True) -> None:
         """Save, back up and log a checkpoint unless the state is incomplete; collective over the cluster only."""
-        if not self.policy.has_valid_state or self._rank.index not in self._fabric.reading:
+        if not self.policy.has_valid_state or self._rank.index not in self._fabric.contributing:
             return
         started_s, step = time.monotonic(), self.progress.step
         self.write_checkpoint(scheduled=scheduled)

@@ -100,7 +100,7 @@ class FleetManager:
         self._backup = ExpertBackup(self.directory, names, rates) if rates and self.rank.is_first else None
         config = config.adopting({*config.placement.adopted, *adopted_by(self.directory)})
         self.fabric = self._connect(config, facts or {})
-        self.config = config.adopting(self.fabric.adopted)
+        self.config = config.adopting(self.fabric.failed_over)
         self._cleanup.callback(self.fabric.close)
         if self._backup is not None:
             self._cleanup.callback(self._backup.close)
@@ -140,8 +140,8 @@ class FleetManager:
             else 1,  # across clusters, rails belong to no stage
             address=world.address,
         )
-        fabric.pace = 0.0 if config.train.shares == "auto" else None
-        watchdog.exit_if_evicted(lambda: fabric.is_given_up, config.fabric.quorum_timeout_s)
+        fabric.sequence_time_s = 0.0 if config.train.shares == "auto" else None
+        watchdog.exit_if_evicted(lambda: fabric.is_evicted, config.fabric.quorum_timeout_s)
         local = fabric.cluster_gather(asdict(watchdog.this))
         # A launcher terminates all its ranks when one dies, so those are the ranks to watch.
         clusters = [local] if world.store is None else fabric.gather("peers", local)
@@ -309,11 +309,11 @@ class FleetManager:
 
     def batch_shares(self) -> tuple[int, ...]:
         """Return the number of samples that each cluster reads in the current step. Not collective."""
-        return self._loop.balancer.shares(self.fabric.reading)
+        return self._loop.balancer.shares(self.fabric.contributing)
 
     def stop_requested(self) -> bool:
         """Return whether the launcher has asked the fleet to stop. `steps` checks this itself."""
-        return self.fabric.is_to_stop(alone=not self._loop.executor.meets)
+        return self.fabric.should_stop(alone=not self._loop.executor.meets)
 
     def request_restart(self, reason: str) -> None:
         """Announce this cluster to a running fleet without training, and ask its launcher for a restart."""

@@ -36,7 +36,7 @@ import torch
 from moe_fragment.backends.base import Backend, StageTimes
 from moe_fragment.backends.deepspeed.delayed_wgrad import DelayedWgradReducer
 from moe_fragment.backends.deepspeed.overlapped_reduce import OverlappedReducer
-from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, Together, Verdict, WaitClock
+from moe_fragment.fabric import FAILED, OK, OVERFLOW, CommitScope, Fabric, VoteResult, WaitClock
 from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
@@ -76,7 +76,7 @@ class StepReport:
     stage: StageTimes | None = None
     """Times of this rank, in a pipeline. What it waited between its micro-batches is a local wait."""
     reading: tuple[int, ...] = ()
-    """Indices of the clusters whose data is in it; see `Fabric.reading`."""
+    """Indices of the clusters whose data is in it; see `Fabric.contributing`."""
 
     def plus(self, sync_s: float, clock: WaitClock) -> StepReport:
         """The same report with a sync's time."""
@@ -150,7 +150,7 @@ class StepExecutor:
         self.budget: Budget | None = None
         """What tokens may take of the links; None for all."""
         self._holders = expert_holders(self.shards)
-        visited = {name for name, among in self._holders.items() if among != fabric.everybody}
+        visited = {name for name, among in self._holders.items() if among != fabric.all_clusters}
         self._normed: list[Shard] = []
         """Experts whose gradient this cluster counts in the fleet's norm, as the first present of those who hold them;
         in a chain its layers too."""
@@ -190,7 +190,7 @@ class StepExecutor:
         totals = StepTotals()
         started = time.monotonic()
         self.fabric.clock.reset()
-        with self.fabric.meeting(number) if self.meets else self.fabric.alone() as meeting:
+        with self.fabric.commit_scope(number) if self.meets else self.fabric.local_commit_scope() as scope:
             self.catch_up.begin_step(number)
             self._look_who_is_present()
             if self._exchange_every > 1:
@@ -210,8 +210,8 @@ class StepExecutor:
                 [totals.tokens, float(totals.loss), experts, *of_links], dtype=torch.float64
             )
             numbers = self.fabric.cluster_sum(own_sums).tolist()
-            reading = self.fabric.reading
-            verdict = self._verdict(meeting, [numbers[0], numbers[1], trunk, *numbers[2:]])
+            reading = self.fabric.contributing
+            verdict = self._verdict(scope, [numbers[0], numbers[1], trunk, *numbers[2:]])
         own = verdict.values_CV[self.fabric.cluster]
         tokens, own_tokens = sum(row[0] for row in verdict.values_CV), own[0]
         if self.sync.reduces_gradients:
@@ -233,7 +233,7 @@ class StepExecutor:
         if outcome == OVERFLOW:
             reason = "non-finite loss or gradient"
         elif outcome == FAILED:
-            reason = self.fabric.cause() or "another cluster's exchange failed"
+            reason = self.fabric.failure_reason() or "another cluster's exchange failed"
         elif not tokens:
             outcome, reason = OVERFLOW, "no token bears a loss"
         if outcome == OK:
@@ -275,14 +275,14 @@ class StepExecutor:
         first = {
             name
             for name, among in self._holders.items()
-            if self.fabric.here(among)[:1] == (self.fabric.cluster,)
+            if self.fabric.filter_present(among)[:1] == (self.fabric.cluster,)
         }
         first |= self.shards.sizes(experts=False).keys() - self.sync.layout.groups[0].sizes.keys()
         self._normed = [shard for shard in self.shards.shards if shard.name in first]
 
-    def _verdict(self, meeting: Together, values: list[float]) -> Verdict:
+    def _verdict(self, scope: CommitScope, values: list[float]) -> VoteResult:
         outcome = OK if all(map(math.isfinite, values)) else OVERFLOW
-        return self.catch_up.vote(meeting, outcome, values)
+        return self.catch_up.vote(scope, outcome, values)
 
     def _summed(self, flat: int) -> torch.Tensor:
         """A buffer of gradients, as a sum over the cluster's ranks."""

@@ -33,7 +33,7 @@ class RecoveryPolicy(ABC):
 
     def __init__(self, loop: TrainLoop) -> None:
         self._loop, self._fleet, self._fabric = loop, loop.fleet, loop.fleet.fabric
-        self._present = self._fabric.everybody
+        self._present = self._fabric.all_clusters
 
     @abstractmethod
     def start(self) -> Progress:
@@ -67,7 +67,7 @@ class RecoveryPolicy(ABC):
         self._loop.merge_failures.reset()
 
     def _report_lost(self, name: str, consequence: str, step: int) -> None:
-        cause = self._fabric.gone.get(name, "it missed the rendezvous")
+        cause = self._fabric.lost_clusters.get(name, "it missed the rendezvous")
         self._fleet.log_event("gone", f"cluster {name} is gone ({cause}); {consequence}", step)
         self._report_membership(lost=[name])
 
@@ -95,18 +95,20 @@ class ContinuePolicy(RecoveryPolicy):
         loop, config = self._loop, self._fleet.config
         self._rejoin = Rejoin(config, loop.checkpointer, self, loop.executor.catch_up)
         return (
-            self._rejoin.join() if self._fabric.comes_late else Resume(config, loop.checkpointer, self).run()
+            self._rejoin.join()
+            if self._fabric.is_late_joiner
+            else Resume(config, loop.checkpointer, self).run()
         )
 
     def admit(self) -> str:
         fabric, sync, progress = self._fabric, self._loop.executor.sync, self._loop.progress
         # Joining is deferred while an outer step or another cluster's catch-up is in progress.
-        if not (sync.in_flight or fabric.here(fabric.arriving)):
+        if not (sync.in_flight or fabric.filter_present(fabric.catching_up)):
             is_asynchronous = self._fleet.config.sync.is_asynchronous
-            step, joining = fabric.meet(progress.step, apart=is_asynchronous)
+            step, joining = fabric.rendezvous(progress.step, apart=is_asynchronous)
             if joining:
                 self._send_state(joining, step)
-            if is_asynchronous and fabric.has_met:
+            if is_asynchronous and fabric.has_new_quorum:
                 sync.start(progress.step)
                 self.record_lost_clusters(progress.step)
         return self._rejoin.rollback_reason
@@ -118,7 +120,7 @@ class ContinuePolicy(RecoveryPolicy):
         try:
             self._rejoin.admit(step, joining, loop.progress)
         except FleetError as error:
-            self._fabric.meet_anew()
+            self._fabric.request_rendezvous()
             self.log_event("not_joined", f"{subject} could not rejoin: {error}", step)
         else:
             self.log_event("joined", f"{subject} joined at step {step + 1}", step)
@@ -137,7 +139,7 @@ class RollbackPolicy(RecoveryPolicy):
     has_valid_state = False
 
     def start(self) -> Progress:
-        return Progress(self._fabric.join()[0]) if self._fabric.comes_late else self._restore()
+        return Progress(self._fabric.join()[0]) if self._fabric.is_late_joiner else self._restore()
 
     def run(self, steps: Callable[[], Iterator[Step]]) -> Iterator[Step]:
         loop = self._loop
@@ -157,7 +159,7 @@ class RollbackPolicy(RecoveryPolicy):
                 self.has_valid_state = False
 
     def admit(self) -> str:
-        _, joining = self._fabric.meet(self._loop.progress.step)
+        _, joining = self._fabric.rendezvous(self._loop.progress.step)
         stages, directory = self._loop.state.essential_clusters, self._fleet.directory
         if new := [self._fabric.names[cluster] for cluster in joining if cluster not in stages]:
             if self._fleet.rank.is_first:
@@ -182,14 +184,14 @@ class RollbackPolicy(RecoveryPolicy):
         loop, step, lost = self._loop, self._loop.progress.step, self._lost_stages()
         while self._lost_stages():
             time.sleep(_POLL_S)
-            with self._fabric.meeting(step) as meeting:
-                meeting.decide()
+            with self._fabric.commit_scope(step) as scope:
+                scope.vote()
             loop.stop_if_requested()
             loop.admit()
         try:
             loop.progress = self._restore()
         except FleetError:
-            self._fabric.meet_anew()
+            self._fabric.request_rendezvous()
             self._fabric.begin_step(step)
             if not self._lost_stages():
                 raise

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.experts.token_dropping import BINS, EDGES, TokenDropper
-from moe_fragment.fabric import Fabric, Verdict
+from moe_fragment.fabric import Fabric, VoteResult
 from moe_fragment.models.fragment import Fragmented
 from moe_fragment.settings.sections import ExpertsConfig
 from moe_fragment.topology import Topology
@@ -93,7 +93,7 @@ class Budget:
         mean_s = (self._began_s[-1] - self._began_s[0]) / max(1, len(self._began_s) - 1)
         return [mean_s / self._fabric.local_ranks, *bytes_C, *worths]
 
-    def hear(self, verdict: Verdict, first: int) -> None:
+    def hear(self, verdict: VoteResult, first: int) -> None:
         """Set the prices of the next step, after one that counts.
 
         Args:

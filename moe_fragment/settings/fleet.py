@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Self
 
 from pydantic import Field, PrivateAttr, ValidationError, field_validator, model_validator
 
-from moe_fragment.placement import Placement, PlacementError, adopt, place_experts
+from moe_fragment.placement import Placement, PlacementError, fail_over, place_experts
 from moe_fragment.schema import (
     NAME,
     ConfigError,
@@ -305,11 +305,11 @@ class FleetConfig(RecipeSection):
                 table=self.placement.table,
             )
             if self.placement.adopted:
-                placement = adopt(placement, self.placement.adopted)
+                placement = fail_over(placement, self.placement.adopted)
         except PlacementError as error:
             raise ConfigError(f"placement.{error}") from None
         setting = self.experts.local_routing_setting
-        if top_k is not None and setting is not None and (few := placement.too_few(top_k)):
+        if top_k is not None and setting is not None and (few := placement.top_k_error(top_k)):
             raise ConfigError(f"placement: {few} of its own cluster's ({setting})")
         return placement
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from moe_fragment.codecs import Codec, ErrorFeedback, PoisonedError
+from moe_fragment.codecs import Codec, ErrorFeedback, NonFiniteError
 from moe_fragment.fabric import Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
 from moe_fragment.sync.error_feedback import compression_norms, settle_residual
@@ -54,7 +54,7 @@ class GradientSync:
         self._wait: Callable[[], torch.Tensor] | None = None
         """Waits for the reduction in flight and returns this gateway's interval of the sum."""
         self._fabric = vector.fabric
-        self.among = among if among is not None else self._fabric.everybody
+        self.among = among if among is not None else self._fabric.all_clusters
         self._butterfly = butterfly
         self._codec = None if codec is None or codec.lossless else codec
         self._wire_dtype: torch.dtype | None = None
@@ -92,7 +92,7 @@ class GradientSync:
 
         With `early`, the transfer runs concurrently with the step's other traffic.
         """
-        start: _StartCollective = self._fabric.beside if early else self._fabric.collective
+        start: _StartCollective = self._fabric.overlapped_collective if early else self._fabric.collective
         if not self._fabric.is_gateway:
             self._wait = lambda: interval
         elif self._codec is None or self._wire_dtype is not None:
@@ -111,7 +111,7 @@ class GradientSync:
     def _start_all_reduce(
         self, interval: torch.Tensor, start: _StartCollective
     ) -> Callable[[], torch.Tensor]:
-        among = self._fabric.here(self.among)
+        among = self._fabric.filter_present(self.among)
         if self._butterfly:
             transfer = start(butterfly, interval, "trunk", among)
         else:
@@ -134,14 +134,14 @@ class GradientSync:
         seed = seed * fabric.clusters + fabric.cluster
         payload = None
         with contextlib.suppress(
-            PoisonedError
+            NonFiniteError
         ):  # an empty payload tells the peers that the gradient is not finite
             if self._feedback is not None:
                 payload = self._feedback.encode(codec, interval, seed=seed)
             else:
                 payload = codec.encode(interval, seed=seed)
         sent = torch.empty(0, dtype=torch.uint8) if payload is None else payload
-        among = fabric.here(self.among)
+        among = fabric.filter_present(self.among)
         transfer = start(all_gather, sent, "trunk", among)
         if payload is not None:
             self.codec_loss = self._measure_error(codec, payload, interval)  # overlaps with the transfer

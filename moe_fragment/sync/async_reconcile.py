@@ -49,7 +49,7 @@ def reconcile(
         is_source = fabric.present[index] == fabric.cluster
         copies.append(_sum(fabric, copy.clone() if is_source else torch.zeros_like(copy)))
     return ReconciledState(
-        fabric.share(fabric.present[host]),
+        fabric.cluster_broadcast(fabric.present[host]),
         copies,
         counts_PFC[newest_F, range(len(held))],
         dict(zip(fabric.present, steps, strict=True)),

@@ -105,16 +105,16 @@ class AsynchronousSync:
         """
         fabric = self._fabric
         for _ in range(_MAX_RENDEZVOUS_TRIES):
-            with fabric.meeting(step, apart=True) as meeting:
+            with fabric.commit_scope(step, apart=True) as scope:
                 self._stop_messaging()
                 newest = reconcile(
                     fabric, self._latest_global_weights(), step=step, serves=self._served is not None
                 )
-                verdict = meeting.decide()
+                verdict = scope.vote()
             if verdict.outcome != FAILED:
                 self._rebase(newest)
                 if (
-                    not fabric.has_met
+                    not fabric.has_new_quorum
                 ):  # a vote that was resolved by a new rendezvous makes all clusters repeat this
                     break
         else:
@@ -182,7 +182,7 @@ class AsynchronousSync:
         Returns:
             False if the membership changed. All clusters must then call `begin` and try again.
         """
-        if self._fabric.must_meet:
+        if self._fabric.needs_rendezvous:
             return False
         if last and not self._left:
             self._left = True
@@ -194,7 +194,7 @@ class AsynchronousSync:
         try:
             self._fabric.gather(f"{'end' if last else 'evaluation'} at step {step}", None)
         except FleetError:
-            self._fabric.meet_anew()
+            self._fabric.request_rendezvous()
             return False
         self._last_s += time.monotonic() - started_s
         return True
@@ -202,7 +202,7 @@ class AsynchronousSync:
     def merged_positions(self) -> list[int]:
         """Return each cluster's data position included in the global weights. Collective over the cluster."""
         counts_FC = torch.stack([fragment.counts for fragment in self._fragments])
-        return self._fabric.share([int(read) for read in counts_FC.amax(0)])
+        return self._fabric.cluster_broadcast([int(read) for read in counts_FC.amax(0)])
 
     def discard_local_updates(self) -> None:
         """Reset to the last known global weights before a rejoin. Call `begin` next.
@@ -297,7 +297,7 @@ class AsynchronousSync:
         with fabric.clock.waiting():
             arrived = fabric.cluster_min(int(pushed.answer is None or pushed.answer.exception() is None))
         if not arrived:
-            fabric.meet_anew()
+            fabric.request_rendezvous()
             return []
         self._pushed = None
         masters = self._masters()
@@ -344,16 +344,16 @@ class AsynchronousSync:
 
     def _finish_fragment(self, index: int, step: int) -> SyncReport:
         fragment, fabric = self._fragments[index], self._fabric
-        with fabric.meeting(step) as meeting:
+        with fabric.commit_scope(step) as scope:
             delta = fragment.base - fragment.vector.collect(self._masters())
             healthy = fabric.cluster_min(int(delta.isfinite().all()))
             tokens = fragment.tokens * healthy
-            rows = meeting.decide(OK, [tokens, float(healthy)]).values_CV
+            rows = scope.vote(OK, [tokens, float(healthy)]).values_CV
             total = sum(row[0] for row in rows)
             mean = delta * (tokens / total) if tokens else torch.zeros_like(delta)
             if fabric.is_gateway:
-                fabric.collective(all_reduce, mean, "trunk", meeting.present).wait()
-            verdict = meeting.decide()
+                fabric.collective(all_reduce, mean, "trunk", scope.present).wait()
+            verdict = scope.vote()
         weights = fragment.base - mean
         if verdict.outcome == FAILED:
             return SyncReport(

@@ -50,19 +50,19 @@ class MixingSync:
         if step % self._every and not self.again:
             return []
         fabric, masters = self._fabric, self._masters()
-        with fabric.meeting(step) as meeting:
+        with fabric.commit_scope(step) as scope:
             mixed = self._vector.collect(masters)
             square = float(fabric.cluster_sum(torch.tensor([square_norm(mixed)], dtype=torch.float64)))
-            verdict = meeting.decide(OK, [float(math.isfinite(square))])
+            verdict = scope.vote(OK, [float(math.isfinite(square))])
             poisoned = [cluster for cluster in verdict.present if not verdict.values_CV[cluster][0]]
             if verdict.outcome == OK and poisoned:
                 self.again = False
                 return [SyncReport(step, 0, "empty", poisoned=poisoned)]
             if verdict.outcome == OK:
                 if fabric.is_gateway:
-                    arguments = (mixed, "trunk", meeting.present, step // self._every)
+                    arguments = (mixed, "trunk", scope.present, step // self._every)
                     fabric.collective(mixing_round, *arguments).wait()
-                verdict = meeting.decide()
+                verdict = scope.vote()
         self.again = verdict.outcome == FAILED
         if self.again:
             reason = str(fabric.failure or "another cluster's transfer failed")

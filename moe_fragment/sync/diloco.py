@@ -22,8 +22,8 @@ from typing import Any
 
 import torch
 
-from moe_fragment.codecs import Codec, PoisonedError
-from moe_fragment.fabric import FAILED, OK, Fabric, FleetError, Together, Transfer
+from moe_fragment.codecs import Codec, NonFiniteError
+from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError, Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Divergence, Guard
@@ -76,7 +76,7 @@ class ParameterSync:
         self._codec = None if codec is None or codec.lossless else codec
         self._gradients = gradients if codec is not None and codec.values.uses_gradient else None
         self._guard = guard
-        self.among = among if among is not None else self._fabric.everybody
+        self.among = among if among is not None else self._fabric.all_clusters
         self.every = rounds.every
         """The current sync interval H in steps, which the divergence guard may have shortened."""
         self._shortened_at = 0
@@ -140,12 +140,12 @@ class ParameterSync:
         """Hold the first vote and start sending the pseudo-gradient. Without overlap, finish the outer step too."""
         fragment, fabric = self.fragments[index], self._fabric
         self.before_meeting()
-        with fabric.meeting(step) as meeting:
+        with fabric.commit_scope(step) as scope:
             delta = fragment.outer - fragment.vector.collect(self._masters())
             sums = torch.tensor([square_norm(delta), square_norm(fragment.outer)], dtype=torch.float64)
             square, outer_square = fabric.cluster_sum(sums).tolist()
             healthy = math.isfinite(square)
-            verdict = meeting.decide(
+            verdict = scope.vote(
                 OK, [fragment.tokens, float(healthy), square if healthy else 0.0, outer_square]
             )
             if verdict.outcome == FAILED:
@@ -156,7 +156,7 @@ class ParameterSync:
             weights = {
                 cluster: (rows[cluster][0] if by_tokens else 1.0)
                 * rows[cluster][1]
-                * (cluster in fabric.reading)
+                * (cluster in fabric.contributing)
                 for cluster in among
             }
             poisoned = [cluster for cluster in verdict.present if not rows[cluster][1]]
@@ -171,7 +171,7 @@ class ParameterSync:
                 tokens=fragment.tokens,
                 weights=weights,
                 squares=[row[2] for row in rows],
-                outer_square=next(rows[cluster][3] for cluster in among if cluster in fabric.reading),
+                outer_square=next(rows[cluster][3] for cluster in among if cluster in fabric.contributing),
                 poisoned=poisoned,
                 last=last,
                 partial=partial,
@@ -184,7 +184,7 @@ class ParameterSync:
             pending.lost = tuple(fabric.cluster_sum(torch.tensor(lost, dtype=torch.float64)).tolist())
             self._pending = pending
             if pending.due <= step:
-                return [self._vote_and_apply(step, meeting, arrived=self._wait_for_mean(fragment, pending))]
+                return [self._vote_and_apply(step, scope, arrived=self._wait_for_mean(fragment, pending))]
         return []
 
     def _send(
@@ -202,7 +202,7 @@ class ParameterSync:
         payload = None
         if weight:
             # If the residual overflows, the empty payload fails to decode and the outer step fails.
-            with contextlib.suppress(PoisonedError):
+            with contextlib.suppress(NonFiniteError):
                 payload = self._encode(fragment, delta, gradient, pending)
         sent = torch.empty(0, dtype=torch.uint8) if payload is None else payload
         transfer = fabric.collective(all_gather, sent, "trunk", tuple(pending.weights), side_step=side_step)
@@ -226,10 +226,10 @@ class ParameterSync:
         assert pending is not None
         self.before_meeting()
         arrived = self._wait_for_mean(self.fragments[pending.fragment], pending)
-        with self._fabric.meeting(step) as meeting:
-            return self._vote_and_apply(step, meeting, arrived=arrived)
+        with self._fabric.commit_scope(step) as scope:
+            return self._vote_and_apply(step, scope, arrived=arrived)
 
-    def _vote_and_apply(self, step: int, meeting: Together, *, arrived: bool) -> SyncReport:
+    def _vote_and_apply(self, step: int, scope: CommitScope, *, arrived: bool) -> SyncReport:
         """Hold the commit vote and apply the outer step if the transfer arrived on all clusters."""
         pending, fabric = self._pending, self._fabric
         assert pending is not None
@@ -245,7 +245,7 @@ class ParameterSync:
         square = torch.tensor([square_norm(mean)], dtype=torch.float64)
         total = int(fabric.cluster_sum(digest))
         numbers = [*fabric.cluster_sum(square).tolist(), *pending.lost, total >> 32, total & 0xFFFFFFFF]
-        verdict = meeting.decide(OK if arrived else FAILED, [float(number) for number in numbers])
+        verdict = scope.vote(OK if arrived else FAILED, [float(number) for number in numbers])
         if verdict.outcome == FAILED:
             fragment.tokens += pending.tokens
             if not pending.partial:
@@ -269,7 +269,7 @@ class ParameterSync:
         """Apply a committed outer step, unless the divergence guard rejects it."""
         fragment.ended = pending.last
         squares = pending.squares if self._codec is None else [row[3] for row in rows]
-        present = self._fabric.here(self.among)
+        present = self._fabric.filter_present(self.among)
         divergence = Divergence.of(
             pending.weights, squares, rows[present[0]][0] if present else 0.0, pending.outer_square
         )
@@ -346,7 +346,7 @@ class ParameterSync:
         """Raise if the checksums of the global weights differ, ignoring clusters that are still catching up."""
         names, up_to_date = (
             self._fabric.names,
-            [cluster for cluster in digests if cluster in self._fabric.reading],
+            [cluster for cluster in digests if cluster in self._fabric.contributing],
         )
         first = min(up_to_date, default=0)
         for cluster in up_to_date:

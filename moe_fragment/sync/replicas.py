@@ -58,7 +58,7 @@ class ReplicaLayout:
 
 def replica_groups(fabric: Fabric, shards: ShardedState) -> list[ReplicaGroup]:
     """Return the trunk's replica group, followed by one group per set of clusters that share experts."""
-    trunk = ReplicaGroup(fabric.everybody, shards.sizes(experts=False))
+    trunk = ReplicaGroup(fabric.all_clusters, shards.sizes(experts=False))
     if (shared := shards.engine.shared) is not None:
         tied = {name: size for name, size in trunk.sizes.items() if name in shared.names}
         trunk = ReplicaGroup(shared.among, tied)

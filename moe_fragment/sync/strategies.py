@@ -200,7 +200,7 @@ class AsyncStrategy(SyncStrategy):
     def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
         self.layout, fabric, options = layout, layout.fabric, config.traits.options
         for group in layout.groups:
-            if group.among != fabric.everybody:
+            if group.among != fabric.all_clusters:
                 names = " and ".join(fabric.names[cluster] for cluster in group.among)
                 raise ConfigError(
                     f"sync.strategy: {config.strategy} does not support partly replicated experts; the experts that "
@@ -216,7 +216,7 @@ class AsyncStrategy(SyncStrategy):
             staleness=config.staleness if "staleness" in options else None,
         )
         self.client = AsynchronousSync(
-            _fragments(config, layout, ReplicaGroup(fabric.everybody, sizes)),
+            _fragments(config, layout, ReplicaGroup(fabric.all_clusters, sizes)),
             policy,
             every=config.every,
             by_pace=config.by_pace,
@@ -277,7 +277,7 @@ def _check_kind(state: Mapping[str, Any], *, rounds: int = 0, again: int = 0, pu
 
 def _codec(config: SyncConfig, layout: ReplicaLayout) -> Codec:
     codec = config.build_codec()
-    codec.lender = layout.shards.engine.device
+    codec.accelerator = layout.shards.engine.device
     return codec
 
 

@@ -38,12 +38,12 @@ def agree_on_base(recipe: Recipe, fabric: Fabric) -> Pretrained | None:
         reports = fabric.gather("base revision", own, kept=True)
         if not is_recorded:
             recorded = [report for report in reports if report["is_recorded"]]
-            base = _reopen(base, recorded + (reports if fabric.comes_late else []))
+            base = _reopen(base, recorded + (reports if fabric.is_late_joiner else []))
         own = {**_describe(base, fabric), "content": _content(base)}
         check_same_base(recipe, base)
         # A late cluster may finish its download first. It must not make the others wait for absent clusters.
         among = [report["cluster"] for report in reports]
-        fabric.everyone(_compare, own, fabric.gather("base model", own, kept=True, among=among))
+        fabric.run_on_all_ranks(_compare, own, fabric.gather("base model", own, kept=True, among=among))
     return base
 
 

@@ -94,19 +94,19 @@ def evaluate(
     Raises:
         FleetError: every attempt failed.
     """
-    groups = [HeldOut(fabric.everybody, sequences)] if isinstance(sequences, torch.Tensor) else sequences
-    common = [group.sequences for group in groups if group.clusters == fabric.everybody]
+    groups = [HeldOut(fabric.all_clusters, sequences)] if isinstance(sequences, torch.Tensor) else sequences
+    common = [group.sequences for group in groups if group.clusters == fabric.all_clusters]
     for _ in range(retries + 1):
         come_together()
         sizes = [len(group.sequences) for group in groups]
         if len(common) < len(groups):  # the number of forwards depends on data that only other clusters have
-            with fabric.meeting(step) as meeting:
-                verdict = meeting.decide(OK, list(map(float, sizes)))
+            with fabric.commit_scope(step) as scope:
+                verdict = scope.vote(OK, list(map(float, sizes)))
             if verdict.outcome == FAILED:
                 continue
             sizes = [int(max(column)) for column in zip(*verdict.values_CV, strict=True)]
-        with fabric.meeting(step) as meeting:
-            engine.fragmented.set_present_clusters(meeting.present)
+        with fabric.commit_scope(step) as scope:
+            engine.fragmented.set_present_clusters(scope.present)
             if shares is None:
                 own, most = _assign(groups, sizes, fabric, replicas, replica)
                 parts = [own[first : first + batch_size] for first in range(0, max(1, most), batch_size)]
@@ -117,12 +117,12 @@ def evaluate(
             if recompute is not None:
                 synthetic = torch.arange(min(_PROBE_TOKENS, groups[0].sequences.shape[1])) % max(2, filler)
                 recompute(Batch.of(common[0][:1] if common else synthetic[None], filler, layout))
-            verdict = meeting.decide(OK, fabric.cluster_sum(sums).tolist())
+            verdict = scope.vote(OK, fabric.cluster_sum(sums).tolist())
         if verdict.outcome != FAILED:
             tokens, total = (sum(row[part] for row in verdict.values_CV) for part in (0, 1))
             return total / tokens if tokens else math.nan, int(tokens)
     raise FleetError(
-        f"the evaluation after step {step} failed {retries + 1} times in a row: {fabric.cause()}"
+        f"the evaluation after step {step} failed {retries + 1} times in a row: {fabric.failure_reason()}"
     )
 
 
@@ -136,7 +136,7 @@ def _assign(
     """
     own, counts = [groups[0].sequences[:0]], [0] * len(replicas)
     for group, size in zip(groups, sizes, strict=True):
-        readers = [cluster for cluster in fabric.reading if cluster in group.clusters]
+        readers = [cluster for cluster in fabric.contributing if cluster in group.clusters]
         ranks = sum(replicas[cluster] for cluster in readers)
         for cluster in readers:
             counts[cluster] += math.ceil(size / ranks)

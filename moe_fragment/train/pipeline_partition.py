@@ -72,7 +72,7 @@ def agree(
         NoLayersError: this cluster has come to a chain that began without it.
     """
     own = None
-    if fabric.local_rank == 0 and not fabric.comes_late:
+    if fabric.local_rank == 0 and not fabric.is_late_joiner:
         own = asdict(_offer(model, weights, recipe, fabric.cluster))
     offers = [
         Offer(**{**said, "costs_N": [Cost(**cost) for cost in said["costs_N"]]})

@@ -24,7 +24,7 @@ class ScheduleCheck(Callback):
         fleet, train = self.fleet, self._recipe.train
         if not resumed_step:
             return
-        if train.epochs and not fleet.fabric.comes_late:
+        if train.epochs and not fleet.fabric.is_late_joiner:
             check_resumable(self._recipe, fleet.directory, resumed_step)
         if fleet.rank.index == 0 and (warning := rate_changed(fleet.directory, train, resumed_step)):
             fleet.log_event("learning_rate", warning)

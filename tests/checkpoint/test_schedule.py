@@ -22,7 +22,7 @@ def saved_steps(save_s: tuple[float, float], **fields: Any) -> list[int]:
         for step in range(1, STEPS + 1):
             schedule.before_step()
             fabric.begin_step(step)
-            assert fabric.verdict(OK, []).outcome == OK
+            assert fabric.vote(OK, []).outcome == OK
             now_s += STEP_S
             if schedule.is_due(step):
                 saved.append(step)

@@ -266,7 +266,9 @@ def clock_off(bed: Bed) -> None:
 
 
 @planted(
-    "error", "MOE_FRAGMENT_SECRET_FILE: .* gives no secret: it is empty", "correct MOE_FRAGMENT_SECRET_FILE"
+    "error",
+    "MOE_FRAGMENT_SECRET_FILE: cannot read a secret from .*: it is empty",
+    "correct MOE_FRAGMENT_SECRET_FILE",
 )
 def empty_secret(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1")

@@ -245,7 +245,7 @@ def main() -> None:
             results = layer(fabric, model, mode, DeviceTensor)
         errors = [float((one.held - other).abs().max()) for one, other in zip(results, expected, strict=True)]
         result[mode] = {"waits": dict(waits), "error": max(errors)}
-    assert fabric.verdict(OK, []).outcome == OK
+    assert fabric.vote(OK, []).outcome == OK
     if own:
         os.write(writing, json.dumps(result).encode())
         os._exit(0)

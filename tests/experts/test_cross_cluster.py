@@ -66,7 +66,7 @@ def test_outputs_and_gradients_are_the_whole_models(kind: str, layout: str) -> N
         fabric.begin_step(0)
         logits, loss = loss_of(models[fabric.cluster], tokens_of(fabric.cluster))
         loss.backward()
-        assert fabric.verdict(OK, []).outcome == OK
+        assert fabric.vote(OK, []).outcome == OK
         return logits
 
     actual = together(clusters, work)
@@ -129,7 +129,7 @@ def test_a_failure_raises_nothing_in_a_recompute(kind: str, rows: RowLevel, cut:
         if cut == "between":
             ends_of(fabric).drop()
         loss.backward()
-        return fabric.verdict(OK, []).outcome
+        return fabric.vote(OK, []).outcome
 
     for model in models.values():
         recompute_layers(model)
@@ -233,10 +233,10 @@ def test_weight_gather_matches_token_dispatch(kind: str) -> None:
             model.fragmented.enable_weight_gather((alone, alone))
 
         def work(fabric: Fabric, step: int) -> int:
-            with fabric.meeting(step) as meeting:
-                models[fabric.cluster].fragmented.set_present_clusters(meeting.present)
+            with fabric.commit_scope(step) as scope:
+                models[fabric.cluster].fragmented.set_present_clusters(scope.present)
                 loss_of(models[fabric.cluster], tokens_of(fabric.cluster))[1].backward()
-                return meeting.decide().outcome
+                return scope.vote().outcome
 
         assert together(clusters, partial(work, step=0)) == [OK] * 3
         clusters.pop().close()

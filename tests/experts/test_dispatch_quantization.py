@@ -192,13 +192,13 @@ def test_quantization_with_traffic_budget_sends_a_twelfth() -> None:
         model, budget = models[fabric.cluster], None
         hidden = 0.2 * torch.randn(1, tokens, width, generator=torch.Generator().manual_seed(fabric.cluster))
         for step in range(7):
-            with fabric.meeting(step) as meeting:
+            with fabric.commit_scope(step) as scope:
                 fabric.meter.drain()
                 if budget:
                     budget.begin()
                 model.model.layers[0].mlp(hidden.requires_grad_())[0].sum().backward()
                 sent = sum(fabric.meter.sent(("dispatch", "combine")).values())
-                verdict = meeting.decide(OK, budget.numbers() if budget else [sent])
+                verdict = scope.vote(OK, budget.numbers() if budget else [sent])
             if budget:
                 budget.hear(verdict, first=0)
             else:

@@ -23,7 +23,7 @@ def step(clusters: list[Fabric], models: dict[int, Any]) -> list[torch.Tensor]:
     def work(fabric: Fabric) -> None:
         fabric.begin_step(0)
         loss_of(models[fabric.cluster], tokens_of(fabric.cluster))[1].backward()
-        assert fabric.verdict(OK, []).outcome == OK
+        assert fabric.vote(OK, []).outcome == OK
 
     together(clusters, work)
     return [parameter.grad for parameter in models[0].parameters()]

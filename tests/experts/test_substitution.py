@@ -141,7 +141,7 @@ def test_matches_single_process_with_same_routing(layout: str, way: str, is_reco
         model.eval()
         with torch.no_grad():
             free = loss_of(model, tokens_of(fabric.cluster))[1]
-        assert fabric.verdict(OK, []).outcome == OK
+        assert fabric.vote(OK, []).outcome == OK
         return float(loss.detach()), float(free), statistics.remote_rows
 
     actual = together(clusters, work)

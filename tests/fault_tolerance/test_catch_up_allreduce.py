@@ -96,7 +96,7 @@ def train(
             held.step(number)
     catch_up = make_catch_up(fabric, held)
     catch_up.start([LATE], BEFORE, float(BEFORE))
-    assert fabric.reading == (0, 1)
+    assert fabric.contributing == (0, 1)
     step, caught_up_at = BEFORE, -1
     while step < steps:
         fabric.begin_step(step)
@@ -104,19 +104,19 @@ def train(
         if breaks == step and fabric.cluster == LATE:
             ends_of(fabric, side=True).drop()
             breaks = None
-        verdict = catch_up.vote(SimpleNamespace(decide=fabric.verdict), OK, [0.0])
+        verdict = catch_up.vote(SimpleNamespace(decide=fabric.vote), OK, [0.0])
         if corrupt and fabric.cluster == LATE:
             held.flat[0] += 1
         if verdict.outcome == FAILED:
             continue
         held.step(step)
         step += 1
-        if caught_up_at < 0 and fabric.reading == fabric.everybody:
+        if caught_up_at < 0 and fabric.contributing == fabric.all_clusters:
             caught_up_at = step
         if corrupt and 0 <= caught_up_at < step:
             return held, caught_up_at  # the late one has left
     catch_up.finish(step, retries=1)
-    assert fabric.reading == fabric.everybody
+    assert fabric.contributing == fabric.all_clusters
     return held, caught_up_at
 
 

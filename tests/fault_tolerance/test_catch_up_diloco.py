@@ -47,7 +47,7 @@ def train(
     layout = ReplicaLayout(fabric, shards, [ReplicaGroup(group.among, {}) for group in syncs])
     sync: Any = SimpleNamespace(syncs=syncs, layout=layout)
     catch_up = DiLoCoCatchUp(sync)
-    fabric.arriving = (LATE,)
+    fabric.catching_up = (LATE,)
     generator = torch.Generator().manual_seed(fabric.cluster)
     caught_up_at = -1
     for step in range(1, steps + 1):
@@ -61,7 +61,7 @@ def train(
                     for fragment in group.fragments:
                         fragment.outer[:], fragment.velocity = 7.0, None
             catch_up.start([LATE], BEFORE, shared[0])
-        reads = fabric.cluster in fabric.reading
+        reads = fabric.cluster in fabric.contributing
         if late and follows and not reads and step > BEFORE:
             catch_up.wait_for_donor(step)
         elif reads:
@@ -80,10 +80,10 @@ def train(
             except FleetError:
                 fabric.leave()  # as an exiting process would
                 raise
-        if caught_up_at < 0 and step > BEFORE and fabric.reading == fabric.everybody:
+        if caught_up_at < 0 and step > BEFORE and fabric.contributing == fabric.all_clusters:
             caught_up_at = step
     catch_up.finish(steps, retries=1)
-    assert fabric.reading == fabric.everybody
+    assert fabric.contributing == fabric.all_clusters
     return torch.cat(
         [fragment.outer for group in (trunk, experts) for fragment in group.fragments]
     ), caught_up_at

@@ -155,7 +155,7 @@ def _finish(rank: Rank) -> None:
     """Close the step as the product does."""
     from moe_fragment.fabric import OK
 
-    assert rank.fabric.verdict(OK, []).outcome == OK, rank.fabric.failure
+    assert rank.fabric.vote(OK, []).outcome == OK, rank.fabric.failure
     assert rank.fabric.commit(True)
 
 

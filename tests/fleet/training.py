@@ -312,7 +312,7 @@ def train_on_links(rank: Rank, scenario: Scenario, links: dict[str, str], key: s
     finally:
         for rail in rails:
             rail._emulator = None
-        rank.fabric.everyone(emulator.close)
+        rank.fabric.run_on_all_ranks(emulator.close)
 
 
 def record(history: History, report: Any) -> None:

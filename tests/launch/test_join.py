@@ -71,7 +71,7 @@ def run(
         last.set()
 
     monkeypatch.setattr(Launcher, "run", begin)
-    monkeypatch.setattr(joining, "fleet_trains", lambda *_: trains)
+    monkeypatch.setattr(joining, "is_fleet_training", lambda *_: trains)
     monkeypatch.setattr(policy, "_FIRST_WAIT_S", 0.01)
     with keep_handlers():
         try:

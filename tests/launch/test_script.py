@@ -53,7 +53,7 @@ def script(tmp_path, monkeypatch):
     command = ["sh", "-c", 'shift; exec "$0" -m "$@" --local_rank=0', sys.executable]
     for module in (processes, hosts):
         monkeypatch.setattr(module, "local_launcher_command", lambda _: command)
-    monkeypatch.setattr(join, "fleet_trains", lambda *_: True)
+    monkeypatch.setattr(join, "is_fleet_training", lambda *_: True)
     monkeypatch.setattr(join._ClusterSupervisor, "_is_needed", False)  # as if other clusters kept training
     Path("runs/own/ada").mkdir(parents=True)
     Path("code").mkdir()

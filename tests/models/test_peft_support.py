@@ -27,9 +27,9 @@ def gradients(model, *clusters):
 
 def fleet_gradients(clusters, models):
     def work(fabric):
-        with fabric.meeting(0) as meeting:
+        with fabric.commit_scope(0) as scope:
             result = gradients(models[fabric.cluster], fabric.cluster)
-            assert meeting.decide().outcome == OK
+            assert scope.vote().outcome == OK
         return result
 
     return together(clusters, work)

@@ -46,7 +46,7 @@ class Fleet:
                 recipe,
                 recipe.fleet(),
                 RankInfo(name, index, 0, (1, 1)),
-                SimpleNamespace(pace=0.0, paces=(), reading=(0, 1)),  # type: ignore[arg-type]
+                SimpleNamespace(sequence_time_s=0.0, sequence_times_s=(), contributing=(0, 1)),  # type: ignore[arg-type]
                 Progress(),
             )
             for index, name in enumerate(("ada", "bob"))
@@ -59,9 +59,9 @@ class Fleet:
         for _ in range(count):
             self._taken += 1
             if self._taken % self._every == 0:
-                paces = tuple(cluster._fabric.pace or 0.0 for cluster in self.clusters)
+                paces = tuple(cluster._fabric.sequence_time_s or 0.0 for cluster in self.clusters)
                 for cluster in self.clusters:
-                    cluster._fabric.paces = paces
+                    cluster._fabric.sequence_times_s = paces
             for index, cluster in enumerate(self.clusters):
                 cluster.measured(0.05 + cluster.shares((0, 1))[index] / speeds[index])
             changes = {cluster.follow() for cluster in self.clusters}

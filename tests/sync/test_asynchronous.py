@@ -167,8 +167,8 @@ class Worker:
 
     def poll_membership(self, step: int) -> None:
         """Handle clusters that joined or left."""
-        self.fabric.meet(step, apart=True)
-        if self.fabric.has_met:
+        self.fabric.rendezvous(step, apart=True)
+        if self.fabric.has_new_quorum:
             self.sync.begin(step)
 
     def train(self, first: int, last: int) -> int:

@@ -150,7 +150,7 @@ def shared_world(rank: Rank) -> Iterator[Any]:
 
     def meet(*_: Any, adopted: Sequence[str], **__: Any) -> Any:
         """`connect`, where all are there and know the same."""
-        fabric.adopted = tuple(adopted)
+        fabric.failed_over = tuple(adopted)
         return fabric
 
     cluster = NAMES[rank.place.cluster]

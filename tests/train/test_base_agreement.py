@@ -98,7 +98,7 @@ def test_late_cluster_takes_the_revision_and_compares(base, tmp_path, monkeypatc
         if fabric.cluster == 0:
             return
         new = push(NEW)
-        with mock.patch.object(fabric, "comes_late", True):
+        with mock.patch.object(fabric, "is_late_joiner", True):
             assert agree_on_base(recipe, fabric).source.revision == OLD
             shutil.rmtree(old)
             assert agree_on_base(recipe, fabric).source.revision == NEW

@@ -8,7 +8,14 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-from moe_fragment.coordination import SECRET, SECRET_FILE, FleetError, StrangerError, ask, fleet_secret
+from moe_fragment.coordination import (
+    SECRET,
+    SECRET_FILE,
+    AuthenticationError,
+    FleetError,
+    fleet_secret,
+    query_status,
+)
 from moe_fragment.doctor.checks.network import port_owner
 from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, error, unknown, warning
@@ -77,10 +84,10 @@ def coordinator(context: CheckContext) -> Iterator[Finding]:
         return
     try:
         with connection:
-            answer = ask(connection, limit_s, limit_s)
+            answer = query_status(connection, limit_s, limit_s)
     except FleetError:
         return  # the `secret` check reports an unreadable secret
-    except StrangerError as failure:
+    except AuthenticationError as failure:
         if "secret" in str(failure):
             yield error(
                 f"the coordinator at {context.coordinator} has a different secret than this host",

@@ -88,8 +88,8 @@ def _timed(operation: Any, device: torch.device) -> float:
 def _links(fabric: Fabric) -> dict[str, dict[str, Any]]:
     """Measure the round-trip time and bandwidth of this cluster's outgoing links, keyed by destination."""
     links: dict[str, dict[str, Any]] = {}
-    with fabric.meeting(0) as meeting:
-        for source, target in itertools.permutations(meeting.present, 2):
+    with fabric.commit_scope(0) as scope:
+        for source, target in itertools.permutations(scope.present, 2):
             timings: list[float] = []
             if fabric.is_gateway:
                 done, seconds = fabric.collective(_measure_link, source, target).wait()
@@ -109,7 +109,7 @@ def _links(fabric: Fabric) -> dict[str, dict[str, Any]]:
                     for index, size in enumerate(_SIZES)
                 ],
             }
-        meeting.decide()
+        scope.vote()
     return links
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.coordination import store_trains
+from moe_fragment.coordination import is_fleet_training_in_store
 from moe_fragment.coordination.object_store import open_store
 from moe_fragment.observe import RunLog
 from moe_fragment.runtime.process_group import free_port
@@ -125,7 +125,7 @@ def test_clusters_join_without_a_coordinator_whatever_day_the_store_has(home: Pa
     assert losses(home, "joined") == losses(home, "rails")
     assert evaluated(home, "joined") == evaluated(home, "rails")
     assert not events(home, "joined", "gone")
-    assert not store_trains(f"s3://{BUCKET}/joined", 60.0), "the next start would have to wait"
+    assert not is_fleet_training_in_store(f"s3://{BUCKET}/joined", 60.0), "the next start would have to wait"
 
 
 @pytest.mark.timeout(LIMIT_S)

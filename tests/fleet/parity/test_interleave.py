@@ -74,9 +74,9 @@ def test_same_as_one_process(fleets: Fleets, name: str) -> None:
 def unpartitioned(rank: Rank, scenario: Scenario) -> tuple[float, Pieces]:
     """Case: this rank's tokens, and its part of their summed loss's gradients, as DeepSpeed has them at stage 0."""
     engine = engine_of(rank, scenario, zero_optimization={"stage": 0})
-    with rank.fabric.meeting(rank.next_step()) as meeting:
+    with rank.fabric.commit_scope(rank.next_step()) as scope:
         tokens, _ = engine.run(scenario.batches(0, rank.place), EXPECTED_TOKENS)
-        meeting.decide(OK, [tokens])
+        scope.vote(OK, [tokens])
     found = {name: EXPECTED_TOKENS * parameter.grad for name, parameter in engine.module.named_parameters()}
     engine.destroy()
     return tokens, found

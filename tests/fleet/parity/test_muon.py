@@ -72,9 +72,9 @@ def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
     plain = {name: torch.nn.Parameter(weights.clone()) for name, weights in first.items()}
     optimizer = PlainMuon(plain, lr=scenario.learning_rate, **ADAM)
     for step in range(scenario.steps):
-        with rank.fabric.meeting(rank.next_step()) as meeting:
+        with rank.fabric.commit_scope(rank.next_step()) as scope:
             tokens, _ = engine.run(scenario.batches(step, rank.place), EXPECTED_TOKENS)
-            meeting.decide(OK, [tokens])
+            scope.vote(OK, [tokens])
         for name, parameter in named.items():
             plain[name].grad = parameter.grad.float().clone()
         engine.step()

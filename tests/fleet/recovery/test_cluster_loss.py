@@ -271,7 +271,7 @@ def test_the_others_take_over_its_experts(home: Path) -> None:
     )
     held = [Checkpoint(checkpoint_path(runs / name, saved_steps(runs / name)[-1])) for name in ("ada", "cyd")]
     placement = held[0].manifest.placement
-    assert not placement.is_needed(1)
+    assert not placement.is_sole_holder(1)
     for checkpoint in held:
         assert checkpoint.manifest.step > again
         assert set(checkpoint.manifest.sizes) == set(checkpoint.names("weight"))

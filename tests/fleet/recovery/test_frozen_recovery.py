@@ -40,7 +40,7 @@ def test_frozen_experts_are_adopted_without_a_copy(tmp_path):
             command.process.terminate()
             assert command.ends() == 0, command.said
     manifest = Checkpoint(checkpoint_path(directory, saved_steps(directory)[-1])).manifest
-    assert not manifest.placement.is_needed(1)
+    assert not manifest.placement.is_sole_holder(1)
 
 
 def resumed_state(rank, recipe):

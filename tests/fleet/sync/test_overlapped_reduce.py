@@ -67,7 +67,7 @@ def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]]
 
     first_attention = stepper.engine.module.model.layers[0].self_attn
     first_attention.q_proj.weight.register_hook(lambda _: order.append("first layer"))
-    with noted("reverse", "rows"), noted("beside", "part"), noted("collective", "rest"):
+    with noted("reverse", "rows"), noted("overlapped_collective", "part"), noted("collective", "rest"):
         report = stepper.step(rank.next_step(), scenario.batches(0, rank.place), learning_rate=1e-3)
     assert report.outcome == OK
     shards = stepper.shards

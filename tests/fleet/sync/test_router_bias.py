@@ -40,7 +40,7 @@ def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any
             stepper.engine.module,
             stepper.balance.merge,
             stepper.balance.update,
-            rank.fabric.verdict,
+            rank.fabric.vote,
         )
 
         def moved(load_LE: torch.Tensor) -> None:
@@ -50,7 +50,7 @@ def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any
         def merged(step: int) -> bool:
             before_LE = router_bias(model)
             outcome = FAILED if rank.place.cluster and len(seen["merges"]) < fails else OK
-            with mock.patch.object(rank.fabric, "verdict", lambda _, values: verdict(outcome, values)):
+            with mock.patch.object(rank.fabric, "vote", lambda _, values: verdict(outcome, values)):
                 went_well = merge(step)
             seen["merges"].append((step, before_LE, router_bias(model)))
             return went_well

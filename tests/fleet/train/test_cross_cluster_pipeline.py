@@ -202,7 +202,7 @@ def test_only_hidden_vectors_and_their_gradients_cross(fleets: Fleets, tmp_path:
 def train_with_a_cut(rank: Rank, recipe: dict[str, Any], cluster: int, message: int) -> None:
     """Case: a cluster's links close just before it hands on its `message`-th message."""
     rail: Any = rank.fabric._rail
-    hand, count = rail.hand, iter(range(10**6))
+    hand, count = rail.send_to, iter(range(10**6))
 
     def closing(*arguments: Any) -> None:
         if (rank.place.cluster, rank.place.rank, next(count)) == (cluster, 0, message):
@@ -210,7 +210,7 @@ def train_with_a_cut(rank: Rank, recipe: dict[str, Any], cluster: int, message: 
                 link.hang_up("cut")
         hand(*arguments)
 
-    with mock.patch.object(rail, "hand", closing), run_on(rank, recipe) as run:
+    with mock.patch.object(rail, "send_to", closing), run_on(rank, recipe) as run:
         run.train()
 
 

@@ -235,10 +235,10 @@ def train_and_predict(rank: Rank, recipe: dict[str, Any]) -> torch.Tensor:
     with run_on(rank, recipe) as run:
         run.train()
         engine = run.fleet.backend
-        with rank.fabric.meeting(run.fleet.progress.step) as meeting:
-            engine.fragmented.set_present_clusters(meeting.present)
+        with rank.fabric.commit_scope(run.fleet.progress.step) as scope:
+            engine.fragmented.set_present_clusters(scope.present)
             logits = published.logits(engine.module.eval())
-            meeting.decide(OK, [0.0])
+            scope.vote(OK, [0.0])
         return logits
 
 

@@ -89,14 +89,14 @@ def prepared(rank, home, sections, steps=STEPS):
 
 
 def train(rank, home, sections, stop_after=None, failing_attempt=None):
-    attempts, vote = [], rank.fabric.verdict
+    attempts, vote = [], rank.fabric.vote
 
     def unreliable_vote(outcome, values):
         return vote(FAILED if rank.place.cluster and len(attempts) == failing_attempt else outcome, values)
 
     with (
         prepared(rank, home, sections) as (fleet, model),
-        mock.patch.object(rank.fabric, "verdict", unreliable_vote),
+        mock.patch.object(rank.fabric, "vote", unreliable_vote),
     ):
         for step in fleet.steps():
             with step:

@@ -22,7 +22,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import StageRange
 from moe_fragment.codecs.dispatch_quantization import VectorLayout
 from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import Fabric
-from moe_fragment.fabric.pipeline_transfer import Inflow, Outflow
+from moe_fragment.fabric.pipeline_transfer import PipelineReceiver, PipelineSender
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
 
@@ -71,8 +71,8 @@ class ClusterBoundary:
         self._batches: Sequence[Batch] = ()
         self._layouts: list[VectorLayout] = []
         """The wire layout of activations and, during training, of gradients."""
-        self._inflows: dict[int | None, Inflow] = {}
-        self._outflows: dict[int | None, Outflow] = {}
+        self._inflows: dict[int | None, PipelineReceiver] = {}
+        self._outflows: dict[int | None, PipelineSender] = {}
 
     @contextmanager
     def open(self, batches: Sequence[Batch], *, training: bool) -> Iterator[None]:
@@ -100,9 +100,9 @@ class ClusterBoundary:
             self._layouts, neighbours, neighbours[::-1], strict=False
         ):
             if source is not None:
-                self._inflows[source] = Inflow(fabric, source, incoming_MR, layout.row_bytes)
+                self._inflows[source] = PipelineReceiver(fabric, source, incoming_MR, layout.row_bytes)
             if target is not None:
-                self._outflows[target] = Outflow(fabric, target, outgoing_MR, layout.row_bytes)
+                self._outflows[target] = PipelineSender(fabric, target, outgoing_MR, layout.row_bytes)
         yield
         for flows in (self._inflows, self._outflows):
             while flows:
@@ -129,14 +129,14 @@ class ClusterBoundary:
         if not batch.filler:
             mask_BS = batch.token_mask()
             vectors_ND = vectors_BSD.flatten(0, 1) if mask_BS is None else vectors_BSD[mask_BS]
-            self._outflows[peer].give(index, layout.start(vectors_ND))
+            self._outflows[peer].send(index, layout.start(vectors_ND))
 
     def _receive(self, peer: int | None, layout: VectorLayout, index: int) -> torch.Tensor:
         batch = self._batches[index]
         shape = (*batch.input_ids.shape, self._width)
         if batch.filler:
             return torch.zeros(shape, dtype=self._dtype, device=self._device)
-        (vectors_ND,) = layout.unpack(self._inflows[peer].take(index), self._device)
+        (vectors_ND,) = layout.unpack(self._inflows[peer].receive(index), self._device)
         if (mask_BS := batch.token_mask()) is None:
             return vectors_ND.reshape(shape)
         vectors_BSD = vectors_ND.new_zeros(shape)

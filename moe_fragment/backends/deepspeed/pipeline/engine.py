@@ -34,7 +34,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     prune_to_stage,
 )
 from moe_fragment.data.batch import Batch
-from moe_fragment.fabric.transfer import Moment
+from moe_fragment.fabric.transfer import Timestamp
 from moe_fragment.optim.muon_parameters import MatrixLayout
 
 
@@ -103,8 +103,8 @@ class PipelineClusterEngine(ClusterEngine):
         super().__init__(engine, model, local_experts, matrices)
         pipelined: PipelinedModel = engine.module
         self._stage_forward = pipelined.stage_forward
-        self._started = Moment()
-        self._busy: list[tuple[Moment, Moment]] = []
+        self._started = Timestamp()
+        self._busy: list[tuple[Timestamp, Timestamp]] = []
         """Start and end time of each forward and backward pass in the current step."""
         if EMBEDDING in pipelined.tied_modules and not self._stage_forward.stage.is_first:
             weight = model.get_input_embeddings().weight
@@ -119,15 +119,15 @@ class PipelineClusterEngine(ClusterEngine):
 
     def _timed(self, execute: Callable[..., None]) -> Callable[..., None]:
         def timed(engine: Any, **options: Any) -> None:
-            began = Moment(self.device)
+            began = Timestamp(self.device)
             execute(engine, **options)
-            self._busy.append((began, Moment(self.device)))
+            self._busy.append((began, Timestamp(self.device)))
 
         return timed
 
     def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:
         self.module.train()
-        self._started, self._busy = Moment(self.device), []
+        self._started, self._busy = Timestamp(self.device), []
         sums = self._execute(self._schedule(), batches, expected_tokens)
         busy_s = sum(began.seconds_to(ended) for began, ended in self._busy)
         self.times = StageTimes(busy_s, self._started.seconds_to(self._busy[-1][1]))
