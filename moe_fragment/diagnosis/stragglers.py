@@ -75,7 +75,7 @@ class StepTimes:
         duration, baseline = (
             frame.loc[steps, list(clusters)].max(axis=1).median() for frame in (self.duration, self.baseline)
         )
-        count = "the step" if len(steps) == 1 else f"{len(steps)} steps"
+        count = "the step" if len(steps) == 1 else f"{len(steps)} steps each"
         text = f"{count} took {format_duration(duration)} (baseline {format_duration(baseline)})"
         return Anomaly("slow", int(steps[0]), int(steps[-1]), tuple(clusters), text)
 

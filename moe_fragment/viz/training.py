@@ -25,13 +25,12 @@ import ipywidgets as widgets
 from IPython.display import Pretty
 
 from moe_fragment.schema import ConfigError, load_yaml, override_field
-from moe_fragment.settings.epochs import recorded_steps
 from moe_fragment.settings.files import inline_files
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 from moe_fragment.units import format_duration
 from moe_fragment.viz.data.progress import RunTracker
-from moe_fragment.viz.data.throughput import current_status
+from moe_fragment.viz.data.throughput import current_status, total_steps
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.views.notices import notice
 from moe_fragment.viz.views.static_fallback import StaticFallback
@@ -200,7 +199,7 @@ class Training(widgets.VBox):
         elif status is None or status.time < started:
             self._show(f"starting {self._fleet} ({format_duration(round(time.time() - started))})")
         else:
-            steps = self._steps or recorded_steps(self.run_dir.glob("*"))
+            steps = self._steps or total_steps(self.run_dir.glob("*"))
             self._bar.max = max(1, steps)
             self._bar.value = self._step = status.step
             text = f"step {status.step} of {steps}{status.without}, loss {status.loss:.3f}"

@@ -84,7 +84,7 @@ class Methods:
     curves: dict[str, UtilisationCurve]
     spans: dict[str, tuple[Span, ...]]
     seconds: float
-    """Length of the timelines."""
+    """Duration that the timeline chart covers, in seconds."""
     rate: float
     """The fleet's actual bandwidth on its slowest link, in bytes per second."""
     missing: bool

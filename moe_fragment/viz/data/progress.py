@@ -195,7 +195,7 @@ class RunTracker:
         self.complete = 0
         """The last step that all participating clusters have recorded."""
         self.width = 1
-        """Steps in a bin of `all`."""
+        """Number of steps per bin in `self.all`."""
         self._state: object = None
         """The log's attempts and clusters at the last full read. None forces a full reload."""
 

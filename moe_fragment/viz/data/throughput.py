@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 
+from moe_fragment.run_directory import read_total_steps
+from moe_fragment.settings.epochs import recorded_steps
 from moe_fragment.viz.data.progress import RunTracker
 
 _WINDOW_STEPS = 20
@@ -27,6 +31,11 @@ class RunStatus:
     tokens_per_s: float
     without: str
     """A message suffix that names absent clusters, such as ` without ada and bob`; empty if none are absent."""
+
+
+def total_steps(directories: Iterable[Path]) -> int:
+    """Return the run length that a script or an epoch-based recipe recorded in its cluster directories, or 0."""
+    return max((read_total_steps(path) or recorded_steps([path]) for path in directories), default=0)
 
 
 def current_status(run: RunTracker) -> RunStatus | None:

@@ -60,7 +60,17 @@ def plan_table(rows: Sequence[PlanRow], chosen: int | None, title_suffix: str) -
     """Tabulate the ranked plans, highlighting the row at index `chosen`."""
     return TableChart(
         title=f"Plan details{title_suffix}; USD per 10^9 tokens",
-        headings=("", "plan", "experts", "clusters", "step", "compute", "WAN/step", "memory", "USD / 10^9"),
+        headings=(
+            "",
+            "plan",
+            "experts",
+            "clusters",
+            "step",
+            "compute",
+            "WAN/step",
+            "rank memory",
+            "USD / 10^9",
+        ),
         rows=tuple(_cells(rank, row) for rank, row in enumerate(rows, start=1)),
         widths=(0.4, 4.1, 3.3, 1.0, 1.5, 1.2, 1.2, 1.7, 1.3),
         chosen=chosen,

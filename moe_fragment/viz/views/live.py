@@ -12,11 +12,10 @@ import ipywidgets as widgets
 import pandas as pd
 
 from moe_fragment.observe import RunLogError
-from moe_fragment.settings.epochs import recorded_steps
 from moe_fragment.units import format_duration
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.data.progress import Progress, RunTracker, has_log
-from moe_fragment.viz.data.throughput import current_status
+from moe_fragment.viz.data.throughput import current_status, total_steps
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import progress as figures
 from moe_fragment.viz.views.base import View
@@ -146,5 +145,5 @@ class LiveView(View):
         """Return the run's total number of steps, from its recipe or as recorded at startup."""
         with contextlib.suppress(RunLogError):  # this view works without a readable recipe
             if (run := self.run.run) is not None:
-                return (run.recipe.get("train") or {}).get("steps") or recorded_steps(run.log.directories)
+                return (run.recipe.get("train") or {}).get("steps") or total_steps(run.log.directories)
         return None
