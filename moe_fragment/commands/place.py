@@ -1,4 +1,4 @@
-"""`moe-fragment place`. Heavy imports happen inside, so that `--help` is immediate."""
+"""The `moe-fragment place` command. Heavy imports are deferred to keep `--help` fast."""
 
 from __future__ import annotations
 
@@ -18,22 +18,23 @@ if TYPE_CHECKING:
 def place(
     run: Run,
     write: Annotated[
-        Path | None, typer.Option(metavar="FILE.json", help="Write the placement, for `launch` to take.")
+        Path | None,
+        typer.Option(metavar="FILE.json", help="Write the proposed placement for use with launch."),
     ] = None,
     copies: Annotated[
         str | None,
         typer.Option(
             metavar="SIZE",
-            help="Memory of each rank, such as 4GB, that copies of busy experts may take; default none.",
+            help="Replicate popular experts, using up to this much memory per rank, such as 4GB.",
         ),
     ] = None,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Show each layer.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Also show the traffic of each layer.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Find experts a better cluster, from what a run's routers did.
+    """Propose an expert placement with less traffic, from a run's routing statistics.
 
-    Experts go where the tokens are that choose them, and to others that are chosen with them: a token crosses once for
-    all its experts in a cluster. Each cluster keeps its number of experts, and about its part of the work.
+    Moves experts to the clusters whose tokens select them, and groups experts that are selected together, because a
+    token is sent only once per cluster. Each cluster keeps its number of experts and roughly its share of the load.
 
     Stop the run, write the placement, and launch it again: experts move with their optimizer state.
 
@@ -49,16 +50,16 @@ def place(
     from moe_fragment.viz.run import Run
 
     target = None if write is None else new_file(write)
-    found = Run(run)
-    if copies is None or found.recipe.get("chain") is not None:
-        proposal = proposal_for(found)
+    recorded = Run(run)
+    if copies is None or recorded.recipe.get("chain") is not None:
+        proposal = proposal_for(recorded)
     else:
-        budget, recipe = parse_size(copies), found.log.directories[0] / "recipe.yaml"
-        proposal = proposal_for(found, budget_bytes=budget, cost=_cost(recipe))
+        budget, recipe = parse_size(copies), recorded.log.directories[0] / "recipe.yaml"
+        proposal = proposal_for(recorded, budget_bytes=budget, cost=_cost(recipe))
     if target is not None:
         target.write_text(json.dumps(proposal.proposed.placement.to_dict()) + "\n", encoding="utf-8")
     if as_json:
-        print_json({"run": found.log.paths[0], **to_json(proposal), "written": target})
+        print_json({"run": recorded.log.paths[0], **to_json(proposal), "written": target})
         return
     print_proposal(proposal, verbose=verbose)
     if target is not None:
@@ -71,7 +72,7 @@ def place(
 
 
 def _cost(path: Path) -> CopyCost:
-    """What a copy of an expert takes in a run of this recipe."""
+    """Return the memory and sync cost of an expert replica under the recipe at `path`."""
     from moe_fragment.import_speedup import heavy_imports
 
     with heavy_imports():

@@ -1,4 +1,4 @@
-"""`moe-fragment plan`. Heavy imports happen inside, so that `--help` is immediate."""
+"""The `moe-fragment plan` command. Heavy imports are deferred to keep `--help` fast."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class PlanDtype(StrEnum):
-    """Number formats a plan can be for."""
+    """The values of `--dtype`."""
 
     bf16 = "bf16"
     fp16 = "fp16"
@@ -30,7 +30,7 @@ class PlanDtype(StrEnum):
 
 
 class Objective(StrEnum):
-    """What plans are ranked by."""
+    """The values of `--objective`, by which plans are ranked."""
 
     fastest = "fastest"
     cheapest = "cheapest"
@@ -41,7 +41,7 @@ def plan(
         Path | None,
         typer.Argument(
             metavar="RECIPE",
-            help="Whose model, batch and topology are planned for: as for launch.",
+            help="Recipe file or built-in recipe that provides the model, batch size and topology.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ] = None,
@@ -57,27 +57,26 @@ def plan(
         Path | None,
         typer.Option(
             metavar="FILE|NAME",
-            help="Instead of the recipe's, required without one: a YAML file, or a shipped one: "
-            f"{', '.join(shipped('topology'))}.",
+            help=f"Topology file or built-in topology ({', '.join(shipped('topology'))}). Default: the recipe's.",
             autocompletion=shipped_or_file("topology"),
         ),
     ] = None,
     sequence_length: Annotated[int | None, typer.Option(help="Tokens per sequence.")] = None,
-    batch: Annotated[int | None, typer.Option(help="Sequences per step of the whole fleet.")] = None,
+    batch: Annotated[int | None, typer.Option(help="Global batch size in sequences.")] = None,
     tokens: Annotated[
-        float | None, typer.Option(help="To train on, such as 1e12, for hours and dollars of the run.")
+        float | None, typer.Option(help="Total training tokens, such as 1e12, to estimate duration and cost.")
     ] = None,
     budget: Annotated[
-        float | None, typer.Option(metavar="USD", help="What those tokens may cost, rent and traffic.")
+        float | None, typer.Option(metavar="USD", help="Maximum cost of the run, for GPUs and traffic.")
     ] = None,
     deadline: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="How long they may take, such as '30 days'.")
+        str | None, typer.Option(metavar="DURATION", help="Maximum duration of the run, such as '30 days'.")
     ] = None,
     dtype: Annotated[
         PlanDtype | None,
         typer.Option(
             case_sensitive=False,
-            help="Number format; default bf16, or the recipe's. fp8: matrix products only.",
+            help="Compute dtype; fp8 applies to matmuls only. Default: the recipe's, or bf16.",
         ),
     ] = None,
     recompute: Annotated[
@@ -94,94 +93,106 @@ def plan(
         ),
     ] = None,
     objective: Annotated[
-        Objective, typer.Option(case_sensitive=False, help="What to rank by, per token and loss reached.")
+        Objective, typer.Option(case_sensitive=False, help="Rank by time or by cost to reach the same loss.")
     ] = Objective.fastest,
     strategy: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="Only this way to keep the trunk in sync, such as diloco or pipeline; may be repeated.",
+            help="Consider only this sync strategy, such as diloco or pipeline. Repeatable.",
         ),
     ] = None,
     exchange: Annotated[
         list[str] | None,
         typer.Option(
             metavar="MODE",
-            help="Only this exchange for experts elsewhere: tokens, weights or local; may be repeated.",
+            help=(
+                "Consider only this way to use remote experts: tokens (dispatch them), weights (fetch the "
+                "experts) or local (skip remote experts). Repeatable."
+            ),
         ),
     ] = None,
     token_rows: Annotated[
         str | None,
         typer.Option(
+            "--dispatch-quantization",
+            "--token-rows",
             metavar="LEVEL",
-            help="Bits of tokens that travel, as experts.rows or chain.rows: exact, safe, half or deep.",
+            help="Quantize activations sent between clusters: none, int8_bf16, int8 or int4_int8.",
         ),
     ] = None,
     link_bytes: Annotated[
         str | None,
         typer.Option(
-            metavar="SIZE", help="What they may take of each link in a step, as experts.link_bytes: 500GB."
+            "--traffic-budget",
+            "--link-bytes",
+            metavar="SIZE",
+            help="Limit token traffic per link and step, such as 500GB.",
         ),
     ] = None,
     launchable: Annotated[
         bool, typer.Option("--launchable", help="Leave out accelerators that launch cannot use.")
     ] = False,
     together: Annotated[
-        bool, typer.Option("--together", help="Leave no cluster out, even where that would be faster.")
+        bool, typer.Option("--together", help="Use every cluster, even if a subset would be faster.")
     ] = False,
-    rows: Annotated[int, typer.Option(min=1, help="Rows of the table.")] = 12,
+    rows: Annotated[
+        int, typer.Option(min=1, help="Number of top plans to list, in addition to baselines.")
+    ] = 12,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Show the details of every listed plan.")
+    ] = False,
     explain: Annotated[
         bool,
-        typer.Option("--explain", help="Show the terms of the best row, and where every figure is from."),
+        typer.Option("--explain", help="Break down the best plan's time, traffic and memory, with sources."),
     ] = False,
     write: Annotated[
         Path | None,
         typer.Option(
             metavar="RECIPE.yaml",
-            help="Write the best recipe that launch runs; needs a RECIPE or a pretrained --model.",
+            help="Write the best launchable plan as a recipe. Needs a RECIPE or a pretrained --model.",
         ),
     ] = None,
     trace: Annotated[
         Path | None,
-        typer.Option(metavar="TRACE.json", help="Write the first steps of the best row for ui.perfetto.dev."),
+        typer.Option(metavar="TRACE.json", help="Write a Perfetto trace of the best plan's first steps."),
     ] = None,
     streams: Annotated[
         int | None,
         typer.Option(min=1, help="TCP streams per rail and peer. Default: as many as launch opens."),
     ] = None,
     mfu: Annotated[
-        float | None, typer.Option(help="Model FLOP/s over the data sheet's, for clusters nobody measured.")
+        float | None,
+        typer.Option(help="Assume this model FLOPs utilisation (0 to 1) for unmeasured clusters."),
     ] = None,
     accelerators: Annotated[
-        Path | None, typer.Option(help="Rows of your own (YAML) for the catalogue of accelerators.")
+        Path | None, typer.Option(help="YAML file that extends the accelerator catalogue.")
     ] = None,
     links: Annotated[
-        Path | None, typer.Option(help="Rows of your own (YAML) for the catalogue of links.")
+        Path | None, typer.Option(help="YAML file that extends the catalogue of inter-region links.")
     ] = None,
-    models: Annotated[
-        Path | None, typer.Option(help="Rows of your own (YAML) for the catalogue of models.")
-    ] = None,
+    models: Annotated[Path | None, typer.Option(help="YAML file that extends the model catalogue.")] = None,
     check: Annotated[
         Path | None,
         typer.Option(
             "--check",
             metavar="CASES.json",
-            help="Plan nothing: check the cost model against a file of published figures.",
+            help="Instead of planning, compare the cost model with the measurements in this file.",
         ),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Rank ways to train a model on a fleet, before it is started.
+    """Recommend how to train a model on a fleet, without starting a run.
 
-    Placement, trunk sync, exchange of tokens, and layout inside clusters are searched; the best are simulated. A row
-    has seconds per step, tokens per second, traffic, memory, loss penalty and price, and a sentence of why.
+    Searches expert placements, sync strategies and intra-cluster parallelism, and simulates the best candidates.
+    Prints the recommended plan, followed by one line per alternative.
 
     \b
       moe-fragment plan my-run --explain
       moe-fragment plan --model DeepSeek-V3 --topology metro \\
         --batch 2048 --sequence-length 4096 --tokens 1e12 --deadline '60 days'
 
-    With --check it prints predicted, published, error, tolerance, and a count per kind; misses are no failure.
+    With --check, predictions outside their tolerance are reported but do not change the exit status.
     """
     if check is not None:
         from moe_fragment.planning import check_file
@@ -195,10 +206,11 @@ def plan(
             print_check(outcomes)
         return
     from moe_fragment.planning.query import PlanQuery, write_trace
+    from moe_fragment.planning.search.recipe_writer import new_file, write_recipe
     from moe_fragment.planning.search.render import as_json as plan_json
     from moe_fragment.planning.search.render import print_plan
 
-    question = PlanQuery(
+    query = PlanQuery(
         model=model,
         topology=topology,
         sequence_length=sequence_length,
@@ -208,7 +220,7 @@ def plan(
         deadline_s=_parsed(parse_duration, deadline, "--deadline"),
         dtype=None if dtype is None else dtype.value,
         rows=token_rows and token_rows.lower(),
-        link_bytes=_parsed(parse_size, link_bytes, "--link-bytes"),
+        link_bytes=_parsed(parse_size, link_bytes, "--traffic-budget"),
         streams=streams,
         mfu=mfu,
         own_accelerators=accelerators,
@@ -218,18 +230,16 @@ def plan(
     )
     loaded = None
     if write is not None:
-        question = question.with_weights()
+        query = query.with_weights()
     if recipe is not None:
-        question, loaded = _ask_about_recipe(question, recipe, overrides or [])
-    if write is not None and loaded is None and question.pretrained is None:
+        query, loaded = _apply_recipe(query, recipe, overrides or [])
+    if write is not None and loaded is None and query.pretrained is None:
         raise typer.BadParameter(
             "needs a RECIPE, or a hub name or directory as --model", param_hint="--write"
         )
     if write is not None:
-        from moe_fragment.planning.search.recipe_writer import new_file
-
         new_file(write)
-    found = question.plan(
+    result = query.plan(
         objective=objective.value,
         strategies=[name.lower() for name in strategy or ()],
         exchange=[name.lower() for name in exchange or ()],
@@ -239,35 +249,35 @@ def plan(
         offload=offload,
     )
     if write is not None:
-        from moe_fragment.planning.search.recipe_writer import write_recipe
-
-        if found.best.excess > 1:
-            raise ValueError(f"{found.advice[0]}; no recipe was written")
-        if found.launched is None:
-            why = next(iter(found.unlaunched), "None of the plans fits")
-            raise ValueError(f"{why}; no recipe was written")
-        write_recipe(found.launched, question.whole(), write, loaded, pretrained=question.pretrained)
+        if result.best.excess > 1:
+            raise ValueError(f"{result.advice[0]}; no recipe was written")
+        if result.best_launchable is None:
+            reason = next(iter(result.launch_warnings), "No plan fits in memory")
+            raise ValueError(f"{reason}; no recipe was written")
+        write_recipe(
+            result.best_launchable, query.full_topology(), write, loaded, pretrained=query.pretrained
+        )
     if trace is not None:
-        write_trace(found.best, trace)
+        write_trace(result.best, trace)
     if as_json:
-        print_json(plan_json(found))
+        print_json(plan_json(result))
     else:
-        print_plan(found, shown=rows, explain=explain)
+        print_plan(result, shown=rows, verbose=verbose, explain=explain)
 
 
-def _ask_about_recipe(question: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
+def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
     """Load the recipe, apply a pretrained `--model` to it, and complete the question from it."""
     from moe_fragment.settings.recipe import Recipe
     from moe_fragment.train.preflight.planner_inputs import job_of, with_pretrained
 
     recipe = Recipe.load(path, overrides)
     if recipe.model.is_partly_frozen:
-        question = question.with_weights()
-    if question.pretrained is not None:
-        recipe = with_pretrained(recipe, question.pretrained)
-    job = job_of(recipe, question.whole() if question.topology else None)
-    question = question.over(job, recipe.fleet(), emulated=recipe.fabric.emulate)
-    return replace(question, streams=question.streams or recipe.fabric.streams), recipe
+        query = query.with_weights()
+    if query.pretrained is not None:
+        recipe = with_pretrained(recipe, query.pretrained)
+    job = job_of(recipe, query.full_topology() if query.topology else None)
+    query = query.with_recipe(job, recipe.fleet(), emulated=recipe.fabric.emulate)
+    return replace(query, streams=query.streams or recipe.fabric.streams), recipe
 
 
 def _parsed(parse: Callable[[str], float], text: str | None, option: str) -> float | None:
@@ -278,6 +288,6 @@ def _parsed(parse: Callable[[str], float], text: str | None, option: str) -> flo
 
 
 def _describe(config: Mapping[str, Any]) -> ModelShape | None:
-    from moe_fragment.models.shape import shape_of_dict  # torch, which plans need for nothing else
+    from moe_fragment.models.shape import shape_of_dict  # Imports torch, which is otherwise not needed.
 
     return shape_of_dict(config)

@@ -1,8 +1,7 @@
-"""Predict what a fleet will do, and search for the best it can: cost model, simulator, search.
+"""Predicts training performance on a fleet and searches for the best configuration.
 
-Nothing here imports what it predicts (``train``, ``fabric``, ``sync``) or torch: predicted and measured never
-share code. Each term of the cost model is a few pure functions in SI units (bytes, bytes per second, seconds) whose
-docstrings name their source.
+The package has a cost model, a simulator and a search. It imports neither torch nor the code that it predicts
+(`train`, `fabric`, `sync`), so predictions and measurements stay independent.
 """
 
 from moe_fragment.planning.check.run import Outcome, check_file

@@ -1,7 +1,7 @@
-"""A shape as a transformers configuration: the way back from `shape.from_transformers`, for recipes.
+"""Converts a model shape to a transformers configuration for generated recipes.
 
-A shape says less than a configuration (rotary scaling, scoring, special tokens); what it does not say is the family's
-default. Weights that somebody published need their own configuration.
+Settings that a shape lacks (rotary scaling, router scoring, special tokens) take the family's defaults, so
+pretrained weights need their own configuration.
 """
 
 from __future__ import annotations
@@ -12,29 +12,29 @@ from moe_fragment.planning.shape import ModelShape, from_transformers
 from moe_fragment.schema import ConfigError
 
 NATIVE_MODEL_TYPE = "moe_fragment"
-"""The package's own model type, for every shape without a peculiarity of some family."""
+"""This package's model type, used for shapes without family-specific features."""
 _EXPERT_COUNT_FIELDS = {
     "deepseek_v2": "n_routed_experts",
     "deepseek_v3": "n_routed_experts",
     "gpt_oss": "num_local_experts",
     "phimoe": "num_local_experts",
 }
-"""What families call the number of experts; others `num_experts`."""
+"""Configuration field for the number of experts, in families that do not use `num_experts`."""
 _ALL_MOE_FAMILIES = ("gpt_oss", "phimoe", "olmoe")
-"""Families that have no dense layers, and call an expert's inner width `intermediate_size`."""
+"""Families without dense layers, in which `intermediate_size` is the width of an expert."""
 
 
 def to_transformers(shape: ModelShape) -> tuple[str, dict[str, Any]]:
-    """Model type and fields of a configuration with this shape.
+    """Return the model type and the configuration fields of a transformers model with this shape.
 
-    A dense model becomes one with a single expert that every token uses: the same function, which `launch` trains.
+    A dense shape becomes an equivalent MoE with a single expert, so that `launch` can train it.
 
     Raises:
-        ConfigError: no family that is known here has such a shape.
+        ConfigError: no supported model family has this shape.
     """
     if not shape.num_experts:
-        one = {"num_experts": 1, "top_k": 1, "moe_intermediate_size": shape.intermediate_size}
-        shape = shape.model_copy(update=one)
+        single_expert = {"num_experts": 1, "top_k": 1, "moe_intermediate_size": shape.intermediate_size}
+        shape = shape.model_copy(update=single_expert)
     family = _family(shape)
     fields: dict[str, Any] = {
         "vocab_size": shape.vocab_size,
@@ -54,7 +54,9 @@ def to_transformers(shape: ModelShape) -> tuple[str, dict[str, Any]]:
             fields["intermediate_size"] = shape.intermediate_size
     fields |= _family_fields(family, shape)
     if not _is_same_model(from_transformers({"model_type": family, **fields}), shape):
-        raise ConfigError("model: no transformers configuration is known to have this shape")
+        raise ConfigError(
+            "model: no supported family has this shape; plan from a recipe that defines the model"
+        )
     return family, fields
 
 
@@ -71,7 +73,7 @@ def _family(shape: ModelShape) -> str:
 
 
 def _family_fields(family: str, shape: ModelShape) -> dict[str, Any]:
-    """Fields of a configuration that only some families have."""
+    """Return the configuration fields that are specific to `family`."""
     width = shape.moe_intermediate_size or 1
     if family.startswith("deepseek"):
         return {
@@ -83,28 +85,28 @@ def _family_fields(family: str, shape: ModelShape) -> dict[str, Any]:
             "n_shared_experts": shape.shared_intermediate_size // width,
             "first_k_dense_replace": shape.first_k_dense,
         }
-    found: dict[str, Any] = {} if shape.head_dim is None else {"head_dim": shape.head_dim}
+    fields: dict[str, Any] = {} if shape.head_dim is None else {"head_dim": shape.head_dim}
     if family == NATIVE_MODEL_TYPE:
-        found |= {
+        fields |= {
             "num_shared_experts": shape.shared_intermediate_size // width,
             "first_k_dense": shape.first_k_dense,
             "qk_norm": shape.qk_norm == "per_head",
             "attention_bias": shape.attn_bias == "qkvo",
         }
     elif family == "qwen2_moe":
-        found["shared_expert_intermediate_size"] = shape.shared_intermediate_size
+        fields["shared_expert_intermediate_size"] = shape.shared_intermediate_size
     elif family == "phimoe":
-        found |= {"attention_bias": shape.attn_bias == "qkvo", "lm_head_bias": shape.lm_head_bias}
-    return found
+        fields |= {"attention_bias": shape.attn_bias == "qkvo", "lm_head_bias": shape.lm_head_bias}
+    return fields
 
 
-def _is_same_model(found: ModelShape, wanted: ModelShape) -> bool:
-    """Whether two shapes are one model; the inner width of dense layers counts only if there are any."""
+def _is_same_model(actual: ModelShape, wanted: ModelShape) -> bool:
+    """Compare two shapes, ignoring the dense feed-forward width if there are no dense layers."""
 
-    def essence(shape: ModelShape) -> dict[str, Any]:
-        given = shape.model_dump()
+    def normalized(shape: ModelShape) -> dict[str, Any]:
+        values = shape.model_dump()
         if not shape.dense_layers:
-            del given["intermediate_size"]
-        return given | {"head_dim": shape.head_width}
+            del values["intermediate_size"]
+        return values | {"head_dim": shape.head_width}
 
-    return essence(found) == essence(wanted)
+    return normalized(actual) == normalized(wanted)

@@ -1,4 +1,4 @@
-"""One way to train a job on a fleet: everything the search chooses."""
+"""Defines a training configuration: every setting that the search chooses."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import StrategyName
 
 PlannedStrategy = Literal[StrategyName, "pipeline"]
-"""Strategies of recipes, and what they call a `chain`."""
+"""A recipe's sync strategy, or `pipeline` for cross-cluster pipeline parallelism."""
 
 
 class Engine(NamedTuple):
-    """How one cluster runs its layers; see `Candidate`."""
+    """One cluster's ZeRO stage, optimizer offloading and number of pipeline stages."""
 
     zero: Literal[0, 1, 2, 3]
     offload: bool
@@ -23,72 +23,71 @@ class Engine(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Candidate:
-    """One way to train. Sequences over clusters are in the order of the fleet's sites."""
+    """A training configuration. Per-cluster tuples follow the order of `Fleet.sites`."""
 
     strategy: PlannedStrategy
-    """How the trunk is synced; ``pipeline``: the layers are split over the clusters instead, activations cross, and
-    every cluster holds all experts of its layers (all ``replicated``)."""
+    """Trunk sync strategy. `pipeline` splits the layers across clusters instead; each cluster then holds all
+    experts of its layers, which count as `replicated`."""
     batches: tuple[int, ...]
-    """Sequences per step of each cluster: its share of the job's batch."""
+    """Sequences per step on each cluster."""
     pinned: tuple[int, ...]
-    """Experts per layer that only this cluster holds."""
+    """For each cluster, the number of experts per layer that no other cluster holds."""
     replicated: int = 0
-    """Experts per layer that every cluster holds; with the pinned ones they are all."""
+    """Number of experts per layer that every cluster holds. All others must be pinned."""
     every: int = 1
-    """H: steps between two syncs of the same parameter."""
+    """Sync interval H: steps between two syncs of the same parameter."""
     fragments: int = 1
-    """Parts of the trunk that are synced one after another."""
+    """Number of trunk fragments P, which are synced in turn."""
     overlap: int = 0
-    """Tau: steps a fragment's transfer may take; of ``decoupled``, until the answer to a push is waited for."""
+    """Steps (tau) that a fragment's transfer overlaps with training; for `decoupled`, until the reply is awaited."""
     codec: str = "fp32"
-    """How trunk contributions are encoded, as ``wire`` writes it."""
+    """Encoding of sync payloads, in the notation of `cost_model.wire_bytes`."""
     early: bool = False
-    """Whether a sum of gradients begins during the last backward."""
+    """Whether the gradient all-reduce overlaps with the last backward pass (`sync.overlap_grad_reduce`)."""
     exchange: ExchangeMode = "tokens"
-    """What crosses for tokens of experts elsewhere."""
+    """How remote experts are reached: by dispatching `tokens`, by fetching `weights`, or not at all (`local`)."""
     exchange_every: int = 1
-    """Steps from one with exchange to the next."""
+    """Remote experts are used once in this many steps; the other steps route locally."""
     interleave: int = 1
-    """Parts of a micro-batch that take turns while tokens travel."""
+    """Number of chunks per micro-batch that are interleaved to hide dispatch and combine."""
     ahead: bool = False
-    """Whether a forward runs in the waits of the backward before it."""
+    """Whether the next forward pass overlaps with the current backward (`experts.overlap_forward_backward`)."""
     defer: int = 0
-    """Layers of a micro-batch whose experts may put off their weights' gradients."""
+    """Maximum number of layers with delayed expert weight gradients (`experts.delay_wgrad`)."""
     row_codec: str = "bf16"
-    """How dispatched and combined rows are encoded, as ``wire`` writes it."""
+    """Number format of dispatched tokens before quantization, in the notation of `cost_model.wire_bytes`."""
     zero: Literal[0, 1, 2, 3] = 1
     """ZeRO stage inside clusters."""
     offload: bool = False
-    """Optimizer state lives in host memory."""
+    """Whether the optimizer state is offloaded to host memory."""
     recompute: bool | None = None
-    """Layers run forward again in backward; None for as the job has it."""
+    """Whether activation checkpointing is used. None takes the job's setting."""
     stages: int = 1
-    """Stages of the pipeline inside each cluster."""
+    """Number of pipeline stages inside each cluster."""
     micro_batches: int = 1
-    """Micro-batches of a step."""
     local_parallel: bool = False
-    """A cluster's experts are spread over its ranks (of a stage)."""
+    """Whether a cluster shards its experts over the ranks of a stage (`experts.expert_parallel`)."""
     layers: tuple[int, ...] = ()
-    """Of a ``pipeline``, the decoder layers of each cluster; none for as many on all stages."""
+    """Decoder layers per cluster in a cross-cluster pipeline. Empty splits them evenly over all stages."""
     cover: int = 0
-    """Of a ``pipeline``, micro-batches that go forward early for each link."""
+    """Extra warm-up micro-batches per link in a cross-cluster pipeline."""
     engines: tuple[Engine, ...] = ()
-    """Each cluster's own `zero`, `offload` and, in a ``pipeline``, `stages`; none if all have the same."""
+    """Per-cluster overrides of `zero`, `offload` and (cross-cluster pipeline only) `stages`. May be empty."""
 
     def of(self, cluster: int) -> Candidate:
-        """The same with a cluster's own engine."""
+        """Return this candidate with the `engines` overrides of `cluster` applied."""
         return replace(self, **self.engines[cluster]._asdict()) if self.engines else self
 
     @property
     def stages_C(self) -> tuple[int, ...]:
-        """Stages of each cluster."""
+        """The number of pipeline stages in each cluster."""
         return tuple(engine.stages for engine in self.engines) or (self.stages,) * len(self.batches)
 
     def recomputes(self, job: Job) -> bool:
-        """Whether layers run forward again in backward."""
+        """Return whether activation checkpointing is used."""
         return job.activation_checkpointing if self.recompute is None else self.recompute
 
     @property
     def sequences(self) -> int:
-        """Sequences per step of the whole fleet."""
+        """The global batch size in sequences."""
         return sum(self.batches)

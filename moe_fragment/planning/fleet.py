@@ -1,7 +1,6 @@
-"""The fleet as the planner sees it: clusters of equal accelerators (sites), and the paths between them.
+"""The planner's hardware description: clusters (sites) and the network paths between them.
 
-A ``Fleet`` holds plain numbers in SI units, each with a word on where it is from; ``sites.py`` makes one of a
-topology, the catalogues, and what was measured.
+Values are in SI units. `sites.fleet_of` builds them from a topology, measurements and the catalogues.
 """
 
 from __future__ import annotations
@@ -9,63 +8,62 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from itertools import permutations
 from typing import Literal
 
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """One cluster: ``ranks`` equal accelerators."""
+    """One cluster of identical accelerators."""
 
     name: str
-    """The cluster's name in the topology."""
     ranks: int
-    """Accelerators, one process each."""
+    """Number of accelerators, with one process each."""
     accelerator: str
-    """Name in the catalogue, or ``cpu``."""
+    """The accelerator's name in the catalogue, or `cpu`."""
     flops: float
-    """FLOP/s that one rank sustains in a training step's matrix products, in the job's number format."""
+    """Matmul FLOP/s that one rank sustains during training, in the job's dtype."""
     flops_source: str
-    """Where ``flops`` is from, such as ``measured 2026-11-30`` or ``catalogue, 60 % of its best matmul``."""
+    """Origin of `flops`, such as `measured 2026-11-30`."""
     fp8_flops: float | None = None
-    """``flops`` in FP8; None where there is no such arithmetic, or nobody knows."""
+    """Sustained matmul FLOP/s in FP8. None if unsupported or unknown."""
     vector_bytes_per_s: float = math.inf
-    """Rate at which all that is no matrix product moves activations; infinite where ``flops`` has that in it."""
+    """Throughput of memory-bound (non-matmul) operations. Infinite if `flops` already accounts for them."""
     memory_bytes: float = math.inf
     """Memory of one accelerator."""
     memory_bytes_per_s: float = math.inf
     """Bandwidth between an accelerator and its memory."""
     host_memory_bytes: float | None = None
-    """Memory of the host, per rank; None where nobody said."""
+    """Host memory per rank. None if unknown."""
     lacks: tuple[str, ...] = ()
     """Number formats without native arithmetic, such as ``bf16``."""
     is_launched: bool = True
     """Whether `launch` can use the accelerators."""
     host_speed: float = 1.0
-    """Speed of a rank's part of the host in passes over long vectors, over one thread's."""
+    """Speed of a rank's host cores on large vector operations, relative to a single thread."""
     ranks_per_node: int = 8
-    """Ranks that share a machine."""
     node_bytes_per_s: float = math.inf
-    """Each rank to the others of its machine when all talk, one direction."""
+    """All-to-all bandwidth per rank inside a node, in one direction."""
     local_bytes_per_s: float = math.inf
-    """Each rank to other machines of the cluster, one direction."""
+    """Bandwidth per rank to other nodes of the cluster, in one direction."""
     local_one_way_s: float = 0.0
     """One-way delay between two machines of the cluster."""
     egress_bytes_per_s: float = math.inf
-    """What all paths out of the cluster carry together."""
+    """Total outgoing bandwidth to all other clusters."""
     usd_per_hour: float | None = None
-    """Rent of one rank."""
+    """Hourly price of one accelerator."""
     interruptions_per_hour: float = 0.0
-    """How often the whole cluster is reclaimed or fails."""
+    """How often the whole cluster fails or is preempted."""
     recovery_s: float = 300.0
     """Time from an interruption until the cluster trains again."""
     step_s_per_token: float | None = None
-    """Measured compute seconds of one rank per token of its batch; None where nobody measured. Overrides ``flops``."""
+    """Measured compute time per token on one rank. Overrides `flops` if set."""
     step_recomputed: bool | None = None
-    """Whether layers were recomputed in that step; None for as the job has it."""
+    """Whether the measured step used activation checkpointing. None takes the job's setting."""
 
     @property
     def rate(self) -> Literal["measured", "peer", "flat"]:
-        """Whose speed it has: this package's as measured, a well-tuned peer's, or one rate for every model."""
+        """The basis of the speed estimate: a `measured` step, results of `peer` frameworks, or a `flat` MFU."""
         if self.step_s_per_token is not None:
             return "measured"
         return "peer" if self.vector_bytes_per_s < math.inf else "flat"
@@ -73,74 +71,62 @@ class Site:
 
 @dataclass(frozen=True, kw_only=True)
 class Path:
-    """One direction between two clusters."""
+    """The network path from one cluster to another, in one direction."""
 
     bytes_per_s: float
-    """What all flows of this direction share, with the streams that are used."""
+    """Achievable bandwidth with the configured TCP streams, shared by all flows."""
     one_way_s: float
-    """Delay of the first byte."""
     rail_bytes_per_s: float = math.inf
-    """What one rail's streams reach alone, if that is less."""
+    """Bandwidth that the streams of a single rail can reach."""
     jitter_s: float = 0.0
-    """How far delays stray upwards from ``one_way_s``: uniform between 0 and this, as the fabric's emulation has it."""
+    """Maximum extra latency. As in link emulation, it is uniformly distributed from 0 to this value."""
     message_s: float = 0.0
-    """Fixed seconds per message, on top of delay and serialisation."""
+    """Fixed overhead per message, in addition to latency and transmission time."""
     usd_per_gb: float = 0.0
-    """Price of 10^9 bytes that leave this way."""
+    """Egress price per 10^9 bytes."""
     source: str = ""
-    """Where the figures are from."""
+    """Origin of the bandwidth, such as a measurement or the topology."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Fleet:
-    """Sites and the paths between every two of them."""
+    """The available clusters and the network paths between every pair of them."""
 
     sites: tuple[Site, ...]
-    """Clusters in the topology's order, which numbers them everywhere."""
+    """Clusters in topology order, which defines their indices."""
     paths: Mapping[tuple[int, int], Path]
-    """Paths by source and target."""
+    """Network paths keyed by (source, target) cluster index."""
     rails: int = 1
-    """Connections between gateway ranks of each pair of clusters, which share its paths."""
+    """Number of parallel gateway-to-gateway connections between two clusters. They share the path's bandwidth."""
     by_rails: Mapping[int, Mapping[tuple[int, int], Path]] = field(default_factory=dict)
-    """The paths with as many rails: a part of the fleet may have more than the whole, whose smallest cluster limits
-    them, and more rails open more streams. Empty if the number is fixed, as it is once a fleet runs."""
+    """Paths for each possible rail count. The smallest cluster limits the rails, so a subset of the fleet may
+    have more rails and TCP streams. Empty if the count is fixed, as in a running fleet."""
 
     def only(self, chosen: tuple[int, ...]) -> Fleet:
-        """The fleet of the ``chosen`` sites, renumbered in their order, with as many rails as it would have alone."""
+        """Return a fleet of only the `chosen` clusters, renumbered, with the rail count that they would use alone."""
         sites, rails, paths = tuple(self.sites[index] for index in chosen), self.rails, self.paths
         if self.by_rails:
             rails = max(number for number in self.by_rails if number <= min(site.ranks for site in sites))
             paths = self.by_rails[rails]
-        return Fleet(
-            sites=sites,
-            paths={
-                (i, j): paths[source, target]
-                for i, source in enumerate(chosen)
-                for j, target in enumerate(chosen)
-                if source != target
-            },
-            rails=rails,
-        )
+        renumbered = {(i, j): paths[chosen[i], chosen[j]] for i, j in permutations(range(len(chosen)), 2)}
+        return Fleet(sites=sites, paths=renumbered, rails=rails)
+
+    @property
+    def interruptions_per_hour(self) -> float:
+        """The combined failure and preemption rate of all clusters."""
+        return sum(site.interruptions_per_hour for site in self.sites)
 
     @property
     def slowest_bytes_per_s(self) -> float:
-        """Rate of the slowest path between clusters."""
+        """The lowest bandwidth of any path between clusters."""
         return min(path.bytes_per_s for path in self.paths.values())
 
     def at(self, bytes_per_s: float) -> Fleet:
-        """The fleet with this rate on its slowest path; all others, and ways out of clusters, change in proportion."""
+        """Return a copy with all path and egress bandwidths scaled so that the slowest path has `bytes_per_s`."""
         factor = bytes_per_s / self.slowest_bytes_per_s
-        return replace(
-            self,
-            paths={
-                pair: replace(
-                    path,
-                    bytes_per_s=factor * path.bytes_per_s,
-                    rail_bytes_per_s=factor * path.rail_bytes_per_s,
-                )
-                for pair, path in self.paths.items()
-            },
-            sites=tuple(
-                replace(site, egress_bytes_per_s=factor * site.egress_bytes_per_s) for site in self.sites
-            ),
-        )
+        paths = {
+            pair: replace(p, bytes_per_s=factor * p.bytes_per_s, rail_bytes_per_s=factor * p.rail_bytes_per_s)
+            for pair, p in self.paths.items()
+        }
+        sites = (replace(site, egress_bytes_per_s=factor * site.egress_bytes_per_s) for site in self.sites)
+        return replace(self, paths=paths, sites=tuple(sites))

@@ -1,77 +1,86 @@
-"""What is to be trained: the model, its batch, its number format."""
+"""Defines the workload to plan for: model, batch size, precision and limits."""
 
 from __future__ import annotations
 
 import math
 from typing import Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.schema import Count, FieldError, Positive, Section, Share
 from moe_fragment.settings.dispatch_quantization import RowLevel
 from moe_fragment.settings.sections import OptimizerName
+from moe_fragment.settings.spelling import VALUES, internal_value
 
 
 class Job(Section):
-    """A training run, apart from where and how it runs."""
+    """A training workload, independent of the hardware and the parallelism that run it."""
 
     model: Shape
-    """A name of the catalogue, a transformers configuration, or a shape."""
+    """A catalogue name, a transformers configuration or a `ModelShape`."""
     sequence_length: Count
-    """Tokens of a sequence."""
     batch: Count
-    """Sequences per step over the whole fleet."""
+    """Global batch size in sequences."""
     tokens: Positive | None = None
-    """Tokens to train on, for hours and dollars of the whole run; None leaves them out."""
+    """Total training tokens, used to estimate the duration and cost of the run."""
     budget_usd: Positive | None = None
-    """What `tokens` useful tokens may cost, rent and traffic; None for no limit."""
+    """Maximum cost of accelerators and traffic for the run, adjusted for the loss penalty."""
     deadline_s: Positive | None = None
-    """How long they may take, interruptions included; None for no limit."""
+    """Maximum duration of the run, including interruptions and adjusted for the loss penalty."""
     dtype: Literal["bf16", "fp16", "fp32"] = "bf16"
-    """Number format of weights and activations while computing; masters and moments of Adam are fp32."""
+    """Compute dtype of weights and activations. Master weights and Adam moments are fp32."""
     fp8: bool = False
-    """The layers' matrix products are in FP8 on accelerators that have it; `launch` does not train so."""
+    """Whether decoder matmuls use FP8 where the hardware has it. Prediction only: `launch` does not support FP8."""
     optimizer: OptimizerName = "adamw"
-    """As a recipe has it."""
     activation_checkpointing: bool = True
-    """Layers are recomputed in backward, routing replayed, where a candidate does not say; a search chooses."""
+    """Whether to use activation checkpointing for candidates that leave `recompute` unset."""
     rows: RowLevel = "exact"
-    """In how many bits tokens travel to experts in other clusters, as a recipe has it."""
+    """Quantization of tokens that are sent to other clusters (`experts.dispatch_quantization`)."""
     link_bytes: Positive | None = None
-    """What they may take of each link in a step, likewise; None for all that they ask for."""
+    """Limit on dispatch and combine bytes per link and step (`experts.traffic_budget`)."""
     link_share: Share | None = None
-    """The same as a part of what a link carries meanwhile, unless `link_bytes` is given."""
+    """Limit on dispatch and combine traffic as a fraction of link capacity. Ignored if `link_bytes` is set."""
     shared_bytes: tuple[tuple[float, ...], ...] | None = None
-    """What that comes to on one fleet, by source and target; `trips.in_bytes` sets it."""
+    """`link_share` converted to bytes per step, by source and target cluster. Set by `with_byte_budget`."""
     ahead: bool = False
-    """Whether plans have forwards run ahead wherever they can, as a recipe has it."""
+    """Whether plans overlap forward and backward passes where possible (`experts.overlap_forward_backward`)."""
     defer: int = Field(default=0, ge=0)
-    """Likewise, of how many layers experts put off their weights' gradients."""
+    """Number of layers whose expert weight gradients plans delay where possible (`experts.delay_wgrad`)."""
     early: bool = False
-    """Likewise, whether a sum of gradients begins during the last backward."""
+    """Whether plans overlap the gradient all-reduce with backward where possible (`sync.overlap_grad_reduce`)."""
     groups: tuple[Count, Count] = (1, 1)
-    """Groups of experts, and from how many of them a token chooses: `n_group` and `topk_group` of a recipe's model."""
+    """The model's (`n_group`, `topk_group`) for group-limited routing."""
     checkpoint_every: Count = 100
-    """Steps between two checkpoints, half of which are repeated when a lost cluster stops all."""
+    """Checkpoint interval in steps. A restart repeats half of it on average."""
 
     @property
     def tokens_per_step(self) -> int:
-        """Tokens per step of the whole fleet."""
+        """The global batch size in tokens."""
         return self.sequence_length * self.batch
 
     def excess(self, useful_tokens_per_s: float, usd_per_hour: float | None) -> float:
-        """How many times its budget or its deadline a pace and price take, whichever is more; 1 within both."""
+        """Return the factor by which a run at this speed and price overshoots its budget or deadline; 1 if neither."""
         seconds = (self.tokens or 0.0) / useful_tokens_per_s
         usd = seconds / 3600 * (usd_per_hour or 0.0)
         return max(1.0, seconds / (self.deadline_s or math.inf), usd / (self.budget_usd or math.inf))
+
+    @field_validator("rows", mode="before")
+    @classmethod
+    def _accept_standard_names(cls, value: object) -> object:
+        names = VALUES["experts.rows"]
+        if str(level := internal_value("experts.rows", value)) not in names:
+            raise ValueError(f"expected a dispatch quantization ({', '.join(names.values())}), got {value!r}")
+        return level
 
     @model_validator(mode="after")
     def _check(self) -> Job:
         if self.tokens is not None and self.tokens < self.tokens_per_step:
             raise FieldError("tokens", f"expected at least one step of {self.tokens_per_step} tokens")
         if self.tokens is None and (self.budget_usd or self.deadline_s):
-            raise FieldError("tokens", "required with a budget or a deadline, which are for so many tokens")
+            raise FieldError(
+                "tokens", "required with a budget or deadline; give the number of training tokens"
+            )
         if self.fp8 and self.dtype == "fp32":
-            raise FieldError("fp8", "expected dtype bf16 or fp16 beside it, got fp32")
+            raise FieldError("fp8", "cannot be combined with dtype fp32; use bf16 or fp16")
         return self

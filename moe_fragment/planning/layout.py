@@ -1,7 +1,7 @@
-"""Who computes what inside a cluster: ranks of a stage, layers of a stage, tokens and expert rows of a rank.
+"""Divides a cluster's work: ranks and layers per pipeline stage, and tokens per rank.
 
-Memory and compute time follow from the same few counts. Layers are split as evenly as possible, earlier stages taking
-what is left over; DeepSpeed's own way of cutting, by parameters, may move a layer. Routing is uniform, but for
+Memory and compute estimates derive from these counts. Layers are split evenly, with the remainder on the first
+stages; DeepSpeed partitions by parameter count and may differ by a layer. Routing is uniform, apart from
 `IMBALANCE`.
 """
 
@@ -22,23 +22,22 @@ from moe_fragment.schema import FieldError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
 IMBALANCE = 1.25
-"""Rows of the busiest group of experts (those of one cluster, or of one rank) over the average, in a micro-batch. An
-assumption, not fitted: single experts stray further, groups of many experts less."""
+"""Load of the busiest cluster's or rank's experts relative to the mean. Assumed, not fitted: single experts vary
+more, and large groups less."""
 
 
 class StageLayers(NamedTuple):
-    """A part of a pipeline, the whole model if there is none."""
+    """The layers of one pipeline stage, or of the whole model without pipeline parallelism."""
 
     dense: int
-    """Layers without experts."""
     sparse: int
-    """Layers with experts."""
+    """Number of MoE layers."""
     is_first: bool
-    """Whether it has the embedding."""
+    """Whether the stage holds the input embedding."""
     is_last: bool
-    """Whether it has the last norm, the head and the loss."""
+    """Whether the stage holds the final norm, the output head and the loss."""
     in_flight: int
-    """Micro-batches between their forward and their backward, at most."""
+    """Maximum number of micro-batches whose activations await their backward pass."""
 
     def layer_parameters(self, counts: Parameters | TrainableParameters, experts: int) -> float:
         """Count the parameters in the stage's decoder layers, with `experts` routed experts per MoE layer."""
@@ -52,11 +51,7 @@ class StageLayers(NamedTuple):
 
 
 def stage_ranks(site: Site, candidate: Candidate) -> int:
-    """Ranks that hold the same layers and divide the sequences: DeepSpeed's data-parallel width.
-
-    Raises:
-        FieldError: stages that do not divide the cluster's ranks, or none.
-    """
+    """Return the number of ranks per pipeline stage, which is DeepSpeed's data-parallel size."""
     if candidate.stages < 1 or site.ranks % candidate.stages:
         raise FieldError(
             "stages", f"expected a divisor of {site.name}'s {site.ranks} ranks, got {candidate.stages}"
@@ -65,33 +60,27 @@ def stage_ranks(site: Site, candidate: Candidate) -> int:
 
 
 def micro_batch_tokens(job: Job, site: Site, candidate: Candidate, cluster: int) -> int:
-    """Tokens in one micro-batch of the rank that has most.
+    """Return the largest number of tokens that a rank of `cluster` has in one micro-batch.
 
-    Under the strategy `pipeline` every cluster sees the sequences of all.
-
-    Raises:
-        FieldError: no such cluster, no micro-batches, or a batch below zero.
+    In a cross-cluster pipeline, every cluster processes the whole global batch.
     """
     _check_cluster(candidate, cluster)
     if min(candidate.batches) < 0:
-        raise FieldError("batches", f"expected numbers of sequences from 0, got {min(candidate.batches)}")
+        raise FieldError("batches", f"expected non-negative batch sizes, got {min(candidate.batches)}")
     if candidate.micro_batches < 1:
         raise FieldError("micro_batches", f"expected at least 1, got {candidate.micro_batches}")
-    whole = candidate.strategy == "pipeline"
-    sequences = sum(candidate.batches) if whole else candidate.batches[cluster]
+    is_pipeline = candidate.strategy == "pipeline"
+    sequences = sum(candidate.batches) if is_pipeline else candidate.batches[cluster]
     return (
         math.ceil(sequences / (stage_ranks(site, candidate) * candidate.micro_batches)) * job.sequence_length
     )
 
 
 def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[StageLayers, ...]:
-    """The stages of one cluster.
+    """Return the pipeline stages of one cluster.
 
-    1F1B (PipeDream-Flush, arXiv:2104.04473, section 2.2): of p stages stage s has at most p - s micro-batches in
-    flight. Under the strategy `pipeline` the clusters' stages follow each other, and a link counts as its cover.
-
-    Raises:
-        FieldError: fewer layers than stages.
+    Under 1F1B (arXiv:2104.04473, section 2.2), stage s of p has at most p - s micro-batches in flight. In a
+    cross-cluster pipeline, the stages of later clusters and the warm-up micro-batches of later links add to that.
     """
     part = cluster_partition(shape, candidate, cluster)
     return _stages(shape.num_layers, shape.dense_layers, *part, candidate.stages, candidate.micro_batches)
@@ -116,7 +105,7 @@ def trainable_stages(
 
 
 def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
-    """Whether a stage of any cluster leaves DeepSpeed without a trainable parameter, which `launch` refuses."""
+    """Return whether any stage leaves DeepSpeed without trainable parameters, which `launch` rejects."""
     if shape.trainable is None:
         return False
     for cluster, pinned in enumerate(candidate.pinned):
@@ -129,81 +118,77 @@ def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
 
 
 def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int, int, int]:
-    """A cluster's first layer, how many it holds, and its `chain.behind`.
+    """Return a cluster's first layer, its layer count, and the warm-up micro-batches of its last stage.
 
     Raises:
-        FieldError: fewer layers than stages, or not those of the model.
+        FieldError: there are more stages than layers, or `candidate.layers` does not match the model.
     """
     stages_C = candidate.stages_C if candidate.strategy == "pipeline" else (candidate.stages,)
     total = sum(stages_C)
     if total > shape.num_layers:
         raise FieldError(
-            "stages", f"expected at most the model's {shape.num_layers} layers, got {total} stages in all"
+            "stages", f"{total} stages exceed the model's {shape.num_layers} layers; use fewer stages"
         )
     if len(stages_C) == 1:
         return 0, shape.num_layers, 0
-    more = warmup_counts(stages_C, [candidate.cover] * (len(stages_C) - 1))[cluster]
+    warmup = warmup_counts(stages_C, [candidate.cover] * (len(stages_C) - 1))[cluster]
     layers = candidate.layers
     if not layers:
         low, high = (
             _first_layer(shape.num_layers, total, sum(stages_C[:at])) for at in (cluster, cluster + 1)
         )
-        return low, high - low, more
+        return low, high - low, warmup
     if len(layers) != len(stages_C) or sum(layers) != shape.num_layers or layers[cluster] < stages_C[cluster]:
         raise FieldError(
             "layers",
-            f"expected the model's {shape.num_layers} on {len(stages_C)} clusters, one for each stage at least, "
-            f"got {list(layers)}",
+            f"expected {len(stages_C)} counts that sum to the model's {shape.num_layers} layers, with at least "
+            f"one layer per stage, got {list(layers)}",
         )
-    return sum(layers[:cluster]), layers[cluster], more
+    return sum(layers[:cluster]), layers[cluster], warmup
 
 
 def boundary_bytes(job: Job, candidate: Candidate) -> tuple[float, float]:
-    """Of a micro-batch between two clusters of a `pipeline`: its hidden vectors, and their gradients."""
+    """Return the activation and gradient bytes per micro-batch between two clusters of a pipeline."""
     rows = candidate.sequences * job.sequence_length / candidate.micro_batches
-    there, back = ROW_LEVELS[job.rows].row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
-    return rows * there, rows * back
+    forward, backward = ROW_LEVELS[job.rows].row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
+    return rows * forward, rows * backward
 
 
 def _first_layer(layers: int, stages: int, stage: int) -> int:
-    """Layers before a stage."""
+    """Return the index of the first layer of `stage` under an even split."""
     return stage * (layers // stages) + min(stage, layers % stages)
 
 
 @functools.lru_cache(maxsize=4096)
 def distinct_stages(stages: tuple[StageLayers, ...]) -> tuple[StageLayers, ...]:
-    """The stages that differ; of those that hold the same the first, which has most micro-batches in flight."""
-    kinds = {(each.dense, each.sparse, each.is_first, each.is_last): each for each in reversed(stages)}
+    """Deduplicate stages with equal layers, keeping the first, which has the most micro-batches in flight."""
+    kinds = {(stage.dense, stage.sparse, stage.is_first, stage.is_last): stage for stage in reversed(stages)}
     return tuple(kinds.values())
 
 
-@functools.lru_cache(maxsize=4096)  # a search asks for the same few a thousand times
+@functools.lru_cache(maxsize=4096)  # A search repeats the same few calls thousands of times.
 def _stages(
-    num_layers: int, dense_layers: int, first: int, held: int, more: int, count: int, micro_batches: int
+    num_layers: int, dense_layers: int, first: int, held: int, warmup: int, count: int, micro_batches: int
 ) -> tuple[StageLayers, ...]:
-    """``count`` stages of a part of the model; see `part_of`."""
-    found = []
+    """Split the `held` layers that start at index `first` into `count` pipeline stages."""
+    result = []
     for stage in range(count):
         low, high = (first + _first_layer(held, count, at) for at in (stage, stage + 1))
         dense = max(0, min(high, dense_layers) - low)
-        found.append(
+        result.append(
             StageLayers(
                 dense=dense,
                 sparse=high - low - dense,
                 is_first=low == 0,
                 is_last=high == num_layers,
-                in_flight=min(count - stage + more, micro_batches),
+                in_flight=min(count - stage + warmup, micro_batches),
             )
         )
-    return tuple(found)
+    return tuple(result)
 
 
 def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cluster: int) -> None:
-    """Refuse numbers of experts that cannot be.
-
-    Raises:
-        FieldError: no such cluster, not one `pinned` per cluster, more or fewer experts than there are.
-    """
+    """Raise `FieldError` if the candidate's expert counts are inconsistent with the model or the clusters."""
     _check_cluster(candidate, cluster)
     clusters, experts = len(candidate.batches), shape.num_experts
     if len(candidate.pinned) != clusters:
@@ -226,48 +211,44 @@ def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cl
 def _check_cluster(candidate: Candidate, cluster: int) -> None:
     if not 0 <= cluster < len(candidate.batches):
         raise FieldError(
-            "batches", f"expected one entry per cluster, but of {len(candidate.batches)} none is {cluster}"
+            "batches", f"expected an entry for cluster {cluster}, got {len(candidate.batches)} entries"
         )
 
 
 def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int, cluster: int) -> float:
-    """(token, expert) rows that the busiest rank computes per layer with experts and micro-batch.
+    """Return the (token, expert) pairs that the busiest rank computes per MoE layer and micro-batch.
 
-    Own tokens use pinned experts of other clusters there (`tokens`), and other clusters' tokens those pinned
-    here. Under `local` and `weights`, and where a `pipeline` joins the clusters, every row is computed at home.
-
-    Raises:
-        FieldError: as `micro_batch_tokens` and `check_experts`.
+    With token dispatch, a pinned expert processes tokens from all clusters. In all other modes, a cluster processes
+    only its own tokens.
     """
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)
-    own = micro_batch_tokens(job, site, candidate, cluster) * shape.top_k
-    if not shape.num_experts or (not own and candidate.exchange != "tokens"):
+    local_pairs = micro_batch_tokens(job, site, candidate, cluster) * shape.top_k
+    if not shape.num_experts or (not local_pairs and candidate.exchange != "tokens"):
         return 0.0
     pinned = candidate.pinned[cluster]
-    busier = IMBALANCE if candidate.local_parallel and stage_ranks(site, candidate) > 1 else 1.0
-    at_home = candidate.strategy == "pipeline" or candidate.exchange in ("local", "weights")
-    if at_home or len(candidate.batches) == 1 or not any(candidate.pinned):
-        return busier * own
-    pairs = float(own)
+    imbalance = IMBALANCE if candidate.local_parallel and stage_ranks(site, candidate) > 1 else 1.0
+    is_local = candidate.strategy == "pipeline" or candidate.exchange in ("local", "weights")
+    if is_local or len(candidate.batches) == 1 or not any(candidate.pinned):
+        return imbalance * local_pairs
+    pairs = float(local_pairs)
     if candidate.exchange == "tokens":
         others = sum(candidate.batches) - candidate.batches[cluster]
         width = stage_ranks(site, candidate) * candidate.micro_batches
         pairs += others * job.sequence_length * shape.top_k / width
-    here = IMBALANCE * pairs * pinned / shape.num_experts
-    return min(here + busier * own * (experts_held - pinned) / shape.num_experts, busier * pairs)
+    pinned_pairs = IMBALANCE * pairs * pinned / shape.num_experts
+    return min(
+        pinned_pairs + imbalance * local_pairs * (experts_held - pinned) / shape.num_experts,
+        imbalance * pairs,
+    )
 
 
 def dispatched_tokens(
     job: Job, site: Site, candidate: Candidate, *, experts_held: int, cluster: int
 ) -> tuple[float, float]:
-    """Hidden vectors that cross clusters for one rank, layer and micro-batch, one way: sent, and received.
+    """Return the tokens that one rank sends to and receives from other clusters, per layer and micro-batch.
 
-    One per token and other cluster that holds any of its experts (`tokens`).
-    The chance that none of k of E experts is among n: C(E - n, k) / C(E, k).
-
-    Raises:
-        FieldError: as `micro_batch_tokens` and `check_experts`.
+    A token is sent once to each remote cluster that holds at least one of its experts.
     """
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)
@@ -275,13 +256,13 @@ def dispatched_tokens(
         return 0.0, 0.0
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     width = stage_ranks(site, candidate) * candidate.micro_batches
-    there = sum(
+    fan_out = sum(
         hit_probability(shape, pinned) for other, pinned in enumerate(candidate.pinned) if other != cluster
     )
     others = (sum(candidate.batches) - candidate.batches[cluster]) * job.sequence_length / width
-    return tokens * there, others * hit_probability(shape, candidate.pinned[cluster])
+    return tokens * fan_out, others * hit_probability(shape, candidate.pinned[cluster])
 
 
 def hit_probability(shape: ModelShape, experts: int) -> float:
-    """The chance that a token uses any of `experts` under uniform routing."""
+    """Return the probability that uniform top-k routing selects at least one of `experts` given experts."""
     return 1 - math.comb(shape.num_experts - experts, shape.top_k) / math.comb(shape.num_experts, shape.top_k)

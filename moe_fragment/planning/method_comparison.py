@@ -1,8 +1,7 @@
-"""The methods that people know, side by side at one H: how busy each keeps a fleet, and what it needs of the links.
+"""Compares well-known training methods by compute utilisation as a function of bandwidth.
 
-A search says which way is best. This answers the other question, that of the DiLoCo simulators: compute utilisation of
-every method over the bandwidth between clusters. Each has the wire format its authors use and the best layout that the
-search finds inside clusters; delays, unequal clusters and exchanges of experts are in it, as in every prediction.
+The view matches the DiLoCo papers' simulators: all methods share one sync interval H. Each uses its authors' codec
+and the best layout that the search finds. Latency, heterogeneous clusters and expert traffic are included.
 """
 
 from __future__ import annotations
@@ -26,26 +25,25 @@ from moe_fragment.settings.strategies import STRATEGIES, StrategyName
 
 @dataclass(frozen=True, kw_only=True)
 class Method:
-    """A strategy with a placement of the experts."""
+    """A sync strategy combined with an expert placement."""
 
     strategy: StrategyName
     exchange: ExchangeMode = "local"
     pinned: bool = False
-    """Every expert in one cluster only; otherwise every cluster has all of them."""
+    """Whether each expert is pinned to one cluster, rather than replicated on all."""
     codec: str = "fp32"
-    """How trunk contributions are encoded."""
+    """Encoding of sync payloads."""
 
-    def at(self, every: int, settled: Candidate, layers: int) -> Candidate:
-        """The method as a candidate with a sync each ``every`` steps, in as many fragments as the search's first that
-        fit."""
-        known = STRATEGIES[self.strategy]
-        if not known.apart:
-            return replace(settled, codec=self.codec)
-        found = replace(settled, strategy=self.strategy, every=every, codec=self.codec)
-        if known.in_parts:
+    def at(self, every: int, layout: Candidate, layers: int) -> Candidate:
+        """Apply this method, with a sync interval of `every` steps, to the candidate `layout`."""
+        strategy = STRATEGIES[self.strategy]
+        if not strategy.apart:
+            return replace(layout, codec=self.codec)
+        candidate = replace(layout, strategy=self.strategy, every=every, codec=self.codec)
+        if strategy.in_parts:
             fragments = max(1, min(FRAGMENTS[0], layers, every - 1))
-            found = replace(found, fragments=fragments, overlap=int(every > 1))
-        return found
+            candidate = replace(candidate, fragments=fragments, overlap=int(every > 1))
+        return candidate
 
 
 METHODS: Mapping[str, Method] = {
@@ -55,23 +53,23 @@ METHODS: Mapping[str, Method] = {
     "token dispatch (DiLoCo)": Method(strategy="diloco", exchange="tokens", pinned=True),
     "local routing (streaming)": Method(strategy="streaming_diloco", pinned=True, codec="fp4"),
 }
-"""Methods by name. The first three copy all experts to every cluster; in the others each lives in one."""
+"""The compared methods, by display name."""
 
 
 def choose_layouts(job: Job, fleet: Fleet) -> dict[str, Candidate]:
-    """Placement, batches and layout of every method that fits the memory of the whole fleet; no links are looked at."""
+    """Choose the placement, batch split and layout of each method that fits in memory, ignoring the links."""
     search = Search(job, fleet, "fastest", lambda candidate: True)
     starts = list(search.placements(fleet))
-    known: dict[tuple[str, bool], Candidate | None] = {}
+    layouts: dict[tuple[str, bool], Candidate | None] = {}
     for method in METHODS.values():
-        place = method.exchange, method.pinned
-        if place not in known:
-            start = next((one for one in starts if _matches_placement(one, method)), None)
-            known[place] = None if start is None else next(search.settled(fleet, start), None)
+        key = method.exchange, method.pinned
+        if key not in layouts:
+            start = next((option for option in starts if _matches_placement(option, method)), None)
+            layouts[key] = None if start is None else next(search.with_layouts(fleet, start), None)
     return {
-        name: settled
+        name: layout
         for name, method in METHODS.items()
-        if (settled := known[method.exchange, method.pinned]) is not None
+        if (layout := layouts[method.exchange, method.pinned]) is not None
     }
 
 
@@ -82,30 +80,30 @@ def _matches_placement(start: Candidate, method: Method) -> bool:
     )
 
 
-def utilisation(found: Prediction) -> float:
-    """Compute utilisation, 0 to 1, as simulators of DiLoCo count it: collectives inside a cluster are compute.
+def utilisation(prediction: Prediction) -> float:
+    """Return the compute utilisation (0 to 1), counting intra-cluster collectives as compute.
 
-    `Prediction.compute_utilisation` leaves those out.
+    That is the convention of the DiLoCo simulators. `Prediction.compute_utilisation` excludes those collectives.
     """
-    return min(1.0, found.compute_utilisation + found.terms["local"] / found.step_s)
+    return min(1.0, prediction.compute_utilisation + prediction.terms["local"] / prediction.step_s)
 
 
 def utilisation_at(job: Job, fleet: Fleet, candidate: Candidate, bytes_per_s: float) -> float:
-    """The `utilisation` with that rate on the slowest path."""
+    """Return the compute utilisation with all links scaled so that the slowest has `bytes_per_s`."""
     return utilisation(predict(job, with_stage_rails(fleet, candidate).at(bytes_per_s), candidate))
 
 
-def required_bandwidth(rates: np.ndarray, used: np.ndarray, target: float) -> float:
-    """Bytes per second at which a curve of `utilisation_at` reaches ``target``, between its points by their logarithms.
+def required_bandwidth(rates: np.ndarray, utilisations: np.ndarray, target: float) -> float:
+    """Return the bandwidth at which the curve of `utilisations` over `rates` first reaches `target`.
 
-    ``inf`` if it does not up to the last rate; the first rate if it has there.
+    Rates are interpolated logarithmically. The result is at least the first rate, and `inf` if none is enough.
     """
-    reached = np.flatnonzero(used >= target)
+    reached = np.flatnonzero(utilisations >= target)
     if not reached.size:
         return math.inf
-    place = int(reached[0])
-    if place == 0:
+    index = int(reached[0])
+    if index == 0:
         return float(rates[0])
-    below, above = float(used[place - 1]), float(used[place])
-    part = (target - below) / (above - below)
-    return float(rates[place - 1] * (rates[place] / rates[place - 1]) ** part)
+    below, above = float(utilisations[index - 1]), float(utilisations[index])
+    fraction = (target - below) / (above - below)
+    return float(rates[index - 1] * (rates[index] / rates[index - 1]) ** fraction)

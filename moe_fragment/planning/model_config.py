@@ -46,7 +46,7 @@ def read_model_config(model: str) -> dict[str, Any]:
 
 
 def has_experts(config: Mapping[str, Any]) -> bool:
-    """Whether a configuration, or one nested in it such as `text_config`, has several routed experts."""
+    """Return whether a configuration, or a nested one such as `text_config`, has several routed experts."""
     for field, value in config.items():
         if isinstance(value, Mapping) and has_experts(value):
             return True

@@ -1,6 +1,6 @@
-"""How a pipeline across clusters is cut, and how many micro-batches it takes to keep it busy; for runs and for plans.
+"""Layer partitioning and warm-up depth of a cross-cluster pipeline, shared by the trainer and the planner.
 
-Legend: C clusters, in the order of the chain.
+Shape suffix: C is clusters, in pipeline order.
 """
 
 from __future__ import annotations
@@ -9,65 +9,61 @@ import math
 from collections.abc import Callable, Sequence
 
 Cost = Callable[[int, int, int], float]
-"""Of a stage, with the pieces from a first one up to an end."""
+"""Maps (stage, first layer, end layer) to the cost of that stage."""
 
 
 def link_warmup(*, period_s: float, there_s: float, back_s: float, rtt_s: float) -> int:
-    """Micro-batches that go forward early for a link, so that the cluster before it does not wait for gradients.
+    """Return the extra warm-up micro-batches needed to hide a link's transfer time and latency.
 
     Args:
-        period_s: forward and backward of a micro-batch on the slowest stage.
-        there_s, back_s: what its hidden vectors and their gradients take at the link's rate.
-        rtt_s: round trip.
+        period_s: forward plus backward time of one micro-batch on the slowest stage.
+        there_s: transmission time of one micro-batch's activations.
+        back_s: transmission time of their gradients.
     """
-    away_s = there_s + back_s + rtt_s
-    return math.ceil(away_s / max(period_s, there_s, back_s)) if away_s else 0
+    transfer_s = there_s + back_s + rtt_s
+    return math.ceil(transfer_s / max(period_s, there_s, back_s)) if transfer_s else 0
 
 
-def warmup_counts(stages_C: Sequence[int], covers: Sequence[int]) -> tuple[int, ...]:
-    """For each cluster, how many more micro-batches than one its last stage has between forward and backward.
+def warmup_counts(stages_C: Sequence[int], link_warmups: Sequence[int]) -> tuple[int, ...]:
+    """Return the number of 1F1B warm-up forward passes on the last stage of each cluster.
 
-    That is 1F1B in which a link counts as so many stages as it has cover.
-
-    Args:
-        stages_C: of each cluster's own pipeline.
-        covers: of each link.
+    The count is the number of downstream stages plus the extra warm-up micro-batches of all downstream links.
     """
-    return tuple(sum(stages_C[at + 1 :]) + sum(covers[at:]) for at in range(len(stages_C)))
+    return tuple(sum(stages_C[index + 1 :]) + sum(link_warmups[index:]) for index in range(len(stages_C)))
 
 
 def step_s(
     passes_C: Sequence[tuple[float, float]],
-    away_s: Sequence[float],
-    behind_C: Sequence[int],
+    transfer_s: Sequence[float],
+    warmup_C: Sequence[int],
     micro_batches: int,
 ) -> float:
-    """From the first forward to the last backward, where links are covered and faster than the slowest stage.
+    """Estimate a pipeline's step time, given enough warm-up and links that are faster than the slowest stage.
 
-    A stage begins when the first micro-batch has reached it, and the last gradient has as far to go back. In between
-    it computes, but for two waits for what follows it: for the first gradient, less the forwards that go ahead, and for
-    the last, less as many backwards. Of p equal stages that makes the usual p - 1 micro-batches.
+    A stage starts when the first micro-batch arrives, and its last gradient must return to the first stage. In
+    between it waits twice: for the first gradient, minus its warm-up forwards, and for the last, minus as many
+    backwards. For p equal stages this gives the usual bubble of p - 1 micro-batches.
 
     Args:
-        passes_C: seconds of a micro-batch's forward and of its backward, on each stage.
-        away_s: what each link takes, there and back.
-        behind_C: see `behind`.
-        micro_batches: of a step.
+        passes_C: (forward, backward) seconds per micro-batch on each stage.
+        transfer_s: seconds on each link, summed over both directions.
+        warmup_C: the result of `warmup_counts`.
     """
     longest = 0.0
-    for at, (own, more) in enumerate(zip(passes_C, behind_C, strict=True)):
-        before_s = sum(map(sum, passes_C[:at])) + sum(away_s[:at])
-        after_s = sum(map(sum, passes_C[at + 1 :])) + sum(away_s[at:])
-        waits_s = [max(0.0, after_s - min(more, micro_batches - 1) * each) for each in own]
-        # If all forwards go ahead, the two waits are one.
-        waited_s = sum(waits_s) if more < micro_batches - 1 else max(waits_s)
-        longest = max(longest, before_s + micro_batches * sum(own) + waited_s)
+    for index, (pass_times, warmup) in enumerate(zip(passes_C, warmup_C, strict=True)):
+        before_s = sum(map(sum, passes_C[:index])) + sum(transfer_s[:index])
+        after_s = sum(map(sum, passes_C[index + 1 :])) + sum(transfer_s[index:])
+        waits_s = [max(0.0, after_s - min(warmup, micro_batches - 1) * pass_s) for pass_s in pass_times]
+        # If every forward is a warm-up forward, the two waits coincide.
+        waited_s = sum(waits_s) if warmup < micro_batches - 1 else max(waits_s)
+        longest = max(longest, before_s + micro_batches * sum(pass_times) + waited_s)
     return longest
 
 
 def minimax_partition(count: int, stages: int, cost: Cost) -> tuple[float, list[int]]:
-    """The least that the largest cost of a stage can be, and the bounds of `count` pieces at which it is; no stage is
-    empty.
+    """Split `count` items into non-empty contiguous stages, minimizing the largest stage cost.
+
+    Returns that cost and the stage boundaries.
     """
     best: dict[int, tuple[float, list[int]]] = {0: (0.0, [0])}
     for stage in range(stages):

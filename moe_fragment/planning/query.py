@@ -1,4 +1,4 @@
-"""A question to the planner as a command line asks it: names, files and numbers, made a job and a fleet."""
+"""Turns the options of `moe-fragment plan` into a job and a fleet, and runs the planner."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.topology import Topology
 
 _FRESH_DAYS = 180
-"""After which a measurement is called old."""
+"""Age in days after which a measurement is reported as stale."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PlanQuery:
-    """What is planned for; fields that are None come from a recipe, or have to be given."""
+    """The options of a planning request. Fields that are None take their value from the recipe, if there is one."""
 
     model: str | None = None
-    """A name of the catalogue, a hub name, a model directory, or the path of a ``config.json``."""
+    """A catalogue name, hub name, model directory or path to a `config.json`."""
     topology: Path | None = None
     sequence_length: int | None = None
     batch: int | None = None
@@ -47,7 +47,7 @@ class PlanQuery:
     budget_usd: float | None = None
     deadline_s: float | None = None
     dtype: str | None = None
-    """That of a job, or ``fp8``."""
+    """Compute dtype: `bf16`, `fp16`, `fp32` or `fp8`."""
     rows: str | None = None
     link_bytes: float | None = None
     streams: int | None = None
@@ -56,17 +56,17 @@ class PlanQuery:
     own_links: Path | None = None
     own_models: Path | None = None
     describe: Callable[[Mapping[str, Any]], ModelShape | None] = lambda config: None
-    """Counts the model that a transformers configuration builds, which takes torch; None if it does not know it."""
+    """Builds a model from its configuration (which needs torch) and returns its shape, or None for an unknown type."""
     pretrained: str | None = None
-    """The weights that `model` names, if training starts from them; see `with_weights`."""
+    """Hub name or directory of the initial weights. Set by `with_weights`."""
     job: Job | None = None
-    """What a recipe trains."""
+    """The workload that the recipe defines."""
     fleet: Topology | None = None
-    """The fleet of a recipe."""
+    """The topology that the recipe defines."""
     emulated: bool = False
 
-    def over(self, job: Job, fleet: Topology, *, emulated: bool) -> PlanQuery:
-        """The question about a recipe's job and fleet, with what was given besides on top."""
+    def with_recipe(self, job: Job, fleet: Topology, *, emulated: bool) -> PlanQuery:
+        """Return a copy that uses a recipe's job and topology as defaults for unset options."""
         return replace(self, job=job, fleet=fleet, emulated=emulated and self.topology is None)
 
     def with_weights(self) -> PlanQuery:
@@ -86,11 +86,11 @@ class PlanQuery:
         recompute: bool | None = None,
         offload: bool | None = None,
     ) -> Plan:
-        """Answer it; shows progress on standard error if that is a terminal.
+        """Run the search, with a progress bar on standard error if that is a terminal.
 
         Raises:
-            ConfigError: something is missing or wrong; names the option, file and field.
-            FieldError: see `planner.plan`.
+            ConfigError: an option or file is missing or invalid.
+            FieldError: a value is out of range, or no configuration fits in memory.
         """
         if "outputs" in exchange:
             raise ConfigError(f"--exchange: {NO_OUTPUTS}")
@@ -103,13 +103,13 @@ class PlanQuery:
                     raise ConfigError(f"{option}: expected one of {', '.join(known)}, got {name!r}")
         notes = list[str]()
         job = self._job(notes)
-        topology, left_out = self.whole(), dict[str, str]()
+        topology, left_out = self.full_topology(), dict[str, str]()
         lacking = clusters_lacking_dtype(topology, job.dtype, self.own_accelerators)
-        able = [name for name in topology.names if name not in lacking]
-        if able and not together:
-            topology = topology.only(able)
+        supported = [name for name in topology.names if name not in lacking]
+        if supported and not together:
+            topology = topology.only(supported)
             left_out = {name: f"{device} has no {job.dtype} arithmetic" for name, device in lacking.items()}
-        fleet, of_fleet = fleet_of(
+        fleet, fleet_notes = fleet_of(
             topology,
             dtype=job.dtype,
             streams=self.streams,
@@ -123,7 +123,7 @@ class PlanQuery:
             return plan(
                 job,
                 fleet,
-                notes=(*notes, *of_fleet, *stale_measurement_notes(topology, datetime.date.today())),
+                notes=(*notes, *fleet_notes, *stale_measurement_notes(topology, datetime.date.today())),
                 left_out=left_out,
                 objective=objective,
                 strategies=strategies,  # type: ignore[arg-type]
@@ -135,12 +135,8 @@ class PlanQuery:
                 progress=progress,
             )
 
-    def whole(self) -> Topology:
-        """The topology with all its clusters, those included that cannot compute in the number format.
-
-        Raises:
-            ConfigError: there is no topology, or it is not valid.
-        """
+    def full_topology(self) -> Topology:
+        """Return the full topology, including clusters that do not support the job's dtype."""
         if self.topology is not None:
             return Topology.load(self.topology)
         if self.fleet is None:
@@ -148,29 +144,19 @@ class PlanQuery:
         return self.fleet
 
     def _job(self, notes: list[str]) -> Job:
-        given: dict[str, Any] = {"activation_checkpointing": False}  # as recipes have it
+        given: dict[str, Any] = {"activation_checkpointing": False}  # The default in recipes.
         if self.job is not None:
             given = self.job.model_dump()
-        if self.model is not None and not (
-            self.job and self.pretrained
-        ):  # else the job has that model already
+        # A recipe's job already reflects a pretrained `--model`.
+        if self.model is not None and not (self.job and self.pretrained):
             if self.job and self.job.model.trainable:
                 raise ConfigError(
                     f"--model: the recipe's LoRA or frozen parameters need pretrained weights, got {self.model!r}; "
                     "give a hub name or a model directory"
                 )
             given["model"] = self._model(self.model, notes)
-        for field in (
-            "sequence_length",
-            "batch",
-            "tokens",
-            "budget_usd",
-            "deadline_s",
-            "dtype",
-            "rows",
-            "link_bytes",
-        ):
-            if (value := getattr(self, field)) is not None:
+        for field in Job.model_fields.keys() - {"model"}:
+            if (value := getattr(self, field, None)) is not None:
                 given[field] = value
         if self.dtype == "fp8":
             given |= {"dtype": "bf16", "fp8": True}
@@ -178,7 +164,7 @@ class PlanQuery:
             if given.get(field) is None:
                 raise ConfigError(f"--{field.replace('_', '-')}: required without a recipe")
         if self.tokens is None and (self.batch is not None or self.sequence_length is not None):
-            given["tokens"] = None  # a recipe's steps are not those of another batch
+            given["tokens"] = None  # The recipe's token count does not apply to another batch size.
         try:
             return Job(**given)
         except ValidationError as error:
@@ -196,7 +182,7 @@ class PlanQuery:
                         f"--model: {error}; a hub name (OWNER/NAME), a model directory or a config.json also works"
                     ) from None
             else:
-                notes.append(f"{name}: shape of the catalogue ({known[name].as_of})")
+                notes.append(f"{name}: model shape from the catalogue ({known[name].as_of})")
                 return known[name].shape
         config = read_model_config(text)
         if config.get("model_type") in EXACT_FAMILIES:
@@ -205,7 +191,9 @@ class PlanQuery:
         try:
             shape = self.describe(config)
             if shape is None:
-                notes.append(f"{text}: counted from what the configuration says, not in the model itself")
+                notes.append(
+                    f"{text}: parameters estimated from the configuration, without building the model"
+                )
                 if isinstance(config.get("text_config"), dict):
                     config = config["text_config"]
                 return from_transformers(config) if "num_hidden_layers" in config else config
@@ -219,17 +207,17 @@ def _names_weights(model: str) -> bool:
 
 
 def stale_measurement_notes(topology: Topology, today: datetime.date) -> Iterator[str]:
-    """A sentence on each measurement that is so old that the fleet may have changed."""
-    found = [(each.name, each.measured) for each in topology.clusters]
-    links = [(f"{each.source} to {each.target}", each.measured) for each in topology.links]
-    for name, measured in (*found, *links):
+    """Yield a warning for each measurement that is old enough for the hardware to have changed."""
+    clusters = [(entry.name, entry.measured) for entry in topology.clusters]
+    links = [(f"{entry.source} to {entry.target}", entry.measured) for entry in topology.links]
+    for name, measured in (*clusters, *links):
         days = (today - datetime.date.fromisoformat(measured.as_of)).days if measured else 0
         if days > _FRESH_DAYS:
-            yield f"{name} was measured {days} days ago; `moe-fragment profile` measures it anew"
+            yield f"{name} was measured {days} days ago; run `moe-fragment profile` to update it"
 
 
 def write_trace(row: PlanRow, path: Path) -> None:
-    """Write what happens in one round of a row, at most four steps, as a trace that ui.perfetto.dev opens."""
+    """Write a Perfetto trace of the first simulated steps of a plan: one sync interval, up to four steps."""
     trace = Trace(row.clusters)
     simulator = Simulator(
         with_byte_budget(row.job, row.fleet, row.prediction.step_s), row.fleet, row.candidate, trace
@@ -241,7 +229,7 @@ def write_trace(row: PlanRow, path: Path) -> None:
 
 @contextlib.contextmanager
 def _progress() -> Iterator[Any]:
-    """A bar on standard error, or nothing where nobody looks."""
+    """Yield a progress callback that draws a bar on standard error if that is a terminal."""
     console = Console(stderr=True)
     if not sys.stderr.isatty():
         yield lambda part, done: None

@@ -1,8 +1,7 @@
-"""The shape of a mixture-of-experts transformer: the numbers that parameters and FLOPs follow from.
+"""The dimensions of an MoE transformer, from which parameter counts and FLOPs are computed.
 
-``ModelShape`` is what the catalogue and case files write; ``from_transformers`` reads it out of a configuration
-dictionary such as ``config.json`` of a checkpoint. Not here: models whose layers differ in more than whether they
-are dense, encoders, vision towers, multi-token-prediction heads.
+A shape has dense layers followed by MoE layers. Dense layers between MoE layers count as leading ones, which
+affects only pipelines. Encoders, vision towers and multi-token-prediction heads are not modelled.
 """
 
 from __future__ import annotations
@@ -17,56 +16,49 @@ from moe_fragment.schema import ConfigError, Count, FieldError, Section, Whole, 
 
 
 class ParameterCounts(Section):
-    """Parameters of a model's parts, counted in the model itself; means where layers of a kind differ."""
+    """Parameter counts taken from an instantiated model, averaged if layers of one kind differ."""
 
     dense_layer: Whole
-    """A layer without experts; 0 if there is none."""
+    """Parameters per dense layer; 0 if there is none."""
     sparse_layer: Whole
-    """A layer with experts, apart from the routed ones; 0 if there is none."""
+    """Parameters per MoE layer, excluding routed experts; 0 if there is none."""
     expert: Whole
-    """A routed expert; 0 if there is none."""
+    """Parameters per routed expert; 0 if there is none."""
     ends: Whole
-    """What there is beside layers, embedding and head: the last norm."""
+    """Parameters outside the decoder layers, embedding and head, such as the final norm."""
 
 
 class Trainable(Section):
     """Trainable parameters of a partly frozen model by component, including LoRA adapters."""
 
     layers: tuple[Whole, ...]
-    """Per decoder layer, without routed experts. Dense layers come first."""
+    """Trainable parameters of each decoder layer, without routed experts. Dense layers come first."""
     expert: tuple[Whole, ...]
-    """One routed expert, per decoder layer; 0 for a dense layer."""
+    """Trainable parameters of one routed expert in each decoder layer; 0 for a dense layer."""
     embedding: Whole = 0
-    """The input embedding."""
     head: Whole = 0
-    """The output head, without a weight that is tied to the embedding."""
+    """Trainable parameters of the output head, excluding a weight that is tied to the embedding."""
     ends: Whole = 0
-    """Everything else, such as the final norm."""
+    """All other trainable parameters, such as the final norm."""
     bf16_checkpoint: bool = False
     """Whether the frozen weights come from a bf16 checkpoint."""
 
 
 class ModelShape(Section):
-    """One decoder; every feed-forward block is gated (three matrices), as in all models of the catalogue."""
+    """The dimensions of a decoder-only transformer with gated (three-matrix) feed-forward blocks."""
 
     hidden_size: Count
-    """Width of the residual stream."""
     num_layers: Count
-    """Decoder layers, dense ones included."""
     num_heads: Count
-    """Query heads."""
     num_kv_heads: Count
     """Key and value heads; not used by latent attention."""
     head_dim: Count | None = None
     """Width of a head; default ``hidden_size / num_heads``."""
     vocab_size: Count
-    """Rows of the embedding."""
     num_experts: Whole = 0
     """Routed experts per layer; 0 for a dense model."""
     top_k: Whole = 0
-    """Routed experts per token."""
     moe_intermediate_size: Count | None = None
-    """Inner width of a routed expert."""
     shared_intermediate_size: Whole = 0
     """Inner width of all shared experts together; 0: none."""
     shared_gate: bool = False
@@ -74,11 +66,9 @@ class ModelShape(Section):
     intermediate_size: Count | None = None
     """Inner width of the feed-forward block of dense layers."""
     first_k_dense: Whole = 0
-    """How many of the first layers are dense."""
     tie_word_embeddings: bool = False
-    """The head reuses the embedding."""
     attention: Literal["gqa", "mla"] = "gqa"
-    """Grouped-query, or DeepSeek's latent attention (arXiv:2405.04434, section 2.1)."""
+    """Grouped-query attention, or DeepSeek's multi-head latent attention (arXiv:2405.04434, section 2.1)."""
     q_lora_rank: Whole = 0
     """Rank of latent queries; 0: queries are not compressed."""
     kv_lora_rank: Whole = 0
@@ -86,29 +76,25 @@ class ModelShape(Section):
     qk_nope: Whole = 0
     """Width per head of the part of queries and keys without rotary embedding (latent attention)."""
     qk_rope: Whole = 0
-    """Width of the part with it; one key of that width serves all heads."""
+    """Width per head of the rotary part of queries and keys (latent attention). All heads share this key."""
     v_head_dim: Whole = 0
     """Width per head of values (latent attention)."""
     qk_norm: Literal["none", "per_head", "full"] = "none"
-    """Norms of queries and keys: weights of a head's width, or of all heads together."""
+    """Whether queries and keys are normalized, per head or across all heads."""
     attn_bias: Literal["none", "qkv", "qkvo"] = "none"
-    """Which attention projections have a bias."""
     sinks: bool = False
     """A learned attention sink per head (gpt-oss)."""
     expert_bias: bool = False
-    """Projections of experts have biases."""
     router_bias: bool = False
-    """The router has a bias per expert."""
     norms_per_layer: Count = 2
     """Norms over the residual stream per layer."""
     ln_bias: bool = False
     """Norms have a bias as well as a weight."""
     lm_head_bias: bool = False
-    """The head has a bias."""
     context_layers: Whole | None = None
-    """Layers whose attention reaches the whole context; None: all."""
+    """Number of layers with full (not windowed) attention; None: all."""
     counted: ParameterCounts | None = None
-    """What the widths above do not say, such as state-space layers; None: parameters follow from widths."""
+    """Parameter counts that override those derived from the dimensions, for example for state-space layers."""
     trainable: Trainable | None = None
     """The parameters that are trained with LoRA or freezing; None: all of them."""
 
@@ -123,7 +109,7 @@ class ModelShape(Section):
         if self.num_experts and not 1 <= self.top_k <= self.num_experts:
             raise FieldError("top_k", f"expected 1 to num_experts ({self.num_experts}), got {self.top_k}")
         if self.top_k and not self.num_experts:
-            raise FieldError("top_k", "expected nothing for a model without num_experts")
+            raise FieldError("top_k", "has no effect without num_experts; remove it or set num_experts")
         if self.num_experts and self.moe_intermediate_size is None:
             raise FieldError("moe_intermediate_size", "required for a model with experts")
         if (self.first_k_dense or not self.num_experts) and self.intermediate_size is None:
@@ -141,7 +127,7 @@ class ModelShape(Section):
 
     @property
     def dense_layers(self) -> int:
-        """Layers without experts."""
+        """The number of layers without experts."""
         return self.first_k_dense if self.num_experts else self.num_layers
 
     @property
@@ -179,24 +165,21 @@ _FAMILIES: dict[str, dict[str, Any]] = {
     "deepseek_v3": {"router_bias": True},
     "kimi_k2": {"router_bias": True},
 }
-"""What a family always has and its configuration does not say."""
+"""Features that a model family always has but does not list in its configuration."""
 EXACT_FAMILIES = ("mixtral", "deepseek_v2", *_FAMILIES)
-"""Families whose parameters follow from their configuration to the last one; others are better counted in the model."""
+"""Families whose exact parameter count follows from the configuration. Others are counted by building the model."""
 
 
 def from_transformers(
     config: Mapping[str, Any], found_in_model: Mapping[str, Any] | None = None
 ) -> ModelShape:
-    """The shape that a transformers configuration describes.
-
-    What the configuration does not use (dropout, rotary scaling, ...) is not looked at.
+    """Derive a model shape from a transformers configuration (the contents of `config.json`).
 
     Args:
-        config: as in ``config.json``; ``model_type`` decides what the family has without saying so.
-        found_in_model: fields of the shape that are known from the model itself (`models.shape`); they win.
+        found_in_model: shape fields taken from the instantiated model. They override the configuration.
 
     Raises:
-        ConfigError: a number is missing or makes no sense, or layers differ in ways ``ModelShape`` cannot say.
+        ConfigError: a field is missing or invalid, or `ModelShape` cannot represent the layers.
     """
     shape: dict[str, Any] = dict(found_in_model or {})
     if not shape:
@@ -204,9 +187,9 @@ def from_transformers(
     for name, spellings in _CONFIG_FIELDS.items():
         if name in shape:
             continue
-        found = next((config[word] for word in spellings if config.get(word) is not None), None)
-        if found is not None:
-            shape[name] = found
+        value = next((config[key] for key in spellings if config.get(key) is not None), None)
+        if value is not None:
+            shape[name] = value
         elif ModelShape.model_fields[name].is_required():
             raise ConfigError(f"{spellings[0]}: required, but not given")
     shape |= _FAMILIES.get(str(config.get("model_type")), {})
@@ -230,7 +213,7 @@ def from_transformers(
 
 
 def _check_layout(config: Mapping[str, Any]) -> None:
-    """Refuse what would be counted wrong without the model."""
+    """Reject configurations whose parameters cannot be counted correctly without building the model."""
     if config.get("mlp_only_layers") or config.get("decoder_sparse_step", 1) != 1:
         raise ConfigError("mlp_only_layers: dense layers between expert layers are not supported")
     if config.get("moe_layer_freq", 1) != 1:
@@ -241,7 +224,7 @@ def _check_layout(config: Mapping[str, Any]) -> None:
             raise ConfigError(
                 f"{field}: expected layers with attention, got {', '.join(sorted(map(str, others)))}"
             )
-    known = {word for words in _CONFIG_FIELDS.values() for word in words} | {
+    known = {key for keys in _CONFIG_FIELDS.values() for key in keys} | {
         "n_shared_experts",
         "num_shared_experts",
     }
@@ -249,7 +232,8 @@ def _check_layout(config: Mapping[str, Any]) -> None:
         counts = re.fullmatch(r"(n|num|moe_num)_\w*experts|moe_(topk|k)|num_dense_\w+", field)
         if counts and field not in known and isinstance(value, int) and value > 0:
             raise ConfigError(
-                f"{field}: not known in configurations of {config.get('model_type', 'this family')}"
+                f"{field}: unsupported field for {config.get('model_type', 'this family')}; describe the model's "
+                "shape in a --models file"
             )
 
 
@@ -257,5 +241,5 @@ def _product(experts: object, width: object) -> int:
     if isinstance(experts, int) and isinstance(width, int):
         return experts * width
     raise ConfigError(
-        f"n_shared_experts: expected a whole number, and moe_intermediate_size, got {experts!r}"
+        f"n_shared_experts: expected an integer, along with moe_intermediate_size, got {experts!r}"
     )

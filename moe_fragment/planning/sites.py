@@ -1,6 +1,6 @@
-"""The planner's fleet from a topology: figures that were measured, else the topology's, else a catalogue's.
+"""Builds the planner's fleet from a topology.
 
-``fleet_of`` also says in words which figure came from where, because a plan is as good as what went into it.
+Measurements take precedence over the topology's values, which take precedence over the catalogues.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Literal, get_args
 
 from moe_fragment.planning.catalogue import Accelerator, accelerators, find_accelerator, links
 from moe_fragment.planning.catalogue.links import RegionLink, find_path
-from moe_fragment.planning.cost_model import network_efficiency as tiers
 from moe_fragment.planning.cost_model.network import lossy_rate, stream_rate
+from moe_fragment.planning.cost_model.network_efficiency import SITE_SHARES, across_rate, node_rate, site_rate
 from moe_fragment.planning.cost_model.tcp_streams import streams_between
 from moe_fragment.planning.fleet import Fleet, Path, Site
 from moe_fragment.schema import ConfigError
@@ -24,26 +24,24 @@ from moe_fragment.topology.measurements import MeasuredDtype, MeasuredLink
 from moe_fragment.units import format_duration, format_rate, format_size
 
 PRODUCT_SHARE = 0.75
-"""Share of the best matmul rate that the matrix products of a well-tuned training reach. Fitted with
-`compute.PASSES`."""
+"""Fraction of the best measured matmul rate that well-tuned training sustains. Fitted with `compute.PASSES`."""
 
 MATMUL_SHARE = 0.49
-"""Share of the best matmul rate that a whole training step reaches, for devices whose memory bandwidth is not known:
-39 % of an H100's data sheet, as a fine-grained mixture of experts did (Qwen2-57B-A14B, arXiv:2504.14960)."""
+"""Fraction of the best matmul rate that a whole step reaches, used if memory bandwidth is unknown. Matches the
+39 % MFU of Qwen2-57B-A14B on H100 (arXiv:2504.14960)."""
 
 SHEET_SHARE = 0.8
-"""The best matmul rate over the data sheet's, where nobody measured it: 794.5 of 989 TFLOP/s on an H100."""
+"""Default ratio of the best matmul rate to the data sheet's: 794.5 of 989 TFLOP/s on an H100."""
 
 LIMITED_BELOW = 0.95
-"""Share of its bandwidth below which a link is said to be limited by something."""
+"""A link below this fraction of its nominal bandwidth is reported as limited by latency or packet loss."""
 
 HOST_SPEED = 4.0
-"""Speed of the host beside an accelerator, whose ranks have eight cores or more, over one thread that computes for a
-rank: an assumption."""
+"""Assumed host speed per accelerator rank (eight or more cores), relative to a single thread."""
 
 PROPORTIONS_ONLY_FLOPS = 1e12
-"""FLOP/s assumed of a rank whose step was measured and whose matmul rate was not: parts of a step are scaled to what
-was measured, so that only their proportions matter, which do not depend on this."""
+"""Placeholder FLOP/s for a rank with a measured step time but no matmul rate. Component times are scaled to the
+measurement, so they do not depend on this value."""
 
 
 def fleet_of(
@@ -58,32 +56,28 @@ def fleet_of(
     own_accelerators: str | File | None = None,
     own_links: str | File | None = None,
 ) -> tuple[Fleet, tuple[str, ...]]:
-    """The fleet, and a note per figure on where it is from.
+    """Build a `Fleet` from a topology, and return it with notes on the origin of each figure.
 
     Args:
-        topology: clusters and links; one cluster is a fleet too.
-        dtype: number format that is trained in; measurements in another are not used.
-        streams: TCP connections that each rail opens to each cluster; None for as many as `launch` opens by itself.
-            Rails share the path.
-        backend: has no effect any more; accepted for programs that give it.
-        emulated: the fabric emulates the links on one machine, exactly as the topology has them: no TCP windows, no
-            measured rates and delays; loss limits all flows together.
-        model: what the job's model is called; steps measured with a model of another name are not used.
-        mfu: model FLOP/s over the data sheet's that clusters without a measurement reach, whatever the model; by
-            default they compute as a well-tuned peer does (`compute.py`).
-        own_accelerators: file with rows of one's own, which win.
-        own_links: likewise.
+        dtype: the training dtype. Measurements in another dtype are ignored.
+        streams: TCP connections per rail and peer. None uses the number that `launch` would open.
+        backend: ignored; accepted for backward compatibility.
+        emulated: model emulated links, which have no TCP window limit and ignore measured bandwidth and latency.
+            Packet loss then limits all flows together.
+        model: the model's name. Step times measured with another model are ignored.
+        mfu: fixed MFU for unmeasured clusters. By default, `cost_model.compute` estimates their speed.
+        own_accelerators: YAML file that extends or overrides the accelerator catalogue.
+        own_links: YAML file that extends or overrides the link catalogue.
 
     Raises:
-        ConfigError: an accelerator that is unknown or has no arithmetic in ``dtype``, or whose rate nobody knows; an
-            argument out of range; a file that cannot be used.
+        ConfigError: an accelerator is unknown or has no rate in `dtype`, or an argument or file is invalid.
     """
     if dtype not in get_args(MeasuredDtype):
         raise ConfigError(f"dtype: expected one of {', '.join(get_args(MeasuredDtype))}, got {dtype!r}")
     if backend not in ("gloo", "nccl"):
         raise ConfigError(f"backend: expected gloo or nccl, got {backend!r}")
     if streams is not None and (isinstance(streams, bool) or not isinstance(streams, int) or streams < 1):
-        raise ConfigError(f"streams: expected a whole number of at least 1, got {streams!r}")
+        raise ConfigError(f"streams: expected a positive integer, got {streams!r}")
     if mfu is not None and not 0 < mfu <= 1:
         raise ConfigError(f"mfu: expected more than 0 and at most 1, got {mfu!r}")
     notes: list[str] = []
@@ -93,8 +87,8 @@ def fleet_of(
         for index, cluster in enumerate(topology.clusters)
     )
     region_rows, free = links(own_links), list[str]()
-    numbers = {min(topology.rails or size, size) for size in topology.sizes}
-    by_rails: dict[int, dict[tuple[int, int], Path]] = {number: {} for number in numbers}
+    rail_counts = {min(topology.rails or size, size) for size in topology.sizes}
+    by_rails: dict[int, dict[tuple[int, int], Path]] = {rails: {} for rails in rail_counts}
     for link in topology.links:
         ends = topology.index(link.source), topology.index(link.target)
         source, target = (topology.clusters[end] for end in ends)
@@ -102,17 +96,17 @@ def fleet_of(
         if usd_per_gb is None:
             free.append(f"{link.source} to {link.target}")
         back = topology.link(link.target, link.source)
-        for number, paths in by_rails.items():
-            each = streams or streams_between(topology, link.source, link.target, number)
-            alone = _path(link, back, usd_per_gb or 0.0, source, each, emulated).bytes_per_s
-            path = _path(link, back, usd_per_gb or 0.0, source, each * number, emulated)
-            paths[ends] = replace(path, rail_bytes_per_s=alone)
+        for rails, paths in by_rails.items():
+            per_rail = streams or streams_between(topology, link.source, link.target, rails)
+            rail_rate = _path(link, back, usd_per_gb or 0.0, source, per_rail, emulated).bytes_per_s
+            path = _path(link, back, usd_per_gb or 0.0, source, per_rail * rails, emulated)
+            paths[ends] = replace(path, rail_bytes_per_s=rail_rate)
         path = by_rails[topology.num_rails][ends]
         notes.append(f"{link.source} to {link.target}: {format_rate(path.bytes_per_s)} ({path.source})")
         if link.measured is not None and (delays := _measured_delays(link.measured, emulated)):
             notes.append(f"{link.source} to {link.target}: {delays} (measured {link.measured.as_of})")
     if free:
-        notes.append(f"traffic is taken to be free, because no price is known: {', '.join(free)}")
+        notes.append(f"traffic is assumed to be free, because no price is known: {', '.join(free)}")
     fleet = Fleet(
         sites=sites,
         paths=by_rails[topology.num_rails],
@@ -125,14 +119,14 @@ def fleet_of(
 def clusters_lacking_dtype(
     topology: Topology, dtype: MeasuredDtype, own_accelerators: str | File | None = None
 ) -> dict[str, str]:
-    """Clusters whose accelerators cannot compute in ``dtype``, which `fleet_of` refuses, and their accelerators."""
-    rows, found = accelerators(own_accelerators), {}
+    """Return the clusters that cannot compute in `dtype`, mapped to the names of their accelerators."""
+    rows, lacking = accelerators(own_accelerators), {}
     for cluster in topology.clusters:
         with contextlib.suppress(ValueError):
             name = find_accelerator(rows, cluster.accelerator)
             if dtype in rows[name].lacks:
-                found[cluster.name] = name
-    return found
+                lacking[cluster.name] = name
+    return lacking
 
 
 def _site(
@@ -148,8 +142,8 @@ def _site(
     name, row = _accelerator(cluster, field, rows, measured, notes)
     if row is not None and dtype in row.lacks:
         raise ConfigError(
-            f"{field}.accelerator: {name} of cluster '{cluster.name}' has no {dtype} arithmetic, "
-            f"expected another dtype for the job or another accelerator"
+            f"{field}.accelerator: {name} of cluster '{cluster.name}' has no {dtype} arithmetic; use another "
+            "dtype or accelerator"
         )
     step_s = _step_s_per_token(cluster, measured, model, notes)
     flops, source, vector = _flops(cluster, field, name, row, measured, dtype, mfu, step_s)
@@ -160,7 +154,7 @@ def _site(
         notes.append(f"{cluster.name}: {flops / 1e12:.3g} TFLOP/s per rank in {dtype} ({source})")
     memory = cluster.memory_bytes or (row.memory if row else math.inf)
     if memory == math.inf:
-        notes.append(f"{cluster.name}: memory is taken to be unlimited, because its size is not known")
+        notes.append(f"{cluster.name}: memory is assumed to be unlimited, because its size is not known")
     usd_per_hour = cluster.usd_per_hour
     if usd_per_hour is None and row is not None and row.usd_per_hour is not None:
         usd_per_hour = row.usd_per_hour[0]
@@ -199,7 +193,7 @@ def _site(
 def _usable_measurement(cluster: Cluster, dtype: MeasuredDtype, notes: list[str]) -> MeasuredCompute | None:
     measured = cluster.measured
     if measured is not None and measured.dtype not in (None, dtype):
-        notes.append(f"{cluster.name}: measured in {measured.dtype}, which says nothing about {dtype}")
+        notes.append(f"{cluster.name}: ignoring the {measured.dtype} measurement, as the job uses {dtype}")
         return None
     return measured
 
@@ -211,12 +205,12 @@ def _accelerator(
     measured: MeasuredCompute | None,
     notes: list[str],
 ) -> tuple[str, Accelerator | None]:
-    """Name and row of the catalogue; a device that it lacks needs a measurement."""
+    """Look up the catalogue name and entry of a cluster's accelerator. An unlisted device needs a measurement."""
     if cluster.accelerator == "cpu":
         if measured is None:
             raise ConfigError(
-                f"{field}.measured: expected matmul_tflops or step_s_per_token for cluster '{cluster.name}', "
-                f"because nothing is known about 'cpu'"
+                f"{field}.measured: the speed of CPU cluster '{cluster.name}' is unknown; run `moe-fragment "
+                "profile`, or set matmul_tflops or step_s_per_token"
             )
         return cluster.accelerator, None
     try:
@@ -224,12 +218,12 @@ def _accelerator(
     except ValueError as error:
         if measured is None:
             raise ConfigError(
-                f"{field}.accelerator: {error} (or measured.matmul_tflops and memory)"
+                f"{field}.accelerator: {error} (or set measured.matmul_tflops and memory)"
             ) from None
-        notes.append(f"{cluster.name}: {error}; only what was measured is used")
+        notes.append(f"{cluster.name}: {error}; using only its measurements")
         return cluster.accelerator, None
     if name != cluster.accelerator:
-        notes.append(f"{cluster.name}: {cluster.accelerator!r} is taken to be {name}")
+        notes.append(f"{cluster.name}: {cluster.accelerator!r} is assumed to be {name}")
     return name, rows[name]
 
 
@@ -255,7 +249,7 @@ def _flops(
     mfu: float | None,
     step_s: float | None,
 ) -> tuple[float, str, float]:
-    """`Site.flops`, where they are from, and `Site.vector_bytes_per_s`."""
+    """Return a rank's sustained FLOP/s, the origin of that figure, and its memory-bound throughput in bytes/s."""
     vector = row.memory_bandwidth if row is not None and row.memory_bandwidth else math.inf
     share, where = (PRODUCT_SHARE, " in matrix products") if vector < math.inf else (MATMUL_SHARE, "")
     if measured is not None and measured.matmul_tflops is not None:
@@ -275,47 +269,47 @@ def _flops(
     if measured is not None and step_s is not None:
         return PROPORTIONS_ONLY_FLOPS, f"not known; steps were measured {measured.as_of}", math.inf
     raise ConfigError(
-        f"{field}.measured: expected matmul_tflops in {dtype} for cluster '{cluster.name}', because no {dtype} "
-        f"rate of '{name}' is known"
+        f"{field}.measured: the {dtype} speed of '{name}' is unknown; set matmul_tflops for cluster "
+        f"'{cluster.name}' or run `moe-fragment profile`"
     )
 
 
 def _local_rate(cluster: Cluster, per_node: int, notes: list[str]) -> float:
-    """Each rank to other machines of its cluster, bytes per second."""
+    """Return the bandwidth per rank between the nodes of a cluster, in bytes/s."""
     rate = cluster.bandwidth_bytes_per_s
     if rate is None:
         if cluster.size > per_node:
-            notes.append(f"{cluster.name}: its own network is taken to be unlimited, bandwidth is not given")
+            notes.append(f"{cluster.name}: inter-node bandwidth is not given and is assumed to be unlimited")
         return math.inf
     if cluster.network is None:
         return rate
-    notes.append(f"{cluster.name}: {tiers.SITE_SHARES[cluster.network]:.0%} of bandwidth ({cluster.network})")
-    return tiers.site_rate(rate, cluster.network)
+    notes.append(f"{cluster.name}: {SITE_SHARES[cluster.network]:.0%} of bandwidth ({cluster.network})")
+    return site_rate(rate, cluster.network)
 
 
 def _node_rate(cluster: Cluster, row: Accelerator | None, local_bytes_per_s: float) -> float:
-    """Each rank to the others of its machine, bytes per second."""
+    """Return the bandwidth per rank inside a node, in bytes/s."""
     if cluster.node_bytes_per_s is not None:
         return cluster.node_bytes_per_s
     nominal = (row.node_all_to_all or row.node_peer_to_peer) if row else None
-    return local_bytes_per_s if nominal is None else tiers.node_rate(nominal)
+    return local_bytes_per_s if nominal is None else node_rate(nominal)
 
 
 def _usd_per_gb(
     link: Link, source: Cluster, target: Cluster, rows: Mapping[str, RegionLink], notes: list[str]
 ) -> float | None:
-    """Price of 10^9 bytes, None if nobody knows."""
+    """Return the link's egress price per 10^9 bytes, or None if it is unknown."""
     if link.usd_per_gb is not None:
         return link.usd_per_gb
     if source.region is None or target.region is None:
         return None
-    found = find_path(rows, source.region, target.region)
-    if found is None or found.usd_per_gb is None:
+    path = find_path(rows, source.region, target.region)
+    if path is None or path.usd_per_gb is None:
         return None
     notes.append(
-        f"{link.source} to {link.target}: {found.usd_per_gb:g} USD per GB (catalogue {found.name}, {found.row.as_of})"
+        f"{link.source} to {link.target}: {path.usd_per_gb:g} USD per GB (catalogue {path.name}, {path.row.as_of})"
     )
-    return found.usd_per_gb
+    return path.usd_per_gb
 
 
 def _path(link: Link, back: Link, usd_per_gb: float, cluster: Cluster, streams: int, emulated: bool) -> Path:
@@ -336,7 +330,7 @@ def _path(link: Link, back: Link, usd_per_gb: float, cluster: Cluster, streams: 
     else:
         nominal = link.bandwidth_bytes_per_s
         if link.network is not None:
-            nominal = tiers.across_rate(nominal, link.network)
+            nominal = across_rate(nominal, link.network)
         windows = stream_rate(rtt_s, streams, nominal)
         rate = min(windows, streams * lossy_rate(link.loss, rtt_s))
         source = f"topology, {_format_streams(streams)}"
@@ -355,17 +349,19 @@ def _path(link: Link, back: Link, usd_per_gb: float, cluster: Cluster, streams: 
 
 
 def _measured_delays(measured: MeasuredLink, emulated: bool) -> str:
-    """The measured delays that `_path` takes, in words."""
+    """Format a link's measured round-trip time, jitter and per-message overhead for the plan's notes."""
     known = {
         "round trip": None if emulated else measured.rtt_s,
         "jitter": None if emulated else measured.jitter_s,
         "each message": measured.message_s,
     }
-    return ", ".join(f"{what} {format_duration(value)}" for what, value in known.items() if value is not None)
+    return ", ".join(
+        f"{label} {format_duration(value)}" for label, value in known.items() if value is not None
+    )
 
 
 def _nearest(rates: tuple[MeasuredRate, ...], streams: int) -> MeasuredRate:
-    """The rate with the number of streams nearest in proportion (fewer, if two are), at the largest size."""
+    """Pick the measurement whose stream count is closest in ratio. Ties go to fewer streams, then larger messages."""
 
     def distance(rate: MeasuredRate) -> tuple[float, int, int]:
         return max(rate.streams / streams, streams / rate.streams), rate.streams, -rate.size_bytes

@@ -1,4 +1,4 @@
-"""What is known about hardware and models, as data: every row says where it is from and when it was collected."""
+"""Catalogues of accelerators, network links and models. Every entry has a source and a date."""
 
 from moe_fragment.planning.catalogue.accelerators import Accelerator, accelerators, find_accelerator
 from moe_fragment.planning.catalogue.links import RegionLink, links, topology_links

@@ -1,4 +1,4 @@
-"""Accelerators: what they compute, hold, move and cost, what they cannot do, and the names people have for them."""
+"""The accelerator catalogue: compute rates, memory, bandwidth, prices and name lookup."""
 
 from __future__ import annotations
 
@@ -10,51 +10,43 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from moe_fragment.planning.catalogue.rows import read_rows
-from moe_fragment.schema import FieldError, NonNegative, Positive, Rate, Section, Size
+from moe_fragment.planning.catalogue.rows import Entry, read_rows
+from moe_fragment.schema import FieldError, NonNegative, Positive, Rate, Size
 
 RatedDtype = Literal["bf16", "fp16"]
 
 
-class Accelerator(Section):
-    """One kind of device that a process drives. Rates are dense: no 2:4 sparsity."""
+class Accelerator(Entry):
+    """The specifications of one accelerator type. Compute rates are dense (no 2:4 sparsity)."""
 
     vendor: str
-    """Who makes it; `launch` uses those of NVIDIA and AMD."""
     aliases: tuple[str, ...] = ()
-    """Short names that mean this row, such as ``h100`` for the form that training clusters have."""
+    """Short names for this entry, such as `h100`."""
     bf16_dense_tflops: Positive | None = None
     """Data sheet rate with fp32 accumulation, TFLOP/s."""
     bf16_measured_tflops: Positive | None = None
-    """Best matmul rate anyone measured, TFLOP/s."""
+    """Best published bf16 matmul rate, TFLOP/s."""
     fp16_dense_tflops: Positive | None = None
-    """Data sheet rate, TFLOP/s; default that of bf16, as on all hardware that has both."""
+    """Data sheet fp16 rate, TFLOP/s. Defaults to the bf16 rate."""
     fp16_measured_tflops: Positive | None = None
-    """Best matmul rate anyone measured, TFLOP/s; default that of bf16."""
+    """Best published fp16 matmul rate, TFLOP/s. Defaults to the bf16 rate."""
     fp8_dense_tflops: Positive | None = None
-    """Data sheet rate, TFLOP/s; None for a device that computes in 16 bits where FP8 is asked for."""
+    """Data sheet FP8 rate, TFLOP/s. If None, FP8 jobs run at the 16-bit rate."""
     lacks: tuple[RatedDtype, ...] = ()
-    """Number formats without native arithmetic; a plan that asks for one is refused."""
+    """Dtypes without native hardware support. The device is not used for jobs in these dtypes."""
     memory: Size
-    """Bytes, written ``80 GB``."""
+    """Device memory, written with a unit, such as `80 GB`."""
     memory_bandwidth: Rate | None = None
-    """Bytes per second between chip and memory."""
     node_all_to_all: Rate | None = None
-    """Bytes per second each device sends when all of a node talk, one direction."""
+    """All-to-all bandwidth per device inside a node, in bytes/s and one direction."""
     node_peer_to_peer: Rate | None = None
     """Bytes per second between two devices of a node, one direction."""
     node_link: str | None = None
-    """What joins the devices of a node."""
+    """Name of the intra-node interconnect, such as NVLink."""
     usd_per_hour: Annotated[list[NonNegative], Field(min_length=2, max_length=2)] | None = None
     """Lowest and highest listed price on demand, USD per device and hour."""
     usd_per_hour_spot: NonNegative | None = None
-    """Lowest listed price that may be reclaimed, USD per device and hour; may be above on demand."""
-    source: str = Field(min_length=1)
-    """Where the figures are from."""
-    as_of: str = Field(pattern=r"^\d{4}-\d{2}(-\d{2})?$")
-    """When they were collected, ``2026-11`` or ``2026-11-30``."""
-    note: str = ""
-    """A trap in the figures."""
+    """Lowest listed spot price, USD per device and hour. It may exceed the on-demand price; plans do not use it."""
 
     @model_validator(mode="after")
     def _check(self) -> Accelerator:
@@ -62,35 +54,31 @@ class Accelerator(Section):
             for kind in ("dense", "measured"):
                 if dtype in self.lacks and getattr(self, f"{dtype}_{kind}_tflops") is not None:
                     raise FieldError(
-                        f"{dtype}_{kind}_tflops", f"expected nothing, because {dtype} is in lacks"
+                        f"{dtype}_{kind}_tflops", f"must be omitted, because lacks lists {dtype}"
                     )
         if self.bf16_dense_tflops is None and self.fp16_dense_tflops is None:
             raise FieldError("bf16_dense_tflops", "required, or fp16_dense_tflops for a device without bf16")
         if self.bf16_dense_tflops is None and "bf16" not in self.lacks:
-            raise FieldError("lacks", "expected bf16 in it when bf16_dense_tflops is not given")
+            raise FieldError("lacks", "must list bf16 if bf16_dense_tflops is not given")
         if self.usd_per_hour is not None and self.usd_per_hour[0] > self.usd_per_hour[1]:
             raise FieldError("usd_per_hour", "expected the lowest price before the highest")
         return self
 
     @property
     def is_launched(self) -> bool:
-        """Whether `launch` can use it: torch has it as a CUDA or ROCm device."""
+        """Whether `launch` supports this accelerator, which requires a CUDA or ROCm device."""
         return self.vendor.casefold() in ("nvidia", "amd")
 
     @property
     def fp8_gain(self) -> float | None:
-        """The data sheet's rate in FP8 over that in 16 bits; None without FP8."""
+        """The ratio of the data sheet's FP8 rate to its 16-bit rate, or None without FP8."""
         sixteen = self.bf16_dense_tflops or self.fp16_dense_tflops
         return self.fp8_dense_tflops / sixteen if self.fp8_dense_tflops and sixteen else None
 
     def dense_flops(self, dtype: RatedDtype) -> float:
-        """Data sheet FLOP/s in ``dtype``.
-
-        Raises:
-            ValueError: the hardware has no such arithmetic.
-        """
+        """Return the data sheet FLOP/s in `dtype`. Raise `ValueError` if the device lacks that dtype."""
         if dtype in self.lacks:
-            raise ValueError(f"this accelerator has no {dtype} arithmetic")
+            raise ValueError(f"this accelerator has no {dtype} arithmetic; use another dtype")
         tflops = (
             self.bf16_dense_tflops if dtype == "bf16" else self.fp16_dense_tflops or self.bf16_dense_tflops
         )
@@ -98,10 +86,9 @@ class Accelerator(Section):
         return tflops * 1e12
 
     def matmul_flops(self, dtype: RatedDtype) -> float | None:
-        """Best FLOP/s measured in matrix products in ``dtype``; None where nobody measured.
+        """Return the best measured matmul FLOP/s, or None if unknown.
 
-        Raises:
-            ValueError: the hardware has no such arithmetic.
+        Raise `ValueError` if the device lacks `dtype`.
         """
         self.dense_flops(dtype)
         tflops = self.bf16_measured_tflops
@@ -111,25 +98,17 @@ class Accelerator(Section):
 
 
 def accelerators(own: str | Path | None = None) -> dict[str, Accelerator]:
-    """The catalogue by name, with the rows of a person's own file added (they win).
-
-    Args:
-        own: YAML file with one field, ``accelerators``.
-
-    Raises:
-        ConfigError: a file or row that cannot be used; names file, row and field.
-    """
+    """Load the accelerator catalogue, extended or overridden by the `accelerators` section of the YAML file `own`."""
     return read_rows(Accelerator, "accelerators", own)
 
 
 def find_accelerator(rows: Mapping[str, Accelerator], name: str) -> str:
-    """The row's name that ``name`` means, such as ``H100-SXM-80`` for ``h100``, whatever its case, dashes and spaces.
+    """Resolve a name such as `h100` to its catalogue key, ignoring case, dashes and spaces.
 
-    In this order: the row called so, the one that has it among its ``aliases``, the only one that begins so. Of
-    several aliases the last row's counts, so that a person's own rows win.
+    An exact name is tried first, then an alias (later entries, such as the user's, win), then a unique prefix.
 
     Raises:
-        ValueError: no row, or several; says which were meant.
+        ValueError: the name is unknown or ambiguous.
     """
     wanted = _normalize(name)
     by_name = {_normalize(row): row for row in rows}
@@ -137,11 +116,11 @@ def find_accelerator(rows: Mapping[str, Accelerator], name: str) -> str:
     for known in (by_name, by_alias):
         if wanted in known:
             return known[wanted]
-    begins = [row for plain, row in by_name.items() if wanted and plain.startswith(wanted)]
-    if len(begins) == 1:
-        return begins[0]
-    if begins:
-        raise ValueError(f"expected one of {', '.join(begins)}, got {name!r}, which may be any of them")
+    matches = [row for plain, row in by_name.items() if wanted and plain.startswith(wanted)]
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        raise ValueError(f"accelerator {name!r} is ambiguous; use one of {', '.join(matches)}")
     spellings = by_alias | by_name
     close = difflib.get_close_matches(wanted, spellings, n=1)
     hint = f"did you mean {spellings[close[0]]!r}?" if close else f"expected one of {', '.join(rows)}"

@@ -1,8 +1,7 @@
-# Accelerators, one row each. Rates are dense (no 2:4 sparsity), in TFLOP/s, per device that a process drives;
-# memory and links carry their units; prices are USD per accelerator and hour, lowest to highest listed.
-# `lacks` names number formats the hardware has no native arithmetic for. `measured` is the best matmul rate
-# anyone reached (MAMF), for planning instead of the data sheet's. `as_of`: when the figures were collected.
-# Data sheets and measured rates: stas00/ml-engineering@744d01e (compute/accelerator, network), unless said.
+# Accelerator catalogue. Compute rates are dense (no 2:4 sparsity) TFLOP/s per device. Prices are the lowest and
+# highest listed USD per device and hour. `lacks` lists dtypes without hardware support. `*_measured_tflops` is the
+# maximum achievable matmul rate (MAMF), which plans prefer to the data sheet's. `as_of` dates the figures.
+# Default source of rates: stas00/ml-engineering@744d01e (compute/accelerator, network).
 accelerators:
   V100-SXM2-16:
     vendor: NVIDIA
@@ -284,7 +283,7 @@ accelerators:
     source: >-
       stas00/ml-engineering@744d01e; pytorch/torchtitan@b5bcd76; prices dstackai/gpuhunt
     as_of: "2026-11"
-    note: the list prices spot above on demand
+    note: the listed spot price exceeds the on-demand price
   TPU-v5e:
     vendor: Google
     bf16_dense_tflops: 197

@@ -1,9 +1,9 @@
-# Paths between regions and providers, one row each: what somebody measured there, and what leaving costs. Typical, not
-# promised: measure your own links and write that into the topology. `rtt` is a round trip. Rates are one direction:
-# from the first region to the second, the way back in fields with `_back` (alike where they are left out).
-# single_stream: one TCP connection (iperf). many_streams: `streams` of them. nccl: a message of 64 MB over NCCL,
-# through a VPN between virtual machines whose own limit is 1.1 Gbit/s.
-# usd_per_gb: price of 10^9 bytes that leave for the other region over the provider's network.
+# Link catalogue: published measurements and egress prices between regions. The values are only typical; measure
+# your own links and record them in the topology. Rates apply from the first region to the second. `*_back` fields
+# give the reverse direction and default to the forward value.
+# single_stream: one TCP connection (iperf). many_streams: `streams` parallel connections.
+# nccl: a 64 MB NCCL message through a VPN between virtual machines that are limited to 1.1 Gbit/s.
+# usd_per_gb: egress price per 10^9 bytes over the provider's network.
 links:
   aws-us-east-1-us-east-2:
     between: ["aws:us-east-1", "aws:us-east-2"]
@@ -285,7 +285,7 @@ links:
     single_stream_back: 1.54 Gbit/s
     source: *hivemind
     as_of: "2023-06"
-    note: the logs name providers only, the regions are as the paper has them
+    note: the logs name only providers; regions are taken from the paper
   azure-gcp:
     between: ["azure:us-south", "gcp:us-west"]
     rtt: 50.5 ms
@@ -293,7 +293,7 @@ links:
     single_stream_back: 0.452 Gbit/s
     source: *hivemind
     as_of: "2023-06"
-    note: the logs name providers only, the regions are as the paper has them
+    note: the logs name only providers; regions are taken from the paper
   onprem-gcp-europe:
     between: ["onprem:europe", "gcp:europe"]
     rtt: 16.8 ms

@@ -1,4 +1,4 @@
-"""Public models by name, with experts or dense: their shape, and what their publishers say they hold."""
+"""The model catalogue: shapes and published parameter counts of public MoE and dense models."""
 
 from __future__ import annotations
 
@@ -6,62 +6,44 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator
 
-from moe_fragment.planning.catalogue.rows import read_rows
+from moe_fragment.planning.catalogue.rows import Entry, read_rows
 from moe_fragment.planning.shape import ModelShape, from_transformers
 from moe_fragment.schema import Positive, Section
 
 
 class Published(Section):
-    """Counts in billions of parameters, as published; kept for checking, never used to predict."""
+    """Published parameter counts in billions, used only to validate the computed counts."""
 
     total: Positive
-    """All parameters."""
     active: Positive
-    """Active per token, in whichever convention the publisher used."""
+    """Active parameters per token, in the publisher's convention."""
 
 
-class PublicModel(Section):
-    """A model anyone can name instead of writing its shape."""
+class PublicModel(Entry):
+    """A model catalogue entry, which users can select by name."""
 
     shape: ModelShape
-    """What parameters and FLOPs are computed from."""
     published: Published | None = None
-    """What its publisher says."""
-    source: str = Field(min_length=1)
-    """Where shape and counts are from."""
-    as_of: str = Field(pattern=r"^\d{4}-\d{2}(-\d{2})?$")
-    """When they were collected."""
 
 
 def models(own: str | Path | None = None) -> dict[str, PublicModel]:
-    """The catalogue by name, with the rows of a person's own file added (they win).
-
-    Args:
-        own: YAML file with one field, ``models``.
-
-    Raises:
-        ConfigError: a file or row that cannot be used; names file, row and field.
-    """
+    """Load the model catalogue, extended or overridden by the `models` section of the YAML file `own`."""
     return read_rows(PublicModel, "models", own)
 
 
 def find_model(rows: Mapping[str, PublicModel], name: str) -> str:
-    """The row's name that ``name`` means, whatever its case and with or without its publisher (``Qwen/...``).
-
-    Raises:
-        ValueError: no such row.
-    """
+    """Resolve a model name to its catalogue key, ignoring case and an `OWNER/` prefix, or raise `ValueError`."""
     names = {row.casefold(): row for row in rows}
     for wanted in (name.casefold(), name.casefold().rpartition("/")[2]):
         if wanted in names:
             return names[wanted]
-    raise ValueError(f"expected a model of the catalogue ({', '.join(rows)}), got {name!r}")
+    raise ValueError(f"expected a model from the catalogue ({', '.join(rows)}), got {name!r}")
 
 
 def read_shape(value: Any) -> Any:
-    """A model's name in the catalogue, a transformers configuration, or a shape, as a shape."""
+    """Convert a catalogue name or a transformers configuration to a shape. Other values pass through."""
     if isinstance(value, str):
         known = models()
         return known[find_model(known, value)].shape

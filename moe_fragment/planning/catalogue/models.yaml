@@ -1,6 +1,5 @@
-# Public models, one row each: the shape in the words of `ModelShape`, and the published counts
-# (billions of parameters; `active` in whichever convention the publisher used). Shapes come from the publishers'
-# configurations; `as_of`: when they were collected.
+# Model catalogue. `shape` has the fields of `ModelShape`, taken from the publisher's configuration. `published`
+# gives parameter counts in billions, with `active` in the publisher's convention. `as_of` dates the figures.
 models:
   Mixtral-8x7B:
     shape:
@@ -306,7 +305,7 @@ models:
       active: 22
     source: Qwen3 report arXiv:2505.09388 (235B / 22B); shape yanring/Megatron-MoE-ModelZoo
     as_of: "2026-11"
-  # Dense models. Their publishers' counts are those in their names.
+  # Dense models. Their names state the published parameter counts.
   Llama-3.1-8B:
     shape:
       hidden_size: 4096

@@ -1,4 +1,4 @@
-"""Reading a catalogue: rows by name from a YAML file, shipped or a person's own."""
+"""Loads catalogue entries from built-in and user-supplied YAML files."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TypeVar
 
-from pydantic import ValidationError
+from pydantic import Field, ValidationError
 
 from moe_fragment.schema import ConfigError, Section, explain, load_yaml
 
@@ -15,11 +15,19 @@ Row = TypeVar("Row", bound=Section)
 _HERE = Path(__file__).parent
 
 
+class Entry(Section):
+    """A catalogue entry, which cites the `source` of its figures and their date (`2026-11` or `2026-11-30`)."""
+
+    source: str = Field(min_length=1)
+    as_of: str = Field(pattern=r"^\d{4}-\d{2}(-\d{2})?$")
+    note: str = ""
+
+
 def read_rows(row: type[Row], section: str, own: str | Path | None) -> dict[str, Row]:
-    """Rows by name: those shipped in ``SECTION.yaml``, and those of a person's file, which win.
+    """Load the built-in entries of `<section>.yaml`, extended or overridden by the user's file `own`.
 
     Raises:
-        ConfigError: a file that cannot be read, or a row that is not as it should be; names file, row and field.
+        ConfigError: a file is unreadable or has an invalid entry.
     """
     rows = _shipped(row, section)
     return rows | _read(Path(own), row, section) if own is not None else dict(rows)

@@ -1,6 +1,6 @@
-"""Reading a case file: JSON with a ``cases`` list of inputs, expected values and a tolerance each.
+"""Parses case files: JSON with a `cases` list, each case with inputs, expected values and a tolerance.
 
-A case that cannot be read is an `Unreadable` beside the others: one slip does not hide what the rest of a file says.
+An invalid case becomes an `Unreadable` entry, so that the other cases are still evaluated.
 """
 
 from __future__ import annotations
@@ -17,51 +17,45 @@ from moe_fragment.schema import ConfigError, NonNegative, Section, explain, load
 
 
 class Case(Section):
-    """One published figure and what it follows from."""
+    """A published result and the inputs needed to predict it."""
 
     id: str = Field(min_length=1)
-    """Name, unique in the file; cases under a ``ranking`` are compared if they agree up to the last hyphen."""
+    """Unique name. Cases with the `ranking` tolerance are compared if their names match up to the last hyphen."""
     kind: str
-    """Which formula applies."""
+    """Selects the formula; a key of `check.run.KINDS`."""
     inputs: dict[str, Any]
-    """What the formula takes, in the units that the fields' names say."""
+    """Arguments of the formula. Field names include their units."""
     expected: dict[str, NonNegative] = Field(min_length=1)
-    """Published values by name."""
     tolerance: Any
-    """How far off is still right; see ``parse_tolerance``."""
+    """The allowed error, such as `5%`, in a format that `parse_tolerance` accepts."""
     source: str = ""
-    """Where the figure is from."""
     note: str = ""
-    """A remark for the reader."""
 
     @property
     def allowed(self) -> Tolerance:
-        """The tolerance, read."""
+        """The parsed tolerance."""
         return parse_tolerance(self.tolerance)
 
 
 @dataclass(frozen=True)
 class Unreadable:
-    """An entry that is no case."""
+    """An entry of a case file that failed validation."""
 
     id: str
-    """Its name, or its place in the list."""
+    """The entry's name, or its position in the list if it has none."""
     kind: str
-    """What it says, empty if it says nothing."""
+    """The entry's `kind` field, or an empty string if it is missing."""
     problem: str
-    """One sentence that names file, case and field."""
+    """An error message that names the file, case and field."""
     expected: Mapping[str, float] = field(default_factory=dict)
     tolerance: str = ""
 
 
 def read_cases(path: str | Path) -> list[Case | Unreadable]:
-    """The cases in the file at ``path``, in its order; their ``inputs`` are not looked at yet.
-
-    Fields that are null count as not given, and what a case says beside its own fields (a remark, a page) is left
-    alone.
+    """Parse the cases of a file in order, without validating their `inputs`. Null and unknown fields are ignored.
 
     Raises:
-        ConfigError: the file has no list of cases; one sentence that names it.
+        ConfigError: the file has no list of cases.
     """
     path = Path(path)
     data = load_json(path, parse_float=_number)
@@ -69,19 +63,19 @@ def read_cases(path: str | Path) -> list[Case | Unreadable]:
         raise ConfigError(f"{path}: cases: expected a mapping with a list of cases")
     if not data["cases"]:
         raise ConfigError(f"{path}: cases: expected at least one case")
-    found: list[Case | Unreadable] = []
+    cases: list[Case | Unreadable] = []
     for index, entry in enumerate(data["cases"]):
         fields = entry if isinstance(entry, Mapping) else {}
         name = fields["id"] if isinstance(fields.get("id"), str) and fields["id"] else f"cases[{index}]"
         where = f"{path}: {name}" if name == f"cases[{index}]" else f"{path}: case {name!r}"
         try:
             case = _read(entry, where)
-            if any(case.id == other.id for other in found):
-                raise ConfigError(f"{where}: id: expected a name of its own, but an earlier case has it")
-            found.append(case)
+            if any(case.id == other.id for other in cases):
+                raise ConfigError(f"{where}: id: an earlier case has the same id; use a unique one")
+            cases.append(case)
         except ConfigError as error:
-            found.append(Unreadable(name, str(fields.get("kind") or ""), str(error)))
-    return found
+            cases.append(Unreadable(name, str(fields.get("kind") or ""), str(error)))
+    return cases
 
 
 def _read(entry: Any, where: str) -> Case:
@@ -99,6 +93,6 @@ def _read(entry: Any, where: str) -> Case:
 
 
 def _number(text: str) -> int | float:
-    """``4.0`` and ``1e9`` are whole numbers, as JSON has only one kind."""
+    """Parse a JSON number, returning an int for integral values such as `4.0` and `1e9`."""
     value = float(text)
     return int(value) if value.is_integer() else value

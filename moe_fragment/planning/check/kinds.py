@@ -1,8 +1,7 @@
-"""One class per kind of case: the inputs it takes, and the formulas that predict its values from them.
+"""Inputs and formulas of each kind of case in a case file.
 
-Fields carry their units in their names, as case files write them; decimal prefixes (``gbps`` is 10^9 bits per second,
-``GBps`` is 10^9 bytes per second), one direction; ``delay_ms`` is one way, ``rtt_ms`` a round trip. Words are read
-whatever their case.
+Field names carry their units: `gbps` is 10^9 bit/s and `GBps` is 10^9 bytes/s, in one direction; `delay_ms` is
+one-way latency and `rtt_ms` is round-trip time.
 """
 
 from __future__ import annotations
@@ -16,9 +15,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import BeforeValidator, Field, model_validator
 
 from moe_fragment.planning.catalogue.models import Shape
-from moe_fragment.planning.cost_model import all_reduce, network, overlap
-from moe_fragment.planning.cost_model import throughput as pace
-from moe_fragment.planning.cost_model import wire_bytes as wire
+from moe_fragment.planning.cost_model import all_reduce, network, overlap, throughput, wire_bytes
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.schema import Count, FieldError, NonNegative, Positive, Section
 
@@ -36,46 +33,51 @@ def _lower(value: Any) -> Any:
 
 
 CaseInsensitive = Annotated[T, BeforeValidator(_lower)]
-"""One of a few words: ``1F1B`` is ``1f1b``."""
+"""A string literal that is lowercased before validation, so `1F1B` matches `1f1b`."""
 
 
 class Inputs(Section, ABC):
-    """What one kind of case takes."""
+    """Base class for the inputs of one kind of case."""
 
     @abstractmethod
     def predictions(self) -> Predictions:
-        """Every value this kind can predict, by name; computed when asked for."""
+        """Return a function for each value that this kind can predict, keyed by the value's name."""
 
 
-class AllReduce(Inputs):
-    """A vector summed over nodes with one link each."""
+class _Transfer(Inputs):
+    """Inputs that describe a payload and the link that carries it."""
 
-    backend: CaseInsensitive[all_reduce.Backend] = "nccl"
-    nodes: Count
     bytes: Positive
     gbps: Positive
     delay_ms: NonNegative = 0.0
 
+    @property
+    def link(self) -> tuple[float, float]:
+        """The bandwidth in bytes/s and the one-way latency in seconds."""
+        return self.gbps * GBPS, self.delay_ms / 1e3
+
+
+class AllReduce(_Transfer):
+    """A ring all-reduce over nodes that have one link each."""
+
+    backend: CaseInsensitive[all_reduce.Backend] = "nccl"
+    nodes: Count
+
     def predictions(self) -> Predictions:
         return {
-            "time_s": lambda: all_reduce.ring_time(
-                self.backend, self.bytes, self.nodes, self.gbps * GBPS, self.delay_ms / 1e3
-            ),
+            "time_s": lambda: all_reduce.ring_time(self.backend, self.bytes, self.nodes, *self.link),
             "bytes_per_node": lambda: all_reduce.ring_bytes(self.bytes, self.nodes),
         }
 
 
-class Send(Inputs):
+class Send(_Transfer):
     """One message from one node to another."""
 
     backend: CaseInsensitive[all_reduce.Backend] = "nccl"
-    bytes: Positive
-    gbps: Positive
-    delay_ms: NonNegative = 0.0
 
     def predictions(self) -> Predictions:
         send = network.nccl_send_time if self.backend == "nccl" else network.gloo_send_time
-        return {"time_s": lambda: send(self.bytes, self.gbps * GBPS, self.delay_ms / 1e3)}
+        return {"time_s": lambda: send(self.bytes, *self.link)}
 
 
 class Tcp(Inputs):
@@ -84,7 +86,7 @@ class Tcp(Inputs):
     rtt_ms: NonNegative
     streams: Count = 1
     nic_gbps: Positive | None = None
-    """What the path carries at most; None for no limit but the windows."""
+    """Bandwidth of the network interface. If None, only the TCP windows limit throughput."""
 
     def predictions(self) -> Predictions:
         card = math.inf if self.nic_gbps is None else self.nic_gbps * GBPS
@@ -92,7 +94,7 @@ class Tcp(Inputs):
 
 
 class HierarchicalAllReduce(Inputs):
-    """A vector summed over nodes of several accelerators."""
+    """An all-reduce over nodes that have several accelerators each."""
 
     backend: CaseInsensitive[all_reduce.Backend] = "nccl"
     bytes: Positive
@@ -100,7 +102,7 @@ class HierarchicalAllReduce(Inputs):
     gpus_per_node: Count
     intra_GBps: Positive
     inter_GBps: Positive
-    """Rate of each accelerator between nodes, as the one inside."""
+    """Inter-node bandwidth per accelerator."""
     delay_ms: NonNegative = 0.0
     """One-way delay between nodes."""
 
@@ -121,35 +123,28 @@ class HierarchicalAllReduce(Inputs):
         }
 
 
-class DataParallelSync(Inputs):
-    """Copies of a model brought together by one of three methods."""
+class DataParallelSync(_Transfer):
+    """A data-parallel sync by all-reduce, or by a central or sharded parameter server."""
 
     nodes: Count
-    bytes: Positive
-    gbps: Positive
-    delay_ms: NonNegative = 0.0
     method: CaseInsensitive[all_reduce.SyncMethod]
 
     def predictions(self) -> Predictions:
-        return {
-            "time_s": lambda: all_reduce.sync_time(
-                self.method, self.bytes, self.nodes, self.gbps * GBPS, self.delay_ms / 1e3
-            )
-        }
+        return {"time_s": lambda: all_reduce.sync_time(self.method, self.bytes, self.nodes, *self.link)}
 
 
 class Utilisation(Inputs):
-    """The bandwidth at which a strategy keeps the accelerators as busy as asked, or how busy a bandwidth keeps them."""
+    """Compute utilisation at a given bandwidth, or the bandwidth needed for a target utilisation."""
 
     layers: Annotated[Count, Field(le=10_000)]
     params: Positive
     step_s: Positive
     sync_every: Count | None = None
-    """Steps from one sync to the next; ``dp`` has one in every step."""
+    """Sync interval in steps. Not needed for `dp`, which syncs every step."""
     strategy: CaseInsensitive[overlap.OverlapStrategy]
     bits: Positive
     fragment_layers: Count | None = None
-    """Only the streaming strategies have fragments."""
+    """Layers per fragment, for the streaming strategies."""
     target_utilisation: Annotated[float, Field(gt=0, lt=1)] | None = None
     gbps: Positive | None = None
 
@@ -160,7 +155,7 @@ class Utilisation(Inputs):
         if self.strategy != "dp" and self.sync_every is None:
             raise FieldError("sync_every", f"required for strategy '{self.strategy}'")
         if (self.target_utilisation is None) == (self.gbps is None):
-            raise FieldError("target_utilisation", "expected it or gbps, and not both")
+            raise FieldError("target_utilisation", "set exactly one of target_utilisation and gbps")
         return self
 
     def predictions(self) -> Predictions:
@@ -181,7 +176,7 @@ class Utilisation(Inputs):
 
 
 class OuterUtilisation(Inputs):
-    """Rounds of compute, each followed by an exchange."""
+    """Compute utilisation when compute and communication alternate without overlap."""
 
     compute_s: Positive
     comm_s: NonNegative
@@ -191,7 +186,7 @@ class OuterUtilisation(Inputs):
 
 
 class ParameterCount(Inputs):
-    """The size of a model."""
+    """The total, active and per-component parameter counts of a model."""
 
     config: Shape
 
@@ -204,7 +199,7 @@ class ParameterCount(Inputs):
 
 
 class Wire(Inputs):
-    """A parameter vector under an encoding."""
+    """The encoded size of a parameter vector."""
 
     params: Positive
     codec: str
@@ -212,51 +207,53 @@ class Wire(Inputs):
     @model_validator(mode="after")
     def _check(self) -> Wire:
         try:
-            wire.bits_per_parameter(self.codec)
+            wire_bytes.bits_per_parameter(self.codec)
         except ValueError as error:
             raise FieldError("codec", str(error)) from None
         return self
 
     def predictions(self) -> Predictions:
         return {
-            "bits_per_parameter": lambda: wire.bits_per_parameter(self.codec),
-            "ratio": lambda: wire.ratio_to_fp32(self.codec),
-            "bytes": lambda: wire.wire_bytes(self.params, self.codec),
+            "bits_per_parameter": lambda: wire_bytes.bits_per_parameter(self.codec),
+            "ratio": lambda: wire_bytes.ratio_to_fp32(self.codec),
+            "bytes": lambda: wire_bytes.wire_bytes(self.params, self.codec),
         }
 
 
 class Goodput(Inputs):
-    """A fleet whose chips fail, split into clusters that fail apart."""
+    """The goodput of a fleet whose clusters fail independently."""
 
     chips: Positive
     mtbi_years: Positive
     clusters: Count
-    lost_s: NonNegative = pace.LOST_S
+    lost_s: NonNegative = throughput.LOST_S
 
     def predictions(self) -> Predictions:
         return {
-            "goodput": lambda: pace.goodput(
-                self.chips, self.mtbi_years * pace.YEAR_S, self.clusters, self.lost_s
+            "goodput": lambda: throughput.goodput(
+                self.chips, self.mtbi_years * throughput.YEAR_S, self.clusters, self.lost_s
             )
         }
 
 
 class Bubble(Inputs):
-    """A pipeline of equal stages."""
+    """The bubble fraction of a pipeline with equal stages."""
 
     stages: Count
     microbatches: Count
     schedule: CaseInsensitive[Literal["1f1b", "gpipe", "interleaved"]] = "1f1b"
     chunks: Count | None = None
-    """Model pieces per stage; ``interleaved`` has several, the others one."""
+    """Model chunks (virtual stages) per stage, for the `interleaved` schedule."""
 
     @model_validator(mode="after")
     def _check(self) -> Bubble:
         if self.schedule == "interleaved" and self.chunks is None:
-            raise FieldError("chunks", "required for schedule 'interleaved': model pieces per stage")
+            raise FieldError("chunks", "required for schedule 'interleaved': model chunks per stage")
         if self.schedule != "interleaved" and self.chunks not in (None, 1):
             raise FieldError("chunks", f"expected 1 for schedule '{self.schedule}', got {self.chunks}")
         return self
 
     def predictions(self) -> Predictions:
-        return {"fraction": lambda: pace.bubble_fraction(self.stages, self.microbatches, self.chunks or 1)}
+        return {
+            "fraction": lambda: throughput.bubble_fraction(self.stages, self.microbatches, self.chunks or 1)
+        }

@@ -1,4 +1,4 @@
-"""The kinds of case that ask the whole planner, search and simulator included."""
+"""Kinds of case that run the full planner, including the search and the simulator."""
 
 from __future__ import annotations
 
@@ -20,18 +20,16 @@ from moe_fragment.topology import Topology
 
 
 class _JobInputs(Inputs):
-    """A job, as `plan --model` takes it."""
+    """Case inputs that define a training job."""
 
     model: Shape
     seq: Count
-    """Tokens per sequence."""
     batch: Count
-    """Sequences per step, over all accelerators."""
     dtype: CaseInsensitive[Literal["bf16", "fp16", "fp8"]] = "bf16"
     tokens: Positive | None = None
 
     def _plan(self, form: dict[str, Any], field: str, only: tuple[str, ...] = ()) -> Plan:
-        """The plan on a topology or some of its clusters; what is wrong with the topology is blamed on ``field``."""
+        """Plan on the topology `form`, or on its clusters `only`. Topology errors are reported under `field`."""
         if self.tokens is not None and self.tokens < self.seq * self.batch:
             raise FieldError("tokens", f"expected at least one step of {self.seq * self.batch} tokens")
         job = Job(
@@ -52,15 +50,14 @@ class _JobInputs(Inputs):
 
 
 class Rate(_JobInputs):
-    """Training on one cluster: how fast the best plan is."""
+    """The throughput of the best plan on a single cluster."""
 
     gpu: str
-    """The accelerator, as the catalogue or people call it."""
     gpus: Count
     gpus_per_node: Count = 8
-    """That are joined as those of a machine are: of a rack of GB200 up to 72."""
+    """GPUs per NVLink domain: up to 72 in a GB200 rack."""
     gbps: Positive = 400.0
-    """Each accelerator to other machines, over a network that is made for collectives."""
+    """Inter-node bandwidth per accelerator, on a network optimized for collectives."""
 
     def predictions(self) -> Predictions:
         cluster = {
@@ -79,37 +76,37 @@ class Rate(_JobInputs):
 
 
 class WholePlan(_JobInputs):
-    """A job on a topology: what the best plan takes, and whether the plan agrees with itself."""
+    """The performance of the best plan on a topology, and consistency checks of the search."""
 
     topology: dict[str, Any]
-    """As a topology's file has it."""
+    """The contents of a topology file."""
     clusters: list[str] = Field(default_factory=list)
-    """A choice of them, for ``listed_over_alone``."""
+    """The subset of clusters that `listed_over_alone` checks."""
 
     def predictions(self) -> Predictions:
-        found = functools.cache(lambda: self._plan(self.topology, "topology"))
+        result = functools.cache(lambda: self._plan(self.topology, "topology"))
 
         def full_over_asked() -> float:
-            """Seconds of a step of the batch that is said to be free, over those of the batch that was asked for."""
-            best = found().best
+            """Return the step time with the suggested full batch, relative to that with the requested batch."""
+            best = result().best
             full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
             job = best.job.model_copy(update={"batch": full.sequences})
             return predict(job, best.fleet, full).step_s / best.prediction.step_s
 
         def listed_over_alone() -> float:
-            """Time of `clusters` in the table of choices over that when only they are asked about."""
-            listed = next((row for row in found().choices if row.clusters == tuple(self.clusters)), None)
+            """Return the training time listed for `clusters`, relative to planning for only those clusters."""
+            listed = next((row for row in result().choices if row.clusters == tuple(self.clusters)), None)
             if listed is None:
-                known = "; ".join(", ".join(row.clusters) for row in found().choices)
-                raise FieldError("clusters", f"expected a choice that the plan lists ({known})")
+                known = "; ".join(", ".join(row.clusters) for row in result().choices)
+                raise FieldError("clusters", f"expected a subset that the plan lists ({known})")
             alone = self._plan(self.topology, "topology", listed.clusters).choices
-            own = next(row for row in alone if row.clusters == listed.clusters)
-            return own.useful_tokens_per_s / listed.useful_tokens_per_s
+            standalone = next(row for row in alone if row.clusters == listed.clusters)
+            return standalone.useful_tokens_per_s / listed.useful_tokens_per_s
 
         return {
-            "step_s": lambda: found().best.prediction.step_s,
-            "useful_tokens_per_s": lambda: found().best.useful_tokens_per_s,
-            "full_batch": lambda: found().best.full_batch,
+            "step_s": lambda: result().best.prediction.step_s,
+            "useful_tokens_per_s": lambda: result().best.useful_tokens_per_s,
+            "full_batch": lambda: result().best.full_batch,
             "full_over_asked": full_over_asked,
             "listed_over_alone": listed_over_alone,
         }

@@ -1,4 +1,4 @@
-"""A check as a table for people, and as one JSON object for programs."""
+"""Formats the results of `plan --check` as tables or JSON."""
 
 from __future__ import annotations
 
@@ -16,11 +16,9 @@ from moe_fragment.planning.check.run import Outcome, relative_error
 
 
 def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
-    """``{"cases": [...], "kinds": {KIND: {"passed", "total"}}, "problems": {ID: SENTENCE}}``.
+    """Return the results as `{"cases": [...], "kinds": {KIND: {"passed", "total"}}, "problems": {ID: MESSAGE}}`.
 
-    ``predicted`` and ``expected`` of a case map the same names to numbers, ``error`` is the relative error of the
-    value furthest off (None if zero was expected and missed). A case that could not be evaluated has predicted nothing
-    and is among the problems.
+    A case that could not be evaluated has no predictions and is listed under `problems`.
     """
     return {
         "cases": [
@@ -42,18 +40,18 @@ def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
 
 
 def by_kind(outcomes: Sequence[Outcome]) -> dict[str, tuple[int, int]]:
-    """How many cases passed, of how many, for each kind in the order of the file."""
+    """Count the passed and total cases of each kind, in file order."""
     total = Counter(outcome.case.kind for outcome in outcomes)
     passed = Counter(outcome.case.kind for outcome in outcomes if outcome.passed)
     return {kind: (passed[kind], number) for kind, number in total.items()}
 
 
 def print_check(outcomes: Sequence[Outcome], console: Console | None = None) -> None:
-    """Print a line per value, by kind; then how many of each kind passed, then why any could not be evaluated."""
+    """Print a table per kind of case, the pass counts, and the errors of invalid cases."""
     console = console or Console(emoji=False)
     kinds = by_kind(outcomes)
     for kind in kinds:
-        _print_kind([each for each in outcomes if each.case.kind == kind and not each.problem], console)
+        _print_kind([entry for entry in outcomes if entry.case.kind == kind and not entry.problem], console)
     summary = Table(title="By kind")
     summary.add_column("kind")
     summary.add_column("passed", justify="right")
@@ -62,17 +60,19 @@ def print_check(outcomes: Sequence[Outcome], console: Console | None = None) -> 
     summary.add_section()
     summary.add_row("all", f"{sum(outcome.passed for outcome in outcomes)} of {len(outcomes)}")
     console.print(summary)
-    alike: dict[str, list[Outcome]] = {}
+    by_problem: dict[str, list[Outcome]] = {}
     for outcome in outcomes:
         if outcome.problem:
-            alike.setdefault(outcome.problem.replace(f"case {outcome.case.id!r}", ""), []).append(outcome)
-    for first, *others in alike.values():
-        more = f" (and {len(others)} more alike, up to {others[-1].case.id!r})" if others else ""
+            by_problem.setdefault(outcome.problem.replace(f"case {outcome.case.id!r}", ""), []).append(
+                outcome
+            )
+    for first, *others in by_problem.values():
+        more = f" (and {len(others)} similar, up to {others[-1].case.id!r})" if others else ""
         console.print(f"[bold red]Not evaluated[/]: {escape(first.problem + more)}")
 
 
 def _print_kind(outcomes: Sequence[Outcome], console: Console) -> None:
-    """Cases of one kind. What they all share, the value's name or the tolerance, stands in the title."""
+    """Print the table for one kind of case. A value name or tolerance that all cases share moves to the title."""
     if not outcomes:
         return
     names = {name for outcome in outcomes for name in outcome.predicted}

@@ -1,10 +1,10 @@
-"""Evaluate a case file: predict every expected value by the formula of its kind, and compare."""
+"""Evaluates a case file by comparing predictions with the expected values."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import ValidationError
@@ -35,61 +35,45 @@ KINDS: dict[str, type[kinds.Inputs]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """One case, evaluated or found to be none."""
+    """The result of evaluating one case."""
 
     case: Case | Unreadable
-    """What was asked."""
     predicted: dict[str, float]
-    """Predictions under the names of the case's expected values; empty if there is a problem."""
+    """Predictions, keyed like the case's expected values. Empty if the case is invalid."""
     passed: bool
-    """Whether all of them are within the tolerance."""
     problem: str = ""
-    """Why the case cannot be evaluated, in a sentence that names file, case and field; empty if it can."""
+    """The error message of an invalid case, or an empty string."""
 
     @property
     def error(self) -> float | None:
-        """Predicted over expected, less one, of the value furthest off; None if zero was expected and missed, or
-        nothing predicted."""
+        """The signed relative error of the worst prediction. None if it is infinite or nothing was predicted."""
         errors = [relative_error(value, self.case.expected[name]) for name, value in self.predicted.items()]
         worst = max(errors, key=abs, default=math.inf)
         return worst if math.isfinite(worst) else None
 
 
 def check_file(path: str | Path) -> list[Outcome]:
-    """Evaluate every case of a case file, in its order.
+    """Evaluate every case of a case file, in order.
 
-    A case with an unknown kind, a missing or unknown field, a wrong type or a number that makes no sense has a
-    ``problem`` and does not pass; the others are evaluated all the same.
+    An invalid case fails with a `problem` message and does not affect the others. A wrong prediction never raises.
 
     Raises:
-        ConfigError: a file that is no case file, or without a single case that can be evaluated; one sentence that
-            names the file and what is wrong first. A prediction that misses is no error.
+        ConfigError: the file is not a case file, or none of its cases is valid.
     """
-    predicted: list[tuple[Case, dict[str, float]]] = []
-    problems: dict[str, str] = {}
-    found = read_cases(path)
-    for case in found:
-        if isinstance(case, Unreadable):
-            continue
-        try:
-            predicted.append((case, _predict(case, f"{path}: case {case.id!r}")))
-        except ConfigError as error:
-            problems[case.id] = str(error)
-    values = {case.id: each for case, each in predicted}
-    outcomes = [
-        Outcome(case=case, predicted=values[case.id], passed=_passes(case, values[case.id], predicted))
-        if isinstance(case, Case) and case.id in values
-        else Outcome(
-            case=case,
-            predicted={},
-            passed=False,
-            problem=case.problem if isinstance(case, Unreadable) else problems[case.id],
-        )
-        for case in found
-    ]
-    if not predicted:
+    outcomes: list[Outcome] = []
+    for case in read_cases(path):
+        values, problem = dict[str, float](), case.problem if isinstance(case, Unreadable) else ""
+        if isinstance(case, Case):
+            try:
+                values = _predict(case, f"{path}: case {case.id!r}")
+            except ConfigError as error:
+                problem = str(error)
+        outcomes.append(Outcome(case=case, predicted=values, passed=False, problem=problem))
+    valid = [(o.case, o.predicted) for o in outcomes if isinstance(o.case, Case) and not o.problem]
+    if not valid:
         raise ConfigError(outcomes[0].problem)
-    return outcomes
+    passed = {case.id for case, values in valid if _passes(case, values, valid)}
+    return [replace(o, passed=not o.problem and o.case.id in passed) for o in outcomes]
 
 
 def _predict(case: Case, where: str) -> dict[str, float]:
@@ -150,7 +134,7 @@ def _order(one: float, other: float) -> int:
 
 
 def relative_error(predicted: float, expected: float) -> float:
-    """Predicted over expected, less one; infinite if zero was expected and missed."""
+    """Return `predicted / expected - 1`. A nonzero prediction of an expected zero gives infinity."""
     if expected == 0:
         return 0.0 if predicted == 0 else math.inf
     return predicted / expected - 1

@@ -1,4 +1,4 @@
-"""What counts as right: a percentage, an absolute difference, an interval, a cell of a grid, or the order of cases."""
+"""Tolerances of case files: relative, absolute, interval, grid cells and ranking."""
 
 from __future__ import annotations
 
@@ -8,56 +8,48 @@ from dataclasses import dataclass
 from typing import Protocol
 
 COUNT_TOLERANCE = 1e-3
-"""Relative difference allowed for further values of a case whose tolerance is an interval: they are exact counts."""
+"""Relative tolerance for all values after the first in a case with an interval tolerance. They are exact counts."""
 
 _NUMBER = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 
 
 class Tolerance(Protocol):
-    """Decides whether a prediction is right."""
+    """Decides whether a prediction is close enough to the expected value."""
 
     def comparable(self, predicted: float) -> float:
-        """The prediction as the source would have printed it."""
+        """Round the prediction as the published source would. By default, it is unchanged."""
+        return predicted
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
-        """Whether a comparable prediction is near enough; ``first``: of the case's first expected value."""
+        """Return whether the prediction is acceptable. `first` marks the case's first expected value."""
 
 
 @dataclass(frozen=True)
-class Percentage:
-    """``30%``: relative to the expected value."""
+class Percentage(Tolerance):
+    """A tolerance relative to the expected value, written as `30%`."""
 
     fraction: float
-
-    def comparable(self, predicted: float) -> float:
-        return predicted
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
         return abs(predicted - expected) <= self.fraction * abs(expected)
 
 
 @dataclass(frozen=True)
-class Absolute:
-    """``0.005``: in the unit of the value."""
+class Absolute(Tolerance):
+    """An absolute tolerance in the value's unit, written as `0.005`."""
 
     difference: float
-
-    def comparable(self, predicted: float) -> float:
-        return predicted
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
         return abs(predicted - expected) <= self.difference
 
 
 @dataclass(frozen=True)
-class WithinInterval:
-    """``[0.0161,0.02625]``: of the first expected value; the others are counts."""
+class WithinInterval(Tolerance):
+    """An interval such as `[1,2]` for a case's first value. Further values must match within `COUNT_TOLERANCE`."""
 
     low: float
     high: float
-
-    def comparable(self, predicted: float) -> float:
-        return predicted
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
         if first:
@@ -66,8 +58,8 @@ class WithinInterval:
 
 
 @dataclass(frozen=True)
-class Cells:
-    """``1 cell of logspace(-1,3,50)``: the source tried only the points of a grid, and printed the first that did."""
+class Cells(Tolerance):
+    """A tolerance in grid points, written as `1 cell of logspace(-1,3,50)`, for results of a grid search."""
 
     cells: int
     low_exponent: float
@@ -77,7 +69,7 @@ class Cells:
     def comparable(self, predicted: float) -> float:
         if predicted <= 0:
             return predicted
-        # Bisection leaves a prediction a millionth above the grid point it means.
+        # Bisection can overshoot a grid point by one part in a million.
         index = max(0, math.ceil(self._index(predicted) - 1e-4))
         return self._point(index) if index < self.points else predicted
 
@@ -96,22 +88,15 @@ class Cells:
 
 
 @dataclass(frozen=True)
-class Ranking:
-    """``ranking``: only the order among cases that share a prefix must hold; decided where all cases are known."""
-
-    def comparable(self, predicted: float) -> float:
-        return predicted
+class Ranking(Tolerance):
+    """Requires only the right order among cases with a common prefix. `check_file` compares the cases."""
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
         return True
 
 
 def parse_tolerance(text: object) -> Tolerance:
-    """The tolerance that a case file wrote: ``5%``, ``0.005``, ``[1,2]``, ``1 cell of logspace(-1,3,50)``, ``ranking``.
-
-    Raises:
-        ValueError: anything else, a negative number, an empty interval, a grid of fewer than two points.
-    """
+    """Parse a tolerance such as `5%`, `0.005`, `[1,2]`, `1 cell of logspace(-1,3,50)` or `ranking`."""
     plain = "".join(str(text).split())
     if plain == "ranking":
         return Ranking()

@@ -1,4 +1,4 @@
-"""The kinds of case about whole training runs: throughput, and what a run costs."""
+"""Kinds of case for the throughput and cost of complete training runs."""
 
 from __future__ import annotations
 
@@ -10,31 +10,30 @@ from pydantic import model_validator
 from moe_fragment.planning.catalogue import Accelerator, accelerators, find_accelerator
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.planning.check.kinds import Inputs, Predictions
-from moe_fragment.planning.cost_model import throughput as pace
+from moe_fragment.planning.cost_model import throughput
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.schema import Count, FieldError, NonNegative, Positive, Share, Whole
 
 
 class Throughput(Inputs):
-    """A measured step: what it says about the accelerators."""
+    """Throughput and MFU derived from a measured step time."""
 
     model: Shape
     gpu: str | None = None
-    """The accelerator, as the catalogue or people call it, such as ``h100``; only ``mfu`` needs it."""
+    """The accelerator's catalogue name or alias, such as `h100`. Needed only for `mfu`."""
     gpus: Count
     seq: Count
     """Tokens per sequence."""
     batch: Count
-    """Sequences per step, over all accelerators."""
     layout: str = ""
-    """How the model was split, for the reader: it shows in ``step_s``."""
+    """A free-form description of the parallelism. It does not affect predictions."""
     step_s: Positive
 
     def predictions(self) -> Predictions:
-        tokens = pace.tokens_per_s(self.batch, self.seq, self.step_s)
+        tokens = throughput.tokens_per_s(self.batch, self.seq, self.step_s)
 
         def flops() -> float:
-            return pace.flops_per_gpu(training_flops_per_token(self.model, self.seq), tokens, self.gpus)
+            return throughput.flops_per_gpu(training_flops_per_token(self.model, self.seq), tokens, self.gpus)
 
         return {
             "tflops_per_gpu": lambda: flops() / 1e12,
@@ -50,40 +49,37 @@ FIELD_ALIASES = {
     "seq": ("sequence_length",),
     "usd_per_gpu_hour": ("usd_per_gpu_h", "usd_per_hour", "price_usd_per_gpu_hour"),
 }
-"""What else fields of a training's cost are called, as reports differ more here than elsewhere."""
+"""Alternative names of `TrainingCost` fields, because published reports name them differently."""
 
 
 class TrainingCost(Inputs):
-    """A training run: accelerator hours from what is known of it, and what they cost.
+    """The GPU hours and price of a training run.
 
-    Hours are what `WAYS` says, or follow from ``tokens``, the model (``model`` or ``active_params``) and its speed
-    (``tflops_per_gpu``, or ``gpu`` and ``mfu``).
+    Hours come from `GPU_HOUR_FORMULAS` if one applies. Otherwise they follow from `tokens`, the model size (`model`
+    or `active_params`) and the speed (`tflops_per_gpu`, or `gpu` and `mfu`).
     """
 
     gpu_hours: Positive | None = None
     tokens: Positive | None = None
     gpu_hours_per_trillion_tokens: Positive | None = None
     gpus: Count | None = None
-    """How many accelerators."""
     days: Positive | None = None
-    """Days from the beginning to the end."""
     steps: Count | None = None
     step_s: Positive | None = None
     tokens_per_s: Positive | None = None
-    """Tokens per second of all accelerators."""
     model: Shape | None = None
     active_params: Positive | None = None
-    """Parameters at work per token, instead of ``model``."""
+    """Active parameters per token, as an alternative to `model`."""
     seq: Whole = 0
-    """Tokens per sequence, for attention; 0 leaves it out. Only with ``model``."""
+    """Sequence length for attention FLOPs; 0 omits them. Requires `model`."""
     tflops_per_gpu: Positive | None = None
     """Model TFLOP/s that one accelerator reaches."""
     gpu: str | None = None
-    """The accelerator as in `Throughput`, for ``mfu`` and for the price when none is given."""
+    """The accelerator's catalogue name or alias, used for `mfu` and the default price."""
     mfu: Share | None = None
-    """Share of the data sheet's dense bf16 rate that is reached."""
+    """Model FLOPs utilisation, relative to the data sheet's dense bf16 rate."""
     usd_per_gpu_hour: NonNegative | None = None
-    """Default the lowest on-demand price of ``gpu``."""
+    """Price per GPU hour. Defaults to the lowest on-demand price of `gpu`."""
 
     @model_validator(mode="before")
     @classmethod
@@ -96,14 +92,14 @@ class TrainingCost(Inputs):
     @model_validator(mode="after")
     def _check(self) -> TrainingCost:
         if self.seq and self.model is None:
-            raise FieldError("seq", "expected nothing without model")
+            raise FieldError("seq", "has no effect without model; remove it or set model")
         self._hours()
         return self
 
     def predictions(self) -> Predictions:
         return {
             "gpu_hours": self._hours,
-            "usd": lambda: pace.rent_usd(self._hours(), self._usd_per_hour()),
+            "usd": lambda: throughput.rent_usd(self._hours(), self._usd_per_hour()),
             "days": lambda: self._hours() / self._gpus() / 24,
         }
 
@@ -113,18 +109,18 @@ class TrainingCost(Inputs):
             if None not in values:
                 return hours(*values)
         if self.tokens is None:
-            raise FieldError("tokens", "required when gpu_hours is not given, nor gpus with days")
+            raise FieldError("tokens", "required unless gpu_hours, or both gpus and days, are given")
         if (self.model is None) == (self.active_params is None):
-            raise FieldError("active_params", "expected it or model, and not both")
+            raise FieldError("active_params", "set exactly one of active_params and model")
         if (self.tflops_per_gpu is None) == (self.mfu is None):
-            raise FieldError("tflops_per_gpu", "expected it or mfu, and not both")
+            raise FieldError("tflops_per_gpu", "set exactly one of tflops_per_gpu and mfu")
         per_token = 6 * (self.active_params or 0.0)
         if self.model is not None:
             per_token = training_flops_per_token(self.model, self.seq)
         speed = (self.tflops_per_gpu or 0.0) * 1e12
         if self.mfu is not None:
             speed = _accelerator(self.gpu).dense_flops("bf16") * self.mfu
-        return pace.gpu_hours(self.tokens, per_token, speed)
+        return throughput.gpu_hours(self.tokens, per_token, speed)
 
     def _usd_per_hour(self) -> float:
         if self.usd_per_gpu_hour is not None:
@@ -135,7 +131,7 @@ class TrainingCost(Inputs):
 
     def _gpus(self) -> int:
         if self.gpus is None:
-            raise FieldError("gpus", "required for the time from beginning to end")
+            raise FieldError("gpus", "required to predict the duration in days")
         return self.gpus
 
 
@@ -146,18 +142,18 @@ GPU_HOUR_FORMULAS: Mapping[tuple[str, ...], Callable[..., float]] = {
     ("gpus", "steps", "step_s"): lambda gpus, steps, step_s: gpus * steps * step_s / 3600,
     ("gpus", "tokens", "tokens_per_s"): lambda gpus, tokens, rate: gpus * tokens / rate / 3600,
 }
-"""Accelerator hours from fields that are all given, the most direct first; what else is given is context."""
+"""Formulas for GPU hours, keyed by the fields that they need. The first one with all its fields set is used."""
 
 
 def _accelerator(name: str | None) -> Accelerator:
     if name is None:
-        raise FieldError("gpu", "required for a share of its peak (mfu)")
-    found = _row(name)
-    if "bf16" in found.lacks:
+        raise FieldError("gpu", "required to use or predict mfu")
+    accelerator = _row(name)
+    if "bf16" in accelerator.lacks:
         raise FieldError(
-            "gpu", f"'{name}' has no bf16 arithmetic, so a share of its bf16 rate (mfu) means nothing"
+            "gpu", f"'{name}' has no bf16 arithmetic, so its mfu is undefined; use tflops_per_gpu"
         )
-    return found
+    return accelerator
 
 
 def _price(name: str) -> float:

@@ -1,8 +1,8 @@
-"""Bytes of activations that a layer keeps for its backward, per token and per expert row.
+"""Activation memory that a layer saves for its backward pass.
 
-Counted as Korthikanti et al. do (arXiv:2205.05198, section 4.1: 34 s b h and 5 a s^2 b per layer), but for what these
-models are: RMS norms that compute in fp32, grouped queries, gated feed-forward blocks, no dropout, and attention that
-keeps no scores (FlashAttention, torch's SDPA), so that nothing grows with the square of the sequence.
+The count follows Korthikanti et al. (arXiv:2205.05198, section 4.1), adapted to fp32 RMSNorm, grouped-query
+attention, gated feed-forward blocks, no dropout, and fused attention that saves no score matrix. Below, b is
+`itemsize`, the bytes per element; D is the hidden size and I the inner width.
 """
 
 from __future__ import annotations
@@ -12,66 +12,59 @@ from typing import Literal
 from moe_fragment.planning.shape import ModelShape
 
 ITEM_BYTES: dict[Literal["bf16", "fp16", "fp32"], int] = {"bf16": 2, "fp16": 2, "fp32": 4}
-"""Bytes of a number while computing."""
+"""Bytes per element of each compute dtype."""
 
 
-def _norm(width: int, item: int) -> float:
-    """An RMS norm keeps its input in fp32, the normed vector, and what it hands to the next product."""
-    return width * (4 + 2 * item)
+def _norm(width: int, itemsize: int) -> float:
+    """Return the bytes per token that RMSNorm saves: its fp32 input, the normalized vector and its output."""
+    return width * (4 + 2 * itemsize)
 
 
-def attention_bytes(shape: ModelShape, item: int) -> float:
-    """Bytes per token: queries, keys, values, the result, one fp32 number per head, and what norms in between keep."""
+def attention_bytes(shape: ModelShape, itemsize: int) -> float:
+    """Return the bytes per token that attention saves: Q, K, V, the output, one fp32 per head, and inner norms."""
     if shape.attention == "mla":
         queries = shape.num_heads * (shape.qk_nope + shape.qk_rope)
         values = shape.num_heads * shape.v_head_dim
-        norms = _norm(shape.kv_lora_rank, item) + (
-            _norm(shape.q_lora_rank, item) if shape.q_lora_rank else 0.0
+        norms = _norm(shape.kv_lora_rank, itemsize) + (
+            _norm(shape.q_lora_rank, itemsize) if shape.q_lora_rank else 0.0
         )
-        return item * (2 * queries + 2 * values) + 4 * shape.num_heads + norms
+        return itemsize * (2 * queries + 2 * values) + 4 * shape.num_heads + norms
     queries, keys = shape.num_heads * shape.head_width, shape.num_kv_heads * shape.head_width
-    norms = (4 + item) * (queries + keys) if shape.qk_norm != "none" else 0.0
-    return item * (2 * queries + 2 * keys) + 4 * shape.num_heads + norms
+    norms = (4 + itemsize) * (queries + keys) if shape.qk_norm != "none" else 0.0
+    return itemsize * (2 * queries + 2 * keys) + 4 * shape.num_heads + norms
 
 
-def dense_layer_bytes(shape: ModelShape, item: int) -> float:
-    """Bytes per token of a layer without experts: norms, attention, and of the gated block gate, up, their activation
-    and product.
+def _common_bytes(shape: ModelShape, itemsize: int) -> float:
+    return shape.norms_per_layer * _norm(shape.hidden_size, itemsize) + attention_bytes(shape, itemsize)
 
-    Args:
-        item: bytes of a number.
+
+def dense_layer_bytes(shape: ModelShape, itemsize: int) -> float:
+    """Return the activation bytes per token of a dense layer.
+
+    The sum is `D (4 + 2 b)` per norm, attention, and `4 b I` for gate, up, activation and their product.
     """
-    return (
-        shape.norms_per_layer * _norm(shape.hidden_size, item)
-        + attention_bytes(shape, item)
-        + item * 4 * (shape.intermediate_size or 0)
-    )
+    return _common_bytes(shape, itemsize) + itemsize * 4 * (shape.intermediate_size or 0)
 
 
-def sparse_layer_bytes(shape: ModelShape, item: int) -> float:
-    """Bytes per token of a layer with experts, apart from rows: norms, attention, router (fp32 logits and scores;
-    weight and id of each choice), shared experts."""
+def sparse_layer_bytes(shape: ModelShape, itemsize: int) -> float:
+    """Return the activation bytes per token of an MoE layer, excluding routed experts.
+
+    The sum covers norms, attention, shared experts and the router (8 bytes per expert and 12 per selected expert).
+    """
     router = 8 * shape.num_experts + 12 * shape.top_k
-    return (
-        shape.norms_per_layer * _norm(shape.hidden_size, item)
-        + attention_bytes(shape, item)
-        + router
-        + item * 4 * shape.shared_intermediate_size
-    )
+    return _common_bytes(shape, itemsize) + router + itemsize * 4 * shape.shared_intermediate_size
 
 
-def row_bytes(shape: ModelShape, item: int) -> float:
-    """Bytes per (token, expert) row: the gathered vector, gate, up, activation, product, and the answer before it is
-    weighted."""
-    return item * (2 * shape.hidden_size + 4 * (shape.moe_intermediate_size or 0))
+def row_bytes(shape: ModelShape, itemsize: int) -> float:
+    """Return the activation bytes per (token, expert) pair, `b (2 D + 4 I)`: input, output and the gated block."""
+    return itemsize * (2 * shape.hidden_size + 4 * (shape.moe_intermediate_size or 0))
 
 
-def delayed_wgrad_bytes(shape: ModelShape, item: int) -> float:
-    """Bytes per row that its weights' gradients need: the gathered vector, the product, and the gradients of gate, up
-    and answer."""
-    return item * (2 * shape.hidden_size + 3 * (shape.moe_intermediate_size or 0))
+def delayed_wgrad_bytes(shape: ModelShape, itemsize: int) -> float:
+    """Return the bytes kept per (token, expert) pair while its weight gradient is delayed, `b (2 D + 3 I)`."""
+    return itemsize * (2 * shape.hidden_size + 3 * (shape.moe_intermediate_size or 0))
 
 
-def checkpointed_bytes(shape: ModelShape, item: int) -> float:
-    """Bytes per token of a checkpointed layer: its input, and the choices that the recompute replays."""
-    return item * shape.hidden_size + 8 * shape.top_k
+def checkpointed_bytes(shape: ModelShape, itemsize: int) -> float:
+    """Return the bytes per token that a checkpointed layer saves: its input and the routing decisions to replay."""
+    return itemsize * shape.hidden_size + 8 * shape.top_k

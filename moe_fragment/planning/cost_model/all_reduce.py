@@ -1,7 +1,7 @@
-"""Seconds and bytes of an all-reduce: a ring over NCCL or gloo, a hierarchy of rings, and other ways to sum copies.
+"""Time and traffic of ring all-reduce (NCCL and gloo), hierarchical all-reduce and parameter servers.
 
-A ring moves ``2 (n - 1) / n`` of the vector through every node, each way (Patarasuk and Yuan 2009). What differs is
-what a round trip costs: NCCL keeps many pieces under way, gloo two.
+The backends differ in their sensitivity to latency: NCCL keeps many chunks in flight, gloo only two. Fitted
+constants use one measurement each from tc_cluster_setting (allreduce.md), unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -13,44 +13,41 @@ from moe_fragment.planning.cost_model.network import GLOO_CEILING_BYTES_PER_S, W
 Backend = Literal["nccl", "gloo"]
 
 NCCL_DELAYS = 4.5
-"""One-way delays that an NCCL all-reduce takes beyond serialisation, for any number of nodes. Fitted on one row
-(4 nodes, 128 MiB, 10 ms, 1 Gbit/s: 1.669 s; tc_cluster_setting, allreduce.md); the rows of 8 and 16 nodes and
-of 5 and 1 ms were not used and show 4.2 to 5.6."""
+"""One-way latencies that an NCCL all-reduce adds to its transmission time, for any node count. Fitted on 4
+nodes, 128 MiB, 10 ms, 1 Gbit/s (1.669 s); the other measurements give 4.2 to 5.6."""
 
 NCCL_WINDOW_BYTES = 5.2e6
-"""Payload that a node of an NCCL ring has under way. Fitted on one row (4 nodes, 256 MB, 50 ms, 1 Gbit/s: 7.57 s;
-tc_cluster_setting, Simulate_DP.md), which holds a training loop's own work, so that it may be more; below a round trip
-of 40 ms at 1 Gbit/s it limits nothing."""
+"""Bytes in flight per node of an NCCL ring; no limit below 40 ms RTT at 1 Gbit/s. Fitted on 4 nodes, 256 MB, 50
+ms, 1 Gbit/s (7.57 s; Simulate_DP.md). That time includes training-loop overhead, so the true window may be
+larger."""
 
 GLOO_WINDOW_BYTES = 2.01e6
-"""Payload that a node of a gloo ring has under way: two pieces of 1 MiB, less 4 %. Fitted on one row (8 nodes, 256 MiB,
-5 ms, 2 Gbit/s: 3.562 s; tc_cluster_setting, allreduce.md)."""
+"""Bytes in flight per node of a gloo ring: two 1 MiB chunks minus 4 %. Fitted on 8 nodes, 256 MiB, 5 ms, 2
+Gbit/s (3.562 s)."""
 
 GLOO_ADDED_BYTES_PER_S = 1.75e9
-"""Speed at which gloo adds a piece that has come, before it asks for another. Fitted on one row (4 nodes, 256 MiB,
-1 ms, 5 Gbit/s: .959 s; the same)."""
+"""Rate at which gloo sums a received chunk. Fitted on 4 nodes, 256 MiB, 1 ms, 5 Gbit/s (0.959 s)."""
 
 FABRIC_LATENCY_S = 0.38e-3
-"""Fixed seconds of a hierarchical all-reduce inside a data centre. Fitted on the 1, 2 and 4 MiB rows of the
-NCCL sweep over 4 nodes of 8 B200 (378, 391 and 430 us)."""
+"""Fixed latency of a hierarchical all-reduce in a data centre. Fitted on an NCCL sweep over 4 nodes of 8 B200 at
+1, 2 and 4 MiB (378, 391 and 430 us)."""
 
 
 def ring_bytes(size_bytes: float, nodes: int) -> float:
-    """Payload bytes each node sends (and receives) to all-reduce ``size_bytes`` over ``nodes``."""
+    """Return the bytes that each node sends in a ring all-reduce: `2 (n - 1) / n * size` (Patarasuk and Yuan 2009)."""
     return 2 * (nodes - 1) / nodes * size_bytes
 
 
 def ring_time(
     backend: Backend, size_bytes: float, nodes: int, bandwidth_bytes_per_s: float, one_way_s: float
 ) -> float:
-    """Seconds of a ring all-reduce between nodes with one link each way; one node takes no time.
+    """Estimate the seconds of a ring all-reduce, given each link's bandwidth and one-way latency.
 
-    NCCL: serialisation, or a round trip per ``NCCL_WINDOW_BYTES`` if that is longer, plus ``NCCL_DELAYS`` delays.
-    gloo: see ``_gloo_ring_time``.
-
-    Args:
-        bandwidth_bytes_per_s: of each node's link, one direction.
-        one_way_s: delay between any two neighbours, one way.
+    * NCCL: `max(bytes / rate, bytes * rtt / NCCL_WINDOW_BYTES) + NCCL_DELAYS * latency`. The window is TCP's; RDMA
+      has no such limit.
+    * gloo: `max(bytes / rate, bytes / rate / 2 + waits + bytes / GLOO_ADDED_BYTES_PER_S) + min(pair / rate, 2
+      rtt)`, where `pair = min(GLOO_WINDOW_BYTES, size / n)` and `waits = bytes * rtt / pair`.
+    * gloo with two nodes: `bytes / rate + waits`, capped at the time for three nodes.
     """
     if nodes == 1:
         return 0.0
@@ -63,11 +60,11 @@ def ring_time(
 
 
 def _gloo_ring_time(size_bytes: float, nodes: int, bandwidth_bytes_per_s: float, one_way_s: float) -> float:
-    """Two pieces are under way (``gloo/allreduce.cc``), each asked for when the one before the last has been added.
+    """Estimate the seconds of gloo's ring all-reduce, which keeps two chunks in flight (`gloo/allreduce.cc`).
 
-    So a pair takes a round trip, one piece's serialisation and the adding; or both pieces' serialisation, if that is
-    longer. Small vectors are two pieces per node, whatever their size. Between two nodes one stream carries both pieces
-    and questions, and a question waits behind a piece: nothing overlaps, up to what three nodes take.
+    A chunk is requested only after the one before the last has been summed. A pair therefore takes a round trip,
+    one transmission and the summation, or two transmissions if that is longer. Even small tensors have two chunks
+    per node. With two nodes, requests queue behind data on the same stream, so nothing overlaps.
     """
     rate, round_trip = min(bandwidth_bytes_per_s, GLOO_CEILING_BYTES_PER_S) / WIRE_OVERHEAD, 2 * one_way_s
     moved, pair = ring_bytes(size_bytes, nodes), min(GLOO_WINDOW_BYTES, size_bytes / nodes)
@@ -79,7 +76,7 @@ def _gloo_ring_time(size_bytes: float, nodes: int, bandwidth_bytes_per_s: float,
 
 
 def hierarchical_wan_bytes(size_bytes: float, nodes: int, gpus_per_node: int) -> float:
-    """Payload bytes each accelerator sends to other nodes: a ring of ``nodes`` over its share of the vector."""
+    """Return the inter-node bytes that each accelerator sends in a ring all-reduce of its shard."""
     return ring_bytes(size_bytes / gpus_per_node, nodes)
 
 
@@ -93,17 +90,10 @@ def hierarchical_time(
     backend: Backend = "nccl",
     one_way_s: float = 0.0,
 ) -> float:
-    """Seconds of reduce-scatter inside each node, all-reduce across, all-gather inside, one after another.
+    """Estimate the seconds of an intra-node reduce-scatter, an inter-node all-reduce and an intra-node all-gather.
 
-    A ring inside, a ring across over each accelerator's share, and ``FABRIC_LATENCY_S``.
-
-    Args:
-        intra_bytes_per_s: payload of each accelerator inside its node, one direction.
-        inter_bytes_per_s: payload of each accelerator to other nodes, one direction, while all of its node send.
-        one_way_s: delay between nodes, one way.
-
-    Phases are not overlapped, so that this is an upper bound for a library that pipelines them (NCCL's sweep from
-    512 MiB to 16 GiB takes 7 to 12 % less).
+    The phases and `FABRIC_LATENCY_S` add up. NCCL pipelines them, and is 7 to 12 % faster from 512 MiB to 16 GiB.
+    Both bandwidths are payload rates per accelerator while all send; `one_way_s` is the latency between nodes.
     """
     if nodes * gpus_per_node == 1:
         return 0.0
@@ -115,17 +105,17 @@ def hierarchical_time(
 
 
 SyncMethod = Literal["allreduce", "central_ps", "sharded_ps"]
-"""Ways to sum copies of a vector on all nodes."""
+"""Data-parallel sync methods: a ring all-reduce, or a central or sharded parameter server."""
 
 
 def sync_time(
     method: SyncMethod, size_bytes: float, nodes: int, bandwidth_bytes_per_s: float, one_way_s: float
 ) -> float:
-    """Seconds to give every node the sum of all copies.
+    """Estimate the seconds of one data-parallel sync (methods of tc_cluster_setting, Simulate_DP.md).
 
-    ``allreduce`` is one ring. ``sharded_ps`` (all-to-all, then all-gather) moves the same bytes in two collectives,
-    each with its own delays. ``central_ps`` (reduce, then broadcast, both chained) moves the whole vector through
-    every link twice. Source of the methods: tc_cluster_setting, Simulate_DP.md.
+    `allreduce` is one NCCL ring. `sharded_ps` (all-to-all, then all-gather) moves the same bytes with twice the
+    latency. `central_ps` (chained reduce, then broadcast) moves the whole tensor over every link twice. Use the
+    result only to rank methods: published times include training-loop overhead and are up to 1.7 times longer.
     """
     if nodes == 1:
         return 0.0

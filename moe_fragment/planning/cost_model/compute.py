@@ -1,9 +1,10 @@
-"""Seconds of compute of one rank, in parts that a simulator can place: trunk of a layer, expert rows, the two ends.
+"""Compute time of one rank, by model component.
 
-Model FLOPs over the rank's rate in matrix products: 2 per matrix parameter forward and causal attention, the count of
-`parameters.py` (forward and both backwards are its training FLOPs). Norms, gates, sorting and gathering move bytes
-instead, in proportion to the activations that a part keeps. So narrow models and small experts reach less of the peak
-than wide ones, and gain less from FP8. Not here: skewed loads, kernel launches.
+Matmuls are bound by FLOP/s. Norms, gating and token permutation are bound by memory bandwidth, in proportion to the
+saved activations. Narrow models and small experts therefore reach a lower MFU and gain less from FP8.
+
+Not modelled: kernel launches, small or skewed expert batches, FP8's savings in memory and traffic, and Muon's
+communication and fp64 mode. An offloaded optimizer is assumed not to overlap with compute, which is unverified.
 """
 
 from __future__ import annotations
@@ -27,59 +28,59 @@ from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import FieldError
 
 ADAM_BYTES = 28
-"""Bytes per parameter and step between accelerator and memory: gradient read, master and two moments read and written,
-all fp32; the weight that is written comes on top. A fused kernel's traffic: others take more passes."""
+"""Memory traffic per parameter of a fused Adam step: it reads the fp32 gradient, and reads and writes the master
+weight and both moments. Writing the compute-dtype weight is counted separately."""
 
 
 PASSES = 12.0
-"""Bytes that forward and backward move per byte of activations that is kept. Fitted, with `FP8_PASSES` and
-`sites.PRODUCT_SHARE`, on the 13 published rates of docs/data/planner/fitted.json (`python -m benchmarks.planning.compute_fit`)."""
+"""Memory traffic of forward and backward per byte of saved activations. Fitted with `FP8_PASSES` and
+`sites.PRODUCT_SHARE` on 13 published throughputs by `python -m benchmarks.planning.compute_fit`."""
 FP8_PASSES = 1.25
-"""How many times as many in FP8, whose operands are measured, scaled and cast. Fitted with `PASSES`."""
+"""Factor by which FP8 scaling and casting increase memory traffic. Fitted with `PASSES`."""
 
 HOST_UPDATE_S = 45e-9
-"""Seconds per offloaded parameter and step, one thread: its gradient measured and scaled, and torch's AdamW. Measured
-on 50 million parameters."""
+"""Single-thread seconds per offloaded parameter for gradient clipping and AdamW. Measured on 50M parameters."""
 HOST_BYTES_PER_S = 25e9
-"""Between an accelerator and its host: an assumption, four fifths of PCIe 4 x16."""
+"""Host-to-accelerator bandwidth, assumed to be 80 % of PCIe 4 x16."""
 
 
 class PartTimes(NamedTuple):
-    """Seconds of one part of a model; forward again where it is recomputed."""
+    """Forward and backward times of one model component, excluding recomputation."""
 
     forward_s: float
     activations_s: float
-    """Backward of activations: the gradient of what came in."""
+    """Backward time for input gradients (dgrad)."""
     parameters_s: float
-    """Backward of trainable parameters."""
+    """Backward time for weight gradients (wgrad)."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LayerTimes:
-    """What the tokens of one rank in one micro-batch take."""
+    """Compute times of one rank for one micro-batch, by model component."""
 
     trunk: PartTimes
-    """Attention, norms, router and shared experts of one layer with experts; 0 if there is none."""
+    """Time for the attention, norms, router and shared experts of one MoE layer."""
     shared: PartTimes
-    """The part of `trunk` that fills a wait for tokens: shared experts, but for gated ones, which come first."""
+    """The part of `trunk` that can overlap with communication: ungated shared experts. Gated ones run earlier."""
     dense: PartTimes
-    """One layer without experts; 0 if there is none."""
     expert_row: PartTimes
-    """One (token, expert) row of one layer."""
+    """Time for one (token, expert) pair."""
     ends: PartTimes
-    """Last norm, head and loss; the embedding's look-up is free."""
+    """Time for the final norm, output head and loss. The embedding lookup is free."""
     recomputes: bool
-    """Whether layers run forward again in backward; the ends never do."""
+    """Whether decoder layers are recomputed in backward. The output head never is."""
     optimizer_s: float
-    """One optimizer step, whatever the micro-batches; 0 where the accelerator's memory rate is unknown."""
+    """Time for one optimizer step. Its memory traffic is free if the memory bandwidth is unknown."""
 
     def stage_s(self, *, dense: int, sparse: int, rows: float, ends: bool) -> float:
-        """Forward and backward of a stage with so many layers, so many expert rows in each of the sparse ones."""
+        """Return the forward plus backward time of a stage with `rows` (token, expert) pairs per MoE layer."""
 
-        def whole(part: PartTimes) -> float:
+        def total_s(part: PartTimes) -> float:
             return sum(part) + self.recomputes * part.forward_s
 
-        layers = dense * whole(self.dense) + sparse * (whole(self.trunk) + rows * whole(self.expert_row))
+        layers = dense * total_s(self.dense) + sparse * (
+            total_s(self.trunk) + rows * total_s(self.expert_row)
+        )
         return layers + ends * sum(self.ends)
 
 
@@ -91,28 +92,22 @@ def layer_times(
     updated_parameters: float = 0.0,
     candidate: Candidate | None = None,
 ) -> LayerTimes:
-    """Seconds of a rank's parts.
+    """Estimate the compute time of each model component on one rank.
 
-    A measured `site.step_s_per_token` is spread over the parts by their FLOPs, such that the whole model with
-    ``top_k`` rows per token takes exactly that, recomputed or not as it was measured.
+    Per token, `matmul = 2 * parameters / flops` and `rest = attention FLOPs / flops + PASSES / 3 * saved bytes /
+    memory bandwidth`. Forward takes `matmul + rest`, input gradients `matmul + 2 rest`, and weight gradients
+    `matmul` (Kaplan et al., arXiv:2001.08361, section 2.1). Activation checkpointing adds one forward
+    (arXiv:2205.05198, section 5). A measured `site.step_s_per_token` replaces this model, and is divided among the
+    components by their FLOPs.
 
     Args:
-        job: model, sequence length, checkpointing.
-        site: where; its ``flops`` or ``step_s_per_token``, and ``memory_bytes_per_s``.
-        tokens: of one rank in one micro-batch.
-        updated_parameters: of one rank's optimizer, as `Memory` counts them.
-        candidate: whether it recomputes and offloads; None for as the job has it, and no offloading.
-
-    Source: Kaplan et al. (arXiv:2001.08361, section 2.1): a matrix costs as much in each of forward, backward of
-    activations and backward of parameters. Attention's scores have no parameters, but two inputs whose gradients are
-    needed. Korthikanti et al. (arXiv:2205.05198, section 5): full recompute adds a forward.
-
-    Raises:
-        FieldError: tokens or parameters below zero, rates that are not above it.
+        tokens: tokens per rank and micro-batch.
+        updated_parameters: number of parameters that this rank's optimizer updates.
+        candidate: selects checkpointing and offloading. None uses the job's checkpointing and no offloading.
     """
     for field, value in (("tokens", tokens), ("updated_parameters", updated_parameters)):
         if not 0 <= value < math.inf:
-            raise FieldError(field, f"expected a number from 0, got {value}")
+            raise FieldError(field, f"expected a finite non-negative number, got {value}")
     for field, rate in (("flops", site.flops), ("memory_bytes_per_s", site.memory_bytes_per_s)):
         if not rate > 0:
             raise FieldError(field, f"expected more than 0 for {site.name}, got {rate}")
@@ -126,54 +121,38 @@ def layer_times(
     if candidate is not None:
         recomputes = candidate.recomputes(job)
 
-    def times(tokens: float, second: float, byte_s: float = 0.0, fp8_s: float | None = None) -> LayerTimes:
-        """Seconds of a layer's parts at so many seconds per FLOP, per byte, and per FLOP of matrices in FP8."""
+    def times(tokens: float, flop_s: float, byte_s: float = 0.0, fp8_s: float | None = None) -> LayerTimes:
+        """Compute the component times from the seconds per FLOP, per byte and per FP8 matmul FLOP."""
 
         def part(
             parameters: int,
             trainable: float,
-            of: float,
-            kept: float,
+            rows: float,
+            saved: float,
             scores: float = 0.0,
             *,
             cast: bool = True,
         ) -> PartTimes:
-            each, passes = (fp8_s, FP8_PASSES * PASSES) if fp8_s and cast else (second, PASSES)
-            matrices = 2.0 * parameters * of * each
-            rest = of * (scores * second + passes / 3 * kept * byte_s) if parameters else 0.0
-            return PartTimes(matrices + rest, matrices + 2 * rest, 2.0 * trainable * of * each)
+            matmul_s, passes = (fp8_s, FP8_PASSES * PASSES) if fp8_s and cast else (flop_s, PASSES)
+            matrices = 2.0 * parameters * rows * matmul_s
+            rest = rows * (scores * flop_s + passes / 3 * saved * byte_s) if parameters else 0.0
+            return PartTimes(matrices + rest, matrices + 2 * rest, 2.0 * trainable * rows * matmul_s)
 
         optimizer_s = (ADAM_BYTES + item) / site.memory_bytes_per_s
         if candidate is not None and candidate.offload:
-            # Every micro-batch's gradients go to the host and come back to be added to; weights come back once.
+            # Gradients cross to the host and back in every micro-batch for accumulation; weights return once.
             crossing = 2 * GRADIENT_BYTES * candidate.micro_batches + item
             optimizer_s = crossing / HOST_BYTES_PER_S + HOST_UPDATE_S / site.host_speed
         if job.optimizer == "muon":
-            optimizer_s += orthogonalization_flops(shape) * second
+            optimizer_s += orthogonalization_flops(shape) * flop_s
+        sparse_bytes, dense_bytes = sparse_layer_bytes(shape, item), dense_layer_bytes(shape, item)
+        head, trained_head = counts.head_matrix + counts.last_norm, trained.head_matrix + trained.last_norm
         return LayerTimes(
-            trunk=part(
-                counts.one_sparse_layer,
-                trained.one_sparse_layer,
-                tokens,
-                sparse_layer_bytes(shape, item),
-                attention,
-            ),
+            trunk=part(counts.one_sparse_layer, trained.one_sparse_layer, tokens, sparse_bytes, attention),
             shared=part(shared, trained_shared, tokens, 0.0),
-            dense=part(
-                counts.one_dense_layer,
-                trained.one_dense_layer,
-                tokens,
-                dense_layer_bytes(shape, item),
-                attention,
-            ),
+            dense=part(counts.one_dense_layer, trained.one_dense_layer, tokens, dense_bytes, attention),
             expert_row=part(counts.one_expert, trained.one_expert, 1, row_bytes(shape, item)),
-            ends=part(
-                counts.head_matrix + counts.last_norm,
-                trained.head_matrix + trained.last_norm,
-                tokens,
-                item * shape.vocab_size,
-                cast=False,
-            ),
+            ends=part(head, trained_head, tokens, item * shape.vocab_size, cast=False),
             recomputes=recomputes,
             optimizer_s=updated_parameters * optimizer_s,
         )
@@ -186,12 +165,12 @@ def layer_times(
             "step_s_per_token", f"expected more than 0 for {site.name}, got {site.step_s_per_token}"
         )
     recomputed = job.activation_checkpointing if site.step_recomputed is None else site.step_recomputed
-    second = site.step_s_per_token / _token_s(shape, replace(times(1, 1), recomputes=recomputed))
-    return times(tokens, second)
+    flop_s = site.step_s_per_token / _token_s(shape, replace(times(1, 1), recomputes=recomputed))
+    return times(tokens, flop_s)
 
 
 def token_s(job: Job, site: Site) -> float:
-    """Seconds that one rank computes for a token, whatever its layout."""
+    """Return one rank's compute time per token for the whole model, ignoring parallelism."""
     return _token_s(job.model, layer_times(job, site, tokens=1))
 
 
@@ -201,20 +180,19 @@ def _token_s(shape: ModelShape, times: LayerTimes) -> float:
 
 
 def orthogonalization_flops(shape: ModelShape) -> float:
-    """FLOPs per parameter of a model for which Muon orthogonalises its matrices, in one step.
+    """Return the mean FLOPs per parameter of Muon's orthogonalization in one step.
 
-    Five times, an n x m matrix (n <= m) is multiplied with its own transpose, the n x n product with itself, and that
-    with the matrix: 4 n^2 m + 2 n^3 FLOPs.
+    Each of five Newton-Schulz iterations costs `4 n^2 m + 2 n^3` FLOPs for an n x m matrix with n <= m.
     """
     counts, width = count(shape), shape.hidden_size
 
-    def of(parameters: float, inner: int | None) -> float:
+    def flops(parameters: float, inner: int | None) -> float:
         small, large = sorted((width, inner or width))
         return parameters * 5 * (4 * small + 2 * small**2 / large)
 
     rest = counts.trunk - counts.embedding - counts.head - counts.attention
     return (
-        of(counts.attention, shape.num_heads * shape.head_width)
-        + of(counts.experts, shape.moe_intermediate_size)
-        + of(rest, shape.intermediate_size if shape.dense_layers else shape.shared_intermediate_size)
+        flops(counts.attention, shape.num_heads * shape.head_width)
+        + flops(counts.experts, shape.moe_intermediate_size)
+        + flops(rest, shape.intermediate_size if shape.dense_layers else shape.shared_intermediate_size)
     ) / counts.total

@@ -1,4 +1,4 @@
-"""What flows get of links they share, and how long the slowest of several messages is late. Pure functions."""
+"""Bandwidth sharing between concurrent flows, and the effect of jitter on a barrier."""
 
 from __future__ import annotations
 
@@ -13,19 +13,16 @@ def fair_shares(
     link_bytes_per_s: Mapping[Pair, float],
     egress_bytes_per_s: Mapping[int, float] | None = None,
 ) -> tuple[float, ...]:
-    """Bytes per second of each flow when all send at once: max-min fair, the limit of TCP flows with equal round trips.
+    """Return the max-min fair bandwidth of each concurrent flow, in bytes/s.
 
-    No flow can get more without taking from one that has no more than it. Found by filling all flows alike and
-    freezing those whose link, or whose cluster's way out, is full (progressive filling; Bertsekas and Gallager, Data
-    Networks, section 6.5.2).
+    Progressive filling raises all rates equally and fixes a flow once its link or its cluster's egress is saturated
+    (Bertsekas and Gallager, Data Networks, section 6.5.2). TCP converges to this if round-trip times are equal;
+    otherwise it favours the shorter ones.
 
     Args:
-        flows: (source, target) of each; equal ones share the link.
-        link_bytes_per_s: of each directed link that a flow takes; ``inf`` for one that is never the limit.
-        egress_bytes_per_s: of all links out of a cluster together; clusters that are not in it have no such limit.
-
-    Raises:
-        ValueError: a flow without its link, or a rate that is not above zero.
+        flows: the (source, target) of each flow.
+        link_bytes_per_s: the positive capacity of each directed link in use. May be `inf`.
+        egress_bytes_per_s: total outgoing capacity by cluster. Unlisted clusters are unlimited.
     """
     missing = [flow for flow in flows if flow not in link_bytes_per_s]
     if missing:
@@ -57,17 +54,9 @@ def fair_shares(
 
 
 def jitter_at_barrier(jitter_s: float, messages: int) -> float:
-    """Expected seconds by which the slowest of ``messages`` is late, each by a uniform delay from 0 to ``jitter_s``.
+    """Return the expected maximum of `messages` independent delays, each uniform between 0 and `jitter_s`.
 
-    All are below x with probability ``(x / j) ** n``, so that the expected maximum is the integral of
-    ``1 - (x / j) ** n`` from 0 to j: ``j n / (n + 1)``. One message is late by half the jitter, many by all of it.
-
-    Args:
-        jitter_s: of the link, zero or more.
-        messages: independent ones that something waits for; 0 are never late.
-
-    Raises:
-        ValueError: a negative number, or a jitter that is not finite.
+    The result is `jitter * n / (n + 1)`. Real delays have longer tails, and are correlated within a queue.
     """
     if not 0 <= jitter_s < math.inf:
         raise ValueError(f"jitter_s: expected a finite duration of zero or more, got {jitter_s}")

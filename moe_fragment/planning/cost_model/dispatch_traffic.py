@@ -1,4 +1,4 @@
-"""Trips of tokens to other clusters: how many there are, what one takes, and which part of them a budget allows."""
+"""Cross-cluster token traffic: how many tokens are dispatched, their size, and the effect of a traffic budget."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from moe_fragment.planning.layout import hit_probability
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
 ID_BYTES, WEIGHT_BYTES = 2, 4
-"""Bytes per chosen expert of a dispatched row: its id, and its routing weight (fp32)."""
+"""Bytes that a dispatched token carries per selected expert: the expert index and the fp32 routing weight."""
 _CONVERGENCE_RATIO = 1.005
-"""Ratio within which the length of a step and the budget that follows from it agree."""
+"""The fixed-point search for the step time stops when its bounds are within this ratio."""
 
 
 class TokenBytes(NamedTuple):
-    """Of the four ways of one trip; the first and the third lead away from the token's cluster."""
+    """Bytes per dispatched token in each phase. The token's own cluster sends `dispatch` and `combine_gradient`."""
 
     dispatch: float
     combine: float
@@ -32,7 +32,10 @@ class TokenBytes(NamedTuple):
 
 
 def token_bytes(job: Job, candidate: Candidate) -> TokenBytes:
-    """What one token's way to the experts of one cluster takes."""
+    """Return the bytes exchanged for one token with one remote cluster, in forward and backward.
+
+    Each phase carries one hidden vector. Dispatch adds expert indices and weights; its gradient adds weights.
+    """
     shape = job.model
     copied, summed = ROW_LEVELS[job.rows].row_bytes(shape.hidden_size, wire_bytes(1, candidate.row_codec))
     weights = shape.top_k * min(WEIGHT_BYTES, 2 * ITEM_BYTES[job.dtype])
@@ -40,25 +43,27 @@ def token_bytes(job: Job, candidate: Candidate) -> TokenBytes:
 
 
 def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndarray]:
-    """Per layer, in a step in which tokens travel: those asked for and those taken, [C, C] by source and target."""
+    """Return the requested and the budget-limited token dispatches per layer and step, each as [source, target]."""
     shape, clusters = job.model, len(candidate.batches)
-    travels = candidate.exchange == "tokens" and shape.num_experts
+    dispatches = candidate.exchange == "tokens" and shape.num_experts
     chance = [
-        _dispatch_probability(job, candidate, number) if travels else 0.0 for number in candidate.pinned
+        _dispatch_probability(job, candidate, number) if dispatches else 0.0 for number in candidate.pinned
     ]
-    asked = np.outer(candidate.batches, chance) * job.sequence_length * (1 - np.eye(clusters))
+    requested = np.outer(candidate.batches, chance) * job.sequence_length * (1 - np.eye(clusters))
     allowed = job.link_bytes or job.shared_bytes
     if allowed is None:
-        return asked, asked
-    one = token_bytes(job, candidate)
-    sent = asked * (one.dispatch + one.combine_gradient) + asked.T * (one.combine + one.dispatch_gradient)
+        return requested, requested
+    size = token_bytes(job, candidate)
+    sent = requested * (size.dispatch + size.combine_gradient) + requested.T * (
+        size.combine + size.dispatch_gradient
+    )
     sent *= shape.num_layers - shape.dense_layers
     part = np.minimum(1.0, np.array(allowed) * candidate.exchange_every / np.maximum(sent, 1.0))
-    return asked, asked * np.minimum(part, part.T)  # a pair has one price
+    return requested, requested * np.minimum(part, part.T)  # Both directions share one threshold.
 
 
 def with_byte_budget(job: Job, fleet: Fleet, step_s: float) -> Job:
-    """The job with the bytes that its `link_share` comes to in steps of this length."""
+    """Return the job with its fractional traffic budget converted to bytes per step of length `step_s`."""
     if job.link_share is None:
         return job
     allowed_CC = np.zeros((len(fleet.sites),) * 2)
@@ -70,31 +75,33 @@ def with_byte_budget(job: Job, fleet: Fleet, step_s: float) -> Job:
 def with_steady_state_budget(
     job: Job, fleet: Fleet, candidate: Candidate, step_s: Callable[[Job], float]
 ) -> Job:
-    """`in_bytes` where a run comes to rest: fewer trips make a step shorter, and a shorter step allows fewer trips.
+    """Return the job with its fractional traffic budget converted to bytes at the steady-state step time.
 
-    Args:
-        job, fleet, candidate: what is trained, on what, and how.
-        step_s: says how long a step takes within a budget in bytes.
+    Fewer dispatches shorten the step, which in turn shrinks the budget. This function finds the fixed point,
+    calling `step_s` to predict the step time for a given byte budget.
     """
     if job.link_share is None or job.link_bytes or not dispatch_counts(job, candidate)[0].any():
         return job
     low_s, high_s = step_s(job.model_copy(update={"link_bytes": 1.0})), step_s(job)
     while high_s > _CONVERGENCE_RATIO * low_s:
         middle_s = sqrt(low_s * high_s)
-        found_s = step_s(with_byte_budget(job, fleet, middle_s))
-        low_s, high_s = (found_s, high_s) if found_s > middle_s else (low_s, found_s)
+        predicted_s = step_s(with_byte_budget(job, fleet, middle_s))
+        low_s, high_s = (predicted_s, high_s) if predicted_s > middle_s else (low_s, predicted_s)
     return with_byte_budget(job, fleet, high_s)
 
 
 def _dispatch_probability(job: Job, candidate: Candidate, pinned: int) -> float:
-    """The chance that a token goes to a cluster with so many experts; groups count where no cluster has part of one."""
+    """Return the probability that a token is dispatched to a cluster that holds `pinned` experts.
+
+    Group-limited routing is taken into account only if no group is split across clusters.
+    """
     (groups, chosen), top_k = job.groups, job.model.top_k
     size = job.model.num_experts // groups
     if chosen >= groups or chosen * size < top_k or any(number % size for number in candidate.pinned):
         return hit_probability(job.model, pinned)
-    there = pinned // size
+    held_groups = pinned // size
     missing = sum(
-        comb(there, chosen - away) * comb(groups - there, away) * comb(away * size, top_k)
-        for away in range(chosen + 1)
+        comb(held_groups, chosen - others) * comb(groups - held_groups, others) * comb(others * size, top_k)
+        for others in range(chosen + 1)
     )
     return 1 - missing / (comb(groups, chosen) * comb(chosen * size, top_k))

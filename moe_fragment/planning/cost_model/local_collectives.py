@@ -1,8 +1,7 @@
-"""Seconds of what a cluster's own ranks exchange in a step: ZeRO, the pipeline, experts spread over ranks.
+"""Time of intra-cluster communication for ZeRO, pipeline parallelism and expert parallelism.
 
-What DeepSpeed 0.19 sends with the package's configurations. All of it runs over two tiers, between the ranks of a
-machine and between machines; collectives cost their bytes and a fixed latency (`all_reduce.py`). Not here: ranks that
-wait for each other, machines that a stage fills in part only.
+The model follows DeepSpeed 0.19 on a two-tier network (within and between nodes). It has not been checked on a GPU
+cluster. Stragglers, partly used nodes and contention between stages on one node are not modelled.
 """
 
 from __future__ import annotations
@@ -29,34 +28,31 @@ from moe_fragment.planning.layout import (
 from moe_fragment.schema import FieldError
 
 ZERO3_EXPOSED = 0.25
-"""Share of ZeRO-3's collectives that compute does not hide, where there is enough of it. An assumption, not fitted:
-DeepSpeed overlaps them by default (`overlap_comm`), gathering ahead, but not the first layer's."""
+"""Minimum fraction of ZeRO-3 communication that compute does not hide. Assumed, not fitted: DeepSpeed prefetches
+parameters (`overlap_comm`), but cannot do so for the first layer."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LocalTimes:
-    """Seconds in one cluster, of the stage that takes longest."""
+    """Intra-cluster communication times of the slowest pipeline stage."""
 
     reduce_s: float
-    """Reductions of gradients, per step."""
+    """Gradient reduction time per step."""
     gather_s: float
-    """Gathers of parameters, per step."""
+    """Parameter all-gather time per step."""
     exposed_share: float
-    """The part of these that compute never hides: 1 up to ZeRO-2, whose ``overlap_comm`` is off by default."""
+    """Minimum non-overlapped fraction of reductions and gathers. 1 below ZeRO-3, where `overlap_comm` is off."""
     stage_s: float
-    """Hidden vectors of one micro-batch from a stage to the next, and so their gradients; 0 without a pipeline."""
+    """Time to pass one micro-batch's activations or gradients between stages; 0 without a pipeline."""
     fetched_s: float
-    """Weights of experts fetched from other clusters to all ranks, and their gradients summed, per step; 0 where none
-    are fetched. Nothing hides it."""
+    """Time per step to distribute fetched expert weights to all ranks and reduce their gradients. Never overlapped."""
     experts_s: float
-    """Seconds to a cluster's ranks that hold the experts and back, per layer with experts and forward; as long in
-    backward."""
+    """Expert-parallel dispatch and combine time per MoE layer, in either forward or backward."""
 
     def exposed_s(self, compute_s: float) -> float:
-        """Seconds that ``reduce_s``, ``gather_s`` and ``fetched_s`` add to a step with ``compute_s`` of forward and
-        backward."""
-        whole = self.reduce_s + self.gather_s
-        return max(self.exposed_share * whole, whole - compute_s) + self.fetched_s
+        """Return the communication time that is not hidden behind `compute_s` seconds of forward and backward."""
+        total = self.reduce_s + self.gather_s
+        return max(self.exposed_share * total, total - compute_s) + self.fetched_s
 
 
 def local_collectives(
@@ -68,25 +64,16 @@ def local_collectives(
     cluster: int,
     zero3_exposed: float = ZERO3_EXPOSED,
 ) -> LocalTimes:
-    """Seconds of a cluster's own collectives.
+    """Estimate the intra-cluster communication times of a cluster with `experts_held` experts per layer.
 
-    * ZeRO-0 reduces gradients in the weights' format, once. ZeRO-1 reduces fp32 gradients once, with an all-reduce,
-      and gathers weights; ZeRO-2 reduces after every micro-batch.
-    * ZeRO-3 gathers every layer for forward and for backward and scatters its gradient, in every micro-batch. What
-      stays gathered (``stage3_max_reuse_distance``) is not taken off.
-    * Gradients that leave early are reduced once more.
-    * Experts' weights that were fetched from other clusters go to every rank as under ZeRO-3.
-
-    Args:
-        job: model and number format.
-        site: the cluster, with rates per rank and direction.
-        candidate: how it trains.
-        experts_held: experts per layer of this cluster.
-        cluster: its number.
-        zero3_exposed: see `ZERO3_EXPOSED`.
-
-    Raises:
-        FieldError: numbers that do not fit each other, rates that are not above 0.
+    * ZeRO-0 all-reduces gradients once, in the weights' dtype. ZeRO-1 all-reduces them in fp32 and all-gathers the
+      weights. ZeRO-2 all-reduces after every micro-batch (`use_multi_rank_bucket_allreduce`).
+    * ZeRO-3 all-gathers each layer twice and reduce-scatters its gradient in every micro-batch. Parameter reuse
+      (`stage3_max_reuse_distance`) is ignored, which overstates gathers up to twofold below 1e9 parameters.
+    * Gradients whose cross-cluster all-reduce overlaps with backward need one extra reduction.
+    * Fetched expert weights are distributed to all ranks as under ZeRO-3.
+    * Expert parallelism exchanges token counts, then one vector each way per token and rank with any of its
+      experts.
     """
     shape, counts, item = job.model, count(job.model), ITEM_BYTES[job.dtype]
     width = stage_ranks(site, candidate)
@@ -96,43 +83,42 @@ def local_collectives(
         raise FieldError("zero3_exposed", f"expected 0 to 1, got {zero3_exposed}")
     if not site.ranks_per_node >= 1:
         raise FieldError("ranks_per_node", f"expected at least 1 for {site.name}, got {site.ranks_per_node}")
-    for field, rate in (
-        ("node_bytes_per_s", site.node_bytes_per_s),
-        ("local_bytes_per_s", site.local_bytes_per_s),
-    ):
-        if not rate > 0:
+    for field in ("node_bytes_per_s", "local_bytes_per_s"):
+        if not (rate := getattr(site, field)) > 0:
             raise FieldError(field, f"expected more than 0 for {site.name}, got {rate}")
     shared = 0 if candidate.local_parallel else experts_held
     fetches = candidate.exchange == "weights" and len(candidate.batches) > 1
-    elsewhere = shape.num_experts - experts_held if fetches else 0
+    remote = shape.num_experts - experts_held if fetches else 0
     reduce_s = gather_s = fetched_s = 0.0
     for stage, trained in trainable_stages(shape, candidate, cluster):
         parts, trained_parts = (
             (
-                (stage.dense, each.one_dense_layer),
-                (stage.sparse, each.one_sparse_layer + shared * each.one_expert),
-                (1, stage.end_parameters(each, tied=not counts.head)),
+                (stage.dense, group.one_dense_layer),
+                (stage.sparse, group.one_sparse_layer + shared * group.one_expert),
+                (1, stage.end_parameters(group, tied=not counts.head)),
             )
-            for each in (counts, trained)
+            for group in (counts, trained)
         )
-        if elsewhere:
-            one = _all_reduce(site, width, item * elsewhere * counts.one_expert)
-            times_each = stage.sparse * candidate.micro_batches / candidate.exchange_every
+        if remote:
+            all_reduce_s = _all_reduce(site, width, item * remote * counts.one_expert)
+            repeats = stage.sparse * candidate.micro_batches / candidate.exchange_every
             # Gathered for each forward, then reduced: half an all-reduce each.
-            fetched_s = max(fetched_s, (2 + candidate.recomputes(job)) / 2 * times_each * one)
+            fetched_s = max(fetched_s, (2 + candidate.recomputes(job)) / 2 * repeats * all_reduce_s)
         times = _zero(candidate, site, width, parts, trained_parts, item)
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times
     if candidate.early:
         reduce_s += _all_reduce(site, width, GRADIENT_BYTES * count_overlappable(shape))
-    far = site.ranks > site.ranks_per_node
-    hop = tokens * shape.hidden_size * item / (site.local_bytes_per_s if far else site.node_bytes_per_s)
+    multi_node = site.ranks > site.ranks_per_node
+    hop = (
+        tokens * shape.hidden_size * item / (site.local_bytes_per_s if multi_node else site.node_bytes_per_s)
+    )
     return LocalTimes(
         reduce_s=reduce_s,
         gather_s=gather_s,
         exposed_share=zero3_exposed if candidate.zero == 3 else 1.0,
         fetched_s=fetched_s,
-        stage_s=hop + (site.local_one_way_s if far else 0.0) if candidate.stages > 1 else 0.0,
+        stage_s=hop + (site.local_one_way_s if multi_node else 0.0) if candidate.stages > 1 else 0.0,
         experts_s=_experts(job, site, candidate, experts_held, cluster) if candidate.local_parallel else 0.0,
     )
 
@@ -145,37 +131,39 @@ def _zero(
     trained_parts: Sequence[tuple[int, float]],
     item: int,
 ) -> tuple[float, float]:
-    """Seconds of reductions and of gathers per step, of a stage with ``parts``: so many modules of so many
-    parameters. Only ZeRO-3's gathers include frozen weights; everything else moves ``trained_parts``."""
-    whole, micro = sum(times * part for times, part in trained_parts), candidate.micro_batches
+    """Return ZeRO's reduction and gather times per step for a stage of (module count, parameters) `parts`.
+
+    Only ZeRO-3's gathers include frozen weights; all other collectives move `trained_parts`.
+    """
+    total, micro = sum(times * part for times, part in trained_parts), candidate.micro_batches
     match candidate.zero:
         case 0:
-            return _all_reduce(site, width, item * whole), 0.0
+            return _all_reduce(site, width, item * total), 0.0
         case 1 | 2:
             times = micro if candidate.zero == 2 else 1
             return (
-                times * _all_reduce(site, width, GRADIENT_BYTES * whole),
-                _all_reduce(site, width, item * whole) / 2,
+                times * _all_reduce(site, width, GRADIENT_BYTES * total),
+                _all_reduce(site, width, item * total) / 2,
             )
         case 3:
             reduced, gathered = (
-                sum(times * _all_reduce(site, width, item * part) for times, part in each if part)
-                for each in (trained_parts, parts)
+                sum(times * _all_reduce(site, width, item * part) for times, part in group if part)
+                for group in (trained_parts, parts)
             )
             return micro * reduced / 2, micro * gathered
     raise FieldError("zero", f"expected 0, 1, 2 or 3, got {candidate.zero}")
 
 
 def _all_reduce(site: Site, width: int, size_bytes: float) -> float:
-    """Seconds of an all-reduce; a reduce-scatter or an all-gather takes half of it."""
+    """Return the time of an all-reduce over `width` ranks. A reduce-scatter or all-gather takes half as long."""
     if width == 1 or not size_bytes:
         return 0.0
-    inside = min(width, site.ranks_per_node)
-    machines = math.ceil(width / inside)
+    per_node = min(width, site.ranks_per_node)
+    machines = math.ceil(width / per_node)
     return hierarchical_time(
         size_bytes,
         machines,
-        inside,
+        per_node,
         site.node_bytes_per_s,
         site.local_bytes_per_s,
         one_way_s=site.local_one_way_s,
@@ -183,20 +171,23 @@ def _all_reduce(site: Site, width: int, size_bytes: float) -> float:
 
 
 def _experts(job: Job, site: Site, candidate: Candidate, experts_held: int, cluster: int) -> float:
-    """Seconds of dispatch and combine over a stage's ranks: one vector per token and rank with any of its experts."""
+    """Return the expert-parallel dispatch and combine time for one layer and micro-batch."""
     width, shape = stage_ranks(site, candidate), job.model
     if width == 1 or not shape.num_experts or not experts_held:
         return 0.0
     arrived = dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster)[1]
     tokens = micro_batch_tokens(job, site, candidate, cluster) + arrived
-    each = (
+    peer_bytes = (
         hit_probability(shape, math.ceil(experts_held / width))
         * tokens
         * shape.hidden_size
         * ITEM_BYTES[job.dtype]
     )
-    inside = min(width, site.ranks_per_node)
-    way = each * (inside - 1) / site.node_bytes_per_s + each * (width - inside) / site.local_bytes_per_s
-    latency = FABRIC_LATENCY_S / 2 + (site.local_one_way_s if width > inside else 0.0)
-    # A meeting for the numbers of rows goes before the first way.
-    return 2 * way + 3 * latency
+    per_node = min(width, site.ranks_per_node)
+    transfer_s = (
+        peer_bytes * (per_node - 1) / site.node_bytes_per_s
+        + peer_bytes * (width - per_node) / site.local_bytes_per_s
+    )
+    latency = FABRIC_LATENCY_S / 2 + (site.local_one_way_s if width > per_node else 0.0)
+    # The third latency is the exchange of token counts before dispatch.
+    return 2 * transfer_s + 3 * latency

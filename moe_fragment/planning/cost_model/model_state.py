@@ -1,13 +1,16 @@
-"""Bytes of model states per parameter, as DeepSpeed 0.19 keeps them for the package's configurations.
+"""Memory of weights, gradients and optimizer state under DeepSpeed 0.19 with `grad_accum_dtype: fp32`.
 
-Adam's two moments are fp32; of matrices that Muon moves there is one. Masters are fp32 and a copy of their own, in fp32
-training too, but for ZeRO-0. Gradients are accumulated in fp32 (`grad_accum_dtype: fp32`), by three different
-optimizers:
+Bytes per trainable parameter, for d data-parallel ranks and b bytes per weight:
 
-* bf16 under ZeRO-1 (`runtime/bf16_optimizer.py`): a whole fp32 buffer, and the bf16 gradients, which stay allocated
-  between micro-batches: 6 bytes, neither partitioned.
-* otherwise ZeRO-1 and ZeRO-2 (`runtime/zero/stage_1_and_2.py`): fp32, whole under ZeRO-1, partitioned under ZeRO-2.
-* ZeRO-3 (`runtime/zero/stage3.py`): a partitioned fp32 buffer.
+| | weights | gradients | fp32 master | Adam moments |
+|---|---|---|---|---|
+| ZeRO-0 | b | b | 4 (none in fp32) | 8 |
+| ZeRO-1 | b | 4 (6 in bf16) | 4 / d | 8 / d |
+| ZeRO-2 | b | 4 / d | 4 / d | 8 / d |
+| ZeRO-3 | b / d | 4 / d | 4 / d | 8 / d |
+
+ZeRO-1 in bf16 (`runtime/bf16_optimizer.py`) keeps unsharded fp32 and bf16 gradients, so ZeRO-2 needs less memory. A
+recipe's ZeRO-0 runs, and is estimated, as ZeRO-1.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ GRADIENT_BYTES = 4
 
 @dataclass(frozen=True, kw_only=True)
 class ModelState:
-    """Bytes on one rank."""
+    """Bytes of weights, gradients, master weights and optimizer moments on one rank."""
 
     weights: float
     gradients: float
@@ -37,7 +40,7 @@ class ModelState:
 
 
 def moments_bytes(muon_share: float) -> float:
-    """Bytes per parameter where Muon moves this share of them."""
+    """Return the mean optimizer-state bytes per parameter if a fraction `muon_share` uses Muon's single moment."""
     return MOMENTS_BYTES - MOMENTS_BYTES / 2 * muon_share
 
 
@@ -52,7 +55,7 @@ def frozen_expert_bytes(job: Job, zero: int) -> int:
 
 
 def uses_bf16_optimizer(dtype: str, zero: int, offload: bool) -> bool:
-    """Whether DeepSpeed takes its bf16 optimizer, which partitions no gradients and has no bucket of its own."""
+    """Return whether DeepSpeed selects its bf16 optimizer, which neither shards gradients nor preallocates a bucket."""
     return zero == 1 and dtype == "bf16" and not offload
 
 
@@ -65,16 +68,13 @@ def zero_state(
     offload: bool = False,
     muon_share: float = 0.0,
 ) -> ModelState:
-    """State of ``parameters`` that ``width`` ranks share under a ZeRO stage, wherever it lives.
-
-    ``muon_share`` is the share of them that Muon moves.
-    """
+    """Return the per-rank state, including offloaded state, of `parameters` under ZeRO over `width` ranks."""
     item, share = ITEM_BYTES[dtype], parameters / width
     updated = share if zero else parameters
     gradients: float = GRADIENT_BYTES * (share if zero >= 2 else parameters)
     masters: float = MASTER_BYTES * updated
     if zero == 0:
-        gradients = item * parameters  # plain data parallel accumulates in the weights' format
+        gradients = item * parameters  # Plain data parallelism accumulates in the weights' dtype.
         masters = 0.0 if dtype == "fp32" else masters
     elif uses_bf16_optimizer(dtype, zero, offload):
         gradients += item * parameters
@@ -90,7 +90,7 @@ def zero_state(
 def expert_parallel_state(
     parameters: float, dtype: Literal["bf16", "fp16", "fp32"], *, muon_share: float = 0.0
 ) -> ModelState:
-    """State of experts that a rank holds alone (`backends/deepspeed/local_experts.py`), out of DeepSpeed's sight."""
+    """Return the state of one rank's expert-parallel shard, which ZeRO does not partition further."""
     return ModelState(
         weights=ITEM_BYTES[dtype] * parameters,
         gradients=GRADIENT_BYTES * parameters,

@@ -1,6 +1,6 @@
-"""What one TCP path carries: header overhead, window-limited streams, slow start. One direction, no sharing.
+"""Throughput of one uncontended TCP path: header overhead, window limits, slow start and packet loss.
 
-The constants are fitted on one row each; every collective is built on them.
+Window sizes depend on the operating system: other hosts moved 0.9 to 3.1 MB per stream and round trip.
 """
 
 from __future__ import annotations
@@ -8,54 +8,43 @@ from __future__ import annotations
 import math
 
 WIRE_OVERHEAD = 1.0077
-"""Bytes on the wire per byte of payload. Fitted on one row (NCCL, 64 MiB, 1 Gbit/s, no delay: .541 s;
-tc_cluster_setting, p2p.md); headers of 9001-byte frames alone would be 1.006."""
+"""Wire bytes per payload byte. Fitted on NCCL, 64 MiB, 1 Gbit/s, no delay (0.541 s; tc_cluster_setting, p2p.md).
+The headers of 9001-byte frames alone would give 1.006."""
 
 WINDOW_BYTES = 2.7e6
-"""Payload one TCP stream has under way, on average over a transfer. Fitted on one row (US to EU, 103.1 ms, one
-stream: .21 Gbit/s; hivemind-multi-cloud, arXiv:2306.03163)."""
+"""Mean bytes in flight per TCP stream. Fitted on one US-EU stream at 103.1 ms RTT (0.21 Gbit/s;
+hivemind-multi-cloud, arXiv:2306.03163)."""
 
 FULL_WINDOW_BYTES = 3.0e6
-"""The same once slow start is over. Fitted on the same row, with `RAMP_S`."""
+"""Bytes in flight per TCP stream after slow start. Fitted on the same measurement as `WINDOW_BYTES`."""
 
 RAMP_S = 0.94
-"""Seconds: streams reach ``1 / (1 + rtt / RAMP_S)`` of what windows and card allow. Fitted on one row (US to EU,
-103.1 ms, 80 streams: 6.22 of 6.9 Gbit/s); the size of what slow start costs a ten-second measurement."""
+"""Round-trip time at which slow start halves the throughput of a ten-second transfer. Fitted on 80 US-EU streams
+at 103.1 ms RTT (6.22 of 6.9 Gbit/s)."""
 
 SEGMENT_BYTES = 1460
 """Payload of a TCP segment in an Ethernet frame of 1500 bytes."""
 
 GLOO_CEILING_BYTES_PER_S = 5e9 / 8
-"""What gloo's one thread and stream move at most. Fitted on one row (64 MiB on an unshaped 10 Gbit/s path: .107
-s)."""
+"""Maximum throughput of gloo's single thread and stream. Fitted on 64 MiB over unshaped 10 Gbit/s (0.107 s)."""
 
 
 def stream_rate(rtt_s: float, streams: int, nic_bytes_per_s: float) -> float:
-    """Payload bytes per second over parallel TCP streams: each moves a window per round trip, up to the card.
+    """Return the payload bytes/s of parallel TCP streams without packet loss.
 
-    Slow start takes its part of either, so that one stream's rate falls faster than one over the round trip.
-
-    Args:
-        rtt_s: round trip, seconds; 0 leaves only the card.
-        streams: parallel connections.
-        nic_bytes_per_s: what the path carries with the shortest round trip.
-
-    Source: window over round trip (RFC 7323, section 1.1); figures of arXiv:2306.03163. Loss is a limit of
-    its own (``lossy_rate``).
+    Each stream moves one window per round trip (RFC 7323, section 1.1), and slow start reduces the total:
+    `min(streams * FULL_WINDOW_BYTES / rtt, nic) / (1 + rtt / RAMP_S)`.
     """
     windows = streams * FULL_WINDOW_BYTES / rtt_s if rtt_s else math.inf
     return min(windows, nic_bytes_per_s) / (1 + rtt_s / RAMP_S)
 
 
 def lossy_rate(loss: float, rtt_s: float) -> float:
-    """Most that one TCP stream moves when packets are lost, bytes per second; ``inf`` without loss or round trip.
+    """Return the maximum bytes/s of one TCP stream that loses a fraction `loss` of its packets.
 
-    ``MSS / rtt * sqrt(3 / 2 / loss)``: Mathis et al., "The macroscopic behavior of the TCP congestion avoidance
-    algorithm" (1997), equation 3.
-
-    Args:
-        loss: fraction of packets, 0 to 1.
-        rtt_s: round trip.
+    The formula is `MSS / rtt * sqrt(1.5 / loss)` (Mathis et al., "The macroscopic behavior of the TCP congestion
+    avoidance algorithm", 1997, equation 3). It describes Reno; CUBIC recovers faster and BBR largely ignores loss.
+    It has not been checked against a real lossy path.
     """
     if loss <= 0 or rtt_s <= 0:
         return math.inf
@@ -63,10 +52,10 @@ def lossy_rate(loss: float, rtt_s: float) -> float:
 
 
 def nccl_send_time(size_bytes: float, bandwidth_bytes_per_s: float, one_way_s: float) -> float:
-    """Seconds from the first byte sent to the last received, over NCCL's several sockets.
+    """Estimate the seconds to deliver one message over NCCL: latency, transmission and slow start.
 
-    Serialisation, one delay, and slow start: the windows begin at ``WINDOW_BYTES`` together and double every round
-    trip until the path is full, and the sender idles for the rest of each of these round trips.
+    The window starts at `WINDOW_BYTES` and doubles every round trip until it fills the path. The sender idles for
+    the remainder of each of those round trips.
     """
     rate, rtt = bandwidth_bytes_per_s / WIRE_OVERHEAD, 2 * one_way_s
     idle, window, left = 0.0, WINDOW_BYTES, size_bytes
@@ -78,10 +67,11 @@ def nccl_send_time(size_bytes: float, bandwidth_bytes_per_s: float, one_way_s: f
 
 
 def gloo_send_time(size_bytes: float, bandwidth_bytes_per_s: float, one_way_s: float) -> float:
-    """Seconds for one message over gloo's single TCP stream.
+    """Estimate the seconds to deliver one message over gloo's single TCP stream.
 
-    Serialisation and waiting for the window overlap but for where they meet, which a norm of order 4 of the two
-    describes; the order is fitted on one row (64 MiB, 10 ms, 1 Gbit/s: .620 s; tc_cluster_setting, p2p.md).
+    Transmission and window stalls mostly overlap: `latency + ((size / rate)^4 + (size * rtt /
+    WINDOW_BYTES)^4)^(1/4)`. The exponent is fitted on 64 MiB, 10 ms, 1 Gbit/s (0.620 s; tc_cluster_setting,
+    p2p.md).
     """
     serial = WIRE_OVERHEAD * size_bytes / min(bandwidth_bytes_per_s, GLOO_CEILING_BYTES_PER_S)
     windows = size_bytes * 2 * one_way_s / WINDOW_BYTES

@@ -1,42 +1,37 @@
-"""What collectives reach of a network's nominal rate: inside a machine, inside a site, between sites.
-
-Shares of the rate that a data sheet or a provider quotes. A rate that was measured is taken as it is.
-"""
+"""The fraction of nominal bandwidth that collectives achieve. Measured bandwidths are never discounted."""
 
 from __future__ import annotations
 
 from moe_fragment.topology.link import Network
 
 NODE_SHARE = 0.94
-"""Share of NVLink's rate that is reached inside a machine: 846 of 900 GB/s, all-reduce of 16 GiB over 8 B200 (NCCL's
-bus bandwidth)."""
+"""Achieved fraction of NVLink bandwidth: 846 of 900 GB/s NCCL bus bandwidth in a 16 GiB all-reduce on 8 B200."""
 
 SITE_SHARES: dict[Network, float] = {"distance_aware": 0.95, "ethernet": 0.60}
-"""Shares of the rate that are reached inside a site: what NVIDIA says that a network with adaptive routing and
-congestion control (Spectrum-X) carries over three tiers of switches for 100,000 GPUs, and ordinary Ethernet with its
-flow collisions (press release on Colossus, 2024-10-28). A vendor's word: small sites without oversubscription do better
-on ordinary Ethernet."""
+"""Achieved fraction of inter-node bandwidth with adaptive routing and congestion control (Spectrum-X), and on
+ordinary Ethernet. These are NVIDIA's claims for 100,000 GPUs (Colossus press release, 2024-10-28); small
+Ethernet sites without oversubscription do better."""
 
 ACROSS_GAIN = 1.9
-"""All-reduce bandwidth between sites 10 km apart with congestion control that knows the distance, over that on ordinary
-Ethernet (at most, says NVIDIA of Spectrum-XGS, 2025-09)."""
+"""All-reduce speedup of distance-aware congestion control over ordinary Ethernet for sites 10 km apart. NVIDIA
+claims up to this factor for Spectrum-XGS (2025-09)."""
 
 
 def node_rate(nominal_bytes_per_s: float) -> float:
-    """Bytes per second of each rank to the others of its machine, one direction."""
+    """Return the achievable bandwidth per rank inside a node."""
     return NODE_SHARE * nominal_bytes_per_s
 
 
 def site_rate(nominal_bytes_per_s: float, network: Network) -> float:
-    """Bytes per second of each rank to other machines of its site, one direction."""
+    """Return the achievable bandwidth per rank between the nodes of a cluster."""
     return SITE_SHARES[network] * nominal_bytes_per_s
 
 
 def across_rate(nominal_bytes_per_s: float, network: Network) -> float:
-    """Bytes per second between two sites, one direction.
+    """Return the achievable bandwidth between two clusters.
 
-    A distance-aware network is taken to reach across what it reaches inside, ordinary Ethernet ``ACROSS_GAIN`` times
-    less than that.
+    A distance-aware network is assumed to be as efficient as inside a cluster, and Ethernet `ACROSS_GAIN` times
+    less.
     """
     gain = ACROSS_GAIN if network == "ethernet" else 1.0
     return SITE_SHARES["distance_aware"] / gain * nominal_bytes_per_s

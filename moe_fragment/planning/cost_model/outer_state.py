@@ -1,7 +1,6 @@
-"""What trunk syncs keep in a gateway's host memory: global copies, momenta, error feedback, vectors under way.
+"""Host memory that a gateway needs to sync the trunk and replicated experts.
 
-All of it is fp32 and lives in host memory whatever the accelerator: `sync/rail_vector.py` copies a gateway's interval there.
-Replicated experts are synced like the trunk. Not here: peaks inside an encoder.
+All sync state is fp32 and stays on the host. Temporary memory inside a codec is not counted.
 """
 
 from __future__ import annotations
@@ -15,32 +14,26 @@ from moe_fragment.settings.strategies import STRATEGIES
 
 FP32_BYTES = 4
 FEEDBACK_BELOW_BITS = 3.0
-"""Codecs below that many bits per parameter need error feedback (2-bit values are refused without)."""
+"""Codecs with fewer bits per parameter than this require error feedback."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class OuterState:
-    """Bytes in the host memory of one gateway."""
+    """Bytes of sync state in the host memory of one gateway."""
 
     copies: float
-    """Global copies and velocities."""
+    """Bytes of global weights and outer momentum."""
     error_feedback: float
-    """What a codec left out, and what it will have left out if the round goes through."""
+    """Bytes of the current error-feedback residual and of the pending one that replaces it on commit."""
     buffers: float
-    """What is needed besides at the peak of a sync."""
+    """Bytes of temporary buffers at the peak of a sync."""
 
 
 def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails: int) -> OuterState:
-    """State of a gateway of ``cluster`` that has ``parameters / rails`` of the synced parameters.
+    """Estimate the sync state of one gateway, which handles `parameters / rails` of the synced parameters.
 
-    Args:
-        candidate: its strategy, fragments and codec.
-        parameters: that all clusters hold.
-        cluster: number 0 hosts the syncer of asynchronous strategies.
-        rails: gateways per cluster.
-
-    Raises:
-        FieldError: fragments below 1, or a codec nobody knows.
+    Persistent state per parameter is 4 bytes for local SGD, 8 for DiLoCo and none for gradient all-reduce.
+    Asynchronous strategies keep 4, and cluster 0, which hosts their server, another 4, or 8 with momentum.
     """
     if candidate.fragments < 1:
         raise FieldError("fragments", f"expected at least 1, got {candidate.fragments}")
@@ -54,17 +47,16 @@ def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails:
     interval = parameters / rails
     vector, fragment = FP32_BYTES * interval, FP32_BYTES * interval / candidate.fragments
     strategy = STRATEGIES[candidate.strategy]
-    # The global copy, and where the gateway steps it itself, its velocity.
+    # The global weights, plus momentum if the gateway runs the outer optimizer.
     copies = 0 if not strategy.apart else 1 if strategy.asynchronous else 1 + strategy.momentum
-    # The contribution, and the encoded ones of all clusters (an exact sum is reduced in place, in pieces).
+    # The local contribution and every cluster's encoded one. An exact sum is reduced in place.
     payload = wire_bytes(interval / candidate.fragments, candidate.codec)
     buffers = fragment + (clusters * payload if bits < 32 else payload)
-    buffers += (
-        fragment * copies
-    )  # new copies, until the fleet agrees on them; the base of a push that is under way
+    # Updated state that awaits the commit vote, or the base weights of an in-flight push.
+    buffers += fragment * copies
     if cluster == 0 and strategy.asynchronous:
-        copies += 1 + strategy.momentum  # the served copy and its velocity
-        buffers += clusters * fragment  # decoded pushes
+        copies += 1 + strategy.momentum  # The server's weights and momentum.
+        buffers += clusters * fragment  # Decoded pushes.
     return OuterState(
         copies=copies * vector,
         error_feedback=2 * vector if bits < FEEDBACK_BELOW_BITS else 0.0,

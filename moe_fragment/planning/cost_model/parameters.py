@@ -1,8 +1,6 @@
-"""How many parameters a model has, and where: in the trunk, in experts, at work for one token; and its FLOPs per token.
+"""Parameter counts and training FLOPs per token.
 
-Plain counting, layer by layer, within 1.5 % of the published totals of 14 models (Mixtral to Kimi-K2) but for
-Granite-3.0-1B, whose "1.3B" is rounded (2.7 %). Publishers count active parameters in different ways, so more than
-one count is given.
+Publishers count active parameters in different ways, so several counts are provided.
 """
 
 from __future__ import annotations
@@ -16,57 +14,52 @@ from moe_fragment.planning.shape import ModelShape
 
 @dataclass(frozen=True, kw_only=True)
 class Parameters:
-    """Numbers of parameters (not bytes)."""
+    """A model's parameter counts by component."""
 
     total: int
-    """All parameters."""
     embedding: int
-    """The input embedding."""
     head: int
-    """The output head; 0 if it reuses the embedding."""
+    """Parameters of the output head, excluding a weight that is tied to the embedding."""
     attention: int
-    """Attention of all layers, their query and key norms included."""
+    """Attention parameters of all layers, including query and key norms."""
     one_expert: int
-    """One routed expert."""
     experts: int
-    """All routed experts of all layers."""
+    """Parameters of all routed experts in all layers."""
     active_experts: int
-    """Routed experts one token passes through."""
+    """Parameters of the routed experts that one token uses, over all layers."""
     one_dense_layer: int
-    """A layer without experts; 0 if there is none."""
     one_sparse_layer: int
-    """A layer with experts, apart from the routed ones; 0 if there is none."""
+    """Parameters of one MoE layer, excluding routed experts; 0 if there is none."""
     last_norm: int
-    """The norm between the last layer and the head."""
 
     @property
     def trunk(self) -> int:
-        """What every cluster holds: everything but routed experts."""
+        """The number of parameters outside routed experts, which every cluster holds."""
         return self.total - self.experts
 
     @property
     def active(self) -> int:
-        """Parameters at work for one token, the input embedding and the head included."""
+        """Active parameters per token, including the input embedding and the output head."""
         return self.trunk + self.active_experts
 
     @property
     def active_without_embedding(self) -> int:
-        """Like ``active``, the input embedding not counted (gpt-oss's convention) unless it is also the head."""
+        """Active parameters per token, excluding an untied input embedding (gpt-oss's convention)."""
         return self.active - (0 if self.is_tied else self.embedding)
 
     @property
     def is_tied(self) -> bool:
-        """Whether the head multiplies with the embedding; a bias may be all that it has of its own."""
+        """Whether the output head shares its weight with the input embedding."""
         return self.head < self.embedding
 
     @property
     def head_matrix(self) -> int:
-        """What the head multiplies with, and its bias."""
+        """Parameters that the output head uses, including a tied weight."""
         return self.head + (self.embedding if self.is_tied else 0)
 
     @property
     def matmul(self) -> int:
-        """Active parameters that multiply something: the head counts, the look-up in the embedding does not."""
+        """Active parameters that cost FLOPs: all but the embedding lookup. Norms and biases are included."""
         return self.active_without_embedding
 
 
@@ -95,9 +88,7 @@ class TrainableParameters:
 def count_trainable(shape: ModelShape, layers: range | None = None) -> TrainableParameters:
     """Count the parameters that have gradients and optimizer state, and that are synced and checkpointed.
 
-    Args:
-        shape: the model.
-        layers: the decoder layers over which per-layer counts are averaged, such as a pipeline stage. Default: all.
+    Per-layer counts are averaged over `layers`, such as those of one pipeline stage. Default: all layers.
     """
     counts, given = count(shape), shape.trainable
     if given is None:
@@ -129,7 +120,7 @@ def count_synced(shape: ModelShape, replicated: int) -> float:
 
 
 def count_overlappable(shape: ModelShape) -> int:
-    """Trainable trunk parameters after the first MoE layer, whose all-reduce can overlap with backward."""
+    """Count the trainable trunk parameters after the first MoE layer, whose all-reduce can overlap with backward."""
     layers = range(shape.dense_layers + 1, shape.num_layers)
     trained = count_trainable(shape, layers)
     return round(len(layers) * trained.one_sparse_layer) + trained.last_norm + trained.head
@@ -137,9 +128,11 @@ def count_overlappable(shape: ModelShape) -> int:
 
 @functools.lru_cache(maxsize=64)
 def count(shape: ModelShape) -> Parameters:
-    """Count the parameters of ``shape``.
+    """Count a model's parameters, following the definitions in transformers.
 
-    Source: the models' own definitions; latent attention from DeepSeek-V2 (arXiv:2405.04434, appendix C).
+    For hidden size D, an embedding or head has `vocabulary * D`, a gated block `3 D * inner width`, a router `D *
+    experts`, and grouped-query attention `2 D (query width + key width)`, plus biases and norms. Latent attention
+    follows DeepSeek-V2 (arXiv:2405.04434, appendix C).
     """
     norm = shape.hidden_size * (2 if shape.ln_bias else 1)
     layers, sparse = shape.num_layers, shape.num_layers - shape.dense_layers
@@ -159,13 +152,9 @@ def count(shape: ModelShape) -> Parameters:
         one_dense_layer, one_sparse_layer = shape.counted.dense_layer, shape.counted.sparse_layer
         one_expert, norm = shape.counted.expert, shape.counted.ends
     experts = sparse * shape.num_experts * one_expert
+    trunk = embedding + head + norm + shape.dense_layers * one_dense_layer + sparse * one_sparse_layer
     return Parameters(
-        total=embedding
-        + head
-        + norm
-        + shape.dense_layers * one_dense_layer
-        + sparse * one_sparse_layer
-        + experts,
+        total=trunk + experts,
         embedding=embedding,
         head=head,
         attention=attention,
@@ -195,7 +184,7 @@ def _grouped_attention(shape: ModelShape) -> int:
 def _latent_attention(shape: ModelShape) -> int:
     queries = shape.num_heads * (shape.qk_nope + shape.qk_rope)
     if shape.q_lora_rank:
-        total = shape.q_lora_rank * (shape.hidden_size + 1 + queries)  # 1: the norm between the two
+        total = shape.q_lora_rank * (shape.hidden_size + 1 + queries)  # The 1 is the latent norm.
     else:
         total = shape.hidden_size * queries
     total += shape.hidden_size * (shape.kv_lora_rank + shape.qk_rope) + shape.kv_lora_rank
@@ -209,13 +198,11 @@ def _expert(shape: ModelShape) -> int:
 
 
 def attention_flops_per_token(shape: ModelShape, sequence: int) -> float:
-    """FLOPs per token, forward and backward, of scores and weighted sums over a causal context.
+    """Return the forward plus backward FLOPs per token of causal attention's scores and weighted sums.
 
-    A token looks back on half of ``sequence`` tokens on average; two matmuls of two FLOPs, three times (forward,
-    and twice as much backward): ``6 * layers * sequence * heads * (key width + value width) / 2``. Layers that
-    see a window or keep a state count as nothing here.
-    Source: PaLM (arXiv:2204.02311, appendix B), halved for the causal mask as FlashAttention-2 counts
-    (arXiv:2307.08691, section 4.1).
+    The formula is `6 * layers * sequence * heads * (key width + value width) / 2`: PaLM's (arXiv:2204.02311,
+    appendix B), halved for the causal mask (arXiv:2307.08691, section 4.1). Sliding-window and state-space layers
+    are free if `shape.context_layers` excludes them, and count as full attention otherwise.
     """
     if shape.attention == "mla":
         widths = shape.qk_nope + shape.qk_rope + shape.v_head_dim
@@ -226,14 +213,11 @@ def attention_flops_per_token(shape: ModelShape, sequence: int) -> float:
 
 
 def training_flops_per_token(shape: ModelShape, sequence: int) -> float:
-    """FLOPs per token, forward and backward: 6 N of active matrix parameters, and causal attention.
+    """Return the forward plus backward FLOPs per token: 6 per active parameter, plus causal attention.
 
-    A frozen parameter has no weight gradient, and costs 4 FLOPs instead of 6.
-
-    Args:
-        sequence: tokens per sequence; 0 leaves attention out (the plain 6 N rule).
-
-    Source: Kaplan et al. (arXiv:2001.08361, section 2.1).
+    The rule is from Kaplan et al. (arXiv:2001.08361, section 2.1). A `sequence` length of 0 omits attention. A
+    frozen parameter costs 4 FLOPs, even below the lowest trainable layer. Recomputation, the optimizer and the
+    router's sort are not counted.
     """
     matrices = 4.0 * count(shape).matmul + 2.0 * count_trainable(shape).matmul
     return matrices + attention_flops_per_token(shape, sequence)

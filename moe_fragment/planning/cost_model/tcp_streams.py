@@ -1,4 +1,4 @@
-"""How many TCP connections it takes to fill a path."""
+"""Chooses how many TCP connections are needed to saturate a link."""
 
 from __future__ import annotations
 
@@ -8,26 +8,20 @@ from moe_fragment.planning.cost_model.network import WINDOW_BYTES, lossy_rate
 from moe_fragment.topology import Topology
 
 MAX_STREAMS = 16
-"""Connections of one rail to one cluster, where nobody asks for more."""
+"""Upper limit on the automatically chosen number of connections per rail and peer."""
 _HEADROOM = 2
-"""How many times more than the windows need: a connection that has lost a packet sends little for some round trips."""
+"""Overprovisioning factor, because a connection slows down for several round trips after a packet loss."""
 
 
 def streams_between(topology: Topology, one: str, other: str, rails: int) -> int:
-    """Connections that each rail opens between two clusters, the same for both.
-
-    Args:
-        topology: has the links.
-        one, other: names of the clusters.
-        rails: how many share these links.
-    """
-    ways = topology.link(one, other), topology.link(other, one)
-    rtt_s = sum(way.one_way_s for way in ways)
-    each = min(
+    """Return the number of TCP connections that each rail opens between the clusters `one` and `other`."""
+    links = topology.link(one, other), topology.link(other, one)
+    rtt_s = sum(link.one_way_s for link in links)
+    per_stream = min(
         WINDOW_BYTES / rtt_s / _HEADROOM if rtt_s else math.inf,
-        *(lossy_rate(way.loss, rtt_s) for way in ways),
+        *(lossy_rate(link.loss, rtt_s) for link in links),
     )
-    rate = max(way.bandwidth_bytes_per_s for way in ways)
-    if math.isinf(rate) or math.isinf(each):  # nobody has said how much it carries, or one carries all
+    rate = max(link.bandwidth_bytes_per_s for link in links)
+    if math.isinf(rate) or math.isinf(per_stream):  # The bandwidth is unknown, or one stream is enough.
         return 1
-    return min(MAX_STREAMS, max(1, math.ceil(rate / rails / each)))
+    return min(MAX_STREAMS, max(1, math.ceil(rate / rails / per_stream)))

@@ -1,72 +1,51 @@
-"""How much of the time trains, how fast, how long and for how much money.
-
-A pipeline's bubble, failures of very many chips, tokens and FLOPs per second, accelerator hours and their rent.
-Not here: storage, egress, idle time; interruptions of a plan's clusters are in ``availability.py``.
-"""
+"""Formulas for pipeline bubbles, large-scale goodput, throughput and training cost."""
 
 from __future__ import annotations
 
 LOST_S = 19.0
-"""Seconds a fleet in one piece loses to each interruption. Fitted on one row (1.2 million chips, one interruption per
-chip and year: goodput .58; Decoupled DiLoCo, arXiv:2604.21428)."""
+"""Downtime per interruption. Fitted on a goodput of 0.58 for 1.2 million chips in one cluster, each interrupted
+once a year (Decoupled DiLoCo, arXiv:2604.21428, as quoted by secondary sources)."""
 
 PARTS_EXPONENT = 0.8
-"""M clusters lose M to this power times less than one. Fitted on one row (the same chips in eight clusters: .88)."""
+"""Splitting a fleet into M clusters divides its downtime by M to this power. Fitted on a goodput of 0.88 for 1.2
+million chips in eight clusters."""
 
 YEAR_S = 365.25 * 86400
 
 
 def bubble_fraction(stages: int, micro_batches: int, chunks: int = 1) -> float:
-    """Idle time over all time of a stage: ``(p - 1) / (m v + p - 1)``; at least 0, below 1.
+    """Return the idle fraction `(p - 1) / (m v + p - 1)` for p stages, m micro-batches and v chunks per stage.
 
-    GPipe and 1F1B idle alike (arXiv:1811.06965, section 2.3); with ``chunks`` (v) pieces of the model per stage 1F1B is
-    interleaved and idles v times less (Megatron-LM, arXiv:2104.04473, section 2.2, there relative to the busy time).
-
-    Args:
-        stages: p, at least 1.
-        micro_batches: m per step, at least 1.
-        chunks: v, model pieces per stage.
+    GPipe and 1F1B have v = 1 (arXiv:1811.06965, section 2.3), and interleaved 1F1B has more (arXiv:2104.04473,
+    section 2.2). Stages are assumed to be equal and transfers free; otherwise the bubble is larger.
     """
     return (stages - 1) / (micro_batches * chunks + stages - 1)
 
 
 def goodput(chips: float, mtbi_s: float, clusters: int, lost_s: float = LOST_S) -> float:
-    """Expected share of time spent training, 0 to 1.
+    """Return the fraction of time spent training, given each chip's mean time between interruptions `mtbi_s`.
 
-    A fleet is interrupted at the sum of its chips' rates and stands still for ``lost_s`` each time (a renewal process
-    whose clock stands still during repairs). Of M clusters the others go on, which gains less than the factor M of
-    "M learners behave as one with M times fewer chips" (arXiv:2604.21428): see `PARTS_EXPONENT`.
-
-    Args:
-        mtbi_s: seconds between two interruptions of one chip, on average.
+    The renewal model is `1 / (1 + chips / clusters^PARTS_EXPONENT * lost_s / mtbi_s)`. It ignores quorums and
+    variable repair times. Plans use the per-cluster model in `availability` instead.
     """
     return 1 / (1 + chips / float(clusters**PARTS_EXPONENT) * lost_s / mtbi_s)
 
 
 def tokens_per_s(sequences: float, sequence: int, step_s: float) -> float:
-    """Tokens per second of the whole fleet.
-
-    Args:
-        sequences: per step, over the whole fleet.
-        sequence: tokens in one.
-    """
+    """Return the throughput for a global batch of `sequences` sequences of `sequence` tokens each."""
     return sequences * sequence / step_s
 
 
 def flops_per_gpu(flops_per_token: float, tokens_per_second: float, gpus: int) -> float:
-    """Model FLOP/s of one accelerator, recomputation not counted (as in PaLM, arXiv:2204.02311, appendix B)."""
+    """Return the model FLOP/s per accelerator, excluding recomputation (PaLM, arXiv:2204.02311, appendix B)."""
     return flops_per_token * tokens_per_second / gpus
 
 
 def gpu_hours(tokens: float, flops_per_token: float, flops_per_gpu_s: float) -> float:
-    """Hours on one accelerator to train on ``tokens``.
-
-    Args:
-        flops_per_gpu_s: model FLOP/s that one accelerator reaches (peak times utilisation).
-    """
+    """Return the GPU hours needed to train on `tokens`, given the achieved model FLOP/s per GPU."""
     return tokens * flops_per_token / flops_per_gpu_s / 3600
 
 
 def rent_usd(hours: float, usd_per_gpu_hour: float) -> float:
-    """Dollars for ``hours`` of one accelerator at a price of zero or more."""
+    """Return the price of `hours` GPU hours, excluding storage, traffic and idle time."""
     return hours * usd_per_gpu_hour

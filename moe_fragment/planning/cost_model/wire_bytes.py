@@ -1,7 +1,4 @@
-"""Bytes of a parameter vector on the wire, by the written name of its encoding.
-
-Payload only: no headers, block scales only where the text names blocks. Encodings are described, not run.
-"""
+"""Payload sizes computed from a textual description of the encoding. Headers and padding are not counted."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from moe_fragment.settings.codecs import LOSSLESS, read_codec
 FP32_BITS = 32
 
 _SPELLINGS = {"float32": "fp32", "float16": "fp16", "bfloat16": "bf16", "e3m0": "fp4"}
-"""What papers call them."""
+"""Alternative names of number formats, as used in papers."""
 _WIDTHS = {
     name: float(stage.width)
     for name, stage in STAGES.items()
@@ -31,13 +28,18 @@ EXPECTED = (
 
 @functools.cache
 def bits_per_parameter(codec: str) -> float:
-    """Bits one parameter takes under ``codec``, on average.
+    """Return the mean bits per parameter of an encoding, or raise `ValueError` if it is invalid.
 
-    ``topk K of N, V-bit values, I-bit indices`` sends K (V + I) bits per N parameters (SparseLoCo, arXiv:2508.15706;
-    the payload of Covenant-72B, arXiv:2603.08163).
-
-    Raises:
-        ValueError: text that is no known encoding, or one that sends more values than there are.
+    | encoding | bits |
+    |---|---|
+    | `fp32`, `float32` | 32 |
+    | `fp16`, `float16`, `bf16`, `bfloat16` | 16 |
+    | `fp8`, `int8` | 8 |
+    | `fp4`, `e3m0`, `int4`, `4-bit` | 4 |
+    | `int2` | 2 |
+    | `sign` | 1 |
+    | `int4, fp32 scale per 128` | 4 + 32 / 128 |
+    | `topk K of N, V-bit values, I-bit indices` (SparseLoCo, arXiv:2508.15706) | K (V + I) / N |
     """
     text = " ".join(codec.lower().split())
     if match := _TOPK.fullmatch(text):
@@ -57,16 +59,16 @@ def bits_per_parameter(codec: str) -> float:
 
 @functools.lru_cache(maxsize=64)
 def describe_codec(codec: str | None) -> str:
-    """A value format as a recipe has it, without options, in the words that are read here."""
+    """Convert a recipe's codec name to the notation of `bits_per_parameter`."""
     block = getattr(read_codec(codec).values, "block", None)
     return f"{codec}, fp32 scale per {block}" if block else codec or LOSSLESS
 
 
 def wire_bytes(parameters: float, codec: str) -> float:
-    """Payload bytes of ``parameters`` under ``codec``, one way, once."""
+    """Return the payload bytes of `parameters` values encoded with `codec`."""
     return parameters * bits_per_parameter(codec) / 8
 
 
 def ratio_to_fp32(codec: str) -> float:
-    """How many times smaller than fp32."""
+    """Return the compression ratio of `codec` relative to fp32."""
     return FP32_BITS / bits_per_parameter(codec)

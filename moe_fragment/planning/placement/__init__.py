@@ -1,4 +1,4 @@
-"""A better place for every expert, from what the routers of a run did."""
+"""Optimizes expert placement using the routing statistics of a run."""
 
 from moe_fragment.planning.placement.proposal import Proposal, propose
 from moe_fragment.planning.placement.replicas import CopyCost

@@ -1,4 +1,4 @@
-"""A proposal as tables for people, and as one JSON object for programs."""
+"""Formats a placement proposal as tables or JSON."""
 
 from __future__ import annotations
 
@@ -14,19 +14,13 @@ from moe_fragment.units import format_size
 
 
 def as_json(proposal: Proposal) -> dict[str, Any]:
-    """Everything, counts per step: `steps` looked at, `counted` (tokens or pairs), `crossing` and `bytes` now and
-    proposed, `copies`, `copies_bytes`, `clusters`, `layers`, and the `placement` itself."""
-    now, proposed = proposal.now, proposal.proposed
+    """Return the proposal as the JSON object of `place --json`. Traffic figures are per step."""
+    now, proposed, size = proposal.now, proposal.proposed, proposal.row_bytes
     return {
         "steps": proposal.steps,
         "counted": _unit(proposal),
         "crossing": {"now": now.crossing, "proposed": proposed.crossing},
-        "bytes": None
-        if proposal.row_bytes is None
-        else {
-            "now": now.crossing * proposal.row_bytes,
-            "proposed": proposed.crossing * proposal.row_bytes,
-        },
+        "bytes": None if size is None else {"now": now.crossing * size, "proposed": proposed.crossing * size},
         "copies": proposal.copies,
         "copies_bytes": proposal.copies_bytes,
         "clusters": _clusters(proposal),
@@ -36,27 +30,27 @@ def as_json(proposal: Proposal) -> dict[str, Any]:
 
 
 def print_proposal(proposal: Proposal, *, verbose: bool) -> None:
-    """What a run sends between clusters now, and would send; `verbose`: layer by layer too."""
+    """Print the current and proposed cross-cluster traffic per cluster, and per layer if `verbose` is set."""
     console, counted = Console(emoji=False), _unit(proposal)
-    table = Table(title=f"{counted} sent to other clusters in a step", box=box.SIMPLE_HEAD)
-    for heading in ("cluster", "now", "proposed", "work now", "proposed", "experts", "of them new"):
+    table = Table(title=f"{counted} sent to other clusters per step", box=box.SIMPLE_HEAD)
+    for heading in ("cluster", "now", "proposed", "load now", "proposed", "experts", "new experts"):
         table.add_column(heading, justify="left" if heading == "cluster" else "right")
-    for one in _clusters(proposal):
+    for entry in _clusters(proposal):
         table.add_row(
-            escape(one["name"]),
-            *(f"{one['sends'][side]:,.0f}" for side in ("now", "proposed")),
-            *(f"{one['work'][side]:.0%}" for side in ("now", "proposed")),
-            f"{one['experts']:,}",
-            f"{one['new']:,}",
+            escape(entry["name"]),
+            *(f"{entry['sends'][side]:,.0f}" for side in ("now", "proposed")),
+            *(f"{entry['work'][side]:.0%}" for side in ("now", "proposed")),
+            f"{entry['experts']:,}",
+            f"{entry['new']:,}",
         )
     console.print(table)
     if verbose:
-        table = Table(title=f"{counted} that cross in a layer", box=box.SIMPLE_HEAD)
-        for heading in ("layer", "now", "proposed", "experts that move"):
+        table = Table(title=f"{counted} sent per layer", box=box.SIMPLE_HEAD)
+        for heading in ("layer", "now", "proposed", "experts moved"):
             table.add_column(heading, justify="right")
-        for one in _layers(proposal):
-            crossing = (f"{one['crossing'][side]:,.0f}" for side in ("now", "proposed"))
-            table.add_row(str(one["layer"]), *crossing, str(one["new"]))
+        for entry in _layers(proposal):
+            crossing = (f"{entry['crossing'][side]:,.0f}" for side in ("now", "proposed"))
+            table.add_row(str(entry["layer"]), *crossing, str(entry["new"]))
         console.print(table)
     for sentence in _summary(proposal):
         console.print(escape(sentence))
@@ -65,23 +59,20 @@ def print_proposal(proposal: Proposal, *, verbose: bool) -> None:
 def _summary(proposal: Proposal) -> list[str]:
     now, proposed = proposal.now.crossing, proposal.proposed.crossing
     if not sum(map(sum, proposal.moved())) and not proposal.copies:
-        said = ["No expert has a better place than its own."]
+        lines = ["No better placement was found."]
     else:
         size = ""
         if proposal.row_bytes is not None:
             sizes = [format_size(crossing * proposal.row_bytes) for crossing in (now, proposed)]
-            size = f", {sizes[1]} a step in place of {sizes[0]}"
-        said = [f"{1 - proposed / now:.0%} less traffic for tokens{size}."]
+            size = f": {sizes[1]} per step instead of {sizes[0]}"
+        lines = [f"{1 - proposed / now:.0%} less token traffic{size}."]
     if proposal.copies:
-        said.append(
-            f"To keep {proposal.copies:,} copies of busy experts equal takes {format_size(proposal.copies_bytes)} "
-            f"a step."
+        lines.append(
+            f"Syncing {proposal.copies:,} expert replicas adds {format_size(proposal.copies_bytes)} per step."
         )
     if not proposal.chosen:
-        said.append(
-            "This log does not say which experts a token chose together, so that each of them is counted for itself."
-        )
-    return said
+        lines.append("This log lacks per-token routing, so each (token, expert) pair is counted separately.")
+    return lines
 
 
 def _unit(proposal: Proposal) -> str:
@@ -89,24 +80,24 @@ def _unit(proposal: Proposal) -> str:
 
 
 def _clusters(proposal: Proposal) -> list[dict[str, Any]]:
-    """By cluster; `work` is its part of all pairs, `experts` are those of all layers."""
+    """Summarize each cluster: tokens sent, fraction of the expert load (`work`), and experts over all layers."""
     sides, new_LC = {"now": proposal.now, "proposed": proposal.proposed}, proposal.moved()
-    found = []
-    for at, name in enumerate(proposal.now.placement.clusters):
-        held = [experts[at] for experts in proposal.proposed.placement.counts().values()]
-        found.append(
+    rows = []
+    for index, name in enumerate(proposal.now.placement.clusters):
+        held = [experts[index] for experts in proposal.proposed.placement.counts().values()]
+        rows.append(
             {
                 "name": name,
-                "sends": {side: float(one.crossing_LC[:, at].sum()) for side, one in sides.items()},
+                "sends": {side: float(entry.crossing_LC[:, index].sum()) for side, entry in sides.items()},
                 "work": {
-                    side: float(one.work_LC[:, at].sum() / max(one.work_LC.sum(), 1e-9))
-                    for side, one in sides.items()
+                    side: float(entry.work_LC[:, index].sum() / max(entry.work_LC.sum(), 1e-9))
+                    for side, entry in sides.items()
                 },
                 "experts": sum(held),
-                "new": sum(new_C[at] for new_C in new_LC),
+                "new": sum(new_C[index] for new_C in new_LC),
             }
         )
-    return found
+    return rows
 
 
 def _layers(proposal: Proposal) -> list[dict[str, Any]]:
@@ -114,8 +105,10 @@ def _layers(proposal: Proposal) -> list[dict[str, Any]]:
     return [
         {
             "layer": layer,
-            "crossing": {side: float(one.crossing_LC[at].sum()) for side, one in sides.items()},
+            "crossing": {side: float(entry.crossing_LC[index].sum()) for side, entry in sides.items()},
             "new": sum(new_C),
         }
-        for at, (layer, new_C) in enumerate(zip(proposal.now.placement.layers, proposal.moved(), strict=True))
+        for index, (layer, new_C) in enumerate(
+            zip(proposal.now.placement.layers, proposal.moved(), strict=True)
+        )
     ]

@@ -1,9 +1,8 @@
-"""Copies of busy experts: which of them save more traffic than it takes to keep them equal.
+"""Replicates popular experts where that saves more token traffic than syncing the replicas adds.
 
-One at a time, the one that saves most; what others then save is counted anew. A cluster's tokens use its own copy, else
-the nearest, as they do in training.
+Replicas are added greedily, largest saving first. As in training, a token uses the nearest replica.
 
-Legend: see `routed.py`; L layers.
+Shape suffixes: L layers, C clusters, E experts, N tokens, K experts per token.
 """
 
 from __future__ import annotations
@@ -17,66 +16,63 @@ import numpy as np
 from moe_fragment.planning.placement.routing_traffic import Bools, Floats, Ints, RoutingSample
 
 _SOFTNESS = (0.5, 0.0)
-"""See `swaps.py`."""
+"""Relaxations of the traffic cost to try, as explained in `swaps.py`. 0 is the exact cost."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CopyCost:
-    """What copies of an expert take."""
+    """The memory and traffic cost of replicating an expert."""
 
     memory_bytes: Sequence[float]
-    """On a rank of each cluster, for one more expert."""
+    """For each cluster, the memory per rank that one more expert needs."""
     sync_bytes: Callable[[int], float]
-    """That leave all clusters in a step, on average, to keep so many copies equal; 0 for one."""
+    """Maps an expert's number of instances to the mean sync bytes per step over all clusters; 0 for one instance."""
 
 
 def add_replicas(
     layers: Sequence[RoutingSample],
-    homes_LE: Sequence[Ints],
+    owners_LE: Sequence[Ints],
     near_CC: Ints,
     *,
     budget_bytes: float,
     row_bytes: float,
     cost: CopyCost,
 ) -> Bools:
-    """Which cluster holds which expert, [L, C, E], with the copies that save most.
+    """Add the replicas that save the most traffic, and return the placement as a [layer, cluster, expert] mask.
 
     Args:
-        layers: their tokens.
-        homes_LE: where each expert lives.
-        near_CC: clusters by distance from each.
-        budget_bytes: that copies may take on a rank.
-        row_bytes: of a token that crosses, there and back, forward and backward.
-        cost: of a copy.
+        near_CC: for each cluster, all clusters from nearest to farthest.
+        budget_bytes: memory per rank that replicas may use.
+        row_bytes: bytes per dispatched token for dispatch, combine and their gradients.
     """
-    room_C = [int(budget_bytes // each) for each in cost.memory_bytes]
-    none_LCE = np.stack([np.arange(len(near_CC))[:, None] == home_E for home_E in homes_LE])
+    room_C = [int(budget_bytes // size) for size in cost.memory_bytes]
+    pinned_LCE = np.stack([np.arange(len(near_CC))[:, None] == owner_E for owner_E in owners_LE])
     tried = [
         _add_greedily(
             layers,
-            none_LCE,
+            pinned_LCE,
             near_CC,
             room_C,
             partial(_replica_savings, row_bytes=row_bytes, cost=cost, softness=s),
         )
         for s in _SOFTNESS
     ]
-    return min((none_LCE, *tried), key=lambda held_LCE: traffic(layers, held_LCE, near_CC, row_bytes, cost))
+    return min((pinned_LCE, *tried), key=lambda held_LCE: traffic(layers, held_LCE, near_CC, row_bytes, cost))
 
 
 def traffic(
     layers: Sequence[RoutingSample], held_LCE: Bools, near_CC: Ints, row_bytes: float, cost: CopyCost
 ) -> float:
-    """Bytes a step that cross for tokens, and to keep copies equal."""
+    """Return the cross-cluster bytes per step for tokens and replica syncs together."""
     crossing = sum(
-        routed.crossing(serving_clusters(held_CE, near_CC))
-        for routed, held_CE in zip(layers, held_LCE, strict=True)
+        sample.crossing(serving_clusters(held_CE, near_CC))
+        for sample, held_CE in zip(layers, held_LCE, strict=True)
     )
     return float(crossing * row_bytes + replica_sync_bytes(held_LCE, cost))
 
 
 def replica_sync_bytes(held_LCE: Bools, cost: CopyCost) -> float:
-    """Bytes a step that keep all copies equal."""
+    """Return the bytes per step needed to keep all replicas in sync."""
     return float(sum(cost.sync_bytes(int(copies)) for copies in held_LCE.sum(axis=1).ravel() if copies > 1))
 
 
@@ -85,45 +81,45 @@ def _add_greedily(
     held_LCE: Bools,
     near_CC: Ints,
     room_C: Sequence[int],
-    worth: Callable[[RoutingSample, Bools, Ints], Floats],
+    savings: Callable[[RoutingSample, Bools, Ints], Floats],
 ) -> Bools:
-    """Add copies for as long as there is room for one that is worth it."""
+    """Add the best replica repeatedly, until none saves traffic or fits in memory."""
     held_LCE, left_C = held_LCE.copy(), [*room_C]
-    worth_LEC = np.stack([worth(*layer, near_CC) for layer in zip(layers, held_LCE, strict=True)])
+    savings_LEC = np.stack([savings(*layer, near_CC) for layer in zip(layers, held_LCE, strict=True)])
     while True:
-        worth_LEC[:, :, [cluster for cluster, left in enumerate(left_C) if not left]] = -np.inf
-        layer, expert, cluster = map(int, np.unravel_index(worth_LEC.argmax(), worth_LEC.shape))
-        if worth_LEC[layer, expert, cluster] <= 0:
+        savings_LEC[:, :, [cluster for cluster, left in enumerate(left_C) if not left]] = -np.inf
+        layer, expert, cluster = map(int, np.unravel_index(savings_LEC.argmax(), savings_LEC.shape))
+        if savings_LEC[layer, expert, cluster] <= 0:
             return held_LCE
         held_LCE[layer, cluster, expert] = True
         left_C[cluster] -= 1
-        worth_LEC[layer] = worth(layers[layer], held_LCE[layer], near_CC)
+        savings_LEC[layer] = savings(layers[layer], held_LCE[layer], near_CC)
 
 
 def serving_clusters(held_CE: Bools, near_CC: Ints) -> Ints:
-    """By reading cluster and expert the cluster that serves it: the nearest that holds it."""
+    """Return the nearest cluster that holds each expert, indexed by [source cluster, expert]."""
     return np.stack([near_C[held_CE[near_C].argmax(axis=0)] for near_C in near_CC])
 
 
 def _replica_savings(
-    routed: RoutingSample, held_CE: Bools, near_CC: Ints, *, row_bytes: float, cost: CopyCost, softness: float
+    sample: RoutingSample, held_CE: Bools, near_CC: Ints, *, row_bytes: float, cost: CopyCost, softness: float
 ) -> Floats:
-    """Bytes a step that a copy of each expert in each cluster would save, [E, C]; none where there is one.
+    """Return the net bytes per step saved by each new replica, as [expert, cluster]; `-inf` for existing ones.
 
-    With `softness` an expert that is not a token's last one there counts too; see `swaps.py`.
+    A nonzero `softness` gives partial credit if a token still needs other experts on the same remote cluster.
     """
-    served_NK = serving_clusters(held_CE, near_CC)[routed.source_N[:, None], routed.ids_NK]
-    count_NC = routed.counts(served_NK)
-    source_N1, rows_N1 = routed.source_N[:, None], np.arange(len(served_NK))[:, None]
+    served_NK = serving_clusters(held_CE, near_CC)[sample.source_N[:, None], sample.ids_NK]
+    count_NC = sample.counts(served_NK)
+    source_N1, rows_N1 = sample.source_N[:, None], np.arange(len(served_NK))[:, None]
     distance_CC = np.argsort(near_CC, axis=1)
     leaves_NK = softness ** (count_NC[rows_N1, served_NK] - 1) * (served_NK != source_N1)
-    worth_EC = np.empty((routed.experts, routed.clusters))
-    for cluster in range(routed.clusters):
+    savings_EC = np.empty((sample.experts, sample.clusters))
+    for cluster in range(sample.clusters):
         nearer_NK = distance_CC[source_N1, cluster] < distance_CC[source_N1, served_NK]
         arrives_N1 = softness ** count_NC[:, [cluster]] * (source_N1 != cluster)
-        saved_NK = nearer_NK * (leaves_NK - arrives_N1) * routed.weight_N[:, None]
-        worth_EC[:, cluster] = routed.per_expert(saved_NK) * row_bytes
-    equal = np.array([cost.sync_bytes(copies) for copies in range(len(near_CC) + 2)])
+        saved_NK = nearer_NK * (leaves_NK - arrives_N1) * sample.weight_N[:, None]
+        savings_EC[:, cluster] = sample.per_expert(saved_NK) * row_bytes
+    sync_costs = np.array([cost.sync_bytes(copies) for copies in range(len(near_CC) + 2)])
     copies_E = held_CE.sum(axis=0)
-    worth_EC -= (equal[copies_E + 1] - equal[copies_E])[:, None]
-    return np.where(held_CE.T, -np.inf, worth_EC)
+    savings_EC -= (sync_costs[copies_E + 1] - sync_costs[copies_E])[:, None]
+    return np.where(held_CE.T, -np.inf, savings_EC)

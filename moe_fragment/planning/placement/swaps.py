@@ -1,11 +1,11 @@
-"""Which cluster each expert of a layer lives in: swaps of two experts, for as long as one saves traffic.
+"""Reduces a layer's cross-cluster traffic by swapping pairs of experts between clusters.
 
-Clusters keep their numbers of experts, and so their memory. What a token costs is the number of other clusters that
-have any of its experts. By that alone, two experts that act together with two others elsewhere would never meet: the
-first of them to move saves nothing. So the search begins with a softer cost, under which the second expert that a token
-has in a cluster costs less than the first, but not nothing, and ends with the real one.
+Swaps preserve each cluster's expert count and memory use. A token costs one dispatch per remote cluster that holds
+any of its experts. That cost has plateaus: moving one of two co-selected experts saves nothing. The search
+therefore starts with a relaxed cost, in which further experts on a cluster are cheaper but not free, and anneals
+it.
 
-Legend: see `routed.py`. Experts e and f change places.
+Shape suffixes: N tokens, K experts per token, E experts, C clusters.
 """
 
 from __future__ import annotations
@@ -15,106 +15,99 @@ import numpy as np
 from moe_fragment.planning.placement.routing_traffic import Floats, Ints, RoutingSample
 
 _SOFTNESS = (0.8, 0.5, 0.25, 0.0)
-"""What each further expert of a token in the same cluster costs, of what the one before does; the last is the truth."""
+"""Annealing schedule: the cost ratio between a token's successive experts on one cluster. 0 is the exact cost."""
 _EPSILON = 1e-9
-"""Part of the cost that a swap has to save: less is rounding."""
+"""Relative savings below this threshold are treated as rounding error."""
 
 
-def optimize_owners(routed: RoutingSample, home_E: Ints, most_C: Floats) -> Ints:
-    """Homes with the least traffic that was found, never more than under those given.
+def optimize_owners(sample: RoutingSample, owner_E: Ints, limit_C: Floats) -> Ints:
+    """Return the owner cluster of each expert after optimization. Traffic never exceeds that of `owner_E`.
 
-    Args:
-        routed: tokens of the layer.
-        home_E: where its experts live now.
-        most_C: pairs that each cluster may compute, at least what it does now.
+    `limit_C` caps the (token, expert) pairs per cluster, and must be at least the current load.
     """
-    found_E = home_E
+    annealed_E = owner_E
     for softness in _SOFTNESS:
-        found_E = _descend(routed, found_E, most_C, softness)
-    direct_E = _descend(routed, home_E, most_C, 0.0)
-    return min((direct_E, found_E), key=lambda homes_E: _cost(routed, homes_E, 0.0))
+        annealed_E = _descend(sample, annealed_E, limit_C, softness)
+    direct_E = _descend(sample, owner_E, limit_C, 0.0)
+    return min((direct_E, annealed_E), key=lambda owners_E: _cost(sample, owners_E, 0.0))
 
 
-def _descend(routed: RoutingSample, home_E: Ints, most_C: Floats, softness: float) -> Ints:
-    """Swap until no swap helps. Many at once are tried first, which may get in each other's way; then the best one."""
-    cost = _cost(routed, home_E, softness)
+def _descend(sample: RoutingSample, owner_E: Ints, limit_C: Floats, softness: float) -> Ints:
+    """Apply swaps until none lowers the cost. Batches of swaps can interfere, so the best single swap is a fallback."""
+    cost = _cost(sample, owner_E, softness)
     while True:
-        swaps = _improving_swaps(routed, home_E, most_C, softness, _EPSILON * cost)
-        for many in sorted({len(swaps), len(swaps) // 4, min(len(swaps), 1)} - {0}, reverse=True):
-            tried_E = home_E.copy()
-            for one, other in swaps[:many]:
-                tried_E[one], tried_E[other] = home_E[other], home_E[one]
-            now = _cost(routed, tried_E, softness)
-            if now < cost * (1 - _EPSILON):
+        swaps = _improving_swaps(sample, owner_E, limit_C, softness, _EPSILON * cost)
+        for count in sorted({len(swaps), len(swaps) // 4, min(len(swaps), 1)} - {0}, reverse=True):
+            tried_E = owner_E.copy()
+            for one, other in swaps[:count]:
+                tried_E[one], tried_E[other] = owner_E[other], owner_E[one]
+            new_cost = _cost(sample, tried_E, softness)
+            if new_cost < cost * (1 - _EPSILON):
                 break
         else:
-            return home_E
-        home_E, cost = tried_E, now
+            return owner_E
+        owner_E, cost = tried_E, new_cost
 
 
-def _cost(routed: RoutingSample, home_E: Ints, softness: float) -> float:
-    count_NC, away_NC = _counts_and_costs(routed, home_E[routed.ids_NK])
-    return float((away_NC * (1 - softness**count_NC)).sum() / (1 - softness))
+def _cost(sample: RoutingSample, owner_E: Ints, softness: float) -> float:
+    count_NC, remote_NC = _counts_and_costs(sample, owner_E[sample.ids_NK])
+    return float((remote_NC * (1 - softness**count_NC)).sum() / (1 - softness))
 
 
-def _counts_and_costs(routed: RoutingSample, served_NK: Ints) -> tuple[Ints, Floats]:
-    """How many experts a token has in each cluster, and what the first one there costs."""
-    away_NC = np.broadcast_to(routed.weight_N[:, None], (len(served_NK), routed.clusters)).copy()
-    away_NC[np.arange(len(served_NK)), routed.source_N] = 0.0
-    return routed.counts(served_NK), away_NC
+def _counts_and_costs(sample: RoutingSample, served_NK: Ints) -> tuple[Ints, Floats]:
+    """Return, per [token, cluster], the number of selected experts and the cost of a dispatch (0 if local)."""
+    remote_NC = np.broadcast_to(sample.weight_N[:, None], (len(served_NK), sample.clusters)).copy()
+    remote_NC[np.arange(len(served_NK)), sample.source_N] = 0.0
+    return sample.counts(served_NK), remote_NC
 
 
 def _improving_swaps(
-    routed: RoutingSample, home_E: Ints, most_C: Floats, softness: float, least: float
+    sample: RoutingSample, owner_E: Ints, limit_C: Floats, softness: float, least: float
 ) -> list[tuple[int, int]]:
-    """Swaps of different experts that each save something, the best first; together they respect `most_C`."""
-    saved_EE = _savings(routed, home_E, softness)
-    load_E = routed.load()
-    work_C = np.bincount(home_E, load_E, minlength=routed.clusters)
-    most_C = np.maximum(most_C, work_C) * (1 + _EPSILON)  # what it is already it may stay
+    """Return disjoint cost-saving swaps, best first, that together keep the cluster loads within `limit_C`."""
+    saved_EE = _savings(sample, owner_E, softness)
+    load_E = sample.load()
+    work_C = np.bincount(owner_E, load_E, minlength=sample.clusters)
+    limit_C = np.maximum(limit_C, work_C) * (1 + _EPSILON)  # The current load is always allowed.
     swaps: list[tuple[int, int]] = []
     taken: set[int] = set()
     ones, others = np.nonzero(np.triu(saved_EE > least))
-    for at in np.argsort(-saved_EE[ones, others], kind="stable"):
-        one, other = int(ones[at]), int(others[at])
-        here, there, more = home_E[one], home_E[other], load_E[other] - load_E[one]
-        fits = work_C[here] + more <= most_C[here] and work_C[there] - more <= most_C[there]
+    for index in np.argsort(-saved_EE[ones, others], kind="stable"):
+        one, other = int(ones[index]), int(others[index])
+        source, target, delta = owner_E[one], owner_E[other], load_E[other] - load_E[one]
+        fits = work_C[source] + delta <= limit_C[source] and work_C[target] - delta <= limit_C[target]
         if fits and not taken & {one, other}:
-            work_C[here] += more
-            work_C[there] -= more
+            work_C[source] += delta
+            work_C[target] -= delta
             taken |= {one, other}
             swaps.append((one, other))
     return swaps
 
 
-def _savings(routed: RoutingSample, home_E: Ints, softness: float) -> Floats:
-    """What each swap of two experts saves, [E, E]; nothing where both live in the same cluster.
+def _savings(sample: RoutingSample, owner_E: Ints, softness: float) -> Floats:
+    """Return the cost saved by swapping each pair of experts, as [expert, expert]; 0 within a cluster.
 
-    An expert that leaves saves what the last one of a token there costs, and adds what one more costs where it goes. A
-    token that has both of a pair sees no change, so that what was counted for it is taken back.
+    Moving an expert saves its marginal cost at the source and adds one at the destination. A token that selects
+    both experts is unaffected, so its contribution is subtracted again.
     """
-    served_NK = home_E[routed.ids_NK]
-    count_NC, away_NC = _counts_and_costs(routed, served_NK)
-    next_NC = away_NC * softness**count_NC
+    served_NK = owner_E[sample.ids_NK]
+    count_NC, remote_NC = _counts_and_costs(sample, served_NK)
+    next_NC = remote_NC * softness**count_NC
     rows = np.arange(len(served_NK))[:, None]
-    last_NK = away_NC[rows, served_NK] * softness ** (count_NC[rows, served_NK] - 1)
-    shape = routed.ids_NK.shape
+    last_NK = remote_NC[rows, served_NK] * softness ** (count_NC[rows, served_NK] - 1)
+    shape = sample.ids_NK.shape
     joins_EC = np.stack(
-        [
-            routed.per_expert(np.broadcast_to(next_NC[:, [cluster]], shape))
-            for cluster in range(routed.clusters)
-        ],
-        axis=1,
-    )
-    goes_EC = routed.per_expert(last_NK)[:, None] - joins_EC
-    saved_EE = goes_EC[:, home_E]  # of e where f lives
+        [sample.per_expert(np.broadcast_to(cost_N[:, None], shape)) for cost_N in next_NC.T]
+    ).T
+    move_EC = sample.per_expert(last_NK)[:, None] - joins_EC
+    saved_EE = move_EC[:, owner_E]  # Saving from moving the row's expert to the column's cluster.
     undone_NK = last_NK * (1 - softness)
-    pairs_NKK = routed.ids_NK[:, :, None] * routed.experts + routed.ids_NK[:, None, :]
+    pairs_NKK = sample.ids_NK[:, :, None] * sample.experts + sample.ids_NK[:, None, :]
     both = np.bincount(
         pairs_NKK.ravel(),
         np.broadcast_to(undone_NK[:, :, None], pairs_NKK.shape).ravel(),
-        minlength=routed.experts**2,
+        minlength=sample.experts**2,
     )
-    saved_EE = saved_EE - both.reshape(routed.experts, routed.experts)
+    saved_EE = saved_EE - both.reshape(sample.experts, sample.experts)
     saved_EE = saved_EE + saved_EE.T
-    return np.where(home_E[:, None] == home_E[None, :], 0.0, saved_EE)
+    return np.where(owner_E[:, None] == owner_E[None, :], 0.0, saved_EE)

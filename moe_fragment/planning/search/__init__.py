@@ -1,1 +1,1 @@
-"""The search over ways to train: what may be chosen, how it is screened, ranked and told."""
+"""Enumerates, screens, ranks and reports training configurations."""

@@ -1,4 +1,4 @@
-"""What a plan says in sentences: a word of why per row, and the questions behind the table answered."""
+"""Generates the prose of a plan: a summary of each configuration, and overall recommendations."""
 
 from __future__ import annotations
 
@@ -11,61 +11,55 @@ from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.units import format_duration, format_rate, format_size
 
 _WAITS = {
-    "exchange": "for experts elsewhere",
-    "sync": "for the sync of the trunk",
-    "meeting": "for other clusters to be done",
-    "local": "for its own cluster's ranks",
+    "exchange": "for remote experts",
+    "sync": "for trunk sync",
+    "meeting": "for commit votes",
+    "local": "for intra-cluster communication",
 }
 _RATES = {
-    "measured": "this package's own, as it was measured",
-    "peer": "that of well-tuned peers (Megatron, OLMo-core), not this package's, which is likely slower; "
-    "`moe-fragment profile` measures it",
-    "flat": "one share of the peak for every model, not this package's own; `moe-fragment profile` measures it",
+    "measured": "measured with this package",
+    "peer": (
+        "estimated from well-tuned frameworks (Megatron, OLMo-core); this package is likely slower, so measure "
+        "it with `moe-fragment profile`"
+    ),
+    "flat": "estimated from a fixed MFU; measure it with `moe-fragment profile`",
 }
 MIN_REPORTED_SHARE = 0.03
-"""Shares of a step below it are not told."""
+"""Effects smaller than this fraction of a step are not reported."""
 CHEAPER = 0.95
-"""A plan is told as cheaper below that part of the price."""
+"""A cheaper alternative is reported if it costs less than this fraction of the best plan's price."""
 
 
 def summarize(row: PlanRow) -> str:
-    """One sentence on a row."""
+    """Describe in one sentence how a plan spends its step time and how it affects the loss."""
     if row.too_full:
         return f"does not fit: {', '.join(_memory_shortfalls(row))}"
     parts = [f"computes {row.prediction.compute_utilisation:.0%} of the time"]
-    waits = sorted(row.prediction.terms.items(), key=lambda term: -term[1])
-    parts += [
-        f"waits {seconds / row.prediction.step_s:.0%} {wait_label(row, what)}"
-        for what, seconds in waits
-        if seconds > MIN_REPORTED_SHARE * row.prediction.step_s
-    ]
+    shares = {term: seconds / row.prediction.step_s for term, seconds in row.prediction.terms.items()}
+    for term, share in sorted(shares.items(), key=lambda item: -item[1]):
+        if share > MIN_REPORTED_SHARE:
+            parts.append(f"waits {share:.0%} {wait_label(row, term)}")
     if row.candidate.offload:
         host = max(used.host or used.offloaded for used in row.prediction.memory)
-        rest = (
-            1
-            - row.prediction.compute_utilisation
-            - sum(row.prediction.terms.values()) / row.prediction.step_s
-        )
-        parts.append(
-            f"the offloaded optimizer takes {rest:.0%}, and {format_size(host)} of host memory per rank"
-        )
+        rest = 1 - row.prediction.compute_utilisation - sum(shares.values())
+        parts.append(f"optimizer offload takes {rest:.0%}, and {format_size(host)} of host memory per rank")
     if row.excess > 1:
         parts.append(f"over the limit: {_time_and_cost(row)}")
     if row.penalty.relative > 0:
         parts.append(f"loss {row.penalty.relative:.1%} higher")
-    parts += [f"{what}, at a cost in loss that nobody has published" for what in row.penalty.unknown]
+    parts += [f"{term} (no published loss penalty)" for term in row.penalty.unknown]
     return "; ".join(parts)
 
 
-def wait_label(row: PlanRow, what: str) -> str:
-    """What the clusters of a row wait for, in words."""
-    if what == "exchange" and row.candidate.strategy == "pipeline":
-        return "for activations of other clusters and stages"
-    return _WAITS[what]
+def wait_label(row: PlanRow, term: str) -> str:
+    """Return the phrase, such as "for trunk sync", that describes a key of `Prediction.terms`."""
+    if term == "exchange" and row.candidate.strategy == "pipeline":
+        return "for other pipeline stages"
+    return _WAITS[term]
 
 
 def format_usd(dollars: float) -> str:
-    """Whole dollars, from ten on."""
+    """Format a price as whole dollars, or with two significant digits below 10."""
     return f"{dollars:,.0f}" if dollars >= 10 else f"{dollars:.2g}"
 
 
@@ -87,14 +81,7 @@ def _memory_shortfalls(row: PlanRow) -> Iterator[str]:
 
 
 def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> tuple[str, ...]:
-    """Sentences on the plan as a whole.
-
-    Args:
-        job: what is trained.
-        fleet: all clusters there are.
-        rows: of the plan, the best first.
-        objective: ``fastest`` or ``cheapest``.
-    """
+    """Return recommendations for the ranked plans `rows`. `fleet` includes the clusters that they do not use."""
     best = rows[0]
     return (
         *_limits(job, best),
@@ -110,7 +97,7 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> t
 
 
 def _time_and_cost(row: PlanRow) -> str:
-    """Time and dollars to the job's useful tokens."""
+    """Format the time and cost of training on the job's tokens, adjusted for the loss penalty."""
     seconds, price = (row.job.tokens or 0.0) / row.useful_tokens_per_s, row.usd_per_hour
     return format_duration(seconds) + (
         "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"
@@ -118,20 +105,17 @@ def _time_and_cost(row: PlanRow) -> str:
 
 
 def _limits(job: Job, best: PlanRow) -> Iterator[str]:
-    limits = " and ".join(
-        [
-            *([format_duration(job.deadline_s)] if job.deadline_s else []),
-            *([f"{format_usd(job.budget_usd)} USD"] if job.budget_usd else []),
-        ]
-    )
+    deadline = [format_duration(job.deadline_s)] if job.deadline_s else []
+    budget = [f"{format_usd(job.budget_usd)} USD"] if job.budget_usd else []
+    limits = " and ".join(deadline + budget)
     if not limits or job.tokens is None:
         return
     if best.excess == 1:
         yield f"Within {limits}: {job.tokens:.3g} useful tokens take {_time_and_cost(best)}"
     else:
         yield (
-            f"No plan stays within {limits}: the nearest takes {_time_and_cost(best)} for {job.tokens:.3g} useful tokens, "
-            f"and reaches {job.tokens / best.excess:.3g} within them"
+            f"No plan stays within {limits}: the closest takes {_time_and_cost(best)} for {job.tokens:.3g} useful "
+            f"tokens, and reaches {job.tokens / best.excess:.3g} within the limit"
         )
 
 
@@ -140,60 +124,59 @@ def _batch(best: PlanRow) -> Iterator[str]:
     if full > (1 + MIN_REPORTED_SHARE) * batch:
         crosses = best.candidate.exchange == "tokens" and len(best.clusters) > 1
         yield (
-            f"A batch of {full:,} computes as long as one of {batch:,}, whose micro-batches are not all full: "
-            f"{full / batch - 1:.1%} more tokens a step are free{', but for their trips' if crosses else ''} "
-            f"(--batch {full})"
+            f"Use --batch {full} to fill every micro-batch: {full / batch - 1:.1%} more tokens per step in the "
+            f"same compute time{', plus their dispatch traffic' if crosses else ''}"
         )
 
 
 def _recomputation(best: PlanRow) -> Iterator[str]:
     if best.candidate.recomputes(best.job):
-        yield "Recompute layers in backward (model.activation_checkpointing: true): the times here count it"
+        yield "Set model.activation_checkpointing: true; the predicted times include recomputation"
 
 
 def _rates(best: PlanRow) -> Iterator[str]:
-    """Whose speed the plan promises."""
+    """State whether each cluster's compute speed was measured or estimated."""
     for rate, words in _RATES.items():
         names = [site.name for site in best.fleet.sites if site.rate == rate]
         if names:
             yield f"Speed{'' if len(names) == len(best.clusters) else ' of ' + ', '.join(names)}: {words}"
     if best.job.fp8 and (names := [s.name for s in best.fleet.sites if s.rate != "peer" or not s.fp8_flops]):
-        yield f"No FP8 rate is known of {', '.join(names)}: counted as {best.job.dtype}"
+        yield f"No FP8 rate is known for {', '.join(names)}; assuming {best.job.dtype} speed"
 
 
 def dispatches_tokens(row: PlanRow) -> bool:
-    """Whether tokens cross clusters in every step."""
+    """Return whether the plan dispatches tokens across clusters in every step."""
     c = row.candidate
     return len(row.clusters) > 1 and any(c.pinned) and (c.exchange, c.exchange_every) == ("tokens", 1)
 
 
 def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
-    sending = next((row for row in rows if dispatches_tokens(row)), None)
-    if sending is None:
+    dispatching = next((row for row in rows if dispatches_tokens(row)), None)
+    if dispatching is None:
         return
-    share = sending.prediction.terms["exchange"] / sending.prediction.step_s
+    share = dispatching.prediction.terms["exchange"] / dispatching.prediction.step_s
     (i, j), sent = max(
-        sending.prediction.wan_bytes.items(),
-        key=lambda pair: pair[1] / sending.fleet.paths[pair[0]].bytes_per_s,
+        dispatching.prediction.wan_bytes.items(),
+        key=lambda pair: pair[1] / dispatching.fleet.paths[pair[0]].bytes_per_s,
     )
-    path, names = sending.fleet.paths[i, j], sending.clusters
-    back = sending.fleet.paths[j, i]
+    path, names = dispatching.fleet.paths[i, j], dispatching.clusters
+    back = dispatching.fleet.paths[j, i]
     link = (
-        f"{names[i]} to {names[j]} carries {format_size(sent)} a step at {format_rate(path.bytes_per_s)}, "
+        f"{names[i]} to {names[j]} carries {format_size(sent)} per step at {format_rate(path.bytes_per_s)}, "
         f"{format_duration(path.one_way_s + back.one_way_s)} round trip"
     )
-    if sending is next((row for row in rows if not row.obstacles and not row.too_full), None):
-        condition = "" if sending is best else " where launch is to run it"
-        yield f"Send tokens to their experts{condition}: clusters wait {share:.0%} of a step for it; {link}"
+    if dispatching is next((row for row in rows if not row.obstacles and not row.too_full), None):
+        condition = "" if dispatching is best else " in the best launchable plan"
+        yield f"Send tokens to their experts{condition}: dispatch and combine take {share:.0%} of a step; {link}"
         return
-    times = best.useful_tokens_per_s / sending.useful_tokens_per_s
+    times = best.useful_tokens_per_s / dispatching.useful_tokens_per_s
     if times < 1:
         return
     always = " in every step" if best.candidate.exchange_every > 1 else ""
     yield (
-        f"Do not send tokens between clusters{always}: the best plan that does ({sending.name}, {sending.placement}) "
-        f"takes {_format_ratio(times)} times as long to the same loss: its clusters wait {share:.0%} of a step of "
-        f"{format_duration(sending.prediction.step_s)} for experts elsewhere; {link}"
+        f"Do not send tokens between clusters{always}: the best plan that does ({dispatching.name}, "
+        f"{dispatching.placement}) takes {_format_ratio(times)} times as long to reach the same loss. It waits for "
+        f"remote experts for {share:.0%} of its {format_duration(dispatching.prediction.step_s)} step; {link}"
     )
 
 
@@ -201,24 +184,20 @@ def _left_out(fleet: Fleet, best: PlanRow, rows: Sequence[PlanRow], objective: s
     for site in fleet.sites:
         if site.name in best.clusters:
             continue
-        having = next((row for row in rows if set(row.clusters) >= {*best.clusters, site.name}), None)
-        if having is None:
-            yield f"Leave out {site.name}: with it nothing fits"
-            continue
-        if having.excess > best.excess:
-            yield f"Leave out {site.name}: the plan with it that comes nearest to the limit takes {_time_and_cost(having)}"
-            continue
-        if objective == "cheapest":
-            yield (
-                f"Leave out {site.name}: with it a billion useful tokens cost {_price(having)} USD, without it "
-                f"{_price(best)}"
+        including = next((row for row in rows if set(row.clusters) >= {*best.clusters, site.name}), None)
+        if including is None:
+            reason = "no plan that includes it fits in memory"
+        elif including.excess > best.excess:
+            reason = f"the best plan with it exceeds the limit, at {_time_and_cost(including)}"
+        elif objective == "cheapest":
+            reason = (
+                f"with it a billion useful tokens cost {_price(including)} USD, without it {_price(best)}"
             )
-            continue
-        slower = 1 - having.useful_tokens_per_s / best.useful_tokens_per_s
-        yield (
-            f"Leave out {site.name}: the best plan with it ({having.name}, {having.placement}) is {slower:.0%} "
-            f"slower to the same loss"
-        )
+        else:
+            slower = 1 - including.useful_tokens_per_s / best.useful_tokens_per_s
+            plan = f"{including.name}, {including.placement}"
+            reason = f"the best plan with it ({plan}) is {slower:.0%} slower to reach the same loss"
+        yield f"Leave out {site.name}: {reason}"
 
 
 def _price(row: PlanRow) -> str:
@@ -230,25 +209,30 @@ def _speedup(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
     alone = next((row for row in rows if len(row.clusters) == 1 and not row.too_full), None)
     if alone is not None and alone is not best and len(best.clusters) > 1:
         times = best.useful_tokens_per_s / alone.useful_tokens_per_s
-        yield f"Together they reach the same loss {_format_ratio(times)} times as fast as {alone.clusters[0]} alone"
+        yield (
+            f"Together the clusters reach the same loss {_format_ratio(times)} times as fast as "
+            f"{alone.clusters[0]} alone"
+        )
 
 
 def _failures(best: PlanRow) -> Iterator[str]:
-    rate = sum(site.interruptions_per_hour for site in best.fleet.sites)
-    if rate:
+    if rate := best.fleet.interruptions_per_hour:
         lost = f"A cluster is lost every {format_duration(3600 / rate)}"
-        leaves = f"which leaves {best.goodput:.1%} of the pace"
+        goodput = f"for a goodput of {best.goodput:.1%}"
         if len(best.clusters) == 1:
-            yield f"{lost}; it stops until it is back, {leaves}"
+            yield f"{lost}; training stops until it recovers, {goodput}"
         elif needs_all_clusters(best.candidate):
-            yield f"{lost}; all stop until it is back, {leaves}"
+            yield f"{lost}; all clusters stop until it recovers, {goodput}"
         elif best.min_clusters > 1:
             yield (
-                f"{lost}; have all stop until it is back (fabric.min_clusters: {best.min_clusters}), {leaves}: "
-                f"if the others went on, it would take long to get the trunk again ({best.goodput_apart:.1%})"
+                f"{lost}; stop all clusters until it recovers (fabric.min_clusters: {best.min_clusters}), "
+                f"{goodput}. Continuing without it gives only {best.goodput_apart:.1%}, because catch-up is slow"
             )
         else:
-            yield f"{lost}; the others go on until it is back, {leaves} ({best.goodput_stopped:.1%} if all stopped)"
+            yield (
+                f"{lost}; the other clusters continue until it rejoins, {goodput} ({best.goodput_stopped:.1%} if "
+                "all stopped)"
+            )
 
 
 def _target(job: Job, best: PlanRow, rows: Sequence[PlanRow], objective: str) -> Iterator[str]:
@@ -263,6 +247,6 @@ def _target(job: Job, best: PlanRow, rows: Sequence[PlanRow], objective: str) ->
         if cheap.clusters != best.clusters and least is not None and (now is None or least < CHEAPER * now):
             names = ", ".join(cheap.clusters)
             yield (
-                f"Cheapest to the same loss: {names} ({_price(cheap)} USD per billion useful tokens, the fastest plan "
-                f"{_price(best)})"
+                f"Cheapest for the same loss: {names} ({_price(cheap)} USD per billion useful tokens, against "
+                f"{_price(best)} for the fastest plan)"
             )

@@ -1,7 +1,7 @@
-"""How a cluster runs its part: ZeRO stage, pipeline stages, micro-batches, spread experts, recomputation, offloading.
+"""Chooses the parallelism inside clusters: ZeRO, pipelining, expert parallelism, checkpointing and offloading.
 
-All clusters run the same number of stages and micro-batches, because their exchanges meet. The choice is by memory
-first, then by seconds per step without other clusters.
+All clusters use the same number of stages and micro-batches, because their token exchanges must line up. Layouts
+that fit in memory are ranked by their step time without cross-cluster communication.
 """
 
 from __future__ import annotations
@@ -32,103 +32,107 @@ MOST_MICRO_BATCHES = 1024
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterCost:
-    """One cluster under a candidate."""
+    """The step time and memory use of one cluster under a candidate."""
 
     step_s: float
-    """Compute, local collectives and bubble of a step."""
+    """Compute, intra-cluster communication and pipeline bubble per step. Infinite if memory is exceeded."""
     memory: Memory
-    """Memory of its fullest rank."""
     fits: bool
 
 
 def family(candidate: Candidate) -> object:
-    """What tells layouts apart for somebody who has one cluster."""
+    """Return the key by which single-cluster plans are grouped: ZeRO stage, pipelining, checkpointing, offloading."""
     return candidate.zero, candidate.stages > 1, candidate.recompute, candidate.offload
 
 
 def padded_batches(fleet: Fleet, candidate: Candidate) -> tuple[int, ...]:
-    """Sequences of each cluster if every micro-batch of every rank were as full as the fullest, which sets the pace."""
+    """Round each cluster's batch up until all micro-batches are full, which adds no compute time."""
     slots = [stage_ranks(site, candidate) * candidate.micro_batches for site in fleet.sites]
-    return tuple(math.ceil(batch / each) * each for batch, each in zip(candidate.batches, slots, strict=True))
+    return tuple(math.ceil(batch / size) * size for batch, size in zip(candidate.batches, slots, strict=True))
+
+
+def fullness(usage: list[tuple[Memory, Site]]) -> float:
+    """Return the largest fraction of accelerator memory that any cluster needs."""
+    return max(used.total / site.memory_bytes for used, site in usage)
 
 
 class Layouts:
-    """Finds layouts for one job; remembers what it computed of equal clusters.
+    """Finds layouts for one job, caching the results for identical clusters.
 
     Args:
-        job: what is trained.
-        recompute: whether layers are; None for whichever is faster and fits.
-        offload: whether the optimizer is; None for the same, on clusters that say how much memory their hosts have.
+        recompute: whether to use activation checkpointing. None tries both.
+        offload: whether to offload the optimizer. None tries both if every cluster's host memory size is known.
     """
 
     def __init__(self, job: Job, *, recompute: bool | None = None, offload: bool | None = None) -> None:
         self._job, self._recompute, self._offload = job, recompute, offload
-        self._known: dict[tuple[object, ...], ClusterCost] = {}
-        self._alike: dict[Site, int] = {}
-        """Clusters by number, those that differ in name only by the same."""
+        self._cache: dict[tuple[object, ...], ClusterCost] = {}
+        self._site_ids: dict[Site, int] = {}
+        """A cache ID for each cluster. Clusters that differ only in name share an ID."""
 
-    def inside(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
-        """What a candidate asks of one cluster."""
+    def cluster_cost(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
+        """Estimate one cluster's step time and memory under `candidate`, ignoring cross-cluster communication."""
         c, site = candidate.of(cluster), fleet.sites[cluster]
-        number = self._alike.get(site)
+        number = self._site_ids.get(site)
         if number is None:
-            number = self._alike.setdefault(replace(site, name="", flops_source=""), len(self._alike))
-            self._alike[site] = number
+            number = self._site_ids.setdefault(replace(site, name="", flops_source=""), len(self._site_ids))
+            self._site_ids[site] = number
         key = (
             number,
             (c.strategy, c.replicated, c.fragments, c.codec, c.early, c.exchange, c.row_codec),
             (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel, c.defer),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
-            # Its layers; it serves the syncer.
+            # Position matters only for a pipeline's layers, and because cluster 0 hosts the asynchronous server.
             cluster_partition(self._job.model, c, cluster) if c.strategy == "pipeline" else cluster == 0,
         )
-        if key not in self._known:
-            self._known[key] = self._inside(fleet, c, cluster)
-        return self._known[key]
+        if key not in self._cache:
+            self._cache[key] = self._estimate(fleet, c, cluster)
+        return self._cache[key]
 
     def best(self, fleet: Fleet, candidate: Candidate, *, every: bool = False) -> list[Candidate]:
-        """The candidate with the layouts that are worth a closer look, the fastest inside its clusters first.
+        """Return the most promising layouts for `candidate` that fit in memory, fastest first.
 
-        The fastest, and the fastest with few micro-batches: where every micro-batch crosses the WAN, fewer are better.
-        Where tokens travel, also the same of those whose micro-batches can take turns. Empty if nothing fits.
-        With ``every`` the fastest of each `family` instead.
+        They are the fastest layout and the one with the fewest micro-batches, as each micro-batch may cross the
+        WAN. With token dispatch, the same two are added from the layouts that allow interleaving (ZeRO below 3). If
+        `every` is set, the result is instead the fastest layout of each `family`.
         """
-        found: list[tuple[float, Candidate]] = []
+        timed: list[tuple[float, Candidate]] = []
         roomy: set[Candidate] = set()
         for layout in self._layouts(fleet, candidate):
-            # What fits with its fewest micro-batches gains nothing by recomputing.
+            # Checkpointing cannot help a layout that already fits with its fewest micro-batches.
             if every or replace(layout, recompute=False) not in roomy:
-                ways = self._fitting(fleet, layout)
-                found += [(self.slowest_s(fleet, way), way) for way in ways]
-                if ways and ways[0].micro_batches == next(self._micro_batches(fleet, layout)):
+                options = self._fitting(fleet, layout)
+                timed += [(self.slowest_s(fleet, option), option) for option in options]
+                if options and options[0].micro_batches == next(self._micro_batches(fleet, layout)):
                     roomy.add(layout)
-        if not found:
+        if not timed:
             return []
         if every:
             families: dict[object, Candidate] = {}
-            for _, way in sorted(found, key=lambda pair: pair[0]):
-                families.setdefault(family(way), way)
+            for _, option in sorted(timed, key=lambda pair: pair[0]):
+                families.setdefault(family(option), option)
             return list(families.values())
-        kinds = [found]
+        kinds = [timed]
         if candidate.exchange == "tokens" and len(fleet.sites) > 1:
-            kinds.append([pair for pair in found if pair[1].zero < 3])
+            kinds.append([pair for pair in timed if pair[1].zero < 3])
         chosen: list[Candidate] = []
         for kind in filter(None, kinds):
             fastest = min(kind, key=lambda pair: pair[0])
             few = min(kind, key=lambda pair: (pair[1].offload, pair[1].micro_batches, pair[0]))
-            chosen += [way for _, way in (fastest, few) if way not in chosen]
+            chosen += [option for _, option in (fastest, few) if option not in chosen]
         return chosen
 
     def every(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
-        """The candidate with every layout and number of micro-batches, whether they fit or not."""
+        """Yield `candidate` with every layout and micro-batch count, including those that exceed memory."""
         for layout in self._layouts(fleet, candidate):
             for count in self._micro_batches(fleet, layout):
                 yield replace(layout, micro_batches=count)
 
     def _fitting(self, fleet: Fleet, layout: Candidate) -> list[Candidate]:
-        """A layout with every number of micro-batches that fits.
+        """Return `layout` with each micro-batch count that fits in memory.
 
-        Without a pipeline more only add collectives: the fewest, and the fewest of those that waste least of the batch.
+        Without a pipeline, extra micro-batches only add collectives. Then only the smallest count and the one with
+        the least padding are kept.
         """
         counts = list(self._micro_batches(fleet, layout))
 
@@ -139,7 +143,7 @@ class Layouts:
         if not fits(counts[0]):
             if self._overflows(fleet, replace(layout, micro_batches=counts[0])):
                 return []
-            # More need less memory, but for the first few of a pipeline, which are all in flight.
+            # Memory falls with the count, except for a pipeline's first few micro-batches, which are all in flight.
             least = bisect.bisect_left(counts, True, lo=1, key=fits)
         chosen = counts[least:]
         if chosen and layout.stages == 1:
@@ -150,51 +154,40 @@ class Layouts:
         return [replace(layout, micro_batches=count) for count in chosen if fits(count)]
 
     def _overflows(self, fleet: Fleet, candidate: Candidate) -> bool:
-        """Whether the first cluster that it does not fit has no room for model states, which
-        micro-batches do not change."""
+        """Return whether model states alone overflow the first full cluster, so more micro-batches cannot help."""
         for cluster, site in enumerate(fleet.sites):
-            found = self.inside(fleet, candidate, cluster)
-            if not found.fits:
-                return found.memory.states > USABLE_SHARE * site.memory_bytes
+            cost = self.cluster_cost(fleet, candidate, cluster)
+            if not cost.fits:
+                return cost.memory.states > USABLE_SHARE * site.memory_bytes
         return False
 
     def slowest_s(self, fleet: Fleet, candidate: Candidate) -> float:
-        """Seconds of a step of the slowest cluster; infinite as soon as it does not fit one."""
+        """Return the step time of the slowest cluster, or infinity if any cluster runs out of memory."""
         slowest = 0.0
         for cluster in range(len(fleet.sites)):
-            slowest = max(slowest, self.inside(fleet, candidate, cluster).step_s)
+            slowest = max(slowest, self.cluster_cost(fleet, candidate, cluster).step_s)
             if slowest == math.inf:
                 break
         return slowest
 
-    def smallest(self, fleet: Fleet, candidate: Candidate) -> tuple[Candidate, list[ClusterCost]]:
-        """The layout that comes nearest to fitting, and what it asks of each cluster."""
+    def smallest(self, fleet: Fleet, candidate: Candidate) -> list[tuple[Memory, Site]]:
+        """Return each cluster's memory use under the layout that comes closest to fitting."""
 
-        def excess(layout: Candidate) -> float:
-            return max(
-                self.inside(fleet, layout, i).memory.total / site.memory_bytes
-                for i, site in enumerate(fleet.sites)
-            )
+        def usage(layout: Candidate) -> list[tuple[Memory, Site]]:
+            layout = replace(layout, micro_batches=max(self._micro_batches(fleet, layout)))
+            return [(self.cluster_cost(fleet, layout, i).memory, site) for i, site in enumerate(fleet.sites)]
 
-        every = [
-            replace(layout, micro_batches=list(self._micro_batches(fleet, layout))[-1])
-            for layout in self._layouts(fleet, candidate)
-        ]
-        best = min(every, key=excess)
-        return best, [self.inside(fleet, best, i) for i in range(len(fleet.sites))]
+        return min(map(usage, self._layouts(fleet, candidate)), key=fullness)
 
     def _layouts(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
-        """Every split that `launch` runs, recomputed or not; it offloads under ZeRO-3 without spread experts."""
+        """Yield the layouts that `launch` supports. Offloading needs ZeRO-3 without expert parallelism."""
         splits = list(self._splits(fleet, candidate))
         trainable = [layout for layout in splits if not has_frozen_stage(self._job.model, layout)]
+        knows_hosts = all(site.host_memory_bytes is not None for site in fleet.sites)
+        may_offload = knows_hosts if self._offload is None else self._offload
         for layout in trainable or splits:
             offloads = [] if self._offload else [False]
-            known = all(site.host_memory_bytes is not None for site in fleet.sites)
-            if (
-                layout.zero == 3
-                and not layout.local_parallel
-                and (self._offload or (self._offload is None and known))
-            ):
+            if may_offload and layout.zero == 3 and not layout.local_parallel:
                 offloads.append(True)
             for offload in offloads:
                 for recompute in (False, True) if self._recompute is None else (self._recompute,):
@@ -207,13 +200,14 @@ class Layouts:
             if count * clusters > self._job.model.num_layers:
                 break
             for zero in (1, 2, 3) if count == 1 else (1,):
-                for spread in (False, True) if self._job.model.num_experts else (False,):
-                    yield replace(candidate, stages=count, zero=zero, local_parallel=spread)
+                for expert_parallel in (False, True) if self._job.model.num_experts else (False,):
+                    yield replace(candidate, stages=count, zero=zero, local_parallel=expert_parallel)
 
     def _micro_batches(self, fleet: Fleet, candidate: Candidate) -> Iterator[int]:
-        """Powers of two, each less those that its size makes needless, up to one per sequence of a rank.
+        """Yield the micro-batch counts to try, up to one sequence per rank and micro-batch.
 
-        A pipeline begins with one per two stages.
+        Counts are powers of two, each reduced to the smallest count with the same micro-batch size. Pipelines start
+        at half their number of stages.
         """
         most = max(
             math.ceil(batch / stage_ranks(site, candidate))
@@ -230,7 +224,7 @@ class Layouts:
                 yield (last := needed)
             count *= 2
 
-    def _inside(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
+    def _estimate(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
         job, site = self._job, fleet.sites[cluster]
         held = candidate.replicated + candidate.pinned[cluster]
         used = memory(
@@ -247,13 +241,13 @@ class Layouts:
         )
         local = local_collectives(job, site, candidate, experts_held=held, cluster=cluster)
         rows = expert_rows(job, site, candidate, experts_held=held, cluster=cluster)
-        one = max(
+        micro_batch_s = max(
             times.stage_s(dense=stage.dense, sparse=stage.sparse, rows=rows, ends=stage.is_last)
             + (2 + times.recomputes) * stage.sparse * local.experts_s
             for stage in distinct_stages(stages(job.model, candidate, cluster))
         )
-        one += 2 * local.stage_s
-        compute = one * (candidate.micro_batches + candidate.stages - 1)
+        micro_batch_s += 2 * local.stage_s
+        compute = micro_batch_s * (candidate.micro_batches + candidate.stages - 1)
         return ClusterCost(
             step_s=compute + local.exposed_s(compute) + times.optimizer_s, memory=used, fits=True
         )

@@ -1,7 +1,7 @@
-"""What training apart costs in loss, from published fits, and a budget for tokens, as measured; and in tokens.
+"""Estimates the loss penalty of infrequent syncs and token dropping, and the extra tokens that make up for it.
 
-A penalty is relative: .01 is a loss 1 % higher after as many tokens. Not here: penalties of a data mixture that
-differs between clusters, of routing that follows fewer tokens.
+A penalty of 0.01 means a 1 % higher loss than synchronous training after the same number of tokens. Differences
+between the clusters' data, and routing over fewer tokens, are not modelled.
 """
 
 from __future__ import annotations
@@ -19,83 +19,83 @@ from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY
 
 DATA_PARALLEL = (18.129, -0.0953)
 DILOCO = {1: (18.363, -0.0961), 2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (21.051, -0.1018)}
-"""(A, a) of loss = A N^a after 20 tokens per parameter, for N dense parameters and that many replicas, H = 30."""
+"""Maps a replica count to (A, a) in loss = A N^a, for N dense parameters, 20 tokens per parameter and H = 30."""
 SCALING = "Scaling laws for DiLoCo, arXiv:2503.09799"
 REPLICAS_EXPONENT = 0.0116
-"""Exponent of the number of replicas in the same paper's joint fit; used beyond its 8."""
+"""Exponent of the replica count in the joint fit of arXiv:2503.09799, used to extrapolate beyond 8 replicas."""
 LARGEST = 1e10
-"""Parameters of the largest model of that paper; larger ones get its penalty, not a smaller one."""
+"""Size of the largest model in arXiv:2503.09799. Larger models get the penalty of this size, not a smaller one."""
 FITTED_EVERY = 30
 EVERY_EXPONENT = 0.0057
-"""Exponent of H / 30. Fitted on the six models of Streaming DiLoCo's table 5 that have both H = 30 and H = 100
-(arXiv:2501.18512): .3 to .8 % higher loss, whatever the size."""
+"""Loss grows as (H / 30) to this power. Fitted on the six models with both H = 30 and H = 100 in Table 5 of
+arXiv:2501.18512, whose loss rises by 0.3 to 0.8 % regardless of size."""
 COMPUTE_EXPONENT = 0.0985 / 2
-"""Loss falls with compute to that power: the joint fit's exponent of N, where compute grows as N squared."""
+"""Loss falls with compute to this power: half the joint fit's exponent of N, as compute grows with N squared."""
 UNKNOWN_FACTOR = 2.0
-"""Tokens that count as one where nobody published a penalty. A judgement, not a measurement: such a plan has to be
-twice as fast before it is ranked above one whose loss is known."""
+"""Token multiplier for techniques with no published penalty, chosen by judgement. Such a plan must be twice as
+fast to outrank one with a known penalty."""
 BUDGET = {0.2: 0.056, 0.45: 0.014, 0.65: 0.004, 0.85: 0.0}
-"""Penalty by the part of their trips that a budget leaves to tokens, of a small model: docs/experiments/travel.md."""
+"""Maps the fraction of dispatches that a traffic budget keeps to the penalty measured on a small model."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Penalty:
-    """What a candidate loses against a fleet whose gradients are summed in every step."""
+    """A candidate's expected loss increase over synchronous data-parallel training."""
 
     relative: float
-    """Part of the loss, 0 or more; where nobody knows, the part that is known."""
+    """The known part of the increase, as a non-negative fraction of the loss."""
     unknown: tuple[str, ...]
-    """What else may cost loss, and has no published figure."""
+    """Techniques in the plan that may raise the loss further but have no published figure."""
     source: str
 
     @property
     def tokens_factor(self) -> float:
-        """Tokens that do what one does without the penalty."""
+        """The factor by which training tokens must grow to reach the loss of synchronous training."""
         factor = (1 + self.relative) ** (1 / COMPUTE_EXPONENT)
         return factor * (UNKNOWN_FACTOR if self.unknown else 1.0)
 
 
 def penalty(job: Job, candidate: Candidate) -> Penalty:
-    """The penalty of a candidate."""
-    found = _strategy_penalty(job, candidate)
-    if not (job.link_bytes or job.shared_bytes) or candidate.exchange_every > 1:  # which costs far more
-        return found
-    asked, taken = (each.sum() for each in dispatch_counts(job, candidate))
-    if taken == asked:
-        return found
-    lost = float(np.interp(taken / asked, [*BUDGET], [*BUDGET.values()]))
-    source = f"{found.source}; tokens take {taken / asked:.0%} of their trips, as measured on a small model"
-    return replace(found, relative=(1 + found.relative) * (1 + lost) - 1, source=source)
+    """Estimate a candidate's loss penalty from its sync strategy, exchange mode and traffic budget."""
+    base = _strategy_penalty(job, candidate)
+    # Skipping exchanges costs far more loss than a budget does.
+    if not (job.link_bytes or job.shared_bytes) or candidate.exchange_every > 1:
+        return base
+    requested, kept = (each.sum() for each in dispatch_counts(job, candidate))
+    if kept == requested:
+        return base
+    lost = float(np.interp(kept / requested, [*BUDGET], [*BUDGET.values()]))
+    source = f"{base.source}; keeping {kept / requested:.0%} of dispatches: measured on a small model"
+    return replace(base, relative=(1 + base.relative) * (1 + lost) - 1, source=source)
 
 
 def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
-    """Of its strategy and exchange.
+    """Estimate the penalty of the sync strategy and the exchange mode.
 
-    Dense models' fits at the job's active parameters, which is itself a judgement: nobody published such a fit for
-    mixtures of experts.
+    No scaling law has been published for MoEs, so the dense fits are evaluated at the active parameter count.
     """
     clusters = sum(1 for batch in candidate.batches if batch)
     unknown = []
     if candidate.exchange == "local" and any(candidate.pinned) and len(candidate.batches) > 1:
         unknown.append("tokens reach only their own cluster's experts")
     if candidate.exchange_every > 1:
-        unknown.append(f"tokens reach all experts in one step of {candidate.exchange_every} only")
+        unknown.append(f"tokens reach remote experts only every {candidate.exchange_every} steps")
     if candidate.strategy not in HAS_PUBLISHED_PENALTY or clusters == 1:
         return Penalty(relative=0.0, unknown=tuple(unknown), source="gradients are summed in every step")
     if not HAS_PUBLISHED_PENALTY[candidate.strategy]:
-        unknown.append(f"{candidate.strategy} is taken to be as good as DiLoCo")
+        unknown.append(f"{candidate.strategy} is assumed to match DiLoCo")
     size = count(job.model).active_without_embedding
-    found = replicas_penalty(size, clusters) * max(1.0, (candidate.every / FITTED_EVERY) ** EVERY_EXPONENT)
+    ratio = replicas_penalty(size, clusters) * max(1.0, (candidate.every / FITTED_EVERY) ** EVERY_EXPONENT)
     source = f"{SCALING}; H: arXiv:2501.18512"
     if size > LARGEST:
         source += "; extrapolated from 10B"
-    return Penalty(relative=max(0.0, found - 1), unknown=tuple(unknown), source=source)
+    return Penalty(relative=max(0.0, ratio - 1), unknown=tuple(unknown), source=source)
 
 
 def replicas_penalty(parameters: float, replicas: int) -> float:
-    """Loss with so many replicas and H = 30 over that of data parallel training, at least 1.
+    """Return the loss ratio (at least 1) of DiLoCo at H = 30 to data-parallel training.
 
-    Between the replicas that were fitted the logarithm of the loss is interpolated over that of their number.
+    Between the fitted replica counts, the ratio is interpolated on a log-log scale.
     """
     size = min(parameters, LARGEST)
     if replicas > max(DILOCO):

@@ -1,9 +1,9 @@
-"""A pipeline across clusters: the layers of each, the cover of links, and the layout that is fastest with them.
+"""Searches for the fastest cross-cluster pipeline: layer partition, warm-up depth and layout.
 
-Layers are given out by speed, as far as memory lets; where cover does not fit it is halved, as in a run. Dense layers
-count like those with experts here, and as what they are in every prediction.
+Layers are assigned in proportion to speed, within memory limits. As in the trainer, the warm-up depth is halved
+until it fits. Partitioning treats dense and MoE layers alike; predictions do not.
 
-Legend: C clusters, in the order of the chain.
+Shape suffix: C is clusters, in pipeline order.
 """
 
 from __future__ import annotations
@@ -24,126 +24,133 @@ from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.screen import Screen
 
 PRUNE_RATIO = 0.98
-"""A layout is looked at if its compute and links alone take less than that part of the best step so far."""
+"""A layout is evaluated only if its rough step time is below this fraction of the best one so far."""
 
 
 def best_pipeline(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) -> Candidate | None:
-    """The candidate with the layout, layers and cover whose step is shortest by closed form; None if none fits."""
-    chains = sorted(
-        (Partitioner(job, fleet, way, layouts) for way in layouts.every(fleet, start)),
+    """Return the cross-cluster pipeline with the shortest estimated step, or None if none fits in memory."""
+    partitioners = sorted(
+        (Partitioner(job, fleet, candidate, layouts) for candidate in layouts.every(fleet, start)),
         key=Partitioner.rough_s,
     )
     best_s, best = math.inf, None
-    for chain in chains:
-        if chain.rough_s() >= PRUNE_RATIO * best_s:
+    for partitioner in partitioners:
+        if partitioner.rough_s() >= PRUNE_RATIO * best_s:
             break
-        for way in chain.fitting():
-            if (step_s := Screen(job, fleet, way).step_s(way)) < best_s:
-                best_s, best = step_s, way
+        for candidate in partitioner.fitting():
+            if (step_s := Screen(job, fleet, candidate).step_s(candidate)) < best_s:
+                best_s, best = step_s, candidate
     return best
 
 
 class Partitioner:
-    """Ways to cut one layout.
-
-    Args:
-        job: what is trained.
-        fleet: the clusters of the chain.
-        layout: with the strategy `pipeline`; its `layers` stay if it has any.
-        layouts: of the job; knows what fits.
-    """
+    """Partitions the layers over the clusters of a pipeline for one `layout`. Preset `layout.layers` are kept."""
 
     def __init__(self, job: Job, fleet: Fleet, layout: Candidate, layouts: Layouts) -> None:
         self._layout, self._fleet, self._layouts = layout, fleet, layouts
         self._count, self._stages_C = job.model.num_layers, layout.stages_C
         self._layer_s_C: list[float] = []
-        for at, site in enumerate(fleet.sites):
-            tokens = micro_batch_tokens(job, site, layout.of(at), at)
-            times = layer_times(job, site, tokens=tokens, candidate=layout.of(at))
+        for index, site in enumerate(fleet.sites):
+            tokens = micro_batch_tokens(job, site, layout.of(index), index)
+            times = layer_times(job, site, tokens=tokens, candidate=layout.of(index))
             dense, rows = job.model.dense_layers, tokens * job.model.top_k
             whole_s = times.stage_s(dense=dense, sparse=self._count - dense, rows=rows, ends=False)
             self._layer_s_C.append(whole_s / self._count)
         self._head_s = sum(times.ends)
         there, back = boundary_bytes(job, layout)
-        pairs = [(fleet.paths[at, at + 1], fleet.paths[at + 1, at]) for at in range(len(fleet.sites) - 1)]
+        pairs = [
+            (fleet.paths[index, index + 1], fleet.paths[index + 1, index])
+            for index in range(len(fleet.sites) - 1)
+        ]
         self._links = [
             (
-                there / on.bytes_per_s,
-                back / off.bytes_per_s,
-                on.one_way_s + on.jitter_s + off.one_way_s + off.jitter_s,
+                there / down.bytes_per_s,
+                back / up.bytes_per_s,
+                down.one_way_s + down.jitter_s + up.one_way_s + up.jitter_s,
             )
-            for on, off in pairs
+            for down, up in pairs
         ]
-        layers = layout.layers or self._cut([self._count] * len(fleet.sites))
-        self._period_s = max(self._stage_s(at, count) for at, count in enumerate(layers))
+        layers = layout.layers or self._partition([self._count] * len(fleet.sites))
+        self._period_s = max(self._stage_s(index, count) for index, count in enumerate(layers))
         needed = max(
             link_warmup(period_s=self._period_s, there_s=there_s, back_s=back_s, rtt_s=rtt_s)
             for there_s, back_s, rtt_s in self._links
         )
         self.fastest = replace(layout, layers=layers, cover=min(needed, layout.micro_batches - 1))
-        """If memory were no limit."""
+        """The best partition and warm-up depth if memory were unlimited."""
 
     def rough_s(self) -> float:
-        """Seconds of a step of `fastest`: one micro-batch there and back, the others at the pace of what is slowest."""
-        own_s = sum(count * each for count, each in zip(self.fastest.layers, self._layer_s_C, strict=True))
+        """Estimate the step time of `fastest`: one micro-batch end to end, and the rest at the bottleneck's rate."""
+        compute_s = sum(
+            count * layer_s for count, layer_s in zip(self.fastest.layers, self._layer_s_C, strict=True)
+        )
         pace_s = max(self._period_s, *(max(link[:2]) for link in self._links))
-        return own_s + self._head_s + sum(map(sum, self._links)) + (self._layout.micro_batches - 1) * pace_s
+        return (
+            compute_s + self._head_s + sum(map(sum, self._links)) + (self._layout.micro_batches - 1) * pace_s
+        )
 
     def fitting(self) -> Iterator[Candidate]:
-        """What fits, with ever less cover, as long as memory decides the cut."""
-        bare = self.with_warmup(0)
-        if bare is None:
+        """Yield partitions that fit in memory, halving the warm-up depth until it no longer affects the partition."""
+        no_warmup = self.with_warmup(0)
+        if no_warmup is None:
             return
         count = self.fastest.cover
         while count:
-            if (way := self.with_warmup(count)) is not None:
-                yield way
-                if way.layers == bare.layers:
+            if (candidate := self.with_warmup(count)) is not None:
+                yield candidate
+                if candidate.layers == no_warmup.layers:
                     return
             count //= 2
-        yield bare
+        yield no_warmup
 
     def with_warmup(self, count: int) -> Candidate | None:
-        """The fastest cut that fits with so much cover; None if none does."""
-        way, most_C = replace(self.fastest, cover=count), [self._count] * len(self._stages_C)
+        """Return the fastest partition that fits with `count` warm-up micro-batches per link, or None."""
+        candidate, limit_C = replace(self.fastest, cover=count), [self._count] * len(self._stages_C)
         while full := [
-            at for at in range(len(most_C)) if not self._layouts.inside(self._fleet, way, at).fits
+            index
+            for index in range(len(limit_C))
+            if not self._layouts.cluster_cost(self._fleet, candidate, index).fits
         ]:
             if self._layout.layers or all(
-                at in full or way.layers[at] == most for at, most in enumerate(most_C)
+                index in full or candidate.layers[index] == limit for index, limit in enumerate(limit_C)
             ):
                 return None
-            for at in full:
-                most_C[at] = self._room(way, at)
-            if sum(most_C) < self._count or any(map(int.__lt__, most_C, self._stages_C)):
+            for index in full:
+                limit_C[index] = self._capacity(candidate, index)
+            if sum(limit_C) < self._count or any(map(int.__lt__, limit_C, self._stages_C)):
                 return None
-            way = replace(way, layers=self._cut(most_C))
-        return way
+            candidate = replace(candidate, layers=self._partition(limit_C))
+        return candidate
 
-    def _room(self, way: Candidate, at: int) -> int:
-        """The most layers that fit a cluster which has too many."""
-        neighbour = at - 1 if at else 1
+    def _capacity(self, candidate: Candidate, index: int) -> int:
+        """Return the largest layer count that fits on cluster `index`, which is currently out of memory."""
+        neighbour = index - 1 if index else 1
 
         def overflows(count: int) -> bool:
-            layers = [*way.layers]
-            layers[at], layers[neighbour] = count, layers[neighbour] + layers[at] - count
-            return not self._layouts.inside(self._fleet, replace(way, layers=tuple(layers)), at).fits
+            layers = [*candidate.layers]
+            layers[index], layers[neighbour] = count, layers[neighbour] + layers[index] - count
+            return not self._layouts.cluster_cost(
+                self._fleet, replace(candidate, layers=tuple(layers)), index
+            ).fits
 
-        return bisect.bisect_left(range(way.layers[at]), True, lo=self._stages_C[at], key=overflows) - 1
+        return (
+            bisect.bisect_left(range(candidate.layers[index]), True, lo=self._stages_C[index], key=overflows)
+            - 1
+        )
 
-    def _stage_s(self, at: int, count: int) -> float:
-        """What a micro-batch takes on the slowest stage of a cluster with so many layers."""
-        stages, layer_s = self._stages_C[at], self._layer_s_C[at]
-        head_s = self._head_s if at == len(self._stages_C) - 1 else 0.0
+    def _stage_s(self, index: int, count: int) -> float:
+        """Return the time per micro-batch on the slowest stage of cluster `index` if it holds `count` layers."""
+        stages, layer_s = self._stages_C[index], self._layer_s_C[index]
+        head_s = self._head_s if index == len(self._stages_C) - 1 else 0.0
         return max(math.ceil(count / stages) * layer_s, count // stages * layer_s + head_s)
 
-    def _cut(self, most_C: Sequence[int]) -> tuple[int, ...]:
-        """Every stage has a layer, and each further one goes where it makes the shortest slowest stage."""
+    def _partition(self, limit_C: Sequence[int]) -> tuple[int, ...]:
+        """Give each stage one layer, then add the rest greedily to minimize the slowest stage."""
         spare = self._count - sum(self._stages_C)
         offers = sorted(
-            (self._stage_s(at, count), count / stages, at)
-            for at, (stages, most) in enumerate(zip(self._stages_C, most_C, strict=True))
-            for count in range(stages + 1, min(most, stages + spare) + 1)
+            (self._stage_s(index, count), count / stages, index)
+            for index, (stages, limit) in enumerate(zip(self._stages_C, limit_C, strict=True))
+            for count in range(stages + 1, min(limit, stages + spare) + 1)
         )
-        more = Counter(at for *_, at in offers[:spare])
-        return tuple(stages + more[at] for at, stages in enumerate(self._stages_C))
+        more = Counter(index for *_, index in offers[:spare])
+        return tuple(stages + more[index] for index, stages in enumerate(self._stages_C))

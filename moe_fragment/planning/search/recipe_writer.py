@@ -1,4 +1,4 @@
-"""A recipe that trains as a row of a plan says: one that was planned for, changed; or a new one."""
+"""Writes a plan as a launchable recipe, by updating an existing recipe or creating a new one."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.planning.architecture import to_transformers
+from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.layout import cluster_partition
 from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.result import PlanRow
@@ -21,22 +22,22 @@ from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 from moe_fragment.topology import Topology
 
 _DEEPSPEED = {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}}
-"""DeepSpeed configuration of a new recipe, before the row's ZeRO stage and stages."""
+"""Base DeepSpeed configuration of a new recipe. The plan adds its ZeRO and pipeline settings."""
 _STEPS = 10_000
-"""Steps of a new recipe if nobody said how many tokens it trains on."""
+"""Training steps of a new recipe if the job has no token count."""
 
 
 def new_file(path: str | Path) -> Path:
-    """`path` with the home directory for `~`, if a file can be made there; ask before a search that takes minutes.
+    """Expand `~` and check that a new file can be created at `path`. Call this before a long search.
 
     Raises:
-        ConfigError: there is one already, or no such directory.
+        ConfigError: the file exists, or its directory does not.
     """
     path = Path(path).expanduser()
     if path.exists():
-        raise ConfigError(f"{path}: exists already, expected the name of a new file")
+        raise ConfigError(f"{path}: already exists; choose another file name")
     if not path.parent.is_dir():
-        raise ConfigError(f"{path}: cannot be written, {path.parent} is no directory")
+        raise ConfigError(f"{path}: {path.parent} is not a directory; create it or choose another path")
     return path
 
 
@@ -48,31 +49,24 @@ def write_recipe(
     *,
     pretrained: str | None = None,
 ) -> Path:
-    """Write the recipe that trains as `row` says: its clusters, placement, sync, batches and layout.
+    """Write a recipe with the clusters, placement, sync, batch split and layout of `row`, and return its path.
 
-    Everything else stays as in `recipe`, under the name `NAME-planned`; clusters that the plan leaves out leave the
-    topology and the data mixture. A new recipe reads the built-in corpus. Periodic checkpoints are always on.
+    All other settings come from `recipe`, whose name gets the suffix `-planned`. Unused clusters are removed from
+    the topology and the data mixture. Periodic checkpoints are always enabled.
 
     Args:
-        row: that `launch` can run.
-        topology: of all clusters that were planned for.
-        path: of the new file; see `new_file`.
-        recipe: what was planned for; None for a new one, called as the file.
-        pretrained: hub name or directory that a new recipe starts from; None for random weights.
-
-    Returns:
-        where it is.
+        topology: the full topology, including unused clusters.
+        recipe: the recipe to update. None creates one that is named after the file and uses the built-in corpus.
+        pretrained: hub name or directory of a new recipe's initial weights. None initializes them randomly.
 
     Raises:
-        ConfigError: there is such a file, it cannot be written, `launch` cannot run the row, or the recipe would not be
-            valid. Nothing is written.
+        ConfigError: the file exists or is not writable, or the recipe could not be launched. Nothing is written.
     """
     path = new_file(path)
-    data = (
-        _new_recipe(row, topology, path.stem, pretrained)
-        if recipe is None
-        else _updated_recipe(row, topology, recipe)
-    )
+    if recipe is None:
+        data = _new_recipe(row, topology, path.stem, pretrained)
+    else:
+        data = _updated_recipe(row, topology, recipe)
     written = Recipe.from_dict(copy.deepcopy(data), where=str(path))
     _check_placement(written, row)
     try:
@@ -101,7 +95,8 @@ def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[st
         if required := getattr(recipe.fabric, field):
             requires_all = required == len(recipe.fleet().names)
             data["fabric"][field] = len(names) if requires_all else min(required, len(names))
-    if "chain" in data:  # which waits for whoever is lost, and goes back to one checkpoint
+    # A pipeline always waits for a lost cluster and then rolls back to a common checkpoint.
+    if "chain" in data:
         for field in ("min_clusters", "stale_experts"):
             data.get("fabric", {}).pop(field, None)
     elif row.min_clusters > 1:
@@ -165,11 +160,7 @@ def _new_recipe(row: PlanRow, topology: Topology, name: str, pretrained: str | N
 
 
 def _check_placement(recipe: Recipe, row: PlanRow) -> None:
-    """Refuse a placement that the model does not fit.
-
-    Raises:
-        ConfigError: one sentence.
-    """
+    """Raise `ConfigError` if the recipe's expert placement is invalid for the model."""
     model = row.job.model
     if not model.num_experts or recipe.chain is not None:
         return
@@ -178,30 +169,27 @@ def _check_placement(recipe: Recipe, row: PlanRow) -> None:
 
 
 def _heading(row: PlanRow) -> str:
-    """The first lines of the file, which say what it is."""
+    """Return the YAML comment that summarizes the plan at the top of the recipe."""
     return f"# Written by `moe-fragment plan`: {row.name}, {row.placement}.\n# {summarize(row)}.\n"
 
 
 def _sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:
-    """`topology`, `placement` and `sync` or `chain`, `experts`, `deepspeed`, and of `train` who takes what.
-
-    Args:
-        row: that `launch` can run.
-        topology: of all clusters; those that the row leaves out leave it.
-        deepspeed: configuration whose ZeRO stage and stages are replaced.
+    """Build the recipe sections that a plan determines, with `deepspeed` as the base DeepSpeed configuration.
 
     Raises:
-        ConfigError: `launch` cannot run the row.
+        ConfigError: `launch` cannot run the plan.
     """
     if row.obstacles:
         raise ConfigError(
-            f"launch cannot run {row.name}: it does not train with {' or '.join(row.obstacles)}"
+            f"launch cannot run {row.name}: it does not support {' or '.join(row.obstacles)}; choose another plan"
         )
     if row.too_full:
-        raise ConfigError(f"{row.name} does not fit the memory of {', '.join(row.too_full)}")
+        raise ConfigError(
+            f"{row.name} does not fit the memory of {', '.join(row.too_full)}; choose another plan"
+        )
     c, names = row.candidate, row.clusters
     if c.strategy == "pipeline":
-        layers = {name: cluster_partition(row.job.model, c, at)[1] for at, name in enumerate(names)}
+        layers = {name: cluster_partition(row.job.model, c, index)[1] for index, name in enumerate(names)}
         chain = {"layers": layers, "rows": row.job.rows, "cover": c.cover}
         across = {"chain": chain, "experts": {"local_parallel": c.local_parallel}}
         saves = {"checkpoint_every": row.job.checkpoint_every}
@@ -224,7 +212,7 @@ def _topology(topology: Topology, row: PlanRow) -> dict[str, Any]:
     form = topology.only(row.clusters).to_dict()
     form["rails"] = min(row.fleet.rails, min(site.ranks for site in row.fleet.sites))
     for cluster in form["clusters"]:
-        # A measured step is otherwise taken to be the written recipe's.
+        # Otherwise the measurement would be read as using the new recipe's checkpointing setting.
         if "step_s_per_token" in cluster.get("measured", {}):
             cluster["measured"].setdefault("step_recomputed", row.job.activation_checkpointing)
     return form
@@ -233,23 +221,18 @@ def _topology(topology: Topology, row: PlanRow) -> dict[str, Any]:
 def _experts(row: PlanRow) -> dict[str, Any]:
     c = row.candidate
     exchange = "tokens" if len(row.clusters) == 1 else c.exchange
-    found: dict[str, Any] = {"exchange": exchange}
-    if c.exchange_every > 1:
-        found["exchange_every"] = c.exchange_every
-    if c.interleave > 1:
-        found["interleave"] = c.interleave
-    if c.ahead:
-        found["ahead"] = True
-    if c.defer:
-        found["defer"] = c.defer
+    section: dict[str, Any] = {"exchange": exchange}
+    for option in ("exchange_every", "interleave", "ahead", "defer"):
+        if getattr(c, option) != getattr(Candidate, option):  # Defaults are omitted.
+            section[option] = getattr(c, option)
     if exchange == "tokens":
         if row.job.link_bytes:
-            found["link_bytes"] = f"{row.job.link_bytes:.0f} B"
+            section["link_bytes"] = f"{row.job.link_bytes:.0f} B"
         elif row.job.link_share:
-            found["link_share"] = row.job.link_share
+            section["link_share"] = row.job.link_share
         if row.job.rows != "exact":
-            found["rows"] = row.job.rows
-    return found | {"local_parallel": c.local_parallel}
+            section["rows"] = row.job.rows
+    return section | {"local_parallel": c.local_parallel}
 
 
 def _placement(row: PlanRow) -> dict[str, Any]:
@@ -258,14 +241,10 @@ def _placement(row: PlanRow) -> dict[str, Any]:
         return {"policy": "even"}
     if not any(c.pinned):
         return {"policy": "replicated"}
-    everywhere = list(range(sum(c.pinned), sum(c.pinned) + c.replicated))
+    replicated = _range(sum(c.pinned), sum(c.pinned) + c.replicated)
     table, first = {}, 0
     for name, count in zip(row.clusters, c.pinned, strict=True):
-        table[name] = (
-            [*_range(first, first + count), *_range(everywhere[0], everywhere[-1] + 1)]
-            if everywhere
-            else (_range(first, first + count))
-        )
+        table[name] = _range(first, first + count) + replicated
         first += count
     return {"policy": "manual", "table": table}
 
@@ -279,32 +258,32 @@ def _sync(row: PlanRow) -> dict[str, Any]:
     if len(row.clusters) == 1:
         return {"strategy": ALL_REDUCE}
     values = {"every": c.every, "fragments": c.fragments, "overlap": c.overlap, "codec": CODECS[c.codec]}
-    assert c.strategy != "pipeline", "a chain has no sync"
+    assert c.strategy != "pipeline", "a cross-cluster pipeline has no sync section"
     known = STRATEGIES[c.strategy].options
     given = {field: value for field, value in values.items() if field in known and value is not None}
     return {"strategy": c.strategy, **given, **({"early": True} if c.early else {})}
 
 
 def _deepspeed(config: Mapping[str, Any], row: PlanRow) -> dict[str, Any]:
-    """The configuration with the plan's precision, ZeRO stage, offloading and stages."""
+    """Return a copy of a DeepSpeed configuration with the plan's precision, ZeRO stage, offloading and pipeline."""
     c = row.candidate
-    found = copy.deepcopy(dict(config))
-    if is_bf16(found) != (row.job.dtype == "bf16"):
-        found["bf16"] = {"enabled": row.job.dtype == "bf16"}
-        found.setdefault("data_types", {"grad_accum_dtype": "fp32"})
-    zero = {**found.get("zero_optimization", {}), "stage": c.zero}
+    section = copy.deepcopy(dict(config))
+    if is_bf16(section) != (row.job.dtype == "bf16"):
+        section["bf16"] = {"enabled": row.job.dtype == "bf16"}
+        section.setdefault("data_types", {"grad_accum_dtype": "fp32"})
+    zero = {**section.get("zero_optimization", {}), "stage": c.zero}
     zero.pop("compute_grad_norm", None)
     if not c.offload:
         zero.pop("offload_optimizer", None)
-    elif not offloads(found):
+    elif not offloads(section):
         zero["offload_optimizer"] = {"device": "cpu", "pin_memory": True}
-    found["zero_optimization"] = zero
-    found.pop("pipeline", None)
+    section["zero_optimization"] = zero
+    section.pop("pipeline", None)
     if c.stages > 1:
-        found["pipeline"] = {"stages": c.stages}
-    if found.get("bf16", {}).get("enabled") and c.zero == 3:
-        found["communication_data_type"] = "fp32"
-    return found
+        section["pipeline"] = {"stages": c.stages}
+    if section.get("bf16", {}).get("enabled") and c.zero == 3:
+        section["communication_data_type"] = "fp32"
+    return section
 
 
 save_recipe = write_recipe  # Released name.

@@ -1,4 +1,4 @@
-"""One row of a plan: a candidate, where it runs, what it is predicted to do and to cost."""
+"""One ranked plan: a candidate with its clusters, predicted performance and cost."""
 
 from __future__ import annotations
 
@@ -22,30 +22,26 @@ from moe_fragment.planning.simulator import Prediction
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 
 SYNCHRONOUS = "synchronous"
-"""What plans call an all-reduce in every step, which the others are compared with."""
-MODES = {
-    "tokens": "token dispatch",
-    "weights": "weight fetching",
-    "local": "local routing",
-}
+"""Display name of the baseline strategy, which all-reduces gradients in every step."""
+MODES = {"tokens": "token dispatch", "weights": "weight fetching", "local": "local routing"}
 
 
 @dataclass(frozen=True, kw_only=True)
 class PlanRow:
-    """A candidate on the clusters it uses, with what it is predicted to do."""
+    """A training configuration with its predicted speed, loss penalty and cost."""
 
     job: Job
     fleet: Fleet
-    """The fleet of the clusters that are used."""
+    """The subset of the fleet that this plan uses."""
     candidate: Candidate
     prediction: Prediction
     penalty: Penalty
     goodput: float
-    """Share of its pace that the fleet keeps though clusters are lost, with as many `min_clusters`."""
+    """Fraction of the throughput that remains after failures, with the recommended `min_clusters`."""
     goodput_apart: float
-    """The same where the others go on, as if every strategy could do without a cluster."""
+    """Goodput if the surviving clusters continue after a failure. Hypothetical for a cross-cluster pipeline."""
     goodput_stopped: float
-    """The same where a cluster lost stops all of them."""
+    """Goodput if any failure stops all clusters."""
 
     @property
     def clusters(self) -> tuple[str, ...]:
@@ -54,9 +50,10 @@ class PlanRow:
 
     @property
     def min_clusters(self) -> int:
-        """How many should go on when others are lost: all, where it costs much less to stop until they are back.
+        """The recommended `fabric.min_clusters`: all clusters if stopping after a failure is clearly better, else
+        1.
 
-        A pipeline waits for a lost cluster by itself.
+        A cross-cluster pipeline gets 1, because it always waits for a lost cluster.
         """
         stop = not needs_all_clusters(self.candidate) and should_stop_all(
             self.goodput_stopped, self.goodput_apart
@@ -65,7 +62,7 @@ class PlanRow:
 
     @property
     def method(self) -> str:
-        """The strategy in words, without its settings."""
+        """The display name of the strategy, without its settings."""
         if len(self.clusters) == 1:
             return "one cluster"
         strategy = self.candidate.strategy
@@ -75,7 +72,7 @@ class PlanRow:
 
     @property
     def name(self) -> str:
-        """The strategy in a few words, unique among the rows of a plan together with placement and clusters."""
+        """The strategy with its settings, such as `DiLoCo H=30 int8`."""
         c = self.candidate
         words = [self.method]
         if c.every > 1:
@@ -88,12 +85,12 @@ class PlanRow:
 
     @property
     def placement(self) -> str:
-        """Which experts are where, and what crosses for them."""
+        """A description of the expert placement and exchange mode, or of the layer partition."""
         c = self.candidate
         if len(self.clusters) == 1:
-            return "all here"
+            return "all experts local"
         if c.strategy == "pipeline":
-            held = (cluster_partition(self.job.model, c, at)[1] for at in range(len(self.clusters)))
+            held = (cluster_partition(self.job.model, c, index)[1] for index in range(len(self.clusters)))
             return "layers " + "+".join(map(str, held))
         if not any(c.pinned):
             return "all replicated"
@@ -105,7 +102,7 @@ class PlanRow:
 
     @property
     def inside(self) -> str:
-        """How each cluster runs its part."""
+        """A description of the parallelism inside each cluster, such as `ZeRO-1, 2 stages`."""
         c = self.candidate
         words = [f"ZeRO-{c.zero}"]
         if c.stages > 1:
@@ -113,35 +110,35 @@ class PlanRow:
         if c.micro_batches > 1:
             words.append(f"{c.micro_batches} micro-batches")
         if c.cover:
-            words.append(f"cover {c.cover}")
+            words.append(f"{c.cover} warm-up per link")
         if c.interleave > 1:
-            words.append(f"{c.interleave} parts in turns")
+            words.append(f"{c.interleave}-way interleaving")
         if c.local_parallel:
-            words.append("experts spread")
+            words.append("expert parallel")
         if c.recomputes(self.job):
-            words.append("recomputed")
+            words.append("activation checkpointing")
         if c.offload:
-            words.append("offloaded")
+            words.append("optimizer offload")
         return ", ".join(words)
 
     @property
     def tokens_per_step(self) -> int:
-        """Tokens of all clusters."""
+        """The global batch size in tokens."""
         return self.candidate.sequences * self.job.sequence_length
 
     @property
     def tokens_per_s(self) -> float:
-        """Tokens per second over the whole time, interruptions included."""
+        """The mean throughput, including downtime from interruptions."""
         return self.goodput * self.tokens_per_step / self.prediction.step_s
 
     @property
     def useful_tokens_per_s(self) -> float:
-        """Tokens per second divided by what the loss penalty costs in tokens: what a plan is ranked by."""
+        """The throughput discounted by the loss penalty. Plans are ranked by this value."""
         return self.tokens_per_s / self.penalty.tokens_factor
 
     @property
     def usd_per_hour(self) -> float | None:
-        """Rent and traffic, None if the rent of any cluster is unknown."""
+        """The hourly cost of accelerators and egress traffic, or None if any cluster's price is unknown."""
         rent = 0.0
         for site in self.fleet.sites:
             if site.usd_per_hour is None:
@@ -166,54 +163,56 @@ class PlanRow:
 
     @property
     def excess(self) -> float:
-        """How many times the job's budget or deadline it takes; 1 within both."""
+        """The factor by which this plan overshoots the job's budget or deadline; 1 if it meets both."""
         return self.job.excess(self.useful_tokens_per_s, self.usd_per_hour)
 
     @property
     def full_batch(self) -> int:
-        """The largest batch whose ranks compute no longer than with this one."""
+        """The largest global batch that takes no more compute time than the planned one."""
         if self.candidate.strategy == "pipeline":
             return self.candidate.sequences
         return sum(padded_batches(self.fleet, self.candidate))
 
     @property
     def too_full(self) -> list[str]:
-        """Clusters whose memory is too small."""
-        return self.prediction.fits(self.fleet)
+        """Names of the clusters that would run out of memory."""
+        return self.prediction.out_of_memory(self.fleet)
 
     @property
     def obstacles(self) -> tuple[str, ...]:
-        """Accelerators, number formats and layouts that `launch` does not train with."""
+        """The accelerators, dtypes and layouts in this plan that `launch` does not support."""
         unused = dict.fromkeys(site.accelerator for site in self.fleet.sites if not site.is_launched)
         frozen = ("a fully frozen stage",) if has_frozen_stage(self.job.model, self.candidate) else ()
         return *unused, *unsupported_dtypes(self.job), *frozen
 
     def better(self, objective: str) -> tuple[float, ...]:
-        """Sort key: what fits first, then what keeps the limits or comes nearest, then fastest or cheapest per useful
-        token; ties go to the faster, then to fewer bytes."""
+        """Return the ranking key; smaller is better.
+
+        The criteria are, in order: fitting in memory, meeting the limits, the objective, speed and traffic.
+        """
         sent = sum(self.prediction.wan_bytes.values())
-        pace = self.useful_tokens_per_s
-        able = float(bool(self.too_full)), self.excess
+        speed = self.useful_tokens_per_s
+        feasibility = float(bool(self.too_full)), self.excess
         if objective == "cheapest":
             price = self.usd_per_hour
-            return *able, float("inf") if price is None else price / pace, -pace, sent
-        return *able, -pace, sent
+            return *feasibility, float("inf") if price is None else price / speed, -speed, sent
+        return *feasibility, -speed, sent
 
 
 def make_row(job: Job, fleet: Fleet, candidate: Candidate, prediction: Prediction) -> PlanRow:
-    """Make a row of a candidate and its prediction."""
-    stopped = restart_goodput(fleet, prediction.step_s, job.checkpoint_every)
+    """Combine a candidate and its prediction with the loss penalty and goodput."""
+    restart = restart_goodput(fleet, prediction.step_s, job.checkpoint_every)
     alone = len(fleet.sites) == 1
-    apart = stopped if alone else elastic_goodput(fleet, candidate, prediction.step_s, job)
+    elastic = restart if alone else elastic_goodput(fleet, candidate, prediction.step_s, job)
     return PlanRow(
         job=job,
         fleet=fleet,
         candidate=candidate,
         prediction=prediction,
         penalty=penalty(with_byte_budget(job, fleet, prediction.step_s), candidate),
-        goodput=stopped if needs_all_clusters(candidate) or should_stop_all(stopped, apart) else apart,
-        goodput_apart=apart,
-        goodput_stopped=stopped,
+        goodput=restart if needs_all_clusters(candidate) or should_stop_all(restart, elastic) else elastic,
+        goodput_apart=elastic,
+        goodput_stopped=restart,
     )
 
 

@@ -1,4 +1,4 @@
-"""The search: clusters, placement, exchange, layout, strategy; screened by closed form, the best simulated."""
+"""Searches over clusters, placement, layout and sync strategy, and simulates the best candidates."""
 
 from __future__ import annotations
 
@@ -25,61 +25,61 @@ from moe_fragment.planning.simulator.compatibility import can_overlap_reduce
 from moe_fragment.settings.strategies import ALL_REDUCE
 
 MAX_EXHAUSTIVE = 4
-"""Fleets of up to that many clusters are searched with all their subsets, of larger ones so many of the fastest."""
+"""All subsets of this many of the fastest clusters are searched. Larger fleets add heuristic subsets."""
 PROBE_BYTES = 1e9
-"""The message by which links are compared when clusters of a large fleet are grouped."""
+"""Message size used to compare links when grouping the clusters of a large fleet."""
 SIMULATED = 24
-"""Candidates that are simulated, each the best of its kind."""
+"""Number of candidate kinds whose best member is simulated, in addition to the baselines."""
 MAX_INTERLEAVE = 16
-"""Parts of a micro-batch that take turns, at most."""
+"""Maximum number of interleaved chunks per micro-batch."""
 BALANCE_ROUNDS = 3
-"""Rounds of evening out steps by shares of the batch."""
+"""Iterations of rebalancing the batch to equalize the clusters' step times."""
 
 
 @dataclass(frozen=True)
 class Screened:
-    """A candidate by closed form."""
+    """A candidate with its closed-form score."""
 
     fleet: Fleet
     candidate: Candidate
     score: float
     """Useful tokens per second, or per dollar; more is better."""
     excess: float = 1.0
-    """See `Job.excess`; it ranks before the score."""
+    """Factor by which the budget or deadline is overshot; 1 if both are met."""
 
     @property
     def merit(self) -> tuple[float, float]:
-        """More is better."""
+        """The ranking key; larger is better. Meeting the limits takes precedence over the score."""
         return -self.excess, self.score
 
 
 BASELINES: tuple[Callable[[Screened], bool], ...] = (
-    lambda one: (
-        len(one.fleet.sites) > 1 and one.candidate.strategy == ALL_REDUCE and not any(one.candidate.pinned)
+    lambda entry: (
+        len(entry.fleet.sites) > 1
+        and entry.candidate.strategy == ALL_REDUCE
+        and not any(entry.candidate.pinned)
     ),
-    lambda one: one.candidate.strategy == "pipeline",
+    lambda entry: entry.candidate.strategy == "pipeline",
     *(
-        lambda one, mode=mode: (
-            any(one.candidate.pinned)
-            and len(one.fleet.sites) > 1
-            and (one.candidate.exchange, one.candidate.exchange_every) == mode
+        lambda entry, mode=mode: (
+            any(entry.candidate.pinned)
+            and len(entry.fleet.sites) > 1
+            and (entry.candidate.exchange, entry.candidate.exchange_every) == mode
         )
         for mode in (("tokens", 1), ("tokens", 10), ("weights", 1), ("local", 1))
     ),
 )
-"""What is simulated in any case, so that a plan can be compared with what people know: the best of each."""
+"""Predicates for well-known approaches. The best match of each is always simulated for comparison."""
 
 
 class Search:
-    """The search for one job and fleet.
+    """Searches for the best training configurations of one job on one fleet.
 
     Args:
-        job: what is trained.
-        fleet: all clusters there are.
-        objective: ``fastest`` or ``cheapest``.
-        allowed: says of a candidate whether it may be looked at.
-        progress: called with the name of each part of the search, and how much of it is done, 0 to 1.
-        layouts: finds them; by default with every choice open.
+        objective: `fastest` or `cheapest`.
+        allowed: a predicate that filters candidates.
+        progress: called with the name of the current phase and its completed fraction.
+        layouts: the layout search. By default, it chooses checkpointing and offloading itself.
     """
 
     def __init__(
@@ -98,103 +98,102 @@ class Search:
         self._twins: dict[object, tuple[int, ...]] = {}
 
     def rows(self) -> list[PlanRow]:
-        """The simulated rows, the best first; among them every cluster alone, and other kinds for comparison."""
-        everyone = tuple(range(len(self._fleet.sites)))
-        for chosen in self._subsets(everyone):
+        """Run the search and return the simulated plans, best first, including single-cluster plans and baselines."""
+        clusters = tuple(range(len(self._fleet.sites)))
+        for chosen in self._subsets(clusters):
             self._screen(chosen)
-        every = (one for each in self._screened.values() for one in each)
-        found = sorted(every, key=lambda one: one.merit, reverse=True)
+        every = (entry for entries in self._screened.values() for entry in entries)
+        ranked = sorted(every, key=lambda entry: entry.merit, reverse=True)
         best: dict[object, Screened] = {}
-        for one in found:
-            best.setdefault(self._kind(one), one)
+        for entry in ranked:
+            best.setdefault(self._kind(entry), entry)
         chosen_kinds = list(best.values())[:SIMULATED]
-        for comparison in BASELINES:
-            first = next(filter(comparison, found), None)
+        for baseline in BASELINES:
+            first = next(filter(baseline, ranked), None)
             if first is not None and first not in chosen_kinds:
                 chosen_kinds.append(first)
-        shown = {one.fleet.sites for one in chosen_kinds}
-        chosen_kinds += [one for one in self._of_clusters(found, shown) if one not in chosen_kinds]
+        shown = {entry.fleet.sites for entry in chosen_kinds}
+        chosen_kinds += [entry for entry in self._best_per_subset(ranked, shown) if entry not in chosen_kinds]
         rows = []
-        for index, one in enumerate(chosen_kinds):
+        for index, entry in enumerate(chosen_kinds):
             self._progress("simulating", index / len(chosen_kinds))
-            rows.append(self._predict(one.fleet, one.candidate))
+            rows.append(self._predict(entry.fleet, entry.candidate))
         self._progress("simulating", 1.0)
         return sorted(rows, key=lambda row: row.better(self._objective))
 
-    def _of_clusters(self, found: list[Screened], shown: set[tuple[Site, ...]]) -> Iterator[Screened]:
-        """The best candidate on each choice of clusters; of large fleets on each alone and on those that are shown."""
+    def _best_per_subset(self, ranked: list[Screened], shown: set[tuple[Site, ...]]) -> Iterator[Screened]:
+        """Yield the best candidate per cluster subset. Large fleets get only single clusters and `shown` subsets."""
         few, known = len(self._fleet.sites) <= MAX_EXHAUSTIVE, set()
-        for one in found:
-            sites = one.fleet.sites
+        for entry in ranked:
+            sites = entry.fleet.sites
             if sites not in known and (few or len(sites) == 1 or sites in shown):
                 known.add(sites)
-                yield one
+                yield entry
 
-    # -- clusters ------------------------------------------------------------------------------------------------
+    def _subsets(self, clusters: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
+        """Yield the subsets of clusters to screen.
 
-    def _subsets(self, everyone: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
-        """The choices of clusters that are screened.
-
-        Of a small fleet all. Of a large one all of its fastest clusters; the whole, the whole without the slowest,
-        groups that are joined well; and the best of these without one of its worst, as long as that helps.
+        A small fleet is searched exhaustively. For a large one, the subsets are those of the fastest clusters, each
+        cluster alone, the whole fleet with and without its slowest cluster, and well-connected groups. The worst
+        cluster is then dropped from the best subset repeatedly, for as long as that helps.
         """
-        fastest = sorted(everyone, key=lambda index: -self._speed(self._fleet.sites[index]))
-        for size in range(min(MAX_EXHAUSTIVE, len(everyone)), 0, -1):
+        fastest = sorted(clusters, key=lambda index: -self._speed(self._fleet.sites[index]))
+        for size in range(min(MAX_EXHAUSTIVE, len(clusters)), 0, -1):
             yield from itertools.combinations(sorted(fastest[:MAX_EXHAUSTIVE]), size)
-        if len(everyone) <= MAX_EXHAUSTIVE:
+        if len(clusters) <= MAX_EXHAUSTIVE:
             return
         yield from ((site,) for site in fastest[MAX_EXHAUSTIVE:])
-        groups = [everyone, tuple(sorted(fastest[:-1])), *self._groups()]
+        groups = [clusters, tuple(sorted(fastest[:-1])), *self._groups()]
         yield from groups
-        now = max(groups, key=self._best)
-        while len(now) > 2:
-            fewer = [tuple(site for site in now if site != out) for out in self._worst(now)]
+        current = max(groups, key=self._best)
+        while len(current) > 2:
+            fewer = [tuple(site for site in current if site != out) for out in self._worst(current)]
             yield from fewer
             best = max(fewer, key=self._best)
-            if self._best(best) <= self._best(now):
+            if self._best(best) <= self._best(current):
                 return
-            now = best
+            current = best
 
     def _groups(self) -> Iterator[tuple[int, ...]]:
-        """Clusters joined by the best links, ever larger groups: pairs are taken by the seconds that `PROBE_BYTES` take
-        between them, and join the groups they are in."""
+        """Yield growing groups of well-connected clusters, by single-linkage clustering on transfer time."""
         group: dict[int, tuple[int, ...]] = {site: (site,) for site in range(len(self._fleet.sites))}
 
-        for one, other in sorted(itertools.combinations(group, 2), key=lambda pair: self._apart_s(*pair)):
-            if group[one] != group[other]:
-                joined = tuple(sorted(group[one] + group[other]))
+        for first, other in sorted(
+            itertools.combinations(group, 2), key=lambda pair: self._distance_s(*pair)
+        ):
+            if group[first] != group[other]:
+                joined = tuple(sorted(group[first] + group[other]))
                 group.update(dict.fromkeys(joined, joined))
                 yield joined
 
     def _worst(self, chosen: tuple[int, ...]) -> set[int]:
-        """The slowest cluster, the one lost for longest, the dearest for its speed, the one joined worst."""
+        """Return the slowest, the least available, the least cost-efficient and the worst-connected cluster."""
         sites = self._fleet.sites
+        prices = [(site.usd_per_hour or 0.0) * site.ranks / self._speed(site) for site in sites]
         return {
             min(chosen, key=lambda index: self._speed(sites[index])),
             max(chosen, key=lambda index: sites[index].interruptions_per_hour * sites[index].recovery_s),
+            max(chosen, key=prices.__getitem__),
             max(
                 chosen,
-                key=lambda index: (
-                    (sites[index].usd_per_hour or 0.0) * sites[index].ranks / self._speed(sites[index])
-                ),
+                key=lambda first: sum(self._distance_s(first, other) for other in chosen if other != first),
             ),
-            max(chosen, key=lambda one: sum(self._apart_s(one, other) for other in chosen if other != one)),
         }
 
-    def _apart_s(self, one: int, other: int) -> float:
-        """Seconds that `PROBE_BYTES` take between two clusters, the slower way."""
-        paths = self._fleet.paths[one, other], self._fleet.paths[other, one]
+    def _distance_s(self, first: int, other: int) -> float:
+        """Return the time to send `PROBE_BYTES` between two clusters in the slower direction."""
+        paths = self._fleet.paths[first, other], self._fleet.paths[other, first]
         return max(path.one_way_s + PROBE_BYTES / path.bytes_per_s for path in paths)
 
     def _speed(self, site: Site) -> float:
-        """Tokens per second that a cluster computes by itself, roughly."""
+        """Return a cluster's compute-only throughput in tokens per second."""
         return site.ranks / token_s(self._job, site)
 
     def _best(self, chosen: tuple[int, ...]) -> tuple[float, float]:
-        return max((one.merit for one in self._screen(chosen)), default=(-math.inf, -math.inf))
+        return max((entry.merit for entry in self._screen(chosen)), default=(-math.inf, -math.inf))
 
     def _screen(self, chosen: tuple[int, ...]) -> list[Screened]:
-        """All candidates that fit on these clusters; of clusters and links that are alike one set is enough."""
+        """Score all feasible candidates on the `chosen` clusters. Subsets with identical hardware share a result."""
         fleet = self._fleet.only(chosen)
         sites = tuple(replace(site, name="", flops_source="") for site in fleet.sites)
         twin = (sites, tuple(replace(path, source="") for path in fleet.paths.values()))
@@ -203,35 +202,35 @@ class Search:
             self._screened[chosen] = list(self._candidates(self._fleet.only(chosen)))
         return self._screened[chosen]
 
-    # -- candidates ----------------------------------------------------------------------------------------------
-
     def _candidates(self, fleet: Fleet) -> Iterator[Screened]:
         starts = list(self.placements(fleet))
         for index, start in enumerate(starts):
             self._progress(f"{len(fleet.sites)} of {len(self._fleet.sites)} clusters", index / len(starts))
-            for settled in self.settled(fleet, start):
-                with_rails = with_stage_rails(fleet, settled)
-                screen = Screen.within_budget(self._job, with_rails, settled)
-                for candidate in self._strategies(settled):
+            for layout in self.with_layouts(fleet, start):
+                with_rails = with_stage_rails(fleet, layout)
+                screen = Screen.within_budget(self._job, with_rails, layout)
+                for candidate in self._strategies(layout):
                     if self._allowed(candidate):
-                        yield self._screened_by(with_rails, self._early(with_rails, candidate), screen)
+                        yield self._score(
+                            with_rails, self._with_overlapped_reduce(with_rails, candidate), screen
+                        )
         if len(fleet.sites) > 1:
-            yield from self._across(fleet)
+            yield from self._pipelines(fleet)
 
     def placements(self, fleet: Fleet) -> Iterator[Candidate]:
-        """Points on the line from all pinned to all replicated, with each exchange mode; layouts left open."""
+        """Yield expert placements from fully pinned to fully replicated, with each exchange mode and no layout yet."""
         experts = self._job.model.num_experts
         speeds = [self._speed(site) for site in fleet.sites]
         memories = [site.ranks * min(site.memory_bytes, 1e15) for site in fleet.sites]
         seen: set[object] = set()
         for replicated in REPLICATED if experts and len(fleet.sites) > 1 else (1.0,):
             for weights in (speeds, memories):
-                pinned, everywhere = split_experts(experts, weights, replicated)
+                pinned, replicas = split_experts(experts, weights, replicated)
                 start = Candidate(
                     strategy=ALL_REDUCE,
                     batches=split(self._job.batch, speeds),
                     pinned=pinned,
-                    replicated=everywhere,
+                    replicated=replicas,
                     row_codec="fp32" if self._job.dtype == "fp32" else "bf16",
                 )
                 for exchange, every in exchanges(start, experts=experts, top_k=self._job.model.top_k):
@@ -242,30 +241,30 @@ class Search:
                         seen.add(candidate)
                         yield candidate
 
-    def settled(self, fleet: Fleet, start: Candidate) -> Iterator[Candidate]:
-        """A placement with each layout that is worth a closer look, and batches to match; nothing if none fits."""
+    def with_layouts(self, fleet: Fleet, start: Candidate) -> Iterator[Candidate]:
+        """Yield `start` with each promising layout that fits in memory, and with a balanced batch split."""
         for layout in self.layouts.best(fleet, start, every=len(self._fleet.sites) == 1):
-            even = self._even(fleet, layout)
-            if even.exchange == "tokens" and len(fleet.sites) > 1 and even.zero < 3:
-                even = replace(even, interleave=self._parts(fleet, even))
-                if even.stages == 1:
-                    even = replace(even, ahead=self._job.ahead)
-                    even = self._with_room(fleet, replace(even, defer=self._job.defer), even)
-            yield even
+            balanced = self._balance(fleet, layout)
+            if balanced.exchange == "tokens" and len(fleet.sites) > 1 and balanced.zero < 3:
+                balanced = replace(balanced, interleave=self._interleave_chunks(fleet, balanced))
+                if balanced.stages == 1:
+                    balanced = replace(balanced, ahead=self._job.ahead)
+                    balanced = self._if_fits(fleet, replace(balanced, defer=self._job.defer), balanced)
+            yield balanced
 
-    def _early(self, fleet: Fleet, candidate: Candidate) -> Candidate:
-        """With the job's `early`, where it can be had."""
+    def _with_overlapped_reduce(self, fleet: Fleet, candidate: Candidate) -> Candidate:
+        """Enable the overlapped gradient all-reduce if the job asks for it and the candidate supports it."""
         if self._job.early and len(fleet.sites) > 1 and can_overlap_reduce(self._job, candidate):
-            return self._with_room(fleet, replace(candidate, early=True), candidate)
+            return self._if_fits(fleet, replace(candidate, early=True), candidate)
         return candidate
 
-    def _with_room(self, fleet: Fleet, wanted: Candidate, otherwise: Candidate) -> Candidate:
-        """The first, if the memory holds it."""
+    def _if_fits(self, fleet: Fleet, wanted: Candidate, otherwise: Candidate) -> Candidate:
+        """Return `wanted` if it fits in memory, else `otherwise`."""
         fits = wanted == otherwise or math.isfinite(self.layouts.slowest_s(fleet, wanted))
         return wanted if fits else otherwise
 
-    def _parts(self, fleet: Fleet, candidate: Candidate) -> int:
-        """In how many parts a micro-batch can take turns: the sequences that it has on every rank, up to `TURNS`."""
+    def _interleave_chunks(self, fleet: Fleet, candidate: Candidate) -> int:
+        """Return the number of chunks to interleave: the smallest micro-batch size, capped at `MAX_INTERLEAVE`."""
         sequences = (
             batch // (stage_ranks(site, candidate) * candidate.micro_batches)
             for batch, site in zip(candidate.batches, fleet.sites, strict=True)
@@ -277,11 +276,11 @@ class Search:
         return strategies(candidate, self._job.model.num_layers, tokens / self._job.tokens_per_step)
 
     def _possible(self, candidate: Candidate) -> bool:
-        """Whether any strategy on it is allowed, so that a layout is worth finding."""
+        """Return whether any allowed sync strategy works with this placement and exchange mode."""
         return any(map(self._allowed, self._strategies(candidate)))
 
-    def _across(self, fleet: Fleet) -> Iterator[Screened]:
-        """A pipeline over the clusters, in their order."""
+    def _pipelines(self, fleet: Fleet) -> Iterator[Screened]:
+        """Yield the best cross-cluster pipeline, with the clusters in topology order."""
         start = Candidate(
             strategy="pipeline",
             batches=split(self._job.batch, [1.0] * len(fleet.sites)),
@@ -292,52 +291,55 @@ class Search:
         if not self._allowed(start) or len(fleet.sites) > self._job.model.num_layers:
             return
         if (best := best_pipeline(self._job, fleet, start, self.layouts)) is not None:
-            yield self._screened_by(fleet, best, Screen(self._job, fleet, best))
+            yield self._score(fleet, best, Screen(self._job, fleet, best))
 
-    def _even(self, fleet: Fleet, candidate: Candidate) -> Candidate:
-        """Batches such that clusters take equally long, in whole micro-batches of their ranks."""
+    def _balance(self, fleet: Fleet, candidate: Candidate) -> Candidate:
+        """Split the batch so that clusters take equally long, preferring whole micro-batches."""
         if len(fleet.sites) == 1:
             return candidate
         weights = [float(batch) for batch in candidate.batches]
-        least = int(candidate.exchange == "local")  # a cluster without a sequence has nothing to do there
+        # With local routing, a cluster without data would be idle.
+        least = int(candidate.exchange == "local")
         quanta = [site.ranks // candidate.stages * candidate.micro_batches for site in fleet.sites]
         best, best_s = candidate, self.layouts.slowest_s(fleet, candidate)
         for quantum in (quanta, None):
             shares = weights
             for _ in range(BALANCE_ROUNDS):
-                even = replace(candidate, batches=split(self._job.batch, shares, quantum, least=least))
-                took = [self.layouts.inside(fleet, even, i).step_s for i in range(len(fleet.sites))]
-                if max(took) < best_s:
-                    best, best_s = even, max(took)
-                if not all(math.isfinite(s) and s > 0 for s in took) or not all(even.batches):
+                balanced = replace(candidate, batches=split(self._job.batch, shares, quantum, least=least))
+                times = [
+                    self.layouts.cluster_cost(fleet, balanced, i).step_s for i in range(len(fleet.sites))
+                ]
+                if max(times) < best_s:
+                    best, best_s = balanced, max(times)
+                if not all(math.isfinite(s) and s > 0 for s in times) or not all(balanced.batches):
                     break
-                shares = [batch / s for batch, s in zip(even.batches, took, strict=True)]
+                shares = [batch / s for batch, s in zip(balanced.batches, times, strict=True)]
         return best
 
-    def _screened_by(self, fleet: Fleet, candidate: Candidate, screen: Screen) -> Screened:
+    def _score(self, fleet: Fleet, candidate: Candidate, screen: Screen) -> Screened:
         step_s = screen.step_s(candidate)
         factor = penalty(screen.job, candidate).tokens_factor
         goodput = availability(self._job, fleet, candidate, step_s)
-        pace = candidate.sequences * self._job.sequence_length / step_s * goodput / factor
+        speed = candidate.sequences * self._job.sequence_length / step_s * goodput / factor
         priced = self._objective == "cheapest" or self._job.budget_usd is not None
         traffic = 3600 / step_s * goodput * screen.usd_per_step(candidate) if priced else 0.0
         rent = sum(site.ranks * (site.usd_per_hour or 0.0) for site in fleet.sites)
-        score = pace if self._objective == "fastest" else pace / ((rent or 1.0) + traffic)
-        return Screened(fleet, candidate, score, self._job.excess(pace, rent + traffic))
+        score = speed if self._objective == "fastest" else speed / ((rent or 1.0) + traffic)
+        return Screened(fleet, candidate, score, self._job.excess(speed, rent + traffic))
 
-    def _kind(self, one: Screened) -> object:
-        c = one.candidate
+    def _kind(self, entry: Screened) -> object:
+        c = entry.candidate
         if len(self._fleet.sites) == 1:
             return family(c)
-        line_ = "one" if not any(c.pinned) else "half" if c.replicated else "pinned"
-        return one.fleet.sites, c.strategy, c.exchange, c.exchange_every, line_
+        placement = "one" if not any(c.pinned) else "half" if c.replicated else "pinned"
+        return entry.fleet.sites, c.strategy, c.exchange, c.exchange_every, placement
 
     def _predict(self, fleet: Fleet, candidate: Candidate) -> PlanRow:
         return make_row(self._job, fleet, candidate, predict(self._job, fleet, candidate))
 
 
 def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:
-    """The fleet with as many rails as the stages need: a multiple, so that each stage has some."""
+    """Return the fleet with its rail count rounded to a multiple of the stages, so that every stage has a rail."""
     return replace(fleet, rails=max(1, fleet.rails // candidate.stages) * candidate.stages)
 
 

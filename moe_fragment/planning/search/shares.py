@@ -1,4 +1,4 @@
-"""Who gets how many sequences and experts: batches by expected step time, experts by speed or memory."""
+"""Divides sequences and experts among clusters in proportion to weights, such as speed or memory."""
 
 from __future__ import annotations
 
@@ -11,13 +11,11 @@ from moe_fragment.settings.recipe import split_batch
 def split(
     total: int, weights: Sequence[float], quanta: Sequence[int] | None = None, *, least: int = 0
 ) -> tuple[int, ...]:
-    """``total`` things in proportion to ``weights``, largest remainder first.
+    """Divide `total` items in proportion to non-negative `weights`, by the largest-remainder method.
 
     Args:
-        total: 0 or more.
-        weights: 0 or more, not all 0.
-        quanta: multiples to prefer; what is left over when all have multiples of theirs goes one by one.
-        least: for each, taken from who has most; ``total`` is enough for it.
+        quanta: preferred multiple for each share. Leftover items are assigned one at a time.
+        least: minimum share, taken from the largest one. `total` must be large enough.
     """
     counts = list(split_batch(total, weights) if quanta is None else _multiples(total, weights, quanta))
     while min(counts) < least:
@@ -39,14 +37,11 @@ def _multiples(total: int, weights: Sequence[float], quanta: Sequence[int]) -> l
 
 
 def split_experts(experts: int, weights: Sequence[float], replicated: float) -> tuple[tuple[int, ...], int]:
-    """A point on the line from all pinned to all replicated: (pinned per cluster, replicated).
+    """Replicate the fraction `replicated` of a layer's experts, and pin the rest in proportion to `weights`.
 
-    Args:
-        experts: per layer.
-        weights: of clusters, for the pinned ones.
-        replicated: share of experts that every cluster holds, 0 to 1.
+    Returns the pinned count of each cluster and the replicated count.
     """
-    everywhere = round(experts * replicated)
+    replicas = round(experts * replicated)
     if len(weights) == 1:
         return (experts,), 0
-    return split(experts - everywhere, weights), everywhere
+    return split(experts - replicas, weights), replicas

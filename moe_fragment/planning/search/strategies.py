@@ -1,5 +1,4 @@
-"""What only plans know of strategies, by the names of the table in `settings/strategies.py`: what is tried, and whose
-loss somebody published."""
+"""The search space of each sync strategy, and whether its loss penalty has been published."""
 
 from __future__ import annotations
 
@@ -9,22 +8,22 @@ from dataclasses import dataclass
 from moe_fragment.settings.strategies import StrategyName
 
 EVERY = (10, 30, 100, 300)
-"""H of the DiLoCos. The penalty's fits are of 30 and 100."""
+"""Sync intervals H to try for DiLoCo and streaming DiLoCo. The loss penalty is fitted at 30 and 100."""
 OVERLAPS = (1, 5)
-"""Tau of streaming DiLoCo: up to 10 cost under .2 % of loss, 5 is its authors' advice (arXiv:2501.18512)."""
+"""Overlap steps (tau) to try for streaming DiLoCo. arXiv:2501.18512 advises 5; up to 10 costs under 0.2 % loss."""
 FRAGMENTS = (8, 4, 16)
-"""Numbers of fragments of streaming DiLoCo; the first is a recipe's default, and what the decoupled one has."""
+"""Fragment counts to try for streaming DiLoCo. The first is the recipe default, and the only one for `decoupled`."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SearchGrid:
-    """Settings of a strategy that are looked at, each with each."""
+    """The settings to try for one strategy. The search takes their Cartesian product."""
 
     every: tuple[int, ...] = (1,)
     codecs: tuple[str | None, ...] = (None,)
-    """Codecs as recipes write them."""
+    """Codec names as spelled in recipes; None is uncompressed."""
     fragments: tuple[int, ...] = (1,)
-    """Numbers of fragments, at most as many as the model has layers."""
+    """Fragment counts, which are capped at the model's number of layers."""
     overlaps: tuple[int, ...] = (0,)
 
 
@@ -32,15 +31,15 @@ SEARCH_GRIDS: Mapping[StrategyName, SearchGrid | None] = {
     "allreduce": SearchGrid(codecs=(None, "bf16")),
     "butterfly": SearchGrid(),
     "local_sgd": SearchGrid(every=(4, 16)),
-    "teleport": None,  # how rarely copies may meet depends on the run: its guard finds out
+    "teleport": None,  # Its guard adapts the sync interval at run time.
     "diloco": SearchGrid(every=EVERY, codecs=(None, "bf16", "int8", "int4")),
     "streaming_diloco": SearchGrid(every=EVERY, codecs=("fp4",), fragments=FRAGMENTS, overlaps=OVERLAPS),
     "decoupled": SearchGrid(every=(24,), codecs=("int4",), fragments=FRAGMENTS[:1], overlaps=(2,)),
     "parameter_server": SearchGrid(every=(16,), codecs=("int8",)),
 }
-"""What plans try of each strategy; None for one that they leave out."""
+"""The search grid of each strategy, or None if the planner skips the strategy."""
 PLANNED = (*(name for name, tried in SEARCH_GRIDS.items() if tried), "pipeline")
-"""Strategies that a plan can be asked for."""
+"""The values that `plan --strategy` accepts."""
 
 HAS_PUBLISHED_PENALTY: Mapping[str, bool] = {
     "local_sgd": False,
@@ -50,4 +49,4 @@ HAS_PUBLISHED_PENALTY: Mapping[str, bool] = {
     "decoupled": True,
     "parameter_server": False,
 }
-"""Whether somebody published a penalty, of every strategy under which clusters take steps of their own."""
+"""For each strategy with local steps, whether its loss penalty has been published."""

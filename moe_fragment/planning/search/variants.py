@@ -1,4 +1,4 @@
-"""What the search tries: strategies with their H, fragments, overlap and codec, exchange modes, points on the line."""
+"""Enumerates the exchange modes and sync settings that the search tries for a placement."""
 
 from __future__ import annotations
 
@@ -14,53 +14,46 @@ from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import STRATEGIES
 
 CODECS = {describe_codec(codec): codec for codec in (None, "bf16", "int8", "int4", "fp4")}
-"""The planner's name of a codec, and a recipe's. None of them costs loss that anybody measured (4 bits in 12B
-parameters: arXiv:2604.21428, arXiv:2501.18512; ours: docs/experiments/compression.md); fewer bits do, and
-are not planned."""
+"""Maps the planner's codec descriptions to recipe names. Codecs of 4 bits or more have no measurable loss
+penalty (arXiv:2604.21428, arXiv:2501.18512). Narrower ones do, so they are not searched."""
 LEAST_ROUNDS = 4
-"""Syncs of a run at least."""
+"""Sync intervals that give a run fewer syncs than this are skipped."""
 REPLICATED = (0.0, 0.5, 1.0)
-"""Points on the line from all experts pinned to all replicated."""
+"""Fractions of replicated experts to try."""
 
 
 def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tuple[ExchangeMode, int]]:
-    """Exchange modes and periods of a placement; with nothing pinned nothing has to cross.
+    """Yield the (exchange mode, interval in steps) pairs that the candidate's placement allows.
 
-    Tokens that stay, in some steps or in all, need `top_k` experts on each cluster.
+    Local routing, in some or all steps, needs at least `top_k` experts on every cluster.
     """
     if len(candidate.batches) == 1 or not experts or not any(candidate.pinned):
         yield "local", 1
         return
-    may_stay = min(candidate.pinned) + candidate.replicated >= top_k
+    can_route_locally = min(candidate.pinned) + candidate.replicated >= top_k
     yield "tokens", 1
     yield "weights", 1
-    if may_stay:
+    if can_route_locally:
         yield "tokens", 10
         yield "weights", 10
         yield "local", 1
 
 
 def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Candidate]:
-    """A placement, exchange and layout under every strategy that composes with them.
-
-    Args:
-        candidate: its strategy is replaced.
-        layers: of the model, which bound fragments.
-        steps: of the whole run; a sync less than `LEAST_ROUNDS` times in it is not looked at.
-    """
+    """Yield `candidate` with each compatible sync configuration, for a model of `layers` trained for `steps`."""
     if len(candidate.batches) == 1:
         yield candidate
         return
-    for name, tried in SEARCH_GRIDS.items():
-        known = STRATEGIES[name]
-        if tried is None or (known.asynchronous and candidate.exchange != "local"):
+    for name, grid in SEARCH_GRIDS.items():
+        strategy = STRATEGIES[name]
+        if grid is None or (strategy.asynchronous and candidate.exchange != "local"):
             continue
-        fragments = sorted({min(number, layers) for number in tried.fragments})
+        fragments = sorted({min(number, layers) for number in grid.fragments})
         for every, codec, parts, overlap in itertools.product(
-            tried.every, tried.codecs, fragments, tried.overlaps
+            grid.every, grid.codecs, fragments, grid.overlaps
         ):
-            rare = known.apart and LEAST_ROUNDS * every > steps
-            late = overlap and not known.asynchronous and overlap * parts >= every
+            rare = strategy.apart and LEAST_ROUNDS * every > steps
+            late = overlap and not strategy.asynchronous and overlap * parts >= every
             if not rare and not late:
                 yield replace(
                     candidate,
@@ -73,5 +66,5 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
 
 
 def unsupported_dtypes(job: Job) -> tuple[str, ...]:
-    """The number format of a job if `launch` does not train in it."""
+    """Return the job's dtype in a tuple if `launch` does not support it, else an empty tuple."""
     return ("fp8",) if job.fp8 else ("fp16",) if job.dtype == "fp16" else ()

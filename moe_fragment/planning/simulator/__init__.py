@@ -1,7 +1,7 @@
-"""Discrete-event simulation of a fleet's steps: FIFO links, exchanges per layer, pipelines, syncs, failures.
+"""A discrete-event simulator of training: link queues, expert exchanges, pipelines, syncs and failures.
 
-Clocks are vectors over clusters, because ranks of a cluster go alike and clusters meet in every exchange; an event is
-an exchange of all clusters. Thousands of accelerators cost no more than eight.
+All ranks of a cluster share one clock, so the cost of a simulation does not grow with the number of accelerators.
+In array shapes, C is the number of clusters, and [C, C] is indexed by source and target.
 """
 
 from moe_fragment.planning.simulator.failures import Absence, SimulatedRounds, replay, simulate

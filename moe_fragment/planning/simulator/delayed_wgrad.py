@@ -1,7 +1,7 @@
-"""A step whose experts put off the gradients of their weights (`experts.defer`).
+"""Models delayed weight gradients of experts (`experts.delay_wgrad`).
 
-Its micro-batches are simulated without that work, which then goes into their waits: all but those of the first forward,
-when there is none of it yet. Of the rest as much as may wait is left for the trunk's sum; more makes them longer.
+Micro-batches are simulated without the wgrad work, which then fills every communication wait after the first
+forward. What remains overlaps with the trunk's all-reduce, up to the layer limit; any excess lengthens the step.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from moe_fragment.planning.simulator.reference import ReferenceEngine
 from moe_fragment.planning.simulator.traffic import LayerTraffic
 
 DEFERRED_SHARE = 0.45
-"""Of the time that counts as experts' backward of parameters, the products themselves: a step's time is shared out by
-arithmetic, and has much else in it. Measured on a processor, with the model of `benchmarks.experts.slow_links`."""
+"""Fraction of the experts' nominal wgrad time that is matmuls and can be delayed. The nominal time is
+apportioned by FLOPs and includes overhead. Measured on a CPU with the model of `benchmarks.experts.slow_links`."""
 _EMPTY_PASS = Pass(before=Work(), layers=0, exchanges=(), tail=Work(), after=Work())
 
 
 def without_wgrad(traffic: LayerTraffic) -> LayerTraffic:
-    """What is left in the micro-batches."""
+    """Return a copy of `traffic` without the expert weight-gradient time that can be delayed."""
     kept = np.array([[1.0], [1.0], [1 - DEFERRED_SHARE]])
     return replace(
         traffic,
@@ -35,7 +35,7 @@ def without_wgrad(traffic: LayerTraffic) -> LayerTraffic:
 
 
 class DelayedWgrad:
-    """What is not, in a step with or without `exchanges`."""
+    """Schedules the delayed weight-gradient work of one step, with or without cross-cluster `exchanges`."""
 
     def __init__(self, traffic: LayerTraffic, candidate: Candidate, fleet: Fleet, *, exchanges: bool) -> None:
         rows_s = traffic.own_rows_s + traffic.guest_rows_s if exchanges else traffic.home_rows_s
@@ -51,7 +51,10 @@ class DelayedWgrad:
         self._unfilled_s = first_s - forward_s + candidate.micro_batches * (forward_s + backward_s)
 
     def split(self, took_s: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """[C] seconds of it in the waits of micro-batches that took so long, on top of them, and after them."""
+        """Divide each cluster's delayed work, given that its micro-batches took `took_s` without that work.
+
+        Returns the seconds that are hidden in waits, that are added to backward, and that are left for afterwards.
+        """
         filled_s = np.clip(took_s - self._unfilled_s, 0.0, self._all_s)
         left_s = np.minimum(self._all_s - filled_s, self._most_s)
         return filled_s, self._all_s - filled_s - left_s, left_s

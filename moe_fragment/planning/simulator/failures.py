@@ -1,4 +1,4 @@
-"""Many rounds with clusters that fail and come back, at random or as a record says."""
+"""Simulates long runs in which clusters fail and rejoin, at random or following a trace."""
 
 from __future__ import annotations
 
@@ -27,26 +27,24 @@ from moe_fragment.planning.simulator.predict import Prediction, predict
 from moe_fragment.schema import FieldError
 
 MOST_IDLE = 10_000
-"""Changes in a row without a whole step between them."""
+"""The simulation aborts after this many consecutive failures and recoveries without progress."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SimulatedRounds:
-    """What came of the rounds."""
+    """The totals of a simulated run with failures."""
 
     seconds: float
-    """Time from the first step to the last."""
     tokens: float
-    """Trained on, of all clusters."""
+    """Tokens trained on by all clusters, excluding lost work."""
     interruptions: int
-    """How often a cluster was interrupted."""
     goodput: float
-    """Tokens over those of as many seconds without interruptions; above 1 where clusters are faster alone."""
+    """Throughput relative to a run without failures. Can exceed 1 if the survivors are faster on their own."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Absence:
-    """A cluster that is interrupted, and could train again later."""
+    """An outage of the cluster with index `site`, from its failure until it is ready to rejoin."""
 
     site: int
     from_s: float
@@ -56,24 +54,15 @@ class Absence:
 def simulate(
     job: Job, fleet: Fleet, candidate: Candidate, *, rounds: int, seed: int = 0, min_clusters: int = 1
 ) -> SimulatedRounds:
-    """Simulate rounds of ``candidate.every`` steps in which clusters fail at random and return.
+    """Simulate `rounds` sync intervals in which clusters fail at exponentially distributed times and recover.
 
-    Between failures steps go as `predict` says for the clusters that are there, with their own share of the batch, and
-    without the experts that only a lost cluster holds. What a failure and a return cost besides is in `availability`.
-    The fleet waits if fewer than ``min_clusters`` are left, and for everybody under ``pipeline``, whose layers are
-    nowhere else.
-
-    Args:
-        job: the model, its batch.
-        fleet: rates and recovery times.
-        candidate: how it is trained.
-        rounds: at least 1.
-        seed: of the exponentially distributed times between interruptions.
-        min_clusters: `fabric.min_clusters` of the recipe.
+    Between failures, steps take the time that `predict` gives for the active clusters, which keep their batch
+    shares. Experts held only by a lost cluster are masked. `cost_model.availability` defines the cost of failing
+    and rejoining. Training pauses while fewer than `min_clusters` are active, or while any cluster of a pipeline is
+    down.
 
     Raises:
-        FieldError: the candidate does not fit the job or the fleet; or the fleet is interrupted so often that it
-            never gets through a step.
+        FieldError: the candidate is invalid, or failures are too frequent for training to progress.
     """
     if rounds < 1:
         raise FieldError("rounds", f"expected at least 1, got {rounds}")
@@ -87,7 +76,7 @@ def simulate(
 
     history = _Timeline(job, fleet, candidate, min_clusters, next_absence)
     history.run(rounds * candidate.every, math.inf)
-    return history.told()
+    return history.result()
 
 
 def replay(
@@ -99,221 +88,206 @@ def replay(
     seconds: float,
     min_clusters: int = 1,
 ) -> SimulatedRounds:
-    """Simulate a span in which clusters are away when a record says so, such as a trace of what could be rented.
+    """Simulate `seconds` of training with a recorded list of outages, such as a spot-availability trace.
 
-    Args:
-        job: the model, its batch.
-        fleet: its rates and recovery times do not count.
-        candidate: how it is trained.
-        absences: from interruptions until clusters could train again; may overlap.
-        seconds: how long the span is.
-        min_clusters: see `simulate`.
-
-    Raises:
-        FieldError: see `simulate`.
+    Outages may overlap. The fleet's own failure rates and recovery times are ignored; all else works as in
+    `simulate`.
     """
     history = _Timeline(job, fleet, candidate, min_clusters, lambda site, now_s: ())
     for absence in absences:
-        history.expect(absence)
+        history.schedule(absence)
     history.run(math.inf, seconds)
-    return history.told()
+    return history.result()
 
 
 class _Timeline:
-    """A fleet over time.
-
-    Args:
-        job, fleet, candidate, least: see `simulate`.
-        next_absence: of a cluster that trains from now on.
-    """
+    """Tracks a fleet's membership and progress over time. `next_absence` draws a running cluster's next outage."""
 
     def __init__(
         self,
         job: Job,
         fleet: Fleet,
         candidate: Candidate,
-        least: int,
+        min_clusters: int,
         next_absence: Callable[[int, float], Iterable[Absence]],
     ) -> None:
         self._job, self._fleet, self._candidate = job, fleet, candidate
         clusters = len(fleet.sites)
-        self._least = clusters if needs_all_clusters(candidate) else max(1, least)
+        self._min_clusters = clusters if needs_all_clusters(candidate) else max(1, min_clusters)
         self._next_absence = next_absence
-        self._known: dict[object, tuple[float, float]] = {}
-        self._changes: list[tuple[float, int, bool]] = []
-        """When which cluster is interrupted, or could train again."""
-        self._away = [0] * clusters
-        """How many absences each is in."""
-        self._there = set(range(clusters))
-        """Who trains."""
-        self._back_s = [0.0] * clusters
-        """Since when each could train again."""
-        self._came_s: dict[int, float] = {}
-        """Since when those get the trunk that lack it."""
+        self._cache: dict[object, tuple[float, float]] = {}
+        self._events: list[tuple[float, int, bool]] = []
+        """Heap of pending (time, cluster, is_recovery) events."""
+        self._outages = [0] * clusters
+        """The number of overlapping outages that each cluster is in."""
+        self._active = set(range(clusters))
+        """The clusters that are currently training."""
+        self._ready_s = [0.0] * clusters
+        """The time at which each cluster last became ready to rejoin."""
+        self._catching_up: dict[int, float] = {}
+        """Maps each cluster that is catching up to the start time of its state transfer."""
         every, fragments = candidate.every, candidate.fragments
-        self._merged_at = {(index + 1) * every // fragments % every for index in range(fragments)}
-        """Steps of a round after which trunks are merged."""
-        self._since = [0] * clusters
-        """Step from which on nobody else has what a cluster has learnt."""
+        self._outer_steps = {(index + 1) * every // fragments % every for index in range(fragments)}
+        """Offsets within a sync interval at which outer steps occur."""
+        self._joined_at = [0] * clusters
+        """The step at which each cluster last joined."""
         self._now_s, self._tokens, self._steps, self._interruptions = 0.0, 0.0, 0, 0
         for site in range(clusters):
-            self._expect_next(site)
+            self._schedule_next(site)
 
-    def expect(self, absence: Absence) -> None:
-        """It will happen."""
-        heapq.heappush(self._changes, (absence.from_s, absence.site, False))
-        later_s = 0.0 if self._stops or has_outer_steps(self._candidate) else self._arrival_s(absence.site)
-        heapq.heappush(self._changes, (absence.until_s + later_s, absence.site, True))
+    def schedule(self, absence: Absence) -> None:
+        """Schedule the failure and the recovery of an outage."""
+        heapq.heappush(self._events, (absence.from_s, absence.site, False))
+        later_s = 0.0 if self._stops or has_outer_steps(self._candidate) else self._catch_up_s(absence.site)
+        heapq.heappush(self._events, (absence.until_s + later_s, absence.site, True))
 
-    def _arrival_s(self, site: int) -> float:
+    def _catch_up_s(self, site: int) -> float:
         return catch_up_s(self._job, self._fleet, self._candidate, site)
 
-    def _expect_next(self, site: int) -> None:
+    def _schedule_next(self, site: int) -> None:
         for absence in self._next_absence(site, self._now_s):
-            self.expect(absence)
+            self.schedule(absence)
 
     def run(self, steps: float, until_s: float) -> None:
-        """Train for so many steps, or until then.
-
-        Raises:
-            FieldError: there is never time for a step.
-        """
+        """Advance until `steps` steps are complete or the clock reaches `until_s`."""
         idle = furthest = 0
         while self._steps < steps and self._now_s < until_s:
-            self._let_in()
-            change_s = min(self._changes[0][0] if self._changes else math.inf, until_s)
+            self._admit()
+            change_s = min(self._events[0][0] if self._events else math.inf, until_s)
             idle += 1
             if self._trains:
-                step_s, tokens = self._pace(self._there)
-                room = min(steps - self._steps, self._steps_to_the_door)
-                whole = int(min(room, max(0.0, change_s - self._now_s) // step_s))
-                self._steps += whole
-                self._tokens += whole * tokens
-                self._now_s += whole * step_s
+                step_s, tokens = self._step_cost(self._active)
+                room = min(steps - self._steps, self._steps_to_admission)
+                completed = int(min(room, max(0.0, change_s - self._now_s) // step_s))
+                self._steps += completed
+                self._tokens += completed * tokens
+                self._now_s += completed * step_s
                 if self._steps > furthest:
                     idle, furthest = 0, self._steps
-                if whole == room:
+                if completed == room:
                     continue
             if change_s == until_s:
                 self._now_s = until_s
             elif idle > MOST_IDLE:
                 raise FieldError(
                     "interruptions_per_hour",
-                    f"{MOST_IDLE} interruptions and returns in a row left no time for a step of "
-                    f"{self._pace(range(len(self._away)))[0]:.3g} s",
+                    f"{MOST_IDLE} consecutive failures and recoveries left no time for a step of "
+                    f"{self._step_cost(range(len(self._outages)))[0]:.3g} s; lower the rate or checkpoint more often",
                 )
             else:
-                self._change()
+                self._next_event()
 
     @property
     def _stops(self) -> bool:
-        """Whether all wait for whoever is lost."""
-        return self._least == len(self._away)
+        """Whether any failure stops all clusters."""
+        return self._min_clusters == len(self._outages)
 
     @property
     def _trains(self) -> bool:
-        return len(self._there) >= self._least
+        return len(self._active) >= self._min_clusters
 
     @property
     def _waiting(self) -> list[int]:
-        """Who could train, but does not."""
-        return [site for site, away in enumerate(self._away) if not away and site not in self._there]
+        """The clusters that have recovered but not yet rejoined."""
+        return [
+            site for site, outages in enumerate(self._outages) if not outages and site not in self._active
+        ]
 
     @property
-    def _steps_to_the_door(self) -> float:
-        """Steps until a cluster that waits is let in."""
+    def _steps_to_admission(self) -> float:
+        """The number of steps until a recovered cluster can next be admitted."""
         if not self._waiting:
             return math.inf
-        comes = rejoins_at_outer_step(self._candidate) or all(site in self._came_s for site in self._waiting)
-        if not (has_outer_steps(self._candidate) and comes):
+        needs_outer_step = rejoins_at_outer_step(self._candidate) or all(
+            site in self._catching_up for site in self._waiting
+        )
+        if not (has_outer_steps(self._candidate) and needs_outer_step):
             return 1
-        return min((at - self._steps - 1) % self._candidate.every + 1 for at in self._merged_at)
+        return min((at - self._steps - 1) % self._candidate.every + 1 for at in self._outer_steps)
 
-    def _let_in(self) -> None:
-        """Whoever waits, if this is the moment."""
+    def _admit(self) -> None:
+        """Admit the recovered clusters that may rejoin at the current step."""
         waiting = self._waiting
         if self._trains:
-            merged = self._steps % self._candidate.every in self._merged_at
+            merged = self._steps % self._candidate.every in self._outer_steps
             if rejoins_at_outer_step(self._candidate) and not merged:
                 return
-            waiting = [site for site in waiting if self._back_s[site] <= self._now_s]
+            waiting = [site for site in waiting if self._ready_s[site] <= self._now_s]
             if has_outer_steps(self._candidate):
-                # It gets the trunk between merges, and reads data from one on, unless that takes no time.
+                # A cluster catches up between outer steps and starts training at one, unless catch-up is immediate.
                 ready = [
                     site
                     for site in waiting
-                    if self._comes_at_once(site) or (merged and self._has_trunk(site))
+                    if catches_up_immediately(self._job, self._fleet, self._candidate, site)
+                    or (merged and self._has_trunk(site))
                 ]
-                self._came_s |= {site: self._now_s for site in waiting if site not in self._came_s}
+                self._catching_up |= {site: self._now_s for site in waiting if site not in self._catching_up}
                 waiting = ready
-        elif len(self._there) + len(waiting) < self._least:
+        elif len(self._active) + len(waiting) < self._min_clusters:
             return
         trained = self._trains
         for site in waiting:
-            self._there.add(site)
-            self._came_s.pop(site, None)
-            self._since[site] = self._steps
-            if trained:  # else all come back to a checkpoint that they have
+            self._active.add(site)
+            self._catching_up.pop(site, None)
+            self._joined_at[site] = self._steps
+            if trained:  # Otherwise all clusters resume from their own checkpoints.
                 self._now_s += rejoin_stall_s(self._job, self._fleet, self._candidate, site)
-            self._expect_next(site)
-
-    def _comes_at_once(self, site: int) -> bool:
-        return catches_up_immediately(self._job, self._fleet, self._candidate, site)
+            self._schedule_next(site)
 
     def _has_trunk(self, site: int) -> bool:
-        return site in self._came_s and self._came_s[site] + self._arrival_s(site) <= self._now_s
+        return site in self._catching_up and self._catching_up[site] + self._catch_up_s(site) <= self._now_s
 
-    def _change(self) -> None:
-        """The next interruption or return."""
-        at_s, site, returns = heapq.heappop(self._changes)
+    def _next_event(self) -> None:
+        """Process the next failure or recovery event."""
+        at_s, site, returns = heapq.heappop(self._events)
         trained = self._trains
         if not trained:
             self._now_s = max(self._now_s, at_s)
-        self._away[site] += -1 if returns else 1
-        self._back_s[site] = at_s
-        self._came_s.pop(site, None)
-        if returns or site not in self._there:
-            return  # the step under way goes on
-        tokens = self._pace(self._there)[1] if trained else 0.0
-        self._there.discard(site)
+        self._outages[site] += -1 if returns else 1
+        self._ready_s[site] = at_s
+        self._catching_up.pop(site, None)
+        if returns or site not in self._active:
+            return  # The current step is unaffected.
+        tokens = self._step_cost(self._active)[1] if trained else 0.0
+        self._active.discard(site)
         self._interruptions += 1
         if trained and not self._trains:
             self._now_s = max(self._now_s, at_s)
-            self._go_back(tokens)
+            self._roll_back(tokens)
         elif trained:
             if steps_in_lockstep(self._candidate):
                 self._now_s = max(self._now_s, at_s)
             self._now_s += NOTICE_S
-            self._forget(site)
+            self._discard_local_steps(site)
 
-    def _go_back(self, tokens: float) -> None:
-        """To the last checkpoint; steps since then, of so many tokens, are repeated."""
+    def _roll_back(self, tokens: float) -> None:
+        """Roll back to the last checkpoint, discarding `tokens` for each lost step."""
         repeated = self._steps % self._job.checkpoint_every
         self._steps -= repeated
         self._tokens -= repeated * tokens
 
-    def _forget(self, site: int) -> None:
-        """What a lost cluster has trained since the last merge."""
+    def _discard_local_steps(self, site: int) -> None:
+        """Discard the tokens that a failed cluster has trained on since the last outer step."""
         if takes_local_steps(self._candidate):
             merged = self._steps - self._steps % self._candidate.every
-            alone = self._steps - max(merged, self._since[site])
-            self._tokens -= alone * self._candidate.batches[site] * self._job.sequence_length
+            unsynced = self._steps - max(merged, self._joined_at[site])
+            self._tokens -= unsynced * self._candidate.batches[site] * self._job.sequence_length
 
-    def _pace(self, reading: Collection[int]) -> tuple[float, float]:
-        """Seconds and tokens of a step; clusters that differ in name only are told apart by nothing."""
-        # Who gets the trunk reads nothing, but its experts serve.
-        serving = () if self._candidate.exchange == "local" else self._came_s
-        there = tuple(sorted({*reading, *serving}))
-        fleet, left = self._fleet.only(there), _on_survivors(self._candidate, there, reading)
+    def _step_cost(self, training: Collection[int]) -> tuple[float, float]:
+        """Return the seconds and tokens per step if only the `training` clusters consume data."""
+        # A cluster that is catching up consumes no data but serves its experts.
+        serving = () if self._candidate.exchange == "local" else self._catching_up
+        members = tuple(sorted({*training, *serving}))
+        fleet, left = self._fleet.only(members), _on_survivors(self._candidate, members, training)
         key = tuple(replace(site, name="") for site in fleet.sites), tuple(fleet.paths.values()), left
-        if key not in self._known:
-            found: Prediction = predict(self._job, fleet, left)
-            self._known[key] = found.step_s, float(left.sequences * self._job.sequence_length)
-        return self._known[key]
+        if key not in self._cache:
+            prediction: Prediction = predict(self._job, fleet, left)
+            self._cache[key] = prediction.step_s, float(left.sequences * self._job.sequence_length)
+        return self._cache[key]
 
-    def told(self) -> SimulatedRounds:
-        """What has come of it."""
-        step_s, step_tokens = self._pace(range(len(self._away)))
+    def result(self) -> SimulatedRounds:
+        """Return the elapsed time, tokens and goodput so far."""
+        step_s, step_tokens = self._step_cost(range(len(self._outages)))
         return SimulatedRounds(
             seconds=self._now_s,
             tokens=self._tokens,
@@ -322,11 +296,11 @@ class _Timeline:
         )
 
 
-def _on_survivors(candidate: Candidate, there: tuple[int, ...], reading: Collection[int]) -> Candidate:
-    """The candidate on the clusters that are there; experts of others are masked, as if spread over those left."""
-    pinned = [candidate.pinned[site] for site in there]
+def _on_survivors(candidate: Candidate, members: tuple[int, ...], training: Collection[int]) -> Candidate:
+    """Restrict a candidate to `members`. Masked experts are modelled as if spread over the survivors."""
+    pinned = [candidate.pinned[site] for site in members]
     lost = sum(candidate.pinned) - sum(pinned)
     for index in range(lost):
         pinned[index % len(pinned)] += 1
-    batches = tuple(candidate.batches[site] if site in reading else 0 for site in there)
+    batches = tuple(candidate.batches[site] if site in training else 0 for site in members)
     return replace(candidate, batches=batches, pinned=tuple(pinned))

@@ -1,9 +1,8 @@
-"""A step's micro-batches as ``plain.py`` has them, event by event in the same order, but quickly.
+"""An optimized equivalent of the reference engine that skips periodic behaviour.
 
-Arrays are changed in place. And what repeats is skipped: where all clocks and queues, seen from now, are as they were
-some layers (or micro-batches) ago, everything from there on repeats, each time later by the same seconds, until some
-stage's pass (or its steady alternation of forward and backward) ends. Where they are as they were in an earlier run,
-the rest of the run is known. Alike means to a tenth of a microsecond; nothing else is rounded.
+If all clocks and queues, relative to the current time, match those of an earlier layer or micro-batch, events
+repeat until a pass or the 1F1B steady state ends, and those periods are skipped. If they match a state of an
+earlier run, that run's result is reused. States are compared to 0.1 microseconds; nothing else is rounded.
 """
 
 from __future__ import annotations
@@ -18,105 +17,110 @@ from moe_fragment.planning.simulator.links import Links, ticks
 from moe_fragment.planning.simulator.passes import Pass, PassDirection, schedule_1f1b
 
 _MIN_LAYERS_TO_SKIP = 8
-"""Layers that a stage must have to look for a repetition from layer to layer."""
+"""Minimum layers per stage for which detecting layer-to-layer repetition pays off."""
 
 
 class _StageState:
-    """Where a stage is in its program."""
+    """A pipeline stage's clocks and position in its 1F1B schedule."""
 
     def __init__(self, stage: int, stages: int, micro_batches: int, now: np.ndarray) -> None:
         self.program = schedule_1f1b(stage, stages, micro_batches)
-        self.turns = min(stages - stage - 1, micro_batches)
-        """Position from which on forward and backward take turns."""
-        self.turns_end = 2 * micro_batches - self.turns
+        self.steady_start = min(stages - stage - 1, micro_batches)
+        """Schedule position at which warm-up ends and forward and backward start to alternate."""
+        self.steady_end = 2 * micro_batches - self.steady_start
         self.position = 0
         self.clock = now.copy()
         self.column = self.clock[:, None]
         self.begun_s = 0.0
-        """Sum of clocks at the beginning of the pass."""
+        """Sum of the clusters' clocks when the current pass began."""
         self.layers = 0
-        """Left in the pass, the one at hand included; 0 between passes."""
+        """Layers left in the current pass, including the running one; 0 between passes."""
         self.exchange = 0
-        self.looks = False
-        """Whether a repetition is looked for: in a pass of many layers, and at the beginning of a turn."""
+        self.may_skip = False
+        """Whether to check for repetition during the current pass."""
         self.events: list[tuple[np.ndarray, ...]] = []
-        """What the pass's layers do: serial, late, beside, and the compute until the next exchange."""
+        """For each exchange of a layer: transmission time, latency, overlapped compute and subsequent compute."""
 
 
 class _Snapshot(NamedTuple):
-    """A state that may come again, and what had been counted by then."""
+    """The time and counters at a simulator state that may recur."""
 
     start_s: float
     counts: tuple[int, ...]
-    """Layers left by stage, or the position of the first stage with exchanges."""
+    """Layers left on each stage, or the schedule position of the first stage that has exchanges."""
     waits: float
     sent: np.ndarray
 
 
 class _Remainder(NamedTuple):
-    """What follows a state until a run ends; seconds are from then on."""
+    """The cached result of running from some state to the end, with times relative to that state."""
 
     ended_s: np.ndarray
-    """[C] clocks."""
+    """The finish time of each cluster."""
     free_s: np.ndarray
-    """[C, C] queue."""
+    """The time at which each [source, target] link becomes idle."""
     waits: float
     sent: np.ndarray
 
 
 class FastEngine:
-    """The same simulation as `Plain`, without a trace."""
+    """Simulates a step's micro-batches like `ReferenceEngine`, but faster and without a trace."""
 
     def __init__(
         self, stages: Sequence[dict[PassDirection, Pass]], micro_batches: int, links: Links, hop_s: np.ndarray
     ) -> None:
         self.stages, self.micro_batches, self.links, self.hop_s = stages, micro_batches, links, hop_s
         self.waits = 0.0
-        """Seconds of the mean cluster, summed over stages."""
-        self._events = [{way: _events(work) for way, work in stage.items()} for stage in stages]
-        self._sent = [{way: _sent(work) for way, work in stage.items()} for stage in stages]
+        """Seconds spent waiting, averaged over clusters and summed over stages."""
+        self._events = [{direction: _events(work) for direction, work in stage.items()} for stage in stages]
+        self._sent = [{direction: _sent(work) for direction, work in stage.items()} for stage in stages]
         self._compute_s = [
-            {way: float(work.compute_s.sum()) for way, work in stage.items()} for stage in stages
+            {direction: float(work.compute_s.sum()) for direction, work in stage.items()} for stage in stages
         ]
         self._first = next((i for i, stage in enumerate(stages) if stage["F"].exchanges), 0)
         self._longest_s = max(
-            (float(event[0].max()) for stage in self._events for way in stage.values() for event in way),
+            (
+                float(event[0].max())
+                for stage in self._events
+                for direction in stage.values()
+                for event in direction
+            ),
             default=0.0,
         )
         self._running: list[_StageState] = []
         self._done: list[dict[tuple[PassDirection, int], np.ndarray]] = []
-        """Passes of each stage that the neighbour who waits for them has not begun with."""
+        """For each stage, the finish times of passes that the neighbouring stage has not consumed yet."""
         self._heap: list[tuple[float, int]] = []
         self._seen: dict[tuple[object, ...], _Snapshot] = {}
-        self._passed: dict[tuple[object, ...], _Snapshot] = {}
-        """States of this run whose rest will be known when it ends."""
-        self._rests: dict[tuple[object, ...], _Remainder] = {}
+        self._visited: dict[tuple[object, ...], _Snapshot] = {}
+        """States visited in this run, whose remainders are cached when the run ends."""
+        self._remainders: dict[tuple[object, ...], _Remainder] = {}
 
     def run(self, now: np.ndarray) -> np.ndarray:
-        """[C] when the last stage is done, if all begin at ``now``."""
+        """Run all micro-batches from the per-cluster start times `now`, and return each cluster's finish time."""
         count = len(self.stages)
         self._running = [_StageState(stage, count, self.micro_batches, now) for stage in range(count)]
         self._done = [{} for _ in range(count)]
-        self._heap, self._seen, self._passed = [], {}, {}
-        self._go_on(list(range(count)))
-        heap, running, (own, other) = self._heap, self._running, self.links.free
-        shared_until_s = float(other.max())
+        self._heap, self._seen, self._visited = [], {}, {}
+        self._advance(list(range(count)))
+        heap, running, (queue, background) = self._heap, self._running, self.links.free
+        shared_until_s = float(background.max())
         add, maximum, latest = np.add, np.maximum, np.maximum.reduce
         while heap:
             start_s, index = heap[0]
             stage = running[index]
-            if stage.looks and not stage.exchange and self._skip(start_s, index):
+            if stage.may_skip and not stage.exchange and self._skip(start_s, index):
                 continue
             heappop(heap)
-            # `Links.exchange`, and what is computed until the next one.
-            serial, late, beside, following = stage.events[stage.exchange]
+            # An in-place version of `Links.exchange`, followed by the compute up to the next exchange.
+            serial, latency, overlapped, following = stage.events[stage.exchange]
             clock = stage.clock
-            maximum(own, stage.column, out=own)
+            maximum(queue, stage.column, out=queue)
             if start_s < shared_until_s:
-                add(own, np.minimum(serial, maximum(0.0, other - own)), out=own)
-            add(own, serial, out=own)
-            arrived = latest(own + late)
-            add(clock, beside, out=clock)
+                add(queue, np.minimum(serial, maximum(0.0, background - queue)), out=queue)
+            add(queue, serial, out=queue)
+            arrived = latest(queue + latency)
+            add(clock, overlapped, out=clock)
             maximum(clock, arrived, out=clock)
             stage.exchange += 1
             if stage.exchange == len(stage.events):
@@ -126,15 +130,15 @@ class FastEngine:
                 add(clock, following, out=clock)
                 heappush(heap, (min(clock.tolist()), index))
             else:
-                self._go_on(self._end(index))
+                self._advance(self._end(index))
         ended = np.asarray(maximum.reduce([stage.clock for stage in running]))
-        for state, seen in self._passed.items():
+        for state, seen in self._visited.items():
             waits, sent = self.waits - seen.waits, self.links.sent - seen.sent
-            self._rests[state] = _Remainder(ended - seen.start_s, own - seen.start_s, waits, sent)
+            self._remainders[state] = _Remainder(ended - seen.start_s, queue - seen.start_s, waits, sent)
         return ended
 
-    def _go_on(self, indices: list[int]) -> None:
-        """Let stages begin passes until one has an exchange or waits for a neighbour."""
+    def _advance(self, indices: list[int]) -> None:
+        """Advance the given stages until each reaches an exchange or must wait for a neighbour."""
         while indices:
             index = indices.pop()
             stage = self._running[index]
@@ -152,7 +156,7 @@ class FastEngine:
             stage.clock += work.before.seconds
             if work.exchanges:
                 stage.layers, stage.events = work.layers, self._events[index][direction]
-                stage.looks = work.layers >= _MIN_LAYERS_TO_SKIP or (
+                stage.may_skip = work.layers >= _MIN_LAYERS_TO_SKIP or (
                     direction == "F" and index == self._first
                 )
                 stage.clock += work.exchanges[0].before.seconds
@@ -161,7 +165,7 @@ class FastEngine:
                 indices += self._end(index)
 
     def _end(self, index: int) -> list[int]:
-        """A pass is done; returns stages that this may let go on."""
+        """Finish a stage's current pass and return the stages that may now advance."""
         stage = self._running[index]
         direction, batch = stage.program[stage.position]
         work = self.stages[index][direction]
@@ -176,21 +180,19 @@ class FastEngine:
         self._done[index][direction, batch] = stage.clock.copy()
         return [index, target]
 
-    # -- what repeats --------------------------------------------------------------------------------------------
-
     def _skip(self, start_s: float, index: int) -> bool:
-        """Skip what repeats from here on; returns whether there was anything."""
+        """Fast-forward over repeating events, and return whether any were skipped."""
         stage = self._running[index]
         direction, _ = stage.program[stage.position]
         work = self.stages[index][direction]
         if direction == "F" and stage.layers == work.layers and index == self._first:
             state = self._state(start_s)
-            if self._skip_rest(start_s, state) or self._skip_turns(start_s, state):
+            if self._skip_rest(start_s, state) or self._skip_steady_state(start_s, state):
                 return True
         return work.layers >= _MIN_LAYERS_TO_SKIP and self._skip_layers(start_s, index)
 
     def _skip_layers(self, start_s: float, index: int) -> bool:
-        """Whether layers were skipped: of all passes under way, as many as none of them ends with."""
+        """Skip repeating layers, stopping before any running pass ends. Return whether any were skipped."""
         running = self._running
         key = (
             index,
@@ -203,42 +205,42 @@ class FastEngine:
             return False
         period_s = start_s - seen.start_s
         passed = [before - now for before, now in zip(seen.counts, left, strict=True)]
-        times = min((now - 1) // each for now, each in zip(left, passed, strict=True) if each)
-        times = min(times, self._undisturbed(start_s, period_s))
+        times = min((now - 1) // stride for now, stride in zip(left, passed, strict=True) if stride)
+        times = min(times, self._skippable_periods(start_s, period_s))
         if times < 1:
             return False
-        for stage, each in zip(running, passed, strict=True):
+        for stage, stride in zip(running, passed, strict=True):
             if stage.layers:
                 stage.clock += times * period_s
-                stage.layers -= times * each
+                stage.layers -= times * stride
         self._shift(times * period_s)
         return True
 
     def _state(self, start_s: float) -> tuple[object, ...]:
-        """All stages as the first one with exchanges begins a micro-batch, seen from there."""
+        """Return a hashable state of all stages, relative to the micro-batch that is starting at `start_s`."""
         running, first = self._running, self._running[self._first]
         _, batch = first.program[first.position]
         waiting = [
-            (stage, way, number, value)
+            (stage, direction, number, value)
             for stage, done in enumerate(self._done)
-            for (way, number), value in done.items()
+            for (direction, number), value in done.items()
         ]
         return (
             *((stage.position - first.position, stage.exchange, stage.layers) for stage in running),
-            *((stage, way, number - batch) for stage, way, number, _ in waiting),
+            *((stage, direction, number - batch) for stage, direction, number, _ in waiting),
             *(ticks(np.maximum(0.0, value + self.hop_s - start_s)) for *_, value in waiting),
             self._view(start_s),
         )
 
     def _skip_rest(self, start_s: float, state: tuple[object, ...]) -> bool:
-        """Whether the run is at its end, because an earlier one went on from here."""
+        """Jump to the end of the run if an earlier run passed through `state`. Return whether it did."""
         links, position = self.links, self._running[self._first].position
         if links.free[1].max() > start_s:
             return False
         waits = self._waits_until(start_s)
-        rest = self._rests.get((position, *state))
+        rest = self._remainders.get((position, *state))
         if rest is None:
-            self._passed[position, *state] = _Snapshot(start_s, (), waits, links.sent.copy())
+            self._visited[position, *state] = _Snapshot(start_s, (), waits, links.sent.copy())
             return False
         for stage in self._running:
             stage.clock = start_s + rest.ended_s
@@ -248,19 +250,19 @@ class FastEngine:
         self._heap.clear()
         return True
 
-    def _skip_turns(self, start_s: float, state: tuple[object, ...]) -> bool:
-        """Whether micro-batches were skipped, all stages' turns of forward and backward."""
+    def _skip_steady_state(self, start_s: float, state: tuple[object, ...]) -> bool:
+        """Skip repeating micro-batches of the 1F1B steady state. Return whether any were skipped."""
         running, first, links = self._running, self._running[self._first], self.links
-        if not all(stage.turns <= stage.position < stage.turns_end for stage in running):
+        if not all(stage.steady_start <= stage.position < stage.steady_end for stage in running):
             return False
         seen, waits = self._seen.get(state), self._waits_until(start_s)
         self._seen[state] = _Snapshot(start_s, (first.position,), waits, links.sent.copy())
         if seen is None:
             return False
         period_s, moved = start_s - seen.start_s, first.position - seen.counts[0]
-        # A stage must not be past its last turn then: it has begun with that pass already, or waits for it.
-        times = min((stage.turns_end - 1 - stage.position) // moved for stage in running)
-        times = min(times, self._undisturbed(start_s, period_s))
+        # Stay within the steady state: every stage has already started, or is waiting for, its current pass.
+        times = min((stage.steady_end - 1 - stage.position) // moved for stage in running)
+        times = min(times, self._skippable_periods(start_s, period_s))
         if times < 1:
             return False
         later_s = times * period_s
@@ -278,31 +280,32 @@ class FastEngine:
         return True
 
     def _waits_until(self, start_s: float) -> float:
-        """What has been counted, and passes under way, which are counted when they end: from their beginning on, which
-        is before the state and may have been at another time before one like it.
+        """Return the total wait time, corrected for passes that are still running.
+
+        A pass is counted only when it ends, and its start time can differ between otherwise equal states.
         """
         begun = [stage.begun_s / len(stage.clock) - start_s for stage in self._running if stage.layers]
         return self.waits - sum(begun)
 
     def _view(self, start_s: float) -> bytes:
-        """Clocks and queues seen from ``start_s``, and which links are shared with a transfer that outlasts steps."""
-        own, other = self.links.free
+        """Serialize the clocks and queues relative to `start_s`, and which links carry a background transfer."""
+        queue, background = self.links.free
         clocks = np.array([stage.clock for stage in self._running])
         return b"".join(
             (
                 ticks(np.maximum(0.0, clocks - start_s)),
-                ticks(np.maximum(0.0, own - start_s)),
-                (other > start_s).tobytes(),
+                ticks(np.maximum(0.0, queue - start_s)),
+                (background > start_s).tobytes(),
             )
         )
 
-    def _undisturbed(self, start_s: float, period_s: float) -> int:
-        """How often a period goes by before such a transfer ends."""
-        own, other = self.links.free
-        shared = other[other > start_s]
+    def _skippable_periods(self, start_s: float, period_s: float) -> int:
+        """Return how many periods can be skipped before a background transfer ends and frees bandwidth."""
+        queue, background = self.links.free
+        shared = background[background > start_s]
         if not shared.size:
             return self.micro_batches + sum(stage.layers for stage in self._running)
-        latest_s = max(float(own.max()), *(float(stage.clock.max()) for stage in self._running))
+        latest_s = max(float(queue.max()), *(float(stage.clock.max()) for stage in self._running))
         return int((float(shared.min()) - self._longest_s - latest_s) // period_s) - 1
 
     def _shift(self, seconds: float) -> None:
@@ -315,15 +318,15 @@ _NOTHING = np.zeros(0)
 
 
 def _events(work: Pass) -> list[tuple[np.ndarray, ...]]:
-    following = [each.before.seconds for each in work.exchanges[1:]]
+    following = [exchange.before.seconds for exchange in work.exchanges[1:]]
     if work.exchanges:
         following.append(work.tail.seconds + work.exchanges[0].before.seconds)
     return [
-        (each.messages.serial_s, each.messages.late_s, each.beside.seconds, then)
-        for each, then in zip(work.exchanges, following, strict=True)
+        (exchange.messages.serial_s, exchange.messages.latency_s, exchange.overlapped.seconds, then)
+        for exchange, then in zip(work.exchanges, following, strict=True)
     ]
 
 
 def _sent(work: Pass) -> np.ndarray:
-    """[C, C] bytes of a pass."""
-    return np.asarray(work.layers * sum((each.messages.size for each in work.exchanges), np.zeros(1)))
+    """Return the [source, target] bytes that one pass sends."""
+    return np.asarray(work.layers * sum((exchange.messages.size for exchange in work.exchanges), np.zeros(1)))

@@ -1,8 +1,8 @@
-"""The paths between clusters while they are used: FIFO queues with a rate, delays, and a second queue beside.
+"""Simulates cross-cluster links as FIFO queues with bandwidth and latency.
 
-What an exchange takes follows the fabric: every cluster sends to all others at once and goes on when it has received
-from all. Messages wait for what is queued on their link; a transfer that outlasts a step (overlap) has a queue of its
-own and shares the rate with the other. A message takes one trip, however large.
+As in the fabric, an exchange is an all-to-all that ends for a cluster once it has received from all peers.
+Background transfers that span steps use a second queue; a message that starts while the other queue is busy gets
+half the bandwidth. Latency is paid once per message, whatever its size.
 """
 
 from __future__ import annotations
@@ -16,28 +16,23 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.simulator.trace import Trace
 
 FRAME_BYTES = 48
-"""Size of the frame of every message, one per rail and peer, empty ones too."""
+"""Header bytes per message. Each rail sends one message per peer, even with an empty payload."""
 
 
 @dataclass(frozen=True)
 class Messages:
-    """What an exchange puts on the links: [C, C] by source and target; nothing on the diagonal."""
+    """The messages of one all-to-all, as [source, target] matrices."""
 
     size: np.ndarray
-    """Bytes, frames included."""
+    """Message bytes, including headers."""
     serial_s: np.ndarray
-    """Seconds on the link."""
-    late_s: np.ndarray
-    """Seconds from the link's end to who waits for it; ``-inf`` on the diagonal."""
+    """Transmission time, during which the link is busy."""
+    latency_s: np.ndarray
+    """Time from the end of transmission to delivery; `-inf` on the diagonal."""
 
 
 class Links:
-    """State of all links. Matrices are [C, C] by source and target, clocks [C], seconds.
-
-    Args:
-        fleet: the paths; rails share them.
-        trace: gets a span per message; None for none.
-    """
+    """The queues and byte counters of all links, as [source, target] matrices. Records messages in `trace` if given."""
 
     def __init__(self, fleet: Fleet, trace: Trace | None = None) -> None:
         count = len(fleet.sites)
@@ -45,59 +40,56 @@ class Links:
         self.trace = trace
         self.rate = np.full((count, count), np.inf)
         self.delay = np.zeros((count, count))
-        late, alone = np.zeros((count, count)), np.zeros((count, count))
+        extra_s, p2p = np.zeros((count, count)), np.zeros((count, count))
         for (source, target), path in fleet.paths.items():
             self.rate[source, target] = path.bytes_per_s
             self.delay[source, target] = path.one_way_s
-            all_of_them = jitter_at_barrier(path.jitter_s, max(1, (count - 1) * fleet.rails))
-            late[source, target] = path.message_s + all_of_them
-            alone[source, target] = path.message_s + jitter_at_barrier(path.jitter_s, fleet.rails)
-        self.late = late
-        """Seconds per message: software, and the expected jitter of the slowest of those a cluster waits for."""
-        self.late_alone = alone
-        """The same where a cluster waits for one other."""
+            jitter_s = jitter_at_barrier(path.jitter_s, max(1, (count - 1) * fleet.rails))
+            extra_s[source, target] = path.message_s + jitter_s
+            p2p[source, target] = path.message_s + jitter_at_barrier(path.jitter_s, fleet.rails)
+        self.overhead = extra_s
+        """Extra delay in an all-to-all: per-message overhead plus the expected worst jitter over all peers."""
+        self.p2p_overhead = p2p
+        """Extra delay of a point-to-point message: overhead plus the expected worst jitter over the rails."""
         self.egress = np.array([site.egress_bytes_per_s for site in fleet.sites])
         self.free = [np.zeros((count, count)), np.zeros((count, count))]
-        """When each queue has sent what is in it: ordinary, and of transfers that outlast steps."""
+        """The time at which each link becomes idle, for the foreground and the background queue."""
         self.sent = np.zeros((count, count))
-        """Bytes since the start, frames included."""
-        self._away = ~np.eye(count, dtype=bool)
+        """Total bytes sent on each link, including headers."""
+        self._off_diagonal = ~np.eye(count, dtype=bool)
         self._shares: dict[object, float] = {}
 
     def messages(self, payload: np.ndarray | float) -> Messages:
-        """The messages that carry [C, C] bytes, all rails together; a cluster's way out is shared by size."""
-        size = np.where(self._away, payload + FRAME_BYTES * self.rails, 0.0)
+        """Build an all-to-all with `payload` bytes per link. A cluster's egress is divided by message size."""
+        size = np.where(self._off_diagonal, payload + FRAME_BYTES * self.rails, 0.0)
         rate = self.rate
         if np.isfinite(self.egress).any():
             shares = size / np.maximum(size.sum(axis=1, keepdims=True), 1.0)
             rate = np.minimum(rate, np.maximum(shares, 1e-12) * self.egress[:, None])
-        late = np.where(self._away, self.delay + self.late, -np.inf)
-        return Messages(size, size / rate, late)
+        extra_s = np.where(self._off_diagonal, self.delay + self.overhead, -np.inf)
+        return Messages(size, size / rate, extra_s)
 
     def exchange(
         self, starts: np.ndarray, messages: Messages, name: str = "", *, side: bool = False
     ) -> np.ndarray:
-        """Send messages between all clusters; returns [C] when each has received from all others.
+        """Run an all-to-all from the per-cluster `starts`, and return when each cluster has received everything.
 
-        Args:
-            starts: [C] when each sends.
-            messages: to send.
-            side: in the queue of transfers that outlast steps.
+        `side` selects the background queue, and `name` labels the messages in the trace.
         """
         if len(starts) == 1:
             return starts
-        own, other = self.free[side], self.free[not side]
-        begins = np.maximum(own, starts[:, None])
+        queue, other = self.free[side], self.free[not side]
+        begins = np.maximum(queue, starts[:, None])
         serial = messages.serial_s
         leaves = begins + serial
         leaves += np.minimum(serial, np.maximum(0.0, other - begins))
         self.free[side] = leaves
-        arrives = leaves + messages.late_s
+        arrives = leaves + messages.latency_s
         self.sent += messages.size
         if self.trace is not None and name:
             for link in zip(*np.nonzero(messages.size), strict=True):
-                size, late = messages.size[link], messages.late_s[link]
-                self.trace.message(name, link, begins[link], leaves[link], late, size=size, side=side)
+                size, extra_s = messages.size[link], messages.latency_s[link]
+                self.trace.message(name, link, begins[link], leaves[link], extra_s, size=size, side=side)
         return np.maximum(starts, arrives.max(axis=0))
 
     def send(
@@ -108,44 +100,39 @@ class Links:
         name: str,
         *,
         side: bool,
-        beside: tuple[int, ...] = (),
+        concurrent: tuple[int, ...] = (),
     ) -> float:
-        """Send one message; returns when it has arrived.
+        """Send `payload` bytes over the (source, target) `link` at time `start`, and return the arrival time.
 
-        Args:
-            start: when it is sent.
-            link: source and target.
-            payload: bytes, all rails together.
-            name: in the trace.
-            side: in the queue of transfers that outlast steps.
-            beside: whom the source sends to at the same time; its way out is shared fairly.
+        `side` selects the background queue. `concurrent` lists other targets that share the source's egress
+        bandwidth.
         """
         size = payload + FRAME_BYTES * self.rails
-        serial = size / self._share(link, beside)
+        serial = size / self._share(link, concurrent)
         begins = max(start, self.free[side][link])
         leaves = begins + serial + min(serial, max(0.0, self.free[not side][link] - begins))
         self.free[side][link] = leaves
         self.sent[link] += size
-        late = float(self.delay[link] + self.late_alone[link])
+        extra_s = float(self.delay[link] + self.p2p_overhead[link])
         if self.trace is not None:
-            self.trace.message(name, link, begins, leaves, late, size=size, side=side)
-        return float(leaves) + late
+            self.trace.message(name, link, begins, leaves, extra_s, size=size, side=side)
+        return float(leaves) + extra_s
 
-    def _share(self, link: tuple[int, int], beside: tuple[int, ...]) -> float:
-        """Bytes per second of one of several flows out of a cluster."""
+    def _share(self, link: tuple[int, int], concurrent: tuple[int, ...]) -> float:
+        """Return the fair bandwidth of `link` while its source also sends to the `concurrent` targets."""
         source = link[0]
-        if (link, beside) not in self._shares:
-            flows = [link, *((source, target) for target in beside)]
+        if (link, concurrent) not in self._shares:
+            flows = [link, *((source, target) for target in concurrent)]
             rates = {flow: float(self.rate[flow]) for flow in flows}
             egress = {source: float(self.egress[source])}
-            self._shares[link, beside] = fair_shares(flows, rates, egress)[0]
-        return self._shares[link, beside]
+            self._shares[link, concurrent] = fair_shares(flows, rates, egress)[0]
+        return self._shares[link, concurrent]
 
     def relative(self, now: float) -> bytes:
-        """The queues seen from ``now``: equal states go on alike."""
+        """Serialize the queues relative to `now`, for detecting repeated states."""
         return b"".join(ticks(np.maximum(0.0, free - now)) for free in self.free)
 
 
 def ticks(seconds: np.ndarray) -> bytes:
-    """Seconds, rounded to a tenth of a microsecond, such that equal ones have equal bytes."""
+    """Serialize times at a resolution of 0.1 microseconds, for use as a dictionary key."""
     return np.rint(seconds * 1e7).astype(np.int64).tobytes()

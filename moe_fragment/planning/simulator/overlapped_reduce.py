@@ -1,7 +1,7 @@
-"""A step whose sum of gradients begins during the last backward (`sync.early`).
+"""Models a gradient all-reduce that overlaps with the last backward pass (`sync.overlap_grad_reduce`).
 
-The trunk's sum starts when its first part is complete, and never before the step's last rows have left. It ends no
-sooner than would the sum of what only the end of the backward completes. Not here: the round trips of further parts.
+It starts once the first bucket is ready and the step's last token exchange has been sent. It cannot end before the
+last gradients of the backward pass are reduced. The latency of additional buckets is ignored.
 """
 
 from __future__ import annotations
@@ -20,19 +20,21 @@ from moe_fragment.settings.sync import EARLY_LEAST_ELEMENTS, EARLY_MOST_PARTS
 
 
 def lead_s(job: Job, backward: Pass) -> np.ndarray:
-    """[C] seconds before the end of the last `backward` at which the first part may leave."""
+    """Return, per cluster, how long before the end of `backward` the first gradient bucket can be sent."""
     if backward.exchanges:
         last = backward.exchanges[-1]
-        arrival_s = (last.messages.serial_s + last.messages.late_s).max(axis=0)
-        return np.asarray(backward.end_s + np.maximum(last.beside.seconds, arrival_s))
+        arrival_s = (last.messages.serial_s + last.messages.latency_s).max(axis=0)
+        return np.asarray(backward.end_s + np.maximum(last.overlapped.seconds, arrival_s))
     counts = count_trainable(job.model)
-    enough = max(EARLY_LEAST_ELEMENTS, counts.trunk / EARLY_MOST_PARTS)
-    filling = math.ceil(max(0.0, enough - counts.head) / max(1, counts.one_sparse_layer))
+    bucket = max(EARLY_LEAST_ELEMENTS, counts.trunk / EARLY_MOST_PARTS)
+    filling = math.ceil(max(0.0, bucket - counts.head) / max(1, counts.one_sparse_layer))
     return np.asarray(max(1, backward.layers - filling) * backward.tail.seconds + backward.after.seconds)
 
 
 def remainder_s(job: Job, candidate: Candidate, links: Links) -> np.ndarray:
-    """[C] seconds that the sum of the rest of the trunk takes on links that carry nothing else."""
+    """Return, per cluster, the time to all-reduce the trunk gradients that cannot overlap, on idle links."""
     size = 4.0 * (count_trainable(job.model).trunk - count_overlappable(job.model))
     exchanges = map(links.messages, payloads(candidate, size, len(links.rate)))
-    return np.asarray(sum((each.serial_s + each.late_s).max(axis=0, initial=0.0) for each in exchanges))
+    return np.asarray(
+        sum((messages.serial_s + messages.latency_s).max(axis=0, initial=0.0) for messages in exchanges)
+    )

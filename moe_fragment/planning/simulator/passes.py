@@ -1,4 +1,4 @@
-"""What a stage does with one micro-batch: compute, and the exchanges of its layers with experts."""
+"""Describes a stage's forward and backward passes as sequences of compute and expert exchanges."""
 
 from __future__ import annotations
 
@@ -16,46 +16,46 @@ from moe_fragment.planning.simulator.traffic import LayerTraffic
 
 PassDirection = Literal["F", "B"]
 DIRECTION_NAMES: dict[PassDirection, str] = {"F": "forward", "B": "backward"}
-_REMOTE_WORK = {"tokens": "guests' experts", "weights": "fetched experts"}
+_REMOTE_WORK = {"tokens": "experts (remote tokens)", "weights": "fetched experts"}
 
 
 def schedule_1f1b(stage: int, stages: int, micro_batches: int) -> list[tuple[PassDirection, int]]:
-    """1F1B of one stage: as many forwards as stages follow, then in turns, then the backwards that are left."""
-    ahead = min(stages - stage - 1, micro_batches)
-    steps: list[tuple[PassDirection, int]] = [("F", m) for m in range(ahead)]
+    """Return one stage's 1F1B schedule as (direction, micro-batch) pairs."""
+    warmup = min(stages - stage - 1, micro_batches)
+    steps: list[tuple[PassDirection, int]] = [("F", m) for m in range(warmup)]
     for m in range(micro_batches):
-        if ahead + m < micro_batches:
-            steps.append(("F", ahead + m))
+        if warmup + m < micro_batches:
+            steps.append(("F", warmup + m))
         steps.append(("B", m))
     return steps
 
 
 Parts = tuple[tuple[str, np.ndarray], ...]
-"""What is computed, in this order: a name, and [C] seconds."""
+"""A sequence of computations, each with a name and its seconds per cluster."""
 
 
 @dataclass(frozen=True)
 class Work:
-    """Parts, as often as there are layers of them."""
+    """A sequence of computations that is repeated `layers` times."""
 
     parts: Parts = ()
     layers: int = 1
 
     @cached_property
     def seconds(self) -> np.ndarray:
-        """[C] seconds of all parts; of none a single 0."""
+        """The total time on each cluster, or a single 0 if there is no work."""
         return np.asarray(self.layers * sum((seconds for _, seconds in self.parts), np.zeros(1)))
 
     def share(self, share: float) -> Work:
-        """So much of each part."""
+        """Return a copy with all durations multiplied by `share`."""
         return Work(tuple((name, share * seconds) for name, seconds in self.parts), self.layers)
 
     def then(self, other: Work) -> Work:
-        """Both, each of one layer."""
+        """Concatenate two single-layer sequences of work."""
         return Work(self.parts + other.parts)
 
     def run(self, start: np.ndarray, stage: int, trace: Trace | None) -> np.ndarray:
-        """[C] when it is done if it begins at ``start``."""
+        """Return each cluster's finish time for work that begins at `start`, and record it in `trace` if given."""
         if trace is None:
             return start + self.seconds
         for name, seconds in self.layers * self.parts:
@@ -66,170 +66,157 @@ class Work:
 
 @dataclass(frozen=True)
 class LayerExchange:
-    """One exchange of a layer."""
+    """One cross-cluster all-to-all of an MoE layer, with the compute around it."""
 
     name: str
     before: Work
-    """Work since the exchange before."""
+    """Compute between the previous exchange and this one."""
     messages: Messages
-    beside: Work
-    """Work that does not wait for the exchange."""
+    overlapped: Work
+    """Compute that runs while the messages are in flight."""
 
 
 @dataclass(frozen=True)
 class Pass:
-    """One micro-batch's way through one stage."""
+    """The forward or backward pass of one micro-batch through one pipeline stage."""
 
     before: Work
-    """What comes ahead of the layers with experts: those without in forward, the head in backward."""
+    """Compute before the MoE layers: dense layers in forward, or the output head in backward."""
     layers: int
-    """Layers with experts."""
+    """Number of MoE layers."""
     exchanges: tuple[LayerExchange, ...]
-    """Exchanges of each of them, in order; none in a step without exchange."""
+    """The exchanges of each MoE layer, in order. Empty with local routing."""
     tail: Work
-    """Work of each of them after its last exchange."""
+    """Compute in each MoE layer after its last exchange."""
     after: Work
-    """Work after all of them."""
+    """Compute after the last MoE layer."""
 
     def parts(self) -> Iterator[tuple[str, np.ndarray]]:
-        """All that is computed, in order, if there are no exchanges."""
+        """Yield the name and per-cluster time of every computation, for a pass without exchanges."""
         for work in (self.before, *self.layers * (self.tail,), self.after):
             yield from work.layers * work.parts
 
     @cached_property
     def end_s(self) -> np.ndarray:
-        """[C] between the last exchange, or ``before``, and the end."""
+        """Per-cluster compute time after the last exchange, or after `before` if there are no exchanges."""
         return (1 if self.exchanges else self.layers) * self.tail.seconds + self.after.seconds
 
     @cached_property
     def compute_s(self) -> np.ndarray:
-        """[C] seconds of all computing in the pass."""
-        layer = self.tail.seconds + sum(each.before.seconds + each.beside.seconds for each in self.exchanges)
+        """The total compute time of the pass on each cluster."""
+        layer = self.tail.seconds + sum(
+            exchange.before.seconds + exchange.overlapped.seconds for exchange in self.exchanges
+        )
         return np.asarray(self.before.seconds + self.layers * layer + self.after.seconds)
 
 
 def passes(
     traffic: LayerTraffic, candidate: Candidate, links: Links, *, exchanges: bool
 ) -> list[dict[PassDirection, Pass]]:
-    """The passes of every stage, forward and backward.
+    """Build every stage's forward and backward pass, for a step with or without cross-cluster `exchanges`.
 
-    Autograd computes a matrix's two gradients together, so that a backward of parameters is done before anything that
-    the backward of activations gave is sent.
-
-    Args:
-        exchanges: whether this is a step with exchange.
+    Autograd computes input and weight gradients together, so both finish before an input gradient is sent.
     """
     mode = candidate.exchange if exchanges else "local"
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
     backward, backward_tail = _interleave(*_backward(traffic, mode, links), candidate.interleave)
     dense, head = traffic.dense_s, traffic.ends_s
-    dense_back = traffic.recomputes * _recompute_parts("dense layer", dense) + _backward_parts(
-        "dense layer", dense
-    )
-    found: list[dict[PassDirection, Pass]] = []
-    for stage, (plain, sparse) in enumerate(traffic.layers):
+    dense_back = traffic.recomputes * _recompute("dense layer", dense) + _bwd("dense layer", dense)
+    result: list[dict[PassDirection, Pass]] = []
+    for stage, (dense_layers, sparse) in enumerate(traffic.layers):
         last = stage == len(traffic.layers) - 1
-        found.append(
-            {
-                "F": Pass(
-                    before=Work(_forward_parts("dense layer", dense), plain),
-                    layers=sparse,
-                    exchanges=forward if sparse else (),
-                    tail=forward_tail,
-                    after=Work(last * _forward_parts("head", head)),
-                ),
-                "B": Pass(
-                    before=Work(last * _backward_parts("head", head)),
-                    layers=sparse,
-                    exchanges=backward if sparse else (),
-                    tail=backward_tail,
-                    after=Work(dense_back, plain),
-                ),
-            }
+        dense_work = Work(_fwd("dense layer", dense), dense_layers)
+        head_work, head_back = Work(last * _fwd("head", head)), Work(last * _bwd("head", head))
+        down = Pass(dense_work, sparse, forward if sparse else (), forward_tail, head_work)
+        up = Pass(
+            head_back, sparse, backward if sparse else (), backward_tail, Work(dense_back, dense_layers)
         )
-    return found
+        result.append({"F": down, "B": up})
+    return result
 
 
-def _forward_parts(what: str, part: np.ndarray) -> Parts:
-    return ((f"{what}: forward", part[0]),)
+def _fwd(name: str, part: np.ndarray) -> Parts:
+    return ((f"{name}: forward", part[0]),)
 
 
-def _recompute_parts(what: str, part: np.ndarray) -> Parts:
-    return ((f"{what}: forward again", part[0]),)
+def _recompute(name: str, part: np.ndarray) -> Parts:
+    return ((f"{name}: recompute", part[0]),)
 
 
-def _backward_parts(what: str, part: np.ndarray) -> Parts:
-    return (f"{what}: backward of activations", part[1]), (f"{what}: backward of parameters", part[2])
+def _bwd(name: str, part: np.ndarray) -> Parts:
+    return (f"{name}: input gradients", part[1]), (f"{name}: weight gradients", part[2])
 
 
 def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Exchanges of a layer, and what follows them."""
-    trunk = _forward_parts("trunk", traffic.trunk_s - traffic.shared_s)
-    shared = _forward_parts("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
-    own = _forward_parts("own experts", traffic.own_rows_s) + _all_to_all_parts(traffic)
+    """Return the forward exchanges of one MoE layer and the compute that follows them."""
+    trunk = _fwd("trunk", traffic.trunk_s - traffic.shared_s)
+    shared = _fwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
+    local = _fwd("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
     if mode == "local":
-        return (), Work(
-            trunk + shared + _forward_parts("experts", traffic.home_rows_s) + _all_to_all_parts(traffic)
-        )
-    guests = Work(_forward_parts(_REMOTE_WORK[mode], traffic.guest_rows_s))
+        return (), Work(trunk + shared + _fwd("experts", traffic.home_rows_s) + _all_to_all(traffic))
+    remote = Work(_fwd(_REMOTE_WORK[mode], traffic.guest_rows_s))
     if mode == "weights":
         return (
-            LayerExchange("weights", Work(trunk), links.messages(traffic.weights), Work(own + shared)),
-        ), guests
-    dispatch = LayerExchange("dispatch", Work(trunk), links.messages(traffic.dispatch), Work(own))
-    combine = LayerExchange("combine", guests, links.messages(traffic.combine), Work(shared))
+            LayerExchange("weights", Work(trunk), links.messages(traffic.weights), Work(local + shared)),
+        ), remote
+    dispatch = LayerExchange("dispatch", Work(trunk), links.messages(traffic.dispatch), Work(local))
+    combine = LayerExchange("combine", remote, links.messages(traffic.combine), Work(shared))
     return (dispatch, combine), Work()
 
 
 def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Exchanges of a layer, and what follows them."""
-    trunk, again = _backward_parts("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
-    shared = _backward_parts("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
-    trunk_again = again * _recompute_parts("trunk", traffic.trunk_s)
+    """Return the backward exchanges of one MoE layer and the compute that follows them."""
+    trunk, recomputes = _bwd("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
+    shared = _bwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
+    trunk_again = recomputes * _recompute("trunk", traffic.trunk_s)
     if mode == "local":
-        home_again = again * (_recompute_parts("experts", traffic.home_rows_s) + _all_to_all_parts(traffic))
-        home = _backward_parts("experts", traffic.home_rows_s) + _all_to_all_parts(traffic)
-        return (), Work(trunk_again + home_again + home + shared + trunk)
-    own = _backward_parts("own experts", traffic.own_rows_s) + _all_to_all_parts(traffic)
-    own_again = again * (_recompute_parts("own experts", traffic.own_rows_s) + _all_to_all_parts(traffic))
-    guests = _backward_parts(_REMOTE_WORK[mode], traffic.guest_rows_s)
-    # The layer is recomputed with what came in its forward.
-    recomputed = trunk_again + own_again + again * _recompute_parts(_REMOTE_WORK[mode], traffic.guest_rows_s)
+        experts_again = recomputes * (_recompute("experts", traffic.home_rows_s) + _all_to_all(traffic))
+        experts = _bwd("experts", traffic.home_rows_s) + _all_to_all(traffic)
+        return (), Work(trunk_again + experts_again + experts + shared + trunk)
+    local = _bwd("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
+    local_again = recomputes * (
+        _recompute("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
+    )
+    remote = _bwd(_REMOTE_WORK[mode], traffic.guest_rows_s)
+    # Recomputation reuses the data received in forward, so it needs no communication.
+    recomputed = trunk_again + local_again + recomputes * _recompute(_REMOTE_WORK[mode], traffic.guest_rows_s)
     if mode == "weights":
         back = links.messages(traffic.weights.T)
         return (
-            LayerExchange("weight gradients", Work(recomputed + guests), back, Work(shared + own)),
+            LayerExchange("weight gradients", Work(recomputed + remote), back, Work(shared + local)),
         ), Work(trunk)
-    answers, gradients = links.messages(traffic.combine_gradient), links.messages(traffic.dispatch_gradient)
+    combined, gradients = links.messages(traffic.combine_gradient), links.messages(traffic.dispatch_gradient)
     return (
-        LayerExchange("combine gradient", Work(), answers, Work(recomputed + shared)),
-        LayerExchange("dispatch gradient", Work(guests), gradients, Work(own)),
+        LayerExchange("combine gradient", Work(), combined, Work(recomputed + shared)),
+        LayerExchange("dispatch gradient", Work(remote), gradients, Work(local)),
     ), Work(trunk)
 
 
 def _interleave(
     exchanges: tuple[LayerExchange, ...], tail: Work, parts: int
 ) -> tuple[tuple[LayerExchange, ...], Work]:
-    """The same where a micro-batch's parts take turns.
+    """Adjust a layer's exchanges for a micro-batch that is interleaved in `parts` chunks.
 
-    While a part's rows are on their way the others do what the part will do next: all but its own share of that does
-    not wait. Of a message the part waits for its own share too; the link is busy with all of it.
+    While one chunk communicates, the others compute, so all but `1 / parts` of the subsequent work overlaps. A
+    chunk waits only for its own share of a message, although the whole message occupies the link.
     """
     if parts == 1 or not exchanges:
         return exchanges, tail
     others = 1 - 1 / parts
-    following = [*(each.before for each in exchanges[1:]), tail.then(exchanges[0].before)]
-    found = [
+    following = [*(exchange.before for exchange in exchanges[1:]), tail.then(exchanges[0].before)]
+    result = [
         replace(
-            each,
-            before=each.before.share(1 / parts),
-            messages=replace(each.messages, late_s=each.messages.late_s - others * each.messages.serial_s),
-            beside=each.beside.then(then.share(others)),
+            exchange,
+            before=exchange.before.share(1 / parts),
+            messages=replace(
+                exchange.messages, latency_s=exchange.messages.latency_s - others * exchange.messages.serial_s
+            ),
+            overlapped=exchange.overlapped.then(then.share(others)),
         )
-        for each, then in zip(exchanges, following, strict=True)
+        for exchange, then in zip(exchanges, following, strict=True)
     ]
-    return tuple(found), tail.share(1 / parts)
+    return tuple(result), tail.share(1 / parts)
 
 
-def _all_to_all_parts(traffic: LayerTraffic) -> Parts:
-    return (("to the experts' ranks and back", traffic.experts_s),)
+def _all_to_all(traffic: LayerTraffic) -> Parts:
+    return (("expert-parallel all-to-all", traffic.experts_s),)

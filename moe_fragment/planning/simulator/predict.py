@@ -1,4 +1,4 @@
-"""Seconds and bytes of a step once the pattern of steps repeats."""
+"""Predicts the steady-state step time and traffic of a candidate."""
 
 from __future__ import annotations
 
@@ -19,37 +19,39 @@ from moe_fragment.planning.simulator.step import Simulator, StepState
 from moe_fragment.settings.strategies import STRATEGIES
 
 MOST_ROUNDS = 8
-"""Rounds that are simulated at most; if none has begun as an earlier one, the second half of them is told."""
+"""Maximum sync intervals to simulate. If no state repeats by then, the second half is averaged."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Prediction:
-    """What training will be like, averaged over the steps of a round."""
+    """The predicted performance of a candidate, averaged over a sync interval."""
 
     step_s: float
-    """Seconds per step; of decoupled clusters, which go at their own pace, until as many sequences are trained on."""
+    """Seconds per step. For `decoupled` clusters, which run at their own speeds, the time per global batch."""
     wan_bytes: Mapping[tuple[int, int], float]
-    """Bytes per step by (source, target), frames included."""
+    """Cross-cluster bytes per step, keyed by (source, target), including headers."""
     compute_utilisation: float
-    """Seconds the fleet would need without other clusters and its own collectives, over the seconds it needs."""
+    """Fraction of a step spent in forward, backward and recomputation, averaged over ranks."""
     mfu: float
-    """Model FLOP/s over what the accelerators sustain in matrix products; recomputation counts as nothing."""
+    """Model FLOP/s, excluding recomputation, relative to the sustained matmul rate (not the data sheet's)."""
     terms: Mapping[str, float]
-    """Seconds per step the mean stage of the mean cluster waits, by what for: exchange (of `pipeline` the activations,
-    bubbles included), sync, meeting, local."""
+    """Mean wait per step by cause: `exchange` (remote experts, or a cross-cluster pipeline's transfers and
+    bubbles), `sync`, `meeting` (commit votes) and `local` (intra-cluster collectives)."""
     memory: tuple[Memory, ...]
-    """Memory of each cluster's fullest rank."""
+    """Peak memory of each cluster's most loaded rank."""
 
-    def fits(self, fleet: Fleet) -> list[str]:
-        """Clusters whose memory does not hold it; empty if all do."""
+    def out_of_memory(self, fleet: Fleet) -> list[str]:
+        """Return the names of the clusters that would run out of memory."""
         return [site.name for site, used in zip(fleet.sites, self.memory, strict=True) if not used.fits(site)]
+
+    fits = out_of_memory  # Released name.
 
 
 def run(simulator: Simulator, begin: int, end: int) -> None:
-    """Run steps ``begin`` to ``end`` - 1; those that go like earlier ones are counted, not simulated."""
+    """Simulate the steps in `range(begin, end)`, extrapolating those that repeat."""
     index = begin
     while index < end:
-        quiet = simulator.quiet_from(index, end)
+        quiet = simulator.sync_free_steps(index, end)
         _run_sync_free(simulator, index, index + quiet)
         index += quiet
         if index < end:
@@ -58,11 +60,11 @@ def run(simulator: Simulator, begin: int, end: int) -> None:
 
 
 def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
-    """Run steps after which nothing is sent or awaited: once one begins as an earlier one did, they repeat."""
+    """Simulate steps without outer-sync events, and fast-forward as soon as a state recurs."""
     index, period = begin, simulator.candidate.exchange_every
     seen: dict[tuple[int, bytes], tuple[int, StepState]] = {}
     while index < end:
-        view = b"" if simulator.drifts else simulator.view()
+        view = b"" if simulator.independent else simulator.view()
         earlier, state = seen.setdefault((index % period, view), (index, simulator.state()))
         if earlier < index:
             times = (end - index) // (index - earlier)
@@ -76,7 +78,7 @@ def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
 
 
 def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState, int]:
-    """Run rounds of so many steps until one begins as an earlier one did; returns both states and the steps between."""
+    """Simulate rounds of `steps` until a state recurs. Return the counters at both ends and the cycle's steps."""
     states, seen = [simulator.state()], {simulator.view(): 0}
     for done in range(1, MOST_ROUNDS + 1):
         run(simulator, (done - 1) * steps, done * steps)
@@ -90,33 +92,33 @@ def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState,
 
 
 def predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
-    """Predict a candidate: rounds are simulated until one begins as an earlier one did, and those between are told.
+    """Simulate a candidate until it reaches a steady state, and return its mean performance per step.
 
     Raises:
-        FieldError: the candidate does not fit the job or the fleet, or combines what does not compose.
+        FieldError: the candidate is inconsistent with the job or the fleet, or has incompatible options.
     """
     job = with_steady_state_budget(
-        job, fleet, candidate, lambda tried: _predict(tried, fleet, candidate).step_s
+        job, fleet, candidate, lambda trial: _predict(trial, fleet, candidate).step_s
     )
     return _predict(job, fleet, candidate)
 
 
 def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     simulator = Simulator(job, fleet, candidate)
-    rare = candidate.strategy in (*PARAMETER, *ASYNCHRONOUS)
-    period = math.lcm(candidate.every if rare else 1, candidate.exchange_every)
+    has_interval = candidate.strategy in (*PARAMETER, *ASYNCHRONOUS)
+    period = math.lcm(candidate.every if has_interval else 1, candidate.exchange_every)
     before, after, span = _find_cycle(simulator, period)
     traffic = simulator.traffic
-    pace = (after.now - before.now) / span
+    cluster_s = (after.now - before.now) / span
     batches = np.array(candidate.batches, dtype=float)
     sent = (after.sent - before.sent) / span
     if candidate.strategy in ASYNCHRONOUS and not STRATEGIES[candidate.strategy].bounded:
-        step_s = float(batches.sum() / (batches / pace).sum())
-        share = step_s / pace  # of its own steps that a cluster takes in one of the fleet
-        sent = sent * np.where(np.arange(len(pace)) > 0, share, share[:, None])
+        step_s = float(batches.sum() / (batches / cluster_s).sum())
+        share = step_s / cluster_s  # Steps that each cluster takes per global step.
+        sent = sent * np.where(np.arange(len(cluster_s)) > 0, share, share[:, None])
     else:
-        step_s = float(pace.max())
-        pace = np.full_like(pace, step_s)
+        step_s = float(cluster_s.max())
+        cluster_s = np.full_like(cluster_s, step_s)
     ranks = np.array([site.ranks for site in fleet.sites], dtype=float)
     flops = np.array([site.flops for site in fleet.sites])
     busy = traffic.compute_s * candidate.micro_batches
@@ -124,8 +126,8 @@ def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     return Prediction(
         step_s=step_s,
         wan_bytes={(source, target): float(sent[source, target]) for source, target in fleet.paths},
-        compute_utilisation=float((busy / pace * ranks).sum() / ranks.sum()),
+        compute_utilisation=float((busy / cluster_s * ranks).sum() / ranks.sum()),
         mfu=useful * job.sequence_length / step_s / float((flops * ranks).sum()),
-        terms={what: (seconds - before.waits[what]) / span for what, seconds in after.waits.items()},
+        terms={cause: (seconds - before.waits[cause]) / span for cause, seconds in after.waits.items()},
         memory=traffic.memory,
     )

@@ -1,7 +1,6 @@
-"""A step's micro-batches, event by event: the reference for ``fast.py``, and what a trace shows.
+"""Simulates every event of a step's micro-batches, for traces and as the reference for `fast.py`.
 
-Every stage is a process that stops before each exchange, so that exchanges of several stages take their links in order
-of time.
+Each stage is a generator that yields before an exchange, so that stages use the links in chronological order.
 """
 
 from __future__ import annotations
@@ -16,14 +15,7 @@ from moe_fragment.planning.simulator.trace import Trace
 
 
 class ReferenceEngine:
-    """One run of all stages.
-
-    Args:
-        stages: what each does, forward and backward.
-        micro_batches: through them.
-        links: between clusters; their queues move.
-        trace: gets a span per pass; None for none.
-    """
+    """Runs 1F1B over `stages` event by event. `hop_s` is each cluster's transfer time between stages."""
 
     def __init__(
         self,
@@ -36,12 +28,12 @@ class ReferenceEngine:
         self.stages, self.micro_batches, self.links = stages, micro_batches, links
         self.hop_s, self.trace = hop_s, trace
         self.waits = 0.0
-        """Seconds of the mean cluster, summed over stages."""
+        """Seconds spent waiting, averaged over clusters and summed over stages."""
         self._clocks: list[np.ndarray] = []
         self._done: dict[tuple[PassDirection, int, int], np.ndarray] = {}
 
     def run(self, now: np.ndarray) -> np.ndarray:
-        """[C] when the last stage is done, if all begin at ``now``."""
+        """Run all micro-batches from the per-cluster start times `now`, and return each cluster's finish time."""
         self._clocks = [now.copy() for _ in self.stages]
         self._done = {}
         running = {stage: self._stage(stage) for stage in range(len(self.stages))}
@@ -50,19 +42,19 @@ class ReferenceEngine:
         while running:
             stage = min(running.keys() - waiting, key=lambda stage: (ready[stage], stage))
             passed = len(self._done)
-            at = next(running[stage], None)
-            if at is None:
+            clock = next(running[stage], None)
+            if clock is None:
                 del running[stage]
-            if at != np.inf or len(self._done) > passed:
-                waiting.clear()  # what it did may be what a neighbour waits for
-            if at == np.inf:
+            if clock != np.inf or len(self._done) > passed:
+                waiting.clear()  # This progress may have unblocked a neighbour.
+            if clock == np.inf:
                 waiting.add(stage)
-            elif at is not None:
-                ready[stage] = at
+            elif clock is not None:
+                ready[stage] = clock
         return np.asarray(np.maximum.reduce(self._clocks))
 
     def _stage(self, stage: int) -> Iterator[float]:
-        """Run a stage; yields when it could go on: before each exchange, and ``inf`` while a neighbour is not ready."""
+        """Run one stage, yielding its clock before each exchange and `inf` while it waits for a neighbour."""
         count, clocks = len(self.stages), self._clocks
         for direction, batch in schedule_1f1b(stage, count, self.micro_batches):
             source = stage - 1 if direction == "F" else stage + 1
@@ -79,11 +71,11 @@ class ReferenceEngine:
     def _pass(self, stage: int, work: Pass) -> Iterator[float]:
         now = work.before.run(self._clocks[stage], stage, self.trace)
         for _ in range(work.layers):
-            for each in work.exchanges:
-                now = each.before.run(now, stage, self.trace)
+            for exchange in work.exchanges:
+                now = exchange.before.run(now, stage, self.trace)
                 yield float(now.min())
-                arrived = self.links.exchange(now, each.messages, each.name)
-                worked = each.beside.run(now, stage, self.trace)
+                arrived = self.links.exchange(now, exchange.messages, exchange.name)
+                worked = exchange.overlapped.run(now, stage, self.trace)
                 self.waits += float(np.maximum(0.0, arrived - worked).mean())
                 now = np.maximum(arrived, worked)
             now = work.tail.run(now, stage, self.trace)

@@ -1,7 +1,7 @@
-"""What a fleet does around a sync, as spans of time: for pictures; a trace has every single event instead.
+"""Builds a coarse timeline of the steps around a sync, for figures.
 
-Spans are of the mean cluster. Inside a step they are put together by kind, in the order in which they begin: where an
-exchange follows every layer, computing and waiting take turns too often to be seen.
+Spans are averaged over clusters and grouped by activity within each step, because compute and exchanges alternate
+too quickly to draw. `trace.py` records individual events.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from moe_fragment.planning.simulator.predict import run
 from moe_fragment.planning.simulator.step import Simulator, StepState
 
 Activity = Literal["computes", "exchange", "sync", "sends"]
-"""``sends``: the busiest link is in use. The others are what the cluster does: it computes (its own collectives among
-it), waits for tokens of others (``exchange``), or for a sync or a verdict with them."""
+"""A span's activity: `computes` (including intra-cluster collectives), waiting for an expert `exchange`, waiting
+for a `sync` or commit vote, or `sends` on the busiest link."""
 
 
 @dataclass(frozen=True)
 class Span:
-    """Seconds from the start of the picture."""
+    """An interval of one activity, in seconds from the start of the timeline."""
 
     doing: Activity
     start_s: float
@@ -32,65 +32,53 @@ class Span:
 
 
 def spans(job: Job, fleet: Fleet, candidate: Candidate, *, before: int, seconds: float) -> tuple[Span, ...]:
-    """What happens from ``before`` steps ahead of a sync on, once rounds repeat.
+    """Return `seconds` of steady-state timeline, starting `before` steps ahead of a sync.
 
-    Args:
-        job: what is trained; a share of the links `in_bytes`.
-        fleet: on what.
-        candidate: how.
-        before: steps.
-        seconds: how long to look.
-
-    Raises:
-        FieldError: the candidate does not fit the job or the fleet.
+    If the job has a fractional traffic budget, convert it with `with_byte_budget` first.
     """
     simulator = Simulator(job, fleet, candidate)
     rounds = 2 + before // candidate.every
     index = rounds * candidate.every - before
     run(simulator, 0, index)
     begin_s = now_s = float(simulator.now.mean())
-    found: list[Span] = []
+    timeline: list[Span] = []
     while now_s < begin_s + seconds:
         earlier, queued = simulator.state(), simulator.links.free[1].copy()
         simulator.step(index)
         index += 1
-        found += _cluster_spans(simulator, earlier, now_s)
-        found += _link_spans(simulator, earlier, queued)
+        timeline += _cluster_spans(simulator, earlier, now_s)
+        timeline += _link_spans(simulator, earlier, queued)
         now_s = float(simulator.now.mean())
-    return _coalesce(found, begin_s, seconds)
+    return _coalesce(timeline, begin_s, seconds)
 
 
 def _cluster_spans(simulator: Simulator, earlier: StepState, now_s: float) -> list[Span]:
-    """What clusters do in one step."""
-    end_s, found = float(simulator.now.mean()), []
-    waits = {what: seconds - earlier.waits[what] for what, seconds in simulator.waits.items()}
-    waited: dict[Activity, float] = {
-        "exchange": waits["exchange"],
-        "sync": waits["sync"] + waits["meeting"],
-    }
+    """Return the compute and wait spans of the step that was just simulated."""
+    end_s, timeline = float(simulator.now.mean()), []
+    waits = {cause: seconds - earlier.waits[cause] for cause, seconds in simulator.waits.items()}
+    waited: dict[Activity, float] = {"exchange": waits["exchange"], "sync": waits["sync"] + waits["meeting"]}
     computed_s = end_s - now_s - sum(waited.values())
-    for doing, seconds in (("computes", computed_s), *waited.items()):
-        found.append(Span(doing, now_s, now_s + max(0.0, seconds)))
-        now_s = found[-1].end_s
-    return found
+    for activity, seconds in (("computes", computed_s), *waited.items()):
+        timeline.append(Span(activity, now_s, now_s + max(0.0, seconds)))
+        now_s = timeline[-1].end_s
+    return timeline
 
 
 def _link_spans(simulator: Simulator, earlier: StepState, queued: np.ndarray) -> list[Span]:
-    """What the busiest link sends in one step: what clusters wait for ends with the step, what they do not begins
-    there."""
+    """Return the busiest link's span. Blocking transfers end with the step; background transfers start there."""
     links, end_s = simulator.links, float(simulator.now.mean())
     busy = (links.sent - earlier.sent) / links.rate
     link = np.unravel_index(int(busy.argmax()), busy.shape)
-    behind_s = float(links.free[1][link])
-    if behind_s > queued[link]:
-        return [Span("sends", max(float(queued[link]), end_s), behind_s)]
+    background_s = float(links.free[1][link])
+    if background_s > queued[link]:
+        return [Span("sends", max(float(queued[link]), end_s), background_s)]
     return [Span("sends", max(float(earlier.now.mean()), end_s - float(busy[link])), end_s)]
 
 
-def _coalesce(found: list[Span], begin_s: float, seconds: float) -> tuple[Span, ...]:
-    """The spans inside the picture; those that follow each other as one."""
+def _coalesce(timeline: list[Span], begin_s: float, seconds: float) -> tuple[Span, ...]:
+    """Clip the spans to the time window, and merge adjacent ones with the same activity."""
     joined: dict[Activity, list[Span]] = {}
-    for span in found:
+    for span in timeline:
         start_s, end_s = span.start_s - begin_s, min(span.end_s - begin_s, seconds)
         if end_s - start_s < seconds * 1e-6:
             continue

@@ -1,4 +1,4 @@
-"""What crosses for a sync, what its gateways compute, and after which steps."""
+"""The traffic, gateway compute time and schedule of each sync strategy."""
 
 from __future__ import annotations
 
@@ -13,19 +13,17 @@ from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT
 from moe_fragment.settings.strategies import STRATEGIES
 
 PUSH_BYTES, ANSWER_BYTES = 40, 8
-"""Bytes per rail ahead of the vector, which say what a push is of, and how many merges an answer has seen."""
+"""Header bytes per rail of an asynchronous push and of the server's reply."""
 
 SUM_S, ROUND_S = 6e-9, 19e-9
-"""Host seconds per parameter on a gateway, one thread: of a gradient's exact sum (collected, measured, written back),
-and of a round (pseudo-gradient, norms, outer step, merge). Fitted on 8.4 million parameters of two processes without
-links; `benchmarks.planning.predicted` checks them."""
+"""Single-thread gateway seconds per parameter for a gradient all-reduce and for an outer step. Fitted on 8.4
+million parameters in two local processes, and checked by `benchmarks.planning.predicted`."""
 ENCODE_S, DECODE_S = 7e-9, 3e-9
-"""Seconds on top of it per parameter that is encoded, its loss measured, and per contribution that is decoded; the
-same."""
+"""Additional gateway seconds per parameter to encode a contribution and to decode one. Fitted like `SUM_S`."""
 
 
 def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
-    """[C] seconds that a gateway computes on its part of ``size`` fp32 bytes, on top of what the transfer takes."""
+    """Return each cluster's gateway compute time for syncing `size` bytes of fp32 values, excluding the transfer."""
     clusters = len(fleet.sites)
     if clusters == 1:
         return np.zeros(1)
@@ -38,8 +36,8 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
 
 
 def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | np.ndarray]:
-    """Bytes to every other cluster, or [C, C] by source and target, by exchange; of a sum of ``size`` fp32 bytes."""
-    if candidate.strategy == "pipeline":  # its first and last cluster scatter and gather
+    """Return the payload of each exchange in a reduction of `size` fp32 bytes, per peer or as [source, target]."""
+    if candidate.strategy == "pipeline":  # The first and last cluster all-reduce a tied embedding.
         ends = np.zeros((clusters, clusters))
         ends[0, -1] = ends[-1, 0] = size / 2
         return [ends] * 2
@@ -49,15 +47,15 @@ def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | n
     if bits == FP32_BITS:
         return [size / clusters] * 2  # reduce-scatter, all-gather
     if candidate.codec == "bf16" and candidate.strategy in GRADIENT and clusters > 2:
-        return [size / 2 / clusters] * 2  # likewise: gathering would take more
-    return [size / FP32_BITS * bits]  # what is encoded is gathered and summed by everybody
+        return [size / 2 / clusters] * 2  # Cheaper than an all-gather of whole tensors.
+    return [size / FP32_BITS * bits]  # Encoded tensors are all-gathered and summed locally.
 
 
 def _butterfly(clusters: int) -> list[np.ndarray]:
-    """[C, C] of every round: 1 where a source sends to a target.
+    """Return the [source, target] send mask of each round of a recursive-doubling all-reduce.
 
-    Recursive doubling; those beyond the largest power of two give their vector to a partner first and get it back
-    (Rabenseifner and Traff 2004).
+    Clusters beyond the largest power of two send their tensor to a partner first, and get the result back at the
+    end (Rabenseifner and Traff 2004).
     """
     power = 1 << (clusters.bit_length() - 1)
     rounds = []
@@ -75,19 +73,19 @@ def _butterfly(clusters: int) -> list[np.ndarray]:
 
 
 def push_bytes(candidate: Candidate, size: float, rails: int) -> tuple[float, float]:
-    """Bytes to the syncer, encoded, and of its answer in fp32, of a vector of ``size`` fp32 bytes."""
+    """Return the bytes of an encoded push and of the server's fp32 reply, for a tensor of `size` fp32 bytes."""
     encoded = size / FP32_BITS * bits_per_parameter(candidate.codec)
     return encoded + PUSH_BYTES * rails, size + ANSWER_BYTES * rails
 
 
 def send_schedule(candidate: Candidate) -> Counter[int]:
-    """Fragments whose transfer begins once n steps of every H are, by n.
+    """Count the fragments whose transfer starts at each step offset within the sync interval H.
 
-    Fragment f of P is to be there after (f + 1) H / P steps and leaves ``overlap`` steps before; a push to a syncer
-    leaves at that step.
+    Fragment f of P is due after (f + 1) H / P steps and is sent `overlap` steps earlier. Asynchronous pushes are
+    sent at the due step itself.
     """
     if candidate.strategy in GRADIENT or candidate.strategy == "pipeline":
         return Counter()
-    ahead = 0 if candidate.strategy in ASYNCHRONOUS else candidate.overlap
+    lead = 0 if candidate.strategy in ASYNCHRONOUS else candidate.overlap
     parts, every = candidate.fragments, candidate.every
-    return Counter(((part + 1) * every // parts - ahead) % every for part in range(parts))
+    return Counter(((part + 1) * every // parts - lead) % every for part in range(parts))

@@ -1,6 +1,6 @@
-"""Spans of a simulation as Chrome's trace events, which Perfetto (ui.perfetto.dev) opens.
+"""Exports a simulation in the Chrome trace format, which Perfetto (ui.perfetto.dev) opens.
 
-A cluster is a process: a thread per pipeline stage, and one per link it sends on. Times are microseconds.
+Each cluster is a process, with a thread per pipeline stage and per outgoing link queue.
 """
 
 from __future__ import annotations
@@ -13,15 +13,11 @@ from typing import Any
 import numpy as np
 
 _LINKS = 100
-"""Thread ids of links follow this; stages come first."""
+"""First thread ID for links. Lower IDs are pipeline stages."""
 
 
 class Trace:
-    """Collects spans.
-
-    Args:
-        names: of the clusters.
-    """
+    """Collects compute and communication spans for the clusters `names`."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self.events: list[dict[str, Any]] = []
@@ -38,7 +34,7 @@ class Trace:
         self.events.append({"ph": "M", "name": kind, "pid": site, "tid": thread, "args": {"name": name}})
 
     def work(self, name: str, stage: int, starts: np.ndarray, ends: np.ndarray) -> None:
-        """A span on every cluster; [C] seconds."""
+        """Record a span on `stage` of every cluster, given per-cluster start and end times in seconds."""
         if stage not in self._stages:
             self._stages.add(stage)
             for site in range(len(self._names)):
@@ -51,38 +47,25 @@ class Trace:
         self,
         name: str,
         link: tuple[int, int],
-        begins: float,
-        leaves: float,
-        late: float,
+        start: float,
+        end: float,
+        latency: float,
         *,
         size: float,
         side: bool,
     ) -> None:
-        """A span on a link, while it is busy with these bytes; they arrive ``late`` seconds after its end."""
+        """Record a message that occupies `link` from `start` to `end` and arrives `latency` seconds later."""
         source, target = map(int, link)
-        more = {"bytes": int(size), "arrives_us_later": round(1e6 * float(late))}
-        self._span(name, source, _LINKS + 2 * target + side, begins, leaves, **more)
+        details = {"bytes": int(size), "arrives_us_later": round(1e6 * float(latency))}
+        self._span(name, source, _LINKS + 2 * target + side, start, end, **details)
 
-    def _span(self, name: str, site: int, thread: int, start: float, end: float, **more: int) -> None:
-        # Both ends are rounded alike: a span that ends with the one around it must not end a nanosecond later.
+    def _span(self, name: str, site: int, thread: int, start: float, end: float, **details: int) -> None:
+        # Round the endpoints, not the duration, so that a nested span never outlasts its parent.
         begins, ends = round(1e6 * float(start), 3), round(1e6 * float(end), 3)
-        self.events.append(
-            {
-                "ph": "X",
-                "name": name,
-                "pid": site,
-                "tid": thread,
-                "ts": begins,
-                "dur": round(ends - begins, 3),
-                "args": more,
-            }
-        )
+        times = {"ts": begins, "dur": round(ends - begins, 3)}
+        self.events.append({"ph": "X", "name": name, "pid": site, "tid": thread, **times, "args": details})
 
     def write(self, path: str | Path) -> None:
-        """Write the JSON file: in order of time, and of spans that begin together the longest first, as nesting needs.
-
-        Raises:
-            OSError: it cannot be written.
-        """
+        """Write the trace as JSON, sorted by start time and then longest first, as span nesting requires."""
         events = sorted(self.events, key=lambda event: (event.get("ts", -1.0), -event.get("dur", 0.0)))
         Path(path).write_text(json.dumps({"traceEvents": events, "displayTimeUnit": "ms"}))
