@@ -1,13 +1,10 @@
-"""All-reduces of gloo between namespaces, against the planner's terms for them.
+"""Compares measured gloo all-reduces with the planner's model. Needs root.
 
-Each node is a network namespace with one way out: the kernel's token bucket holds its rate (`tc qdisc tbf`), a relay
-delays its packets (needs root). Over it goes torch.distributed's own all-reduce between nodes of one rank each, and the
-hierarchical one between nodes of two: reduce-scatter inside every node, an all-reduce across between the ranks of the
-same place, all-gather inside.
+Each node is a network namespace whose egress is rate-limited by `tc qdisc tbf` and delayed by a relay. Nodes with one
+rank run torch.distributed's ring. Nodes with two ranks run a hierarchical all-reduce.
 
-The planner is given the links as they are set, and how fast ranks of a node reach each other (measured where links are
-no obstacle). All ranks and the relay share this machine's cores: where these take a large part of what was measured, a
-row says less about the links.
+The planner gets the configured links and the intra-node bandwidth, which is measured on unlimited links. All ranks and
+the relay share this machine's cores, so CPU-bound rows say little about the links.
 """
 
 from __future__ import annotations
@@ -32,12 +29,12 @@ MIB = 2**20
 ROUNDS = 5
 PATIENCE = timedelta(minutes=5)
 MOST_CORES = 0.3
-"""Part of the measured time that cores may take where links are called the limit."""
+"""A measurement counts as link-bound if CPU work takes at most this fraction of it."""
 
 
 @dataclass(frozen=True)
 class Links:
-    """The links of a fleet of equal nodes."""
+    """A network of identical nodes, and the tensor sizes to measure on it."""
 
     nodes: int
     ranks: int
@@ -49,7 +46,7 @@ class Links:
 
 
 def unlimited(nodes: int, ranks: int) -> Links:
-    """Neither limited nor delayed."""
+    """Return a network without bandwidth limits or delays."""
     return Links(nodes, ranks, math.inf, 0.0, (1, 4, 16, 64))
 
 
@@ -77,11 +74,8 @@ SETTINGS = (
 )
 
 
-# -- measuring -------------------------------------------------------------------------------------------------------
-
-
 def host(rank: Rank) -> int:
-    """The first rank opens a store for all; returns its port."""
+    """Start a TCPStore on the first rank and return its port."""
     from torch import distributed as dist
 
     if rank.place:
@@ -91,7 +85,7 @@ def host(rank: Rank) -> int:
 
 
 def join(rank: Rank, port: int) -> None:
-    """Ranks of the same place in their nodes form a group."""
+    """Create a process group of the ranks that have the same local rank."""
     from torch import distributed as dist
 
     store = dist.TCPStore(rank.wiring.address(0), port, is_master=False, wait_for_workers=False)
@@ -101,7 +95,7 @@ def join(rank: Rank, port: int) -> None:
 
 
 def all_reduce(rank: Rank, size_bytes: int) -> tuple[float, float]:
-    """Median seconds of an all-reduce over all ranks, and of its phases inside the node; a first one does not count."""
+    """Return the median time of an all-reduce and of its intra-node phases, after one warm-up."""
     import torch
     from torch import distributed as dist
 
@@ -120,17 +114,17 @@ def all_reduce(rank: Rank, size_bytes: int) -> tuple[float, float]:
             dist.all_gather(pieces, share)
         times.append(time.monotonic())
         if not (vector == sum(rank.wiring.sizes)).all():
-            raise RuntimeError("the sum is wrong")
+            raise RuntimeError("the all-reduce returned a wrong sum")
         took.append(times[3] - times[0])
         inside.append(times[3] - times[2] + times[1] - times[0])
     return statistics.median(took[1:]), statistics.median(inside[1:])
 
 
 def measure(links: Links) -> dict[float, dict[str, float]]:
-    """Seconds of the slowest rank by MiB, those inside its node, and the share of the cores that other jobs took."""
+    """Measure each size, returning the slowest rank's total and intra-node time and the background CPU load."""
     hop = Hop(links.mbit_per_s * 1e6 / 8, links.one_way_ms / 1e3)
     hops = dict.fromkeys(itertools.permutations(range(links.nodes), 2), hop)
-    found = {}
+    result = {}
     with (
         network(links.nodes, hops, buckets=True) as joined,
         fleet.start(Wiring(sizes=(links.ranks,) * links.nodes, network=joined)) as (group,),
@@ -139,20 +133,20 @@ def measure(links: Links) -> dict[float, dict[str, float]]:
         for size in links.sizes_mib:
             timed = during(group.run, all_reduce, int(size * MIB))
             took, inside = max(timed.answers)
-            found[size] = {"measured_s": took, "inside_s": inside, "others": timed.others}
+            result[size] = {"measured_s": took, "inside_s": inside, "others": timed.others}
             say(f"collectives: {links}, {size} MiB: {took:.4f} s, others {timed.others:.0%}")
-    return found
+    return result
 
 
 def measure_all(settings: Sequence[Links]) -> list[dict[str, Any]]:
-    """A row per setting and size, without predictions."""
+    """Measure every setting and size, returning one row for each."""
     machine: dict[tuple[int, int], dict[float, dict[str, float]]] = {}
     rows = []
     for links in settings:
         fleet_of = links.nodes, links.ranks
         if fleet_of not in machine:
             machine[fleet_of] = measure(unlimited(*fleet_of))
-        for size, found in measure(links).items():
+        for size, result in measure(links).items():
             free = machine[fleet_of][size]
             rows.append(
                 {
@@ -163,18 +157,15 @@ def measure_all(settings: Sequence[Links]) -> list[dict[str, Any]]:
                     "one_way_ms": links.one_way_ms,
                     "cores_s": free["measured_s"],
                     "inside_s": free["inside_s"],
-                    "measured_s": found["measured_s"],
-                    "others": found["others"],
+                    "measured_s": result["measured_s"],
+                    "others": result["others"],
                 }
             )
     return rows
 
 
-# -- predicting ------------------------------------------------------------------------------------------------------
-
-
 def predict(row: Mapping[str, Any]) -> dict[str, float]:
-    """What the planner says to a measured row, and how far off it is."""
+    """Return the predicted time and its relative error for a measured row."""
     from moe_fragment.planning.cost_model.all_reduce import hierarchical_time, ring_bytes, ring_time
     from moe_fragment.planning.cost_model.network import WIRE_OVERHEAD
 
@@ -182,17 +173,17 @@ def predict(row: Mapping[str, Any]) -> dict[str, float]:
     size, rate = float(row["mib"]) * MIB, float(row["mbit_per_s"]) * 1e6 / 8
     one_way_s = float(row["one_way_ms"]) / 1e3
     if ranks == 1:
-        found = ring_time("gloo", size, nodes, rate, one_way_s)
+        result = ring_time("gloo", size, nodes, rate, one_way_s)
     else:
         inside = ring_bytes(size, ranks) / float(row["inside_s"])
-        found = hierarchical_time(
+        result = hierarchical_time(
             size, nodes, ranks, inside, rate / WIRE_OVERHEAD / ranks, backend="gloo", one_way_s=one_way_s
         )
-    return {"predicted_s": found, "error": found / float(row["measured_s"]) - 1}
+    return {"predicted_s": result, "error": result / float(row["measured_s"]) - 1}
 
 
 def by_links(row: Mapping[str, Any]) -> bool:
-    """Whether links rather than the cores set the pace."""
+    """Return whether a measurement is bound by the links rather than the CPU."""
     return float(row["cores_s"]) <= MOST_CORES * float(row["measured_s"])
 
 
@@ -210,7 +201,7 @@ COLUMNS = {
 
 
 def render(rows: Sequence[Mapping[str, Any]]) -> str:
-    """The table for people, with medians and the worst below."""
+    """Format the results as a table, followed by the median and worst errors."""
     numbers = [{key: float(value) for key, value in row.items()} for row in rows]
     text = fleet.table(
         COLUMNS,
@@ -230,22 +221,23 @@ def render(rows: Sequence[Mapping[str, Any]]) -> str:
         errors = [row["error"] for row in numbers if by_links(row) and (row["ranks"] > 1) == hierarchical]
         if errors:
             text += (
-                f"\n* {what}, {len(errors)} rows that links limit: median "
+                f"\n* {what}, {len(errors)} link-bound rows: median "
                 f"{statistics.median(map(abs, errors)):.1%}, worst {max(errors, key=abs):+.1%}"
             )
     return text
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "collectives",
         __doc__,
-        f"""  Mbit/s        out of each node
-  cores         what the same takes where links neither limit nor delay; * if over {MOST_CORES:.0%} of what was measured
-  error         predicted over measured, less one""",
+        f"""  Mbit/s        egress bandwidth per node
+  cores         time on unlimited links; * if over {MOST_CORES:.0%} of the measured time
+  error         predicted / measured - 1""",
     )
-    parser.add_argument("--again", action="store_true", help="predict the measured rows of --csv anew")
+    parser.add_argument(
+        "--again", action="store_true", help="recompute predictions for the measurements in --csv"
+    )
     parser.add_argument("--csv", type=Path, default=DATA, help=f"results ({DATA.relative_to(fleet.ROOT)})")
     options = parser.parse_args()
     if options.again:

@@ -1,9 +1,7 @@
-"""Fits the three constants of the planner's compute to published rates.
+"""Fits the three constants of the compute model to published throughputs.
 
-    python -m benchmarks.planning.compute_fit
-
-Least squares of the logarithm of predicted over published tokens per second in docs/data/planner/fitted.json, each
-predicted by a whole plan. From the present values the constants move by their steps as long as that helps.
+A grid descent from the current values minimizes the squared log error of full plans for the cases in
+docs/data/planner/fitted.json.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ STEPS = {"PRODUCT_SHARE": 0.05, "PASSES": 1.0, "FP8_PASSES": 0.25}
 
 @functools.cache
 def error(share: float, passes: float, fp8_passes: float) -> float:
-    """Root mean square of the logarithms."""
+    """Return the root mean square log error for these constants."""
     traffic._traffic_of.cache_clear()
     with (
         mock.patch.object(sites, "PRODUCT_SHARE", share),
@@ -35,7 +33,7 @@ def error(share: float, passes: float, fp8_passes: float) -> float:
 
 
 def main() -> None:
-    """Print every point on the way."""
+    """Run the descent and print each point."""
     now: tuple[float, ...] = (sites.PRODUCT_SHARE, compute.PASSES, compute.FP8_PASSES)
     while True:
         print(dict(zip(STEPS, now, strict=True)), f"{error(*now):.4f}")

@@ -1,9 +1,7 @@
-"""What tokens that travel cost two sites of 64 H100 which train Qwen3-30B-A3B: predicted, and held to a small fleet.
+"""Predicts the cost of token dispatch for Qwen3-30B-A3B on two clusters of 64 H100s.
 
-For each link and way the planner's step is put over that of its best plan whose tokens stay. With `--measure` two ranks
-of this machine then train a small model in the same way, over a link that is emulated such that bytes and round trips
-take as many times their computing as at the large sites; the planner predicts that too, from what the same model
-computes in turns with it, on a link as fast as the machine. Its trunk is never synced.
+Step times are relative to the best plan with local routing. `--measure` validates them on two local ranks with a small
+model and no trunk sync. The emulated link is scaled to the same ratios of transfer time and latency to compute.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from moe_fragment.viz.data.dispatch import savings
 
 JOB = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=1024)
 LINKS = (("400 Gbit/s", "0.8 ms"), ("100 Gbit/s", "0.8 ms"), ("400 Gbit/s", "5 ms"), ("100 Gbit/s", "30 ms"))
-WAYS = {
+VARIANTS = {
     "free": ("exact", 1.0, 1),
     "deep": ("deep", 1.0, 1),
     "deep-budget-85": ("deep", 0.85, 1),
@@ -33,22 +31,22 @@ WAYS = {
     "every-10": ("exact", 1.0, 10),
     "every-10-deep-budget-60": ("deep", 0.6, 10),
 }
-"""Rows, part of the trips that the budget allows, and `exchange_every`; by the run of the sweep that has their loss."""
+"""Maps a sweep run's name to its quantization, the fraction of dispatches kept, and `exchange_every`."""
 MEASURED = ("deep-budget-60", "every-10-deep-budget-60")
 ONE_STAGE: dict[str, Any] = {"stages": 1, "zero": 3, "recompute": True, "micro_batches": 2}
-"""How the search lays a site out where round trips are short."""
+"""The layout that the search chooses on low-latency links."""
 LOSSES = fleet.ROOT / "notebooks" / "recorded" / "travel"
 
 
 def link_bytes(job: Job, candidate: Candidate) -> float:
-    """What tokens take of the link between two equal clusters in a step in which they travel, one way."""
+    """Return the token bytes per direction between two equal clusters, in a step with dispatch."""
     return dispatch_counts(job, candidate)[1][0, 1] * sum(token_bytes(job, candidate)) * job.model.num_layers
 
 
 def plans(bandwidth: str, rtt: str) -> dict[str, PlanRow]:
-    """The best whose tokens `stay`, and of each way the best with all experts pinned.
+    """Return the best plan with local routing (`stay`) and the best fully pinned plan of each variant.
 
-    None has a pipeline inside its sites: stages wait for their round trips side by side, which two ranks cannot show.
+    Intra-cluster pipelines are excluded: their stages overlap latencies, which two ranks cannot reproduce.
     """
     site = {"processes": 64, "ranks_per_node": 8, "accelerator": "h100", "bandwidth": "400 Gbit/s"}
     topology = {
@@ -57,32 +55,32 @@ def plans(bandwidth: str, rtt: str) -> dict[str, PlanRow]:
         "rails": 16,
     }
     sites, _ = fleet_of(Topology.from_dict(topology), dtype="bf16", streams=None)
-    found = {"stay": plan(JOB, sites, exchange=["local"], together=True).best}
-    for name, (rows, part, every) in WAYS.items():
+    result = {"stay": plan(JOB, sites, exchange=["local"], together=True).best}
+    for name, (rows, part, every) in VARIANTS.items():
         job = JOB.model_copy(update={"rows": rows})
         if part < 1:
             job = job.model_copy(
-                update={"link_bytes": part * link_bytes(job, found["free"].candidate) / every}
+                update={"link_bytes": part * link_bytes(job, result["free"].candidate) / every}
             )
-        found[name] = next(
+        result[name] = next(
             row
             for row in plan(job, sites, exchange=["tokens"], together=True).rows
             if row.candidate.exchange_every == every and not row.candidate.replicated
         )
-        if found[name].candidate.stages > 1:
-            how = replace(found[name].candidate, **ONE_STAGE)
-            found[name] = make_row(job, sites, how, predict(job, sites, how))
-    return found
+        if result[name].candidate.stages > 1:
+            config = replace(result[name].candidate, **ONE_STAGE)
+            result[name] = make_row(job, sites, config, predict(job, sites, config))
+    return result
 
 
-def in_small(large: PlanRow, way: str, inputs: Inputs) -> dict[str, float]:
-    """Train the small model at the ratios of a plan, and predict that."""
-    rows, part, every = WAYS[way]
-    path, how = large.fleet.paths[0, 1], large.candidate
+def measure_scaled_down(large: PlanRow, way: str, inputs: Inputs) -> dict[str, float]:
+    """Measure and predict the small model at the communication-to-compute ratios of the plan `large`."""
+    rows, part, every = VARIANTS[way]
+    path, config = large.fleet.paths[0, 1], large.candidate
     computes_s = large.prediction.step_s - large.prediction.terms["exchange"]
-    transfer = link_bytes(large.job, how) / path.bytes_per_s / computes_s
-    delay = 4 * path.one_way_s * JOB.model.num_layers * how.micro_batches / computes_s
-    work = replace(SMALL, rows=rows, exchange_every=every, interleave=how.interleave)
+    transfer = link_bytes(large.job, config) / path.bytes_per_s / computes_s
+    delay = 4 * path.one_way_s * JOB.model.num_layers * config.micro_batches / computes_s
+    work = replace(SMALL, rows=rows, exchange_every=every, interleave=config.interleave)
     setting = Setting(name=way, workload=work, bandwidth="", rtt="", sync=predicted_runs.NEVER)
     taken = part * link_bytes(work.job(), setting.candidate())
     setting = replace(setting, workload=replace(work, link_bytes=round(taken / every)))
@@ -105,22 +103,23 @@ def in_small(large: PlanRow, way: str, inputs: Inputs) -> dict[str, float]:
 
 
 def ratios(by_link: dict[str, dict[str, PlanRow]]) -> list[dict[str, Any]]:
-    """A row for each way."""
+    """Return each variant's loss increase and relative step time on every link."""
     losses = {run.name: str(run.loss) for run in savings(LOSSES).runs}
     return [
         {
             "way": way,
             "loss": losses.get(way, "0"),
             "times": [
-                found[way].prediction.step_s / found["stay"].prediction.step_s for found in by_link.values()
+                result[way].prediction.step_s / result["stay"].prediction.step_s
+                for result in by_link.values()
             ],
         }
-        for way in WAYS
+        for way in VARIANTS
     ]
 
 
 def render(rows: list[dict[str, Any]]) -> str:
-    """The table of `ratios`."""
+    """Format the result of `ratios` as a table."""
     links = {", ".join(link): f"{{times[{at}]:.2f}}" for at, link in enumerate(LINKS)}
     return fleet.table({"way": "{way}", **links, "loss of the small model": "{loss}"}, rows)
 
@@ -136,15 +135,14 @@ SMALL_COLUMNS = {
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line("travel", __doc__)
     parser.add_argument("--measure", action="store_true", help="train the small fleets too; needs idle cores")
     options = parser.parse_args()
     by_link = {", ".join(link): plans(*link) for link in LINKS}
     rows, small, inputs = ratios(by_link), [], Inputs("emulated")
     for way in MEASURED if options.measure else ():
-        for link, found in by_link.items():
-            small.append({"link": link, "way": way, **in_small(found[way], way, inputs)})
+        for link, result in by_link.items():
+            small.append({"link": link, "way": way, **measure_scaled_down(result[way], way, inputs)})
             fleet.say(f"travel: {small[-1]}")
     text = render(rows) + (f"\n\n{fleet.table(SMALL_COLUMNS, small)}" if small else "")
     fleet.answer("travel", {"rows": rows, "small": small}, text, as_json=options.json)

@@ -1,22 +1,18 @@
-"""Whether every row of a plan can be launched: its recipe is written, shrunk to this machine, and trained.
+"""Checks that every plan can be launched, by writing its recipe, scaling it down and training it.
 
-Plans are those of all shipped topologies for the demo, and of those with GPUs for a model that fills them too. Clusters
-of CPUs are given a speed first, as `moe-fragment profile` would. All of a written recipe stays but for this:
+It plans the demo on all built-in topologies, and a large model on those with GPUs. CPU clusters get a fixed speed in
+place of a profile. The written recipes change only as follows:
 
-* Clusters are on this machine, on CPUs, with at most two ranks, and so at most two stages and rails. They get the names
-  of the test fleets.
-* The model has two layers, in a chain one for each stage, and is `WIDTH` wide; it keeps its experts. Two layers make at
-  most `FRAGMENTS` fragments.
-* Sequences have `LENGTH` tokens. There are at most `MICRO_BATCHES`, of a sequence for each rank or part that takes
-  turns, of which there are at most two.
-* It trains until everything has been synced and exchanged once, and a step more; with `--steps` no longer than that,
-  which leaves to rare syncs only the merge at the end of a run.
+* Clusters run on local CPUs under test names, with at most two ranks, stages and rails.
+* The model keeps its experts, but has width 16 and two layers (one per stage in a cross-cluster pipeline), and
+  therefore at most four fragments.
+* Sequences have 8 tokens. There are at most two micro-batches and two interleaved chunks, with one sequence per rank
+  each.
+* Training lasts until one step after the first complete sync and exchange. With a lower `--steps`, infrequent syncs
+  only run at the end.
 
-Recipes that are equal then are trained once, after the check that a launch makes, by fleets of processes that stay up
-and whose links are not delayed. Of every plan the best row on several clusters goes through `moe-fragment launch`. With
-`--keep` a sweep goes on where it was, and tries again what failed.
-
-`--as-written` launches only that best row of the demo, which has two layers, and changes nothing but the first point.
+Identical recipes are validated and trained once, in persistent processes without link delays. Each search's best
+multi-cluster plan runs through `moe-fragment launch`.
 """
 
 from __future__ import annotations
@@ -65,39 +61,39 @@ NARROW = {
     "vocab_size": 272,
     "first_k_dense_replace": 1,
 }
-"""The most that fields of a model's configuration may be."""
+"""Upper limits for the fields of a scaled-down model configuration."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """One row of a plan."""
+    """A plan with its scaled-down recipe."""
 
     topology: str
     model: str
-    words: str
+    description: str
     recipe: dict[str, Any]
-    """Shrunk."""
     is_launched: bool
-    """Whether it goes through the command."""
+    """Whether the recipe runs through `moe-fragment launch`."""
 
     @property
     def key(self) -> str:
-        """The same for rows that run the same."""
+        """A hash that is equal for rows that run identically."""
         sizes = [cluster["processes"] for cluster in self.recipe["topology"]["clusters"]]
         what = {**self.recipe, "topology": [sizes, self.recipe["topology"]["rails"]], "fabric": None}
         what = [self.topology, self.recipe] if self.is_launched else what
         return hashlib.sha256(json.dumps(what, sort_keys=True).encode()).hexdigest()[:12]
 
     def within(self, steps: int | None) -> Row:
-        """The same with at most so many steps; None for no limit."""
-        own = self.recipe["train"]
+        """Return a copy that trains for at most `steps` steps, or without a limit for None."""
+        section = self.recipe["train"]
         return replace(
-            self, recipe=self.recipe | {"train": own | {"steps": min(own["steps"], steps or math.inf)}}
+            self,
+            recipe=self.recipe | {"train": section | {"steps": min(section["steps"], steps or math.inf)}},
         )
 
 
-def asked(topology: str, model: str) -> Recipe:
-    """The recipe that is planned for: the demo, on GPUs in bf16; or that with a model of `LARGE`."""
+def base_recipe(topology: str, model: str) -> Recipe:
+    """Return the demo recipe adapted to `topology` and `model`, in bf16 on GPUs."""
     data = parse_yaml(Recipe.load("demo", ["deepspeed=zero1-bf16"] * (topology in LARGE)).dump())
     data["topology"] = Topology.load(topology).to_dict()
     data["data"]["mixture"] = {}
@@ -113,21 +109,21 @@ def asked(topology: str, model: str) -> Recipe:
 
 
 def rows_of(topology: str, model: str, *, as_written: bool = False) -> Iterator[Row]:
-    """Every row of a plan, written as `plan --write` does; or the one that is launched, with its own sizes."""
-    recipe = asked(topology, model)
-    question = PlanQuery().over(job_of(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
-    rows = question.plan(objective="fastest").rows
+    """Yield every plan with its recipe, or with `as_written` only the best multi-cluster plan at full model size."""
+    recipe = base_recipe(topology, model)
+    query = PlanQuery().with_recipe(job_of(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
+    rows = query.plan(objective="fastest").rows
     launched = next(row for row in rows if len(row.clusters) > 1)
     for row in [launched] if as_written else rows:
         with tempfile.TemporaryDirectory(prefix="written-") as home:
             written = load_yaml(write_recipe(row, recipe.fleet(), Path(home) / "recipe.yaml", recipe))
-        words = f"{row.name}, {row.placement}, on {', '.join(row.clusters)}; {row.inside}"
-        fitted = moved_here(written) if as_written else shrunk(written)
-        yield Row(topology, model, words, fitted, is_launched=row is launched)
+        description = f"{row.name}, {row.placement}, on {', '.join(row.clusters)}; {row.inside}"
+        fitted = localize(written) if as_written else scale_down(written)
+        yield Row(topology, model, description, fitted, is_launched=row is launched)
 
 
-def moved_here(written: dict[str, Any]) -> dict[str, Any]:
-    """A recipe whose clusters are on this machine; see the module."""
+def localize(written: dict[str, Any]) -> dict[str, Any]:
+    """Return the recipe with its clusters replaced by local ones of at most two ranks."""
     topology = Topology.from_dict(written["topology"])
     recipe: dict[str, Any] = _renamed(written, dict(zip(topology.names, NAMES, strict=False)))
     sizes = {name: min(2, size) for name, size in zip(NAMES, topology.sizes, strict=False)}
@@ -138,9 +134,9 @@ def moved_here(written: dict[str, Any]) -> dict[str, Any]:
     return recipe
 
 
-def shrunk(written: dict[str, Any]) -> dict[str, Any]:
-    """A recipe at the size of this machine; see the module."""
-    recipe = moved_here(written)
+def scale_down(written: dict[str, Any]) -> dict[str, Any]:
+    """Return the recipe with its clusters, model and batch scaled down for this machine."""
+    recipe = localize(written)
     sizes = {cluster["name"]: cluster["processes"] for cluster in recipe["topology"]["clusters"]}
     stages = 2 if recipe["deepspeed"]["config"].get("pipeline") else 1
     config, sync, experts = recipe["model"]["config"], recipe.get("sync", {}), recipe["experts"]
@@ -175,12 +171,7 @@ def _renamed(value: Any, names: dict[str, str]) -> Any:
 
 
 def trained(row: Row, fleets: Fleets, home: Path) -> None:
-    """Train a row in an empty directory.
-
-    Raises:
-        AssertionError: it failed, or some cluster has not come to the last step with a finite loss.
-        ConfigError: a launch would refuse it.
-    """
+    """Train a row in the empty directory `home`, and assert that every cluster finishes with a finite loss."""
     recipe, path = {**row.recipe, "out": str(home)}, home / "recipe.yaml"
     path.write_text(dump_yaml(recipe))
     loaded = Recipe.load(path)
@@ -197,7 +188,7 @@ def trained(row: Row, fleets: Fleets, home: Path) -> None:
 
 
 def sweep(rows: Sequence[Row], kept: Path) -> dict[str, str]:
-    """Train what has not passed yet; returns why, by the key of each row that failed."""
+    """Train the rows that have not passed yet, and return the errors by row key."""
     failed, fleets = {}, Fleets()
     waiting = {row.key: row for row in rows if not (kept / f"{row.key}.passed").exists()}
 
@@ -212,13 +203,13 @@ def sweep(rows: Sequence[Row], kept: Path) -> dict[str, str]:
                 try:
                     trained(row, fleets, Path(home))
                 except (AssertionError, ValueError) as error:
-                    failed[row.key] = f"{row.topology}, {row.model}: {row.words}\n{error}"
+                    failed[row.key] = f"{row.topology}, {row.model}: {row.description}\n{error}"
                     (kept / f"{row.key}.yaml").write_text(dump_yaml(row.recipe))
                 else:
-                    (kept / f"{row.key}.passed").write_text(f"{row.words}\n")
-            said = failed.get(row.key, row.words)
+                    (kept / f"{row.key}.passed").write_text(f"{row.description}\n")
+            status = failed.get(row.key, row.description)
             print(
-                f"{done} of {len(waiting)}, {row.key}, {time.monotonic() - started:.1f} s: {said}",
+                f"{done} of {len(waiting)}, {row.key}, {time.monotonic() - started:.1f} s: {status}",
                 file=sys.stderr,
             )
     finally:
@@ -227,12 +218,17 @@ def sweep(rows: Sequence[Row], kept: Path) -> dict[str, str]:
 
 
 def main() -> None:
-    """Entry point."""
     parser = fleet.command_line("written", __doc__)
     parser.add_argument("--topologies", nargs="+", default=shipped("topology"), choices=shipped("topology"))
-    parser.add_argument("--keep", type=Path, help="directory for what has passed, and recipes that have not")
-    parser.add_argument("--steps", type=int, help="of a recipe, at most")
-    parser.add_argument("--as-written", action="store_true", help="the demo's best rows, at their own sizes")
+    parser.add_argument(
+        "--keep", type=Path, help="directory that records results, to resume and retry failures"
+    )
+    parser.add_argument("--steps", type=int, help="maximum training steps per recipe")
+    parser.add_argument(
+        "--as-written",
+        action="store_true",
+        help="launch only the demo's best plans, scaling down only the clusters",
+    )
     options = parser.parse_args()
     os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1")
     plans = {

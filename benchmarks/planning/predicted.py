@@ -1,14 +1,12 @@
-"""Predicted against measured: seconds and WAN bytes per step over settings of speed, latency, strategy and placement.
+"""Compares predicted and measured step times and traffic across links, sync strategies and placements.
 
-The planner is given what a person can know before training: the model, the links as they are set, how long a rank
-computes where links are no obstacle, and what an exchange costs when nothing computes (both measured once, not per
-setting). Then each setting trains for some periods of its strategy, and the two are compared. `--links relay` runs
-some of the settings with each cluster in a network namespace of its own, behind links that really delay packets (needs
-root); under `--links tbf` the kernel's token bucket holds their rate, and the relay only delays.
+The planner gets only what is known before training: the model, the configured links, the compute time on unlimited
+links, and the cost of a message on an idle machine. `--links relay` delays real packets between network namespaces
+(needs root); with `--links tbf`, the kernel also enforces the bandwidth.
 
-Tokens are routed at random, evenly, as the planner takes them to be. Measured figures are medians over periods. All
-ranks share this machine's cores, which other jobs must leave alone: it waits for them to end, tries again, and says
-what share of the cores they took all the same. Not here: accelerators, loss, asynchronous strategies.
+Routing is uniformly random, as the planner assumes. Results are medians over sync intervals. The benchmark waits for
+idle cores, retries, and reports the remaining background load. It does not cover GPUs, packet loss or asynchronous
+strategies.
 """
 
 from __future__ import annotations
@@ -40,49 +38,42 @@ DATA = fleet.ROOT / "docs" / "data" / "predicted.csv"
 LINKS = {"emulated": tuple(setting.name for setting in SETTINGS), "relay": RELAYED, "tbf": BUCKETED}
 """Kinds of links, and the settings that are run on them."""
 COMPUTE_BOUND = 0.6
-"""Share of a step that computing takes."""
-
-
-# -- measuring -------------------------------------------------------------------------------------------------------
+"""A setting is compute-bound if compute takes at least this fraction of its step."""
 
 
 @contextlib.contextmanager
 def links_of(setting: Setting, kind: str) -> Iterator[Network | None]:
-    """The network of a setting, or None for emulated links.
-
-    Raises:
-        ValueError: a token bucket for more than two clusters, whose links would share it.
-    """
+    """Create the network namespaces for a setting, or yield None for emulated links."""
     if kind == "emulated":
         yield None
         return
     topology = setting.topology()
     if kind == "tbf" and len(topology.names) > 2:
-        raise ValueError(f"{setting.name}: a token bucket holds one link out of a cluster")
+        raise ValueError(f"{setting.name}: a token bucket limits only one link out of a cluster; use relay")
     hops = {
         (topology.index(link.source), topology.index(link.target)): Hop(
             link.bandwidth_bytes_per_s, link.one_way_s, link.jitter_s
         )
         for link in topology.links
     }
-    with network(len(topology.names), hops, buckets=kind == "tbf") as found:
-        yield found
+    with network(len(topology.names), hops, buckets=kind == "tbf") as result:
+        yield result
 
 
 @contextlib.contextmanager
 def fast_links(clusters: int, kind: str) -> Iterator[Network | None]:
-    """A network that delays nothing, or None for emulated links."""
+    """Create a network without limits or delays, or yield None for emulated links."""
     if kind == "emulated":
         yield None
         return
     with network(
         clusters, {pair: Hop(math.inf, 0.0) for pair in itertools.permutations(range(clusters), 2)}
-    ) as found:
-        yield found
+    ) as result:
+        yield result
 
 
 class Inputs:
-    """What is measured once: per workload, and per fleet."""
+    """Measures and caches the planner's inputs: compute time per workload and message cost per fleet."""
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
@@ -90,11 +81,11 @@ class Inputs:
         self._messages: dict[tuple[int, ...], tuple[Messages, float]] = {}
 
     def of(self, setting: Setting) -> tuple[Compute, Messages, float]:
-        """What was measured for a setting, when first asked for; and the share of the cores that other jobs took."""
+        """Return a setting's compute time, message cost, and the background CPU load during their measurement."""
         work, key = setting.workload, (setting.workload, setting.exchange)
         if work.sizes not in self._messages:
-            with fast_links(work.clusters, self._kind) as found:
-                self._messages[work.sizes] = predicted_runs.measure_messages(work.sizes, found)
+            with fast_links(work.clusters, self._kind) as result:
+                self._messages[work.sizes] = predicted_runs.measure_messages(work.sizes, result)
             say(f"predicted: {self._messages[work.sizes]}")
         if key not in self._compute:
             self._compute[key] = predicted_runs.measure_compute(*key)
@@ -104,12 +95,12 @@ class Inputs:
 
 
 def measure(settings: Sequence[Setting], kind: str) -> list[dict[str, Any]]:
-    """A row per setting, without predictions."""
+    """Measure each setting and return one row for each."""
     inputs, rows = Inputs(kind), []
     for setting in settings:
         compute, messages, disturbed = inputs.of(setting)
-        with links_of(setting, kind) as found:
-            measured = predicted_runs.measure(setting, found)
+        with links_of(setting, kind) as result:
+            measured = predicted_runs.measure(setting, result)
         work, sent = setting.workload, measured["sent"]
         pairs: dict[tuple[int, int], float] = {}
         channels: dict[str, float] = {}
@@ -145,25 +136,18 @@ def measure(settings: Sequence[Setting], kind: str) -> list[dict[str, Any]]:
 
 
 def spaced(values: Any) -> str:
-    """One cell of a table."""
+    """Join values with spaces for a CSV cell."""
     return " ".join(map(str, values))
 
 
-# -- predicting ------------------------------------------------------------------------------------------------------
-
-
 def predict(row: Mapping[str, Any]) -> dict[str, Any]:
-    """What the planner says to a measured row, and how far off it is.
-
-    Raises:
-        KeyError: the row is of a setting that is no longer there.
-    """
+    """Return the predicted step time and traffic of a measured row, with their relative errors."""
     from moe_fragment import planning
 
     setting = {setting.name: setting for setting in SETTINGS}[row["setting"]]
     compute = Compute(tuple(map(float, row["compute_s"].split())))
     messages = Messages(*(float(row[name]) for name in Messages.__annotations__))
-    found = planning.predict(
+    result = planning.predict(
         setting.workload.job(), fleet_of(setting, compute, messages), setting.candidate()
     )
     measured = {
@@ -171,11 +155,11 @@ def predict(row: Mapping[str, Any]) -> dict[str, Any]:
         for pair, _, size in (cell.partition(":") for cell in row["bytes"].split())
     }
     return {
-        "predicted_s": found.step_s,
-        "error": found.step_s / float(row["step_s"]) - 1,
-        "predicted_bytes": spaced(f"{i}>{j}:{found.wan_bytes[i, j]:.1f}" for i, j in sorted(measured)),
+        "predicted_s": result.step_s,
+        "error": result.step_s / float(row["step_s"]) - 1,
+        "predicted_bytes": spaced(f"{i}>{j}:{result.wan_bytes[i, j]:.1f}" for i, j in sorted(measured)),
         "bytes_error": max(
-            (found.wan_bytes[pair] / size - 1 for pair, size in measured.items()), key=abs, default=0.0
+            (result.wan_bytes[pair] / size - 1 for pair, size in measured.items()), key=abs, default=0.0
         ),
     }
 
@@ -196,12 +180,12 @@ COLUMNS = {
 
 
 def share(row: Mapping[str, Any]) -> float:
-    """Part of a measured step that the slowest cluster computes."""
+    """Return the fraction of a measured step that the slowest cluster spends computing."""
     return max(map(float, str(row["compute_s"]).split())) / float(row["step_s"])
 
 
 def render(rows: Sequence[Mapping[str, Any]]) -> str:
-    """The table for people, with medians and the worst below."""
+    """Format the results as a table, followed by the median and worst errors."""
     shown = [
         {
             **row,
@@ -217,7 +201,7 @@ def render(rows: Sequence[Mapping[str, Any]]) -> str:
     ]
     text = fleet.table(COLUMNS, shown)
     bound = sum(row["share"] >= COMPUTE_BOUND for row in shown)
-    text += f"\n\n{len(shown)} settings, {bound} of them bound by computing"
+    text += f"\n\n{len(shown)} settings, {bound} of them compute-bound"
     for links in sorted({row["links"] for row in rows if "error" in row}):
         own = [row for row in rows if row["links"] == links]
         text += f"\n{links}: " + ", ".join(
@@ -229,26 +213,29 @@ def render(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "predicted",
         __doc__,
-        """  computed      what the slowest cluster computes on fast links, of the measured step
-  others        share of the cores that other jobs took, in the worst of its measurements
-  error         predicted over measured, less one
-  kB a step     measured, all clusters together, frames and verdicts included
-  bytes error   of the pair of clusters that is furthest off""",
+        """  computed      compute time of the slowest cluster, as a fraction of the step
+  others        highest background CPU load during the measurements
+  error         predicted / measured - 1
+  kB a step     measured traffic of all clusters, including headers and commit votes
+  bytes error   largest traffic error of any link""",
     )
     parser.add_argument(
         "--links",
         nargs="+",
         choices=LINKS,
         default=["emulated"],
-        help="held back in process, by a relay between namespaces, or by it and the kernel (emulated)",
+        help="how links are delayed: in-process (default), by a relay, or by a relay and tc tbf",
     )
-    parser.add_argument("--settings", nargs="+", choices=LINKS["emulated"], metavar="NAME", help="only these")
-    parser.add_argument("--again", action="store_true", help="predict the measured rows of --csv anew")
-    parser.add_argument("--measure-only", action="store_true", help="predict nothing")
+    parser.add_argument(
+        "--settings", nargs="+", choices=LINKS["emulated"], metavar="NAME", help="settings to run"
+    )
+    parser.add_argument(
+        "--again", action="store_true", help="recompute predictions for the measurements in --csv"
+    )
+    parser.add_argument("--measure-only", action="store_true", help="skip the predictions")
     parser.add_argument("--csv", type=Path, default=DATA, help=f"results ({DATA.relative_to(fleet.ROOT)})")
     options = parser.parse_args()
     if options.again:

@@ -1,7 +1,4 @@
-"""What `benchmarks.planning.predicted` runs and measures; nothing here knows what was predicted.
-
-Everything goes the ordinary way: engine, `StepExecutor`, fabric, and what the strategy does after a step.
-"""
+"""Runs the measurements of `benchmarks.planning.predicted` on the real training stack, without the planner."""
 
 from __future__ import annotations
 
@@ -21,20 +18,20 @@ from benchmarks.planning.predicted_settings import EXPERTS, MODELS, Compute, Mes
 from benchmarks.relay import Network
 
 LEARNING_RATE = 1e-5
-"""Small: routing stays as even as that of the untrained router."""
+"""Small enough that routing stays uniform."""
 SETTLING = 48
-"""Steps until a budget that follows their length has come to rest."""
+"""Steps until a fractional traffic budget reaches its steady state."""
 WARM_UP, LEAST_STEPS, LEAST_PERIODS = 4, 12, 3
 NEVER = {"strategy": "local_sgd", "every": 10**6}
 SMALL_BYTES, LARGE_BYTES = 16, 8 * 2**20
 ROUNDS = 30
 TURNS, STEPS_OF_A_TURN = 9, 4
 ATTEMPTS, MOST_OTHERS, PATIENCE_S = 3, 0.08, 300.0
-"""Tries of a measurement, share of the cores that other jobs may take, and how long to wait for them to end."""
+"""Attempts per measurement, tolerated background CPU load, and the longest wait for an idle machine."""
 
 
 def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) -> int:
-    """Model, engine and stepper; returns how many parameters the whole model has."""
+    """Set up this rank for training, and return the full model's parameter count."""
     import torch
     from transformers import AutoModelForCausalLM
 
@@ -103,7 +100,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
 
 
 def balance(model: Any) -> None:
-    """Route every token at random, evenly: the planner knows no other routing, and an untrained router has favourites.
+    """Force uniformly random routing, as the planner assumes. Even an untrained router is skewed.
 
     Megatron-Core does the same for benchmarks (`--moe-router-force-load-balancing`).
     """
@@ -121,7 +118,7 @@ def balance(model: Any) -> None:
 
 
 def fragment_moe(name: str) -> Any:
-    """Configuration of a model."""
+    """Return the FragmentMoe configuration of a benchmark model."""
     from moe_fragment.models import FragmentMoeConfig
 
     shape = MODELS[name].shape()
@@ -138,7 +135,7 @@ def fragment_moe(name: str) -> Any:
 
 
 def held_experts(work: Workload, names: tuple[str, ...]) -> dict[str, list[int]]:
-    """Ids by cluster: its own, then those that all hold."""
+    """Return each cluster's expert indices: pinned ones first, then replicated ones."""
     everywhere = list(range(sum(work.pinned), EXPERTS))
     first, table = 0, {}
     for name, count in zip(names, work.pinned, strict=True):
@@ -155,7 +152,7 @@ def slow_down(model: Any, pause_s: float) -> None:
 
 
 def batches_of(rank: Rank, work: Workload, step: int) -> list[Any]:
-    """Micro-batches of random tokens."""
+    """Return one step's micro-batches of random tokens."""
     import torch
 
     from benchmarks.planning.predicted_settings import VOCABULARY
@@ -169,10 +166,7 @@ def batches_of(rank: Rank, work: Workload, step: int) -> list[Any]:
 
 
 def steps(rank: Rank, work: Workload, first: int, count: int, attempt: int) -> dict[str, Any]:
-    """Some steps: when each ended (monotonic seconds), what it waited for other clusters, bytes by peer and channel.
-
-    Of each `attempt` after the first (0), `count` later.
-    """
+    """Train `count` steps and return their end times, WAN waits, and bytes by peer and channel."""
     from moe_fragment.fabric import OK
 
     stepper = rank.keep["stepper"]
@@ -194,19 +188,19 @@ def steps(rank: Rank, work: Workload, first: int, count: int, attempt: int) -> d
 
 
 def ping(rank: Rank, rounds: int, attempt: int) -> dict[str, float]:
-    """Median seconds of a small and a large exchange; nothing computes."""
+    """Return the median time of a small and a large exchange on an idle machine."""
     import torch
 
     from moe_fragment.fabric.collectives import all_gather
 
-    fabric, found = rank.fabric, {name: [] for name in ("small", "large")}
+    fabric, result = rank.fabric, {name: [] for name in ("small", "large")}
 
     def exchange(name: str, size: int) -> None:
         started = time.monotonic()
         if fabric.is_gateway:
             payload = torch.zeros(size, dtype=torch.uint8)
             fabric.collective(all_gather, payload, "trunk", fabric.everybody).wait()
-        found[name].append(time.monotonic() - started)
+        result[name].append(time.monotonic() - started)
 
     for step in range(attempt * rounds, (attempt + 1) * rounds):
         with fabric.meeting(step) as meeting:
@@ -215,28 +209,19 @@ def ping(rank: Rank, rounds: int, attempt: int) -> dict[str, float]:
             exchange("large", LARGE_BYTES)
             meeting.decide()
     fabric.meter.drain()
-    return {name: statistics.median(values) for name, values in found.items()}
-
-
-# -- driving ---------------------------------------------------------------------------------------------------------
+    return {name: statistics.median(values) for name, values in result.items()}
 
 
 @dataclass(frozen=True)
 class Timed:
-    """What was found, such as the ranks' answers, and which share of the cores other jobs took meanwhile."""
+    """A result, with the fraction of the CPU that other processes used while it was measured."""
 
     answers: Any
     others: float
 
 
 def undisturbed(group: fleet.Group, case: Any, *arguments: Any) -> Timed:
-    """Run a case while the machine does nothing else; of several attempts the least disturbed.
-
-    Args:
-        group: of ranks.
-        case: as `Group.run` takes it, and told which attempt this is by its last argument.
-        arguments: others.
-    """
+    """Run `case(*arguments, attempt)` on all ranks when the machine is idle, and keep the least disturbed attempt."""
     attempts = []
     for attempt in range(ATTEMPTS):
         deadline = time.monotonic() + PATIENCE_S
@@ -249,27 +234,27 @@ def undisturbed(group: fleet.Group, case: Any, *arguments: Any) -> Timed:
 
 
 def during(act: Any, *arguments: Any) -> Timed:
-    """Do something, and see what other jobs did meanwhile."""
+    """Call `act` and measure the background CPU load during the call."""
     started, busy, own = time.monotonic(), busy_s(), own_s()
-    found = act(*arguments)
+    result = act(*arguments)
     others = busy_s() - busy - (own_s() - own)
-    return Timed(found, max(0.0, others) / (time.monotonic() - started) / psutil.cpu_count())
+    return Timed(result, max(0.0, others) / (time.monotonic() - started) / psutil.cpu_count())
 
 
 def busy_s() -> float:
-    """CPU seconds of this machine so far."""
+    """Return the machine's cumulative CPU time."""
     times = psutil.cpu_times()
     return sum(times) - times.idle - times.iowait - times.guest - times.guest_nice
 
 
 def own_s() -> float:
-    """CPU seconds so far of this process and of those it started that are alive: ranks, and the relay."""
+    """Return the cumulative CPU time of this process and its live children."""
     own = psutil.Process()
     return sum(sum(process.cpu_times()[:2]) for process in (own, *own.children(recursive=True)))
 
 
 def measure_messages(sizes: tuple[int, ...], network: Network | None = None) -> tuple[Messages, float]:
-    """Time messages between clusters, over a network or as fast as the machine; and others' share of the cores."""
+    """Measure the cost of messages between clusters, and the background CPU load."""
     with fleet.start(Wiring(sizes=sizes, network=network)) as (group,):
         timed = undisturbed(group, ping, ROUNDS)
     answer = timed.answers[0]
@@ -277,10 +262,7 @@ def measure_messages(sizes: tuple[int, ...], network: Network | None = None) -> 
 
 
 def measure_compute(work: Workload, exchange: str) -> tuple[Compute, float]:
-    """Median step of each cluster, all of them busy, apart from waits: links as fast as the machine, never a sync.
-
-    And others' share of the cores.
-    """
+    """Measure each cluster's compute time per step without link limits or syncs, and the background CPU load."""
     every = work.exchange_every
     with fleet.start(Wiring(sizes=work.sizes)) as (group,):
         group.run(build, work, NEVER, exchange)
@@ -291,29 +273,23 @@ def measure_compute(work: Workload, exchange: str) -> tuple[Compute, float]:
 
 
 def computed_s(answer: Mapping[str, Any], every: int) -> float:
-    """Seconds of a rank's step apart from what it waited for other clusters; the median over periods of `every` steps,
-    since the one in which tokens travel computes longer than those between.
-    """
+    """Return a rank's median step time without WAN waits. Uses whole periods, as dispatch steps take longer."""
     waited = [0.0, *itertools.accumulate(answer["waits"])]
     busy = [end - wait for end, wait in zip(answer["ends"], waited, strict=True)]
     return statistics.median(periods(busy, every)) / every
 
 
 def counted(every: int) -> int:
-    """How many steps are measured of what repeats after `every`."""
+    """Return the number of steps to measure for a schedule with period `every`."""
     return max(-(-LEAST_STEPS // every), LEAST_PERIODS) * every
 
 
 def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
-    """Seconds and bytes per step of a setting, once its pattern has settled.
-
-    Args:
-        setting: what to run.
-        network: whose links are as the setting says; None emulates them.
+    """Measure a setting in its steady state, on `network` or on emulated links.
 
     Returns:
-        `step_s`, the median over whole periods; `sent`, bytes per step by source, target and channel; `wan_wait_s`, of
-        the rank that waited longest; `others`, the share of the cores that other jobs took.
+        The median `step_s`, the bytes `sent` per step by (source, target, channel), the largest `wan_wait_s` of any
+            rank, and the background CPU load `others`.
     """
     work = setting.workload
     every = math.lcm(work.exchange_every, 1 if setting.sync == NEVER else setting.every)
@@ -341,9 +317,9 @@ def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
 
 
 def measure_in_turns(setting: Setting) -> tuple[Compute, float]:
-    """What `measure_compute` and `measure` find, in turns: the speed of a shared machine drifts within a minute.
+    """Measure compute and step time alternately, because a shared machine's speed drifts within a minute.
 
-    Computing and seconds of a step, for clusters of one rank that never sync, on emulated links.
+    This supports only single-rank clusters that never sync, on emulated links.
     """
     work = setting.workload
     every = work.exchange_every
@@ -362,5 +338,5 @@ def measure_in_turns(setting: Setting) -> tuple[Compute, float]:
 
 
 def periods(ends: list[float], every: int) -> list[float]:
-    """Seconds of each `every` steps."""
+    """Return the duration of each complete period of `every` steps."""
     return [later - earlier for earlier, later in itertools.pairwise(ends[::every])]

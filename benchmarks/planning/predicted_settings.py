@@ -1,8 +1,6 @@
-"""What `benchmarks.planning.predicted` sets up and asks the planner: nothing here runs or measures anything.
+"""Defines the settings of `benchmarks.planning.predicted` and converts them to planner inputs.
 
-A setting is a workload on links under a strategy. What must be measured of this machine is measured once per workload
-(`Compute`, on links as fast as the machine) and once per fleet (`Messages`, while nothing computes), and stands for it
-in every setting.
+Compute time is measured once per workload and message cost once per fleet; all settings reuse these values.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ RELAYED = (
     "DiLoCo, all replicated",
     "uneven placement",
     "wide DiLoCo int8",
-    "wide local SGD, tokens stay",
+    "wide local SGD, local routing",
 )
 """Settings that are also run on really delayed links."""
 BUCKETED = (
@@ -38,11 +36,11 @@ BUCKETED = (
     "DiLoCo int8",
     "wide int8, near",
     "wide DiLoCo int8",
-    "wide local SGD, tokens stay",
+    "wide local SGD, local routing",
 )
 """Settings of two clusters that are also run with the kernel's token bucket."""
 WIRE = {None: "fp32", "bf16": "bf16", "int8": "int8, fp32 scale per 128"}
-"""A recipe's codec as the planner writes it."""
+"""Maps a recipe's codec names to the planner's notation."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +52,7 @@ class Model:
     sequence: int
 
     def shape(self) -> dict[str, Any]:
-        """The model's shape as the planner takes it."""
+        """Return the fields of the planner's `ModelShape`."""
         return {
             "hidden_size": self.hidden,
             "num_layers": self.layers,
@@ -77,7 +75,7 @@ MODELS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Workload:
-    """What the ranks compute."""
+    """The model, batch, placement and expert options of a benchmark run."""
 
     model: str
     sizes: tuple[int, ...] = (1, 1)
@@ -89,7 +87,7 @@ class Workload:
     micro_batches: int = 1
     checkpointing: bool = False
     rows: str = "exact"
-    """As the section `experts` of a recipe has it, like the next six."""
+    """This field and the next six mirror the recipe's `experts` section."""
     link_bytes: int | None = None
     link_share: float | None = None
     exchange_every: int = 1
@@ -97,11 +95,10 @@ class Workload:
     ahead: bool = False
     defer: int = 0
     pauses_s: tuple[float, ...] = ()
-    """Seconds each cluster's ranks sleep per layer and forward, and twice that in backward: a slower accelerator."""
+    """Each cluster's sleep per layer in forward (doubled in backward), to emulate a slower accelerator."""
 
     @property
     def clusters(self) -> int:
-        """Number of clusters."""
         return len(self.sizes)
 
     @property
@@ -110,11 +107,11 @@ class Workload:
         return EXPERTS - sum(self.pinned)
 
     def tokens(self, cluster: int) -> int:
-        """Tokens per step of one rank of a cluster."""
+        """Return the tokens per step on one rank of `cluster`."""
         return self.batches[cluster] * MODELS[self.model].sequence // self.sizes[cluster]
 
     def job(self) -> Job:
-        """The training run as the planner takes it."""
+        """Convert the workload to a planner job."""
         model = MODELS[self.model]
         return Job.model_validate(
             {
@@ -132,7 +129,7 @@ class Workload:
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """A workload, its links, its strategy."""
+    """A workload with its links and sync strategy."""
 
     name: str
     workload: Workload
@@ -147,27 +144,26 @@ class Setting:
 
     @property
     def every(self) -> int:
-        """Steps after which everything repeats."""
+        """The sync interval in steps."""
         return int(self.sync.get("every", 1))
 
     def links(self) -> tuple[dict[str, Any], ...]:
-        """The links as a topology has them."""
+        """Return the `links` section of the topology."""
         names = NAMES[: self.workload.clusters]
-        found = []
+        result = []
         for a, b in itertools.combinations(names, 2):
             bandwidth, rtt = self.far if self.far and b == names[-1] else (self.bandwidth, self.rtt)
-            found.append({"between": [a, b], "bandwidth": bandwidth, "rtt": rtt, "jitter": self.jitter})
-        return tuple(found)
+            result.append({"between": [a, b], "bandwidth": bandwidth, "rtt": rtt, "jitter": self.jitter})
+        return tuple(result)
 
     def topology(self) -> Topology:
-        """Clusters and links."""
         clusters = [
             {"name": name, "processes": size} for name, size in zip(NAMES, self.workload.sizes, strict=False)
         ]
         return Topology.from_dict({"clusters": clusters, "links": list(self.links())})
 
     def candidate(self) -> Candidate:
-        """The setting's strategy and placement as the planner takes it."""
+        """Convert the setting to a planner candidate."""
         work = self.workload
         return Candidate(
             strategy=self.sync.get("strategy", "allreduce"),
@@ -191,14 +187,14 @@ class Setting:
 
 @dataclass(frozen=True)
 class Compute:
-    """Measured of a workload: seconds per step of each cluster's ranks, apart from waits for other clusters."""
+    """Each cluster's measured step time, excluding waits for other clusters."""
 
     step_s: tuple[float, ...]
 
 
 @dataclass(frozen=True)
 class Messages:
-    """Measured of a fleet's sizes, on links as fast as the machine and nothing computing."""
+    """The measured cost of messages on unlimited links and an idle machine."""
 
     message_s: float
     """Seconds of an exchange of a few bytes."""
@@ -207,7 +203,7 @@ class Messages:
 
 
 def fleet_of(setting: Setting, compute: Compute, messages: Messages) -> Fleet:
-    """The fleet of a setting as the planner takes it."""
+    """Build the planner's fleet from a setting and its calibration measurements."""
     work, topology, job = setting.workload, setting.topology(), setting.workload.job()
     flops = training_flops_per_token(job.model, job.sequence_length)
     sites = []
@@ -245,10 +241,10 @@ DILOCO = {"strategy": "diloco", "every": 4, "outer": OUTER}
 LOCAL_SGD = {"strategy": "local_sgd", "every": 4}
 
 
-def usual(
+def settings_for(
     workload: Workload, exchange: str, *rows: tuple[str, str, str, Mapping[str, Any]]
 ) -> tuple[Setting, ...]:
-    """A setting per name, bandwidth, round trip and sync."""
+    """Create one setting for each (name, bandwidth, round-trip time, sync) row."""
     return tuple(
         Setting(name=name, workload=workload, bandwidth=bandwidth, rtt=rtt, sync=sync, exchange=exchange)
         for name, bandwidth, rtt, sync in rows
@@ -256,7 +252,7 @@ def usual(
 
 
 SETTINGS = (
-    *usual(
+    *settings_for(
         SMALL,
         "tokens",
         ("allreduce", "100 Mbit/s", "40 ms", {}),
@@ -266,61 +262,61 @@ SETTINGS = (
         ("butterfly", "100 Mbit/s", "20 ms", {"strategy": "butterfly"}),
         ("local SGD", "100 Mbit/s", "60 ms", LOCAL_SGD),
         ("DiLoCo int8", "50 Mbit/s", "20 ms", DILOCO | {"codec": "int8"}),
-        ("streaming under tokens", "20 Mbit/s", "20 ms", STREAM | {"overlap": 2}),
+        ("streaming with dispatch", "20 Mbit/s", "20 ms", STREAM | {"overlap": 2}),
     ),
-    *usual(
+    *settings_for(
         SMALL,
         "local",
-        ("local SGD, tokens stay", "20 Mbit/s", "60 ms", LOCAL_SGD),
-        ("streaming, tokens stay", "20 Mbit/s", "40 ms", STREAM | {"overlap": 3}),
+        ("local SGD, local routing", "20 Mbit/s", "60 ms", LOCAL_SGD),
+        ("streaming, local routing", "20 Mbit/s", "40 ms", STREAM | {"overlap": 3}),
     ),
-    *usual(
+    *settings_for(
         WIDE,
         "tokens",
         ("wide", "5 Gbit/s", "1 ms", {}),
         ("wide int8, near", "1 Gbit/s", "4 ms", {"codec": "int8"}),
         ("wide DiLoCo int8", "1 Gbit/s", "4 ms", DILOCO | {"codec": "int8"}),
-        ("wide streaming under tokens", "500 Mbit/s", "4 ms", STREAM | {"overlap": 2}),
+        ("wide streaming with dispatch", "500 Mbit/s", "4 ms", STREAM | {"overlap": 2}),
     ),
-    *usual(
+    *settings_for(
         WIDE,
         "local",
-        ("wide local SGD, tokens stay", "500 Mbit/s", "50 ms", LOCAL_SGD),
-        ("wide, bf16 gradients, tokens stay", "2 Gbit/s", "10 ms", {"codec": "bf16"}),
+        ("wide local SGD, local routing", "500 Mbit/s", "50 ms", LOCAL_SGD),
+        ("wide, bf16 gradients, local routing", "2 Gbit/s", "10 ms", {"codec": "bf16"}),
     ),
-    *usual(SMALL, "weights", ("weights travel", "100 Mbit/s", "20 ms", {})),
-    *usual(WIDE, "weights", ("wide, weights travel", "2 Gbit/s", "4 ms", LOCAL_SGD)),
-    *usual(
+    *settings_for(SMALL, "weights", ("weight fetching", "100 Mbit/s", "20 ms", {})),
+    *settings_for(WIDE, "weights", ("wide, weight fetching", "2 Gbit/s", "4 ms", LOCAL_SGD)),
+    *settings_for(
         Workload(model="small", batches=(16, 16), micro_batches=4, ahead=True),
         "tokens",
-        ("ahead", "200 Mbit/s", "4 ms", LOCAL_SGD),
-        ("ahead, slow", "50 Mbit/s", "10 ms", LOCAL_SGD),
-        ("ahead, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
+        ("forward overlap", "200 Mbit/s", "4 ms", LOCAL_SGD),
+        ("forward overlap, slow", "50 Mbit/s", "10 ms", LOCAL_SGD),
+        ("forward overlap, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
     ),
-    *usual(
+    *settings_for(
         replace(WIDE, interleave=2, defer=2),
         "tokens",
-        ("deferred", "1 Gbit/s", "10 ms", {}),
-        ("deferred, slow", "300 Mbit/s", "10 ms", {}),
-        ("deferred, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
+        ("delayed wgrad", "1 Gbit/s", "10 ms", {}),
+        ("delayed wgrad, slow", "300 Mbit/s", "10 ms", {}),
+        ("delayed wgrad, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
     ),
-    *usual(
+    *settings_for(
         Workload(model="wide", batches=(8, 8)),
         "local",
-        ("late sum, tokens stay", "500 Mbit/s", "10 ms", {}),
-        ("early sum, tokens stay", "500 Mbit/s", "10 ms", {"early": True}),
-        ("early sum, tokens stay, slow", "100 Mbit/s", "50 ms", {"early": True}),
+        ("blocking reduce, local routing", "500 Mbit/s", "10 ms", {}),
+        ("overlapped reduce, local routing", "500 Mbit/s", "10 ms", {"early": True}),
+        ("overlapped reduce, local routing, slow", "100 Mbit/s", "50 ms", {"early": True}),
     ),
-    *usual(
+    *settings_for(
         Workload(model="wide", batches=(8, 8)),
         "tokens",
-        ("early sum", "500 Mbit/s", "10 ms", {"early": True}),
+        ("overlapped reduce", "500 Mbit/s", "10 ms", {"early": True}),
     ),
-    *usual(
+    *settings_for(
         Workload(model="small", batches=(16, 16), link_share=0.4),
         "tokens",
-        ("share of a link", "100 Mbit/s", "4 ms", LOCAL_SGD),
-        ("share of a link, far", "50 Mbit/s", "40 ms", LOCAL_SGD),
+        ("fractional budget", "100 Mbit/s", "4 ms", LOCAL_SGD),
+        ("fractional budget, far", "50 Mbit/s", "40 ms", LOCAL_SGD),
     ),
     Setting(name="allreduce, jitter", workload=SMALL, bandwidth="100 Mbit/s", rtt="30 ms", jitter="10 ms"),
     Setting(
@@ -371,7 +367,7 @@ SETTINGS = (
         sync=LOCAL_SGD,
     ),
     Setting(
-        name="wide, uneven batches, tokens stay",
+        name="wide, uneven batches, local routing",
         workload=Workload(model="wide", batches=(1, 3)),
         bandwidth="500 Mbit/s",
         rtt="40 ms",

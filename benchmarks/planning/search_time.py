@@ -1,8 +1,7 @@
-"""How long plans and simulations take: eight clusters of 128 accelerators, a model of 671 billion parameters.
+"""Times the search and the simulator for a 671B model on eight clusters of 128 accelerators.
 
-The eight are equal in one fleet, and all different in the other (accelerators, links, prices), where nothing can be
-taken over from one cluster to the next. The simulator, which skips what repeats, is compared with itself running every
-event, on a way of each kind.
+One fleet is homogeneous. The other is heterogeneous, so no results can be shared between clusters. The fast engine is
+also compared with the reference engine on one plan of each kind.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ STEPS = 12
 
 
 def topology(*, equal: bool) -> Any:
-    """Eight clusters, joined each with each."""
+    """Return a fully connected topology of eight clusters."""
     from moe_fragment.topology import Topology
 
     clusters = [
@@ -51,14 +50,14 @@ def topology(*, equal: bool) -> Any:
 
 
 def timed(act: Callable[[], Any]) -> tuple[float, Any]:
-    """Seconds, and what came of it."""
+    """Call `act` and return its duration and result."""
     started = time.perf_counter()
-    found = act()
-    return time.perf_counter() - started, found
+    result = act()
+    return time.perf_counter() - started, result
 
 
 def engines(job: Any, where: Any, candidate: Any) -> tuple[float, float]:
-    """Seconds for some steps, with and without skipping what repeats."""
+    """Time `STEPS` simulated steps with the fast engine and with the reference engine."""
     from moe_fragment.planning.simulator.step import Simulator
 
     def run(*, plain: bool) -> float:
@@ -69,17 +68,18 @@ def engines(job: Any, where: Any, candidate: Any) -> tuple[float, float]:
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "planning",
         __doc__,
         """  plan           the whole search, seconds
-  rows           ways that were simulated for it
-  simulate       that many rounds of the best plan, clusters failing and returning, seconds
-  lost           clusters lost in them""",
+  rows           number of simulated plans
+  simulate       seconds to simulate --rounds sync intervals of the best plan with failures
+  lost           number of simulated failures""",
     )
-    parser.add_argument("--model", default="DeepSeek-V3", help="of the catalogue (DeepSeek-V3)")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"simulated ({ROUNDS})")
+    parser.add_argument(
+        "--model", default="DeepSeek-V3", help="catalogue model to plan for (default: DeepSeek-V3)"
+    )
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"sync intervals to simulate ({ROUNDS})")
     options = parser.parse_args()
 
     from moe_fragment.planning import plan, simulate
@@ -90,8 +90,8 @@ def main() -> None:
     rows, compared = [], []
     for equal in (True, False):
         where, notes = fleet_of(topology(equal=equal), dtype="bf16", streams=8)
-        plan_s, found = timed(lambda: plan(job, where, notes=notes))  # noqa: B023 (called at once)
-        best = found.best
+        plan_s, result = timed(lambda: plan(job, where, notes=notes))  # noqa: B023 (called at once)
+        best = result.best
         simulate_s, history = timed(
             lambda: simulate(job, best.fleet, best.candidate, rounds=options.rounds)  # noqa: B023
         )
@@ -99,7 +99,7 @@ def main() -> None:
             {
                 "fleet": f"{CLUSTERS} {'equal' if equal else 'different'} clusters",
                 "plan_s": plan_s,
-                "rows": len(found.rows),
+                "rows": len(result.rows),
                 "best": f"{best.name}, {best.placement}",
                 "clusters": len(best.clusters),
                 "simulate_s": simulate_s,
@@ -108,7 +108,7 @@ def main() -> None:
         )
         ways = {
             (row.candidate.strategy == "pipeline", row.candidate.exchange): row
-            for row in reversed(found.rows)
+            for row in reversed(result.rows)
             if len(row.clusters) > 1
         }
         for row in ways.values():

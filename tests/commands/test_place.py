@@ -1,4 +1,4 @@
-"""`moe-fragment place`: what it says, and that a launch takes what it writes."""
+"""Tests the output of `moe-fragment place`, and that recipes accept the placement it writes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FLEET = {
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:
-    """The directory of a run whose tokens need experts of the other cluster."""
+    """Create a run directory whose tokens use experts of the other cluster."""
     home = tmp_path / "run"
     write(home, lambda c, random: random.permutation(4)[:2] * 2 + 1 - c)
     placement = Placement(clusters=("ada", "bob"), num_experts=8, layers={1: HALVES})
@@ -33,33 +33,33 @@ def run(tmp_path: Path) -> Path:
     return home
 
 
-def test_what_it_writes_is_taken_by_a_recipe(
+def test_written_placement_loads_in_a_recipe(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     target = tmp_path / "placement.json"
     code, out, err = main(["place", str(run), "--write", str(target), "--json"], monkeypatch, capsys)
     assert (code, err) == (0, "")
-    found = json.loads(out)
-    assert found["crossing"]["proposed"] == 0 < found["crossing"]["now"]
-    assert [one["new"] for one in found["clusters"]] == [2, 2]
+    result = json.loads(out)
+    assert result["crossing"]["proposed"] == 0 < result["crossing"]["now"]
+    assert [one["new"] for one in result["clusters"]] == [2, 2]
     placement = Placement.from_dict(json.loads(target.read_text()))
-    assert found["placement"] == placement.to_dict()
+    assert result["placement"] == placement.to_dict()
     changes = [f"topology={run / 'ada' / 'topology.yaml'}", "data.mixture={}", f"placement={target}"]
     recipe = Recipe.load(shipped("recipe")["demo"], changes)
     assert recipe.place(recipe.fleet(), num_experts=8, layers=[1]) == placement
     assert Recipe.from_dict(yaml.safe_load(recipe.dump())).placement == recipe.placement
 
 
-def test_tables_for_people(
+def test_verbose_tables(
     run: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, out, _ = main(["place", str(run), "--verbose"], monkeypatch, capsys)
     assert code == 0
-    assert "Tokens that cross in a layer" in out
-    assert "100% less traffic for tokens" in out
+    assert "Tokens sent per layer" in out
+    assert "100% less token traffic" in out
 
 
-def test_what_cannot_be_placed_gets_a_sentence(
+def test_invalid_inputs_give_one_line_errors(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refused(*words: object) -> str:
@@ -70,7 +70,7 @@ def test_what_cannot_be_placed_gets_a_sentence(
 
     assert f"{tmp_path / 'none'}: no such run directory" in refused(tmp_path / "none")
     assert "the log of bob is not there" in refused(run / "ada")
-    assert "exists already" in refused(run, "--write", run / "ada" / "placement.json")
+    assert "already exists" in refused(run, "--write", run / "ada" / "placement.json")
     assert "expected" in refused(run, "--copies", "much")
     (run / "ada" / "recipe.yaml").write_text("experts: {exchange: local}\n")
     assert "tokens stay in their clusters" in refused(run)

@@ -1,4 +1,4 @@
-"""`moe-fragment plan` in the test's own process."""
+"""Fixtures that run `moe-fragment plan` in-process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from moe_fragment import cli
 
 @pytest.fixture
 def plan_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
-    """Takes the words after `plan`; gives exit code, standard output, standard error."""
+    """Return a function that runs `plan` with the given arguments and returns (exit code, stdout, stderr)."""
 
     def run(*words: str) -> tuple[object, str, str]:
         monkeypatch.setattr(sys, "argv", ["moe-fragment", "plan", *words])

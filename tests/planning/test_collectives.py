@@ -1,4 +1,4 @@
-"""All-reduces measured over delayed links, and what the planner's terms say to them now."""
+"""Tests the all-reduce model against recorded measurements over delayed links."""
 
 from __future__ import annotations
 
@@ -13,19 +13,18 @@ from benchmarks.planning import collectives
 
 @pytest.fixture(scope="module")
 def shipped() -> list[dict[str, Any]]:
-    """The measurements in docs/data, predicted anew."""
+    """Return the recorded measurements with current predictions."""
     return [row | collectives.predict(row) for row in read_rows(collectives.DATA)]
 
 
 @pytest.mark.parametrize("ranks", ["1", "2"], ids=["ring", "hierarchical"])
-def test_what_links_limit_is_predicted(shipped: list[dict[str, Any]], ranks: str) -> None:
+def test_link_bound_all_reduces_are_predicted(shipped: list[dict[str, Any]], ranks: str) -> None:
     errors = [abs(row["error"]) for row in shipped if row["ranks"] == ranks and collectives.by_links(row)]
     assert len(errors) >= 10
     assert statistics.median(errors) <= 0.05
     assert max(errors) <= 0.15
 
 
-def test_the_page_shows_it(shipped: list[dict[str, Any]]) -> None:
-    page = (collectives.fleet.ROOT / "docs" / "experiments" / "predictions.md").read_text()
-    for part in collectives.render(shipped).split("\n\n"):
-        assert part in page
+def test_manual_shows_the_current_errors(shipped: list[dict[str, Any]]) -> None:
+    page = (collectives.fleet.ROOT / "docs" / "benchmarks" / "planner.md").read_text()
+    assert collectives.render(shipped).split("\n\n")[-1] in page

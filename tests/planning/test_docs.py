@@ -1,7 +1,8 @@
-"""The pages on the planner and on topologies say what the code does; those of single terms are in `test_pages.py`."""
+"""Checks the manual's planner and topology pages against the code."""
 
 from __future__ import annotations
 
+import inspect
 import re
 from datetime import date
 from pathlib import Path
@@ -25,7 +26,7 @@ from tests.planning.test_command import FLEET, MODEL
 DOCS = Path(__file__).parents[2] / "docs"
 
 
-def test_the_fleet_across_machines_loads(tmp_path: Path) -> None:
+def test_multi_host_topology_loads(tmp_path: Path) -> None:
     path = tmp_path / "fleet.yaml"
     path.write_text(next(block for block in _blocks("running.md", "yaml") if "slurm:" in block))
     oregon, frankfurt = Topology.load(path).clusters
@@ -47,7 +48,7 @@ def test_the_example_topology_is_read_and_planned(tmp_path: Path) -> None:
     assert any("virginia: 0.00011 s per token" in note for note in notes)
 
 
-def test_old_measurements_are_named(tmp_path: Path) -> None:
+def test_stale_measurements_are_reported(tmp_path: Path) -> None:
     path = tmp_path / "topology.yaml"
     path.write_text(_blocks("topologies.md", "yaml")[0])
     topology = Topology.load(path)
@@ -59,51 +60,57 @@ def test_old_measurements_are_named(tmp_path: Path) -> None:
     assert sentences == ["virginia", "virginia to tokyo", "tokyo to virginia"]
 
 
-def test_the_start_from_the_catalogue(capsys: pytest.CaptureFixture[str]) -> None:
+def test_catalogue_links_example(capsys: pytest.CaptureFixture[str]) -> None:
     exec(_blocks("topologies.md", "python")[0], {})
     printed = yaml.safe_load(capsys.readouterr().out)
     regions = {"virginia": "aws:us-east-1", "tokyo": "aws:ap-northeast-1"}
     assert printed == {"links": topology_links(regions)}
 
 
-def test_the_shares_of_rates() -> None:
+def test_rate_constants_match_their_sources() -> None:
     h100 = accelerators()["H100-SXM-80"]
     matmul = h100.matmul_flops("bf16")
     assert matmul is not None
     assert abs(matmul / h100.dense_flops("bf16") - SHEET_SHARE) < 0.006
-    assert abs(MATMUL_SHARE * SHEET_SHARE - 0.39) < 0.006  # what was published
+    assert abs(MATMUL_SHARE * SHEET_SHARE - 0.39) < 0.006  # The published MFU.
 
 
-def test_the_cases_that_the_planner_has_to_meet() -> None:
+@pytest.mark.slow
+def test_required_cases_pass() -> None:
     outcomes = check_file(DOCS / "data" / "planner" / "cases.json")
     assert [outcome.case.id for outcome in outcomes if not outcome.passed] == []
     errors = [outcome.error or 0.0 for outcome in outcomes if outcome.case.kind == "rate"]
     assert len(errors) == 4
-    assert f"| {', '.join(f'{1 + error:.2f}' for error in errors)} |" in _page("compute")
+    assert f"| {', '.join(f'{1 + error:.2f}' for error in errors)} |" in _page("benchmarks/planner")
 
 
-def test_both_tables_of_utilisation_are_met_within_a_cell() -> None:
+@pytest.mark.slow
+def test_published_utilisation_tables_match_within_a_cell() -> None:
     outcomes = check_file(DOCS / "data" / "planner" / "utilisation.json")
     assert [outcome.case.id for outcome in outcomes if not outcome.passed] == []
     assert len(outcomes) == 75 + 74
 
 
 @pytest.mark.parametrize("name", ["fitted", "further"])
-def test_how_far_other_rates_are_off(name: str) -> None:
+@pytest.mark.slow
+def test_documented_throughput_errors(name: str) -> None:
     outcomes = check_file(DOCS / "data" / "planner" / f"{name}.json")
     assert [outcome.problem for outcome in outcomes if outcome.problem] == []
     ratios = [1 + (outcome.error or 0.0) for outcome in outcomes]
-    near = f"{sum(outcome.passed for outcome in outcomes)} of {len(outcomes)} within 15 %"
-    assert f"| {min(ratios):.2f} to {max(ratios):.2f}; {near} |" in _page("compute")
+    near = f"{sum(outcome.passed for outcome in outcomes)} of {len(outcomes)} within 15%"
+    assert f"| {min(ratios):.2f} to {max(ratios):.2f}; {near} |" in _page("benchmarks/planner")
 
 
 def _page(name: str) -> str:
-    return (DOCS / "planning" / f"{name}.md").read_text()
+    return (DOCS / f"{name}.md").read_text()
 
 
-def test_the_fits_of_the_penalty() -> None:
+@pytest.mark.slow
+def test_documented_penalty_fits() -> None:
     rows = re.findall(
-        r"^\| (data parallel|\d+) \| ([\d.]+) \| (-[\d.]+) \|", _page("penalty"), flags=re.MULTILINE
+        r"^\| (data parallel|\d+) \| ([\d.]+) \| (-[\d.]+) \|",
+        _page("concepts/planner/search"),
+        flags=re.MULTILINE,
     )
     assert {who: (float(a), float(b)) for who, a, b in rows} == {
         "data parallel": DATA_PARALLEL,
@@ -111,57 +118,64 @@ def test_the_fits_of_the_penalty() -> None:
     }
 
 
-def test_the_bits_of_encodings() -> None:
-    rows = re.findall(r"^\| (`fp.*|`sign`|`int2`) \| (\d+) \|$", _page("wire-bytes"), flags=re.MULTILINE)
+@pytest.mark.slow
+def test_documented_encoding_sizes() -> None:
+    rows = re.findall(
+        r"^\| (`fp.*|`sign`|`int2`) \| (\d+) \|$", inspect.getdoc(bits_per_parameter), flags=re.MULTILINE
+    )
     assert len(rows) == 6
     for names, bits in rows:
         for name in re.findall(r"`(\w+)`", names):
             assert bits_per_parameter(name) == float(bits)
 
 
-def test_the_options_of_plan() -> None:
+@pytest.mark.slow
+def test_every_option_is_documented() -> None:
     options = {
         option
         for parameter in typer.main.get_command(app).commands["plan"].params  # type: ignore[attr-defined]
         for option in parameter.opts
         if option.startswith("--")
     }
-    table = _page("search").split("## Options")[1].split("\n## ")[0].split("\n\n")[1]
+    table = _page("how-to/plan").split("## Options")[1].split("\n## ")[0].split("\n\n")[1]
     assert set(re.findall(r"--[a-z][a-z-]+", table)) == options - {"--help"}
 
 
-def test_the_fields_of_a_row() -> None:
-    found = plan(job(), fleet(site("a"), site("b")), strategies=["allreduce"], exchange=["local"])
-    section = _page("search").split("## JSON")[1].split("\n## ")[0]
-    rows = re.findall(r"^\| (`.*?) \| (.*) \|$", section, flags=re.MULTILINE)
-    row = row_json(found.best)
+@pytest.mark.slow
+def test_every_json_key_is_documented() -> None:
+    result = plan(job(), fleet(site("a"), site("b")), strategies=["allreduce"], exchange=["local"])
+    section = _page("how-to/plan").split("## JSON")[1].split("\n## ")[0]
+    rows = re.findall(r"^\* (`.*?): (.*)$", section, flags=re.MULTILINE)
+    row = row_json(result.best)
     assert {field for fields, _ in rows for field in re.findall(r"`(\w+)`", fields)} == set(row)
     for fields, what in rows:
         inner = row[fields.strip("`")] if fields.count("`") == 2 else None
         if isinstance(inner, dict) and fields != "`memory_bytes`":
             assert set(re.findall(r"`(\w+)`", what)) == set(inner), fields
-    assert set(re.findall(r"`(\w+)`", section.split("\n\n")[1])) == set(as_json(found))
+    assert set(re.findall(r"`(\w+)`", section.split("\n\n")[1])) == set(as_json(result))
 
 
-def test_the_example_of_the_simulator(capsys: pytest.CaptureFixture[str]) -> None:
-    exec(_blocks("planning/simulator.md", "python")[0], {})
+@pytest.mark.slow
+def test_simulator_example(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(_blocks("concepts/planner/simulator.md", "python")[0], {})
     step_s, goodput = map(float, capsys.readouterr().out.split())
     assert step_s > 0
     assert 0 < goodput <= 1
 
 
-def test_the_worked_number_of_the_search() -> None:
+@pytest.mark.slow
+def test_search_example() -> None:
     fleet, _ = fleet_of(Topology.from_dict(FLEET), dtype="bf16", streams=4)
-    asked = Job(model=MODEL, sequence_length=4096, batch=512, tokens=1e11)
-    found = plan(asked, fleet).rows
-    section = _page("search").split("## A worked number")[1]
+    requested = Job(model=MODEL, sequence_length=4096, batch=512, tokens=1e11)
+    result = plan(requested, fleet).rows
+    section = _page("concepts/planner/search").split("## Example")[1]
     shown = re.findall(r"^\| (\d+) \| (.*?), (.*) \| (.*) \| (.*) \| (.*) \| (.*) \|$", section, re.MULTILINE)
     assert len(shown) == 5
     for rank, name, placement, *numbers in shown:
-        row = found[int(rank) - 1]
+        row = result[int(rank) - 1]
         assert (row.name, row.placement) == (name, placement)
         assert [float(number.replace(",", "")) for number in numbers] == pytest.approx(
             [row.prediction.step_s, row.tokens_per_s, row.useful_tokens_per_s, row.usd_per_billion_tokens],
             rel=3e-3,
         )
-    assert f"{len(found)} rows" in section
+    assert f"{len(result)} plans" in section

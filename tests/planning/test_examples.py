@@ -1,4 +1,4 @@
-"""The worked examples, and the README's plan, say what the planner says."""
+"""Checks the example plans in the manual and the README against the planner."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 README, EXAMPLES = (
-    path.read_text() for path in (ROOT / "README.md", ROOT / "docs" / "planning" / "examples.md")
+    path.read_text() for path in (ROOT / "README.md", ROOT / "docs" / "concepts" / "planner" / "examples.md")
 )
 PLANS = {
     match["fleet"]: match["words"].split()
@@ -22,8 +22,8 @@ PLANS = {
 
 
 @pytest.fixture
-def answer(plan_command: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The words of `moe-fragment plan` to the answer in JSON."""
+def plan_json(plan_command: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Return a function that runs `moe-fragment plan --json` with the given arguments and parses the output."""
     monkeypatch.chdir(ROOT)
 
     def run(words: list[str]) -> dict[str, Any]:
@@ -34,49 +34,53 @@ def answer(plan_command: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     return run
 
 
-def _pace(row: dict[str, Any]) -> str:
+def _speed(row: dict[str, Any]) -> str:
     return f"{round(row['useful_tokens_per_s'], -3):,.0f}"
 
 
-def test_the_halls_of_the_examples(answer: Any) -> None:
-    found = answer(PLANS["metro"])
-    assert found["best"]["name"] == "pipeline across clusters"
-    assert found["launch"] == found["best"]
-    assert found["best"]["placement"]["layers"] == {"north": 30, "south": 31}
-    sending = next(row for row in found["strategies"] if row["placement"]["exchange"] == "tokens")
+@pytest.mark.slow
+def test_two_halls_example(plan_json: Any) -> None:
+    result = plan_json(PLANS["metro"])
+    assert result["best"]["name"] == "pipeline across clusters"
+    assert result["launch"] == result["best"]
+    assert result["best"]["placement"]["layers"] == {"north": 30, "south": 31}
+    sending = next(row for row in result["strategies"] if row["placement"]["exchange"] == "tokens")
     assert sending["placement"]["pinned"] == {"north": 120, "south": 136}
     part = EXAMPLES.split("## Two halls")[1].split("\n## ")[0]
-    assert f"{_pace(sending)} tokens" in part
-    assert f"{_pace(found['best'])} tokens" in part
+    assert f"{_speed(sending)} tokens" in part
+    assert f"{_speed(result['best'])} tokens" in part
 
 
-def test_the_regions_of_the_examples(answer: Any) -> None:
-    found = answer(PLANS["three-regions"])
-    assert found["best"]["clusters"] == ["oregon"]
-    together = next(row for row in found["strategies"] if len(row["clusters"]) == 3)
+@pytest.mark.slow
+def test_three_regions_example(plan_json: Any) -> None:
+    result = plan_json(PLANS["three-regions"])
+    assert result["best"]["clusters"] == ["oregon"]
+    together = next(row for row in result["strategies"] if len(row["clusters"]) == 3)
     part = EXAMPLES.split("## Three regions")[1].split("\n## ")[0]
-    assert f"{_pace(found['best'])} useful tokens" in part
-    assert f"\n  {_pace(together)} by the same judgement" in part
+    assert f"{_speed(result['best'])} useful tokens" in part
+    assert f"leaves {_speed(together)} useful tokens" in part
     assert f"{round(together['tokens_per_s'], -3):,.0f} tokens per second" in part
 
 
-def test_the_campus_of_the_examples(answer: Any) -> None:
-    found = answer(PLANS["campus-and-spot"])
-    assert found["best"]["clusters"] == ["campus", "spot"]
-    assert found["advice"][0].startswith("Do not send tokens between clusters")
+@pytest.mark.slow
+def test_campus_example(plan_json: Any) -> None:
+    result = plan_json(PLANS["campus-and-spot"])
+    assert result["best"]["clusters"] == ["campus", "spot"]
+    assert result["advice"][0].startswith("Do not send tokens between clusters")
     part = EXAMPLES.split("## A campus")[1].split("\n## ")[0]
-    assert f"{found['best']['wan_bytes_per_step'] / 1e6:.0f} MB a step" in part
-    assert f"loss is expected to be {100 * found['best']['loss_penalty']['relative']:.1f} % higher" in part
-    assert re.search(r"same loss (\S+) times as fast", " ".join(found["advice"]))[1] + " times" in part  # type: ignore[index]
+    assert f"{result['best']['wan_bytes_per_step'] / 1e6:.0f} MB per step" in part
+    assert f"loss is expected to be {100 * result['best']['loss_penalty']['relative']:.1f}% higher" in part
+    assert re.search(r"same loss (\S+) times as fast", " ".join(result["advice"]))[1] + " times" in part  # type: ignore[index]
 
 
-def test_the_plan_of_the_readme(answer: Any) -> None:
+@pytest.mark.slow
+def test_readme_example(plan_json: Any) -> None:
     words = re.findall(r"^moe-fragment plan (.*)$", README, flags=re.MULTILINE)[0].split()
     assert words == PLANS["campus-and-spot"]
-    said = answer(words)["advice"]
+    message = plan_json(words)["advice"]
     quoted = (
         README.split("among others:\n\n```\n- ")[1].split("\n```")[0].replace("\n- ", "\n\n").split("\n\n")
     )
     assert len(quoted) == 2
-    for sentence in quoted:
-        assert " ".join(sentence.split()).rstrip(".") in said
+    for message in quoted:
+        assert " ".join(message.split()).rstrip(".") in message

@@ -1,4 +1,4 @@
-"""What `benchmarks.fault_tolerance.goodput` plays and asks: schedules, traces, predictions. No fleet trains here."""
+"""Tests the goodput benchmark's failure schedules and predictions, without training."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def trace(path: Path, *rows: tuple[float, int]) -> Path:
     return path
 
 
-def test_a_trace_says_who_is_there(tmp_path: Path) -> None:
-    """Five GPUs a cluster; the last clusters go first."""
+def test_gpu_trace_becomes_a_failure_schedule(tmp_path: Path) -> None:
+    """Each cluster needs five GPUs, and the last clusters are lost first."""
     path = trace(tmp_path / "trace.json", (0, 16), (600, 9), (1200, 10), (1800, 16), (3000, 14), (3600, 14))
     schedule = by_trace(path, 3, 36.0)
     assert schedule.absences == (Away(1, 6.0, 12.0), Away(2, 6.0, 18.0), Away(2, 30.0, 36.0))
@@ -30,7 +30,7 @@ def test_a_trace_says_who_is_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("{}", "Time: expected two rows"),
         ("[1, 2]", "expected a JSON list"),
@@ -39,10 +39,10 @@ def test_a_trace_says_who_is_there(tmp_path: Path) -> None:
         ('[{"Time": 0, "GPUs": 2}, {"Time": 9, "GPUs": 1}]', "at least 3"),
     ],
 )
-def test_another_format_is_refused(tmp_path: Path, text: str, said: str) -> None:
+def test_another_format_is_refused(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "trace.json"
     path.write_text(text)
-    with pytest.raises(ValueError, match=said):
+    with pytest.raises(ValueError, match=message):
         by_trace(path, 3, 36.0)
 
 
@@ -55,7 +55,7 @@ def test_steps_that_are_repeated_count_once() -> None:
     assert {step: row["life"] for step, row in counted(rows).items()} == {3: 0, 4: 1, 5: 1, 9: 2}
 
 
-def test_failures_by_chance() -> None:
+def test_random_failure_schedule() -> None:
     schedule = by_chance(3, 20.0, 5.0, 10_000.0, random.Random(0))
     assert schedule == by_chance(3, 20.0, 5.0, 10_000.0, random.Random(0))
     assert len(schedule.absences) == pytest.approx(3 * 10_000 / 25, rel=0.15)
@@ -65,8 +65,8 @@ def test_failures_by_chance() -> None:
         assert all(one.until_s < other.from_s for one, other in itertools.pairwise(own))
 
 
-def asked(**changes: Any) -> Asked:
-    """One of three clusters is away for 30 of 300 seconds, twice, and starts for 1.5 steps."""
+def scenario(**changes: Any) -> Asked:
+    """Return a scenario in which one of three clusters is down twice for 30 of 300 seconds."""
     given = {
         "clusters": 3,
         "batch": BATCH,
@@ -83,18 +83,20 @@ def asked(**changes: Any) -> Asked:
 @pytest.mark.parametrize("predicted", [simulated, formula])
 def test_predictions(predicted: Any) -> None:
     # A third is away for a fifth of the time, and the others wait for a second or so, twice.
-    assert predicted(asked()) == pytest.approx(1 - 0.2 / 3 - 2.5 / 300, abs=0.01)
+    assert predicted(scenario()) == pytest.approx(1 - 0.2 / 3 - 2.5 / 300, abs=0.01)
     # If all stop, they also repeat what they have done since the last checkpoint.
     repeated_s = 2 * SAVE_EVERY / 2 * 0.5
-    assert predicted(asked(all_stop=True)) == pytest.approx(0.8 - repeated_s / 300, abs=0.03)
-    assert predicted(asked(absences=(), starts_s=())) == pytest.approx(1.0, abs=0.01)
-    # The work since the last merge goes too, and there is none before the next one.
-    every = asked(every=40, starts_s=(10.5, 10.5))
+    assert predicted(scenario(all_stop=True)) == pytest.approx(0.8 - repeated_s / 300, abs=0.03)
+    assert predicted(scenario(absences=(), starts_s=())) == pytest.approx(1.0, abs=0.01)
+    # Local steps since the last outer step are lost too, and the cluster rejoins only at the next one.
+    every = scenario(every=40, starts_s=(10.5, 10.5))
     assert predicted(every) == pytest.approx(1 - (60 + 2 * 20) / 300 / 3 - 2 / 300, abs=0.03)
 
 
-def test_the_planner_is_asked_about_what_runs() -> None:
+def test_predicted_candidate_matches_the_benchmark() -> None:
     for every in (1, 20):
         sections = settings(3, every).sections
-        assert asked(every=every).way.strategy == sections.get("sync", {"strategy": "allreduce"})["strategy"]
-        assert asked(every=every).way.every == every
+        assert (
+            scenario(every=every).way.strategy == sections.get("sync", {"strategy": "allreduce"})["strategy"]
+        )
+        assert scenario(every=every).way.every == every

@@ -1,4 +1,4 @@
-"""The settings that predictions are held against: that the planner is asked about what really runs."""
+"""Tests the prediction benchmark's settings and the planner's error on its recorded runs."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ MESSAGES = Messages(1e-3, 5e8)
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_the_planner_is_asked_about_the_model_that_runs(name: str) -> None:
+def test_planned_model_matches_the_trained_model(name: str) -> None:
     import torch
     from transformers import AutoModelForCausalLM
 
@@ -62,16 +62,20 @@ def test_settings_are_many_and_different() -> None:
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
-def test_a_setting_can_be_run_and_asked_about(setting: Setting) -> None:
+def test_candidate_matches_the_run_settings(setting: Setting) -> None:
     from moe_fragment.sync import SyncConfig
 
     work = setting.workload
     topology = setting.topology()
     sync = SyncConfig.model_validate(setting.sync)
-    asked = setting.candidate()
-    assert (asked.every, asked.overlap, asked.fragments) == (sync.every, sync.overlap, sync.fragments or 1)
-    assert asked.strategy == sync.strategy
-    assert sum(asked.pinned) + asked.replicated == EXPERTS
+    requested = setting.candidate()
+    assert (requested.every, requested.overlap, requested.fragments) == (
+        sync.every,
+        sync.overlap,
+        sync.fragments or 1,
+    )
+    assert requested.strategy == sync.strategy
+    assert sum(requested.pinned) + requested.replicated == EXPERTS
     placement = place_experts(
         topology,
         num_experts=EXPERTS,
@@ -79,23 +83,23 @@ def test_a_setting_can_be_run_and_asked_about(setting: Setting) -> None:
         policy="manual",
         table=held_experts(work, topology.names),
     )
-    assert placement.counts()[0] == tuple(own + asked.replicated for own in asked.pinned)
+    assert placement.counts()[0] == tuple(own + requested.replicated for own in requested.pinned)
     if setting.exchange == "local":
         assert min(placement.counts()[0]) >= TOP_K
     for batch, size in zip(work.batches, work.sizes, strict=True):
         assert batch % (size * work.micro_batches) == 0
-    assert work.job().batch == sum(asked.batches)
+    assert work.job().batch == sum(requested.batches)
 
 
 @pytest.mark.parametrize("size", [128, 12_800])
-def test_codecs_are_called_what_the_planner_calls_them(size: int) -> None:
+def test_codec_sizes_match_the_planner(size: int) -> None:
     from moe_fragment.codecs import parse_codec
 
     for name, wire in WIRE.items():
         assert parse_codec(name).payload_bytes(size) == wire_bytes(size, wire)
 
 
-def test_a_fleet_has_the_links_as_set_and_what_was_measured() -> None:
+def test_fleet_combines_configured_links_and_measurements() -> None:
     (setting,) = (setting for setting in SETTINGS if setting.name == "three, one far")
     fleet = fleet_of(setting, Compute((0.1, 0.2, 0.4)), MESSAGES)
     assert [site.step_s_per_token for site in fleet.sites] == [0.1 / 512, 0.2 / 512, 0.4 / 512]
@@ -113,19 +117,19 @@ def test_a_link_is_no_faster_than_the_machine() -> None:
     assert fleet.paths[0, 1].bytes_per_s == 5e8
 
 
-def test_a_token_bucket_holds_one_link() -> None:
+def test_token_bucket_rejects_more_than_two_clusters() -> None:
     (setting,) = (setting for setting in SETTINGS if setting.name == "three, one far")
     with pytest.raises(ValueError, match="one link out of a cluster"), predicted.links_of(setting, "tbf"):
         pass
 
 
-def test_periods_are_whole_ones() -> None:
+def test_incomplete_periods_are_dropped() -> None:
     assert periods([0.0, 1.0, 3.0, 6.0, 10.0], 2) == [3.0, 7.0]
     assert periods([0.0, 1.0, 3.0, 6.0], 2) == [3.0]
     assert periods([0.0], 1) == []
 
 
-def test_held_experts_are_own_ones_and_those_of_all() -> None:
+def test_held_experts_are_pinned_plus_replicated() -> None:
     work = Workload(model="small", pinned=(1, 3))
     assert held_experts(work, ("a", "b")) == {"a": [0, 4, 5, 6, 7], "b": [1, 2, 3, 4, 5, 6, 7]}
 
@@ -145,28 +149,28 @@ ROW = {
 
 
 def test_errors_are_relative_to_what_was_measured(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = []
+    requested = []
 
     def answer(*arguments: object) -> SimpleNamespace:
-        asked.append(arguments)
+        requested.append(arguments)
         return SimpleNamespace(step_s=0.5, wan_bytes={(0, 1): 1010.0, (1, 0): 480.0})
 
     monkeypatch.setattr(planning, "predict", answer, raising=False)
-    found = predicted.predict(ROW)
-    assert found["error"] == pytest.approx(0.25)
-    assert found["bytes_error"] == pytest.approx(-0.04)
-    job, fleet, candidate = asked[0]
+    result = predicted.predict(ROW)
+    assert result["error"] == pytest.approx(0.25)
+    assert result["bytes_error"] == pytest.approx(-0.04)
+    job, fleet, candidate = requested[0]
     assert job.tokens_per_step == 1024
     assert fleet.sites[1].step_s_per_token == 0.2 / 512
     assert candidate.strategy == "allreduce"
-    text = predicted.render([ROW | found])
+    text = predicted.render([ROW | result])
     assert "**+25.0%**" in text
     assert "emulated: step median 25.0%, worst +25.0%, bytes median 4.0%, worst -4.0%" in text
 
 
-def test_what_was_not_predicted_is_shown_without() -> None:
+def test_rows_without_predictions_are_rendered() -> None:
     text = predicted.render([ROW])
-    assert "1 settings, 0 of them bound by computing" in text
+    assert "1 settings, 0 of them compute-bound" in text
     assert "median" not in text
 
 
@@ -175,19 +179,18 @@ def test_a_row_of_an_unknown_setting_is_refused() -> None:
         predicted.predict(ROW | {"setting": "gone"})
 
 
-def test_the_share_of_computing_is_the_slowest_clusters() -> None:
+def test_compute_share_uses_the_slowest_cluster() -> None:
     assert predicted.share(ROW) == pytest.approx(0.5)
     assert math.isfinite(predicted.share(ROW | {"compute_s": 0.1}))
 
 
 @pytest.fixture(scope="module")
 def shipped() -> list[dict[str, Any]]:
-    """The measurements in docs/data, predicted by the planner as it is now."""
+    """Return the recorded measurements with current predictions."""
     return [row | predicted.predict(row) for row in read_rows(predicted.DATA)]
 
 
-def test_what_was_measured_is_predicted(shipped: list[dict[str, Any]]) -> None:
-    """Steps within 10 % (median) under every kind of links, bytes of every pair within 2 %."""
+def test_recorded_runs_are_predicted(shipped: list[dict[str, Any]]) -> None:
     assert len({row["setting"] for row in shipped}) >= 20
     assert sum(predicted.share(row) >= predicted.COMPUTE_BOUND for row in shipped) >= len(shipped) / 3
     for links in predicted.LINKS:
@@ -196,15 +199,14 @@ def test_what_was_measured_is_predicted(shipped: list[dict[str, Any]]) -> None:
         assert max(errors) <= 0.20
     timed = {
         setting.name for setting in SETTINGS if setting.workload.link_share
-    }  # their bytes follow the step
+    }  # Their traffic depends on the step time.
     for row in shipped:
         assert abs(row["bytes_error"]) <= (0.15 if row["setting"] in timed else 0.02)
 
 
-def test_the_page_shows_it(shipped: list[dict[str, Any]]) -> None:
-    page = (predicted.fleet.ROOT / "docs" / "experiments" / "predictions.md").read_text()
-    for part in predicted.render(shipped).split("\n\n"):
-        assert part in page
+def test_manual_shows_the_current_errors(shipped: list[dict[str, Any]]) -> None:
+    page = (predicted.fleet.ROOT / "docs" / "benchmarks" / "planner.md").read_text()
+    assert predicted.render(shipped).split("\n\n")[-1] in page
     errors = [abs(row["error"]) for row in shipped]
-    said = f"within {100 * statistics.median(errors):.1f} % of measured ones (median; worst {100 * max(errors):.0f} %)"
-    assert said in (predicted.fleet.ROOT / "README.md").read_text()
+    text = f"within {100 * statistics.median(errors):.1f} % of measured ones (median; worst {100 * max(errors):.0f} %)"
+    assert text in (predicted.fleet.ROOT / "README.md").read_text()

@@ -1,4 +1,4 @@
-"""The relay of `benchmarks.relay`: a queue's arithmetic, and real packets where this process may make namespaces."""
+"""Tests the WAN relay's queue, and real packet delays if network namespaces are available."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ may_make_namespaces = pytest.mark.skipif(
 )
 
 
-def test_packets_wait_for_those_before_them() -> None:
+def test_packets_are_queued_in_order() -> None:
     queue = Queue(Hop(bytes_per_s=1000.0, one_way_s=0.5))
     assert queue.due_s(100, 10.0) == pytest.approx(10.6)
     assert queue.due_s(100, 10.0) == pytest.approx(10.7)
@@ -51,16 +51,16 @@ def test_an_unlimited_link_only_delays() -> None:
 
 @may_make_namespaces
 @pytest.mark.parametrize("buckets", [False, True], ids=["relay", "tbf"])
-def test_packets_really_take_the_time(buckets: bool) -> None:
+def test_real_packets_are_delayed(buckets: bool) -> None:
     rate, one_way_s, size = 2e6, 0.03, 400_000
     hops = {(0, 1): Hop(rate, one_way_s), (1, 0): Hop(rate, one_way_s)}
-    with network(2, hops, buckets=buckets) as found:
-        with inside(found.namespaces[1]):
-            server = socket.create_server((found.addresses[1], 0))
+    with network(2, hops, buckets=buckets) as result:
+        with inside(result.namespaces[1]):
+            server = socket.create_server((result.addresses[1], 0))
         took: list[float] = []
         answering = threading.Thread(target=answer, args=(server, size))
         answering.start()
-        with inside(found.namespaces[0]):
+        with inside(result.namespaces[0]):
             client = socket.create_connection(server.getsockname(), timeout=patient(10.0))
         with client:
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -79,11 +79,11 @@ def test_packets_really_take_the_time(buckets: bool) -> None:
     at_once = LEAST_BURST_BYTES if buckets else 0
     assert large_s >= (size - at_once) / rate + 2 * one_way_s
     left = subprocess.run(["ip", "netns", "list"], check=True, capture_output=True, text=True).stdout
-    assert not any(name in left for name in found.namespaces)
+    assert not any(name in left for name in result.namespaces)
 
 
 def answer(server: socket.socket, size: int) -> None:
-    """One byte back for each of three, then one for `size`."""
+    """Reply with one byte to each of three pings, and once more after `size` bytes."""
     connection, _ = server.accept()
     with connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -103,6 +103,6 @@ def test_a_token_bucket_has_one_rate() -> None:
 
 
 @may_make_namespaces
-def test_a_namespace_that_is_not_there_is_refused() -> None:
+def test_missing_namespace_is_rejected() -> None:
     with pytest.raises(FileNotFoundError), inside("moe-fragment-nowhere"):
         pass

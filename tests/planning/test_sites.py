@@ -1,4 +1,4 @@
-"""A fleet of a topology: what was measured wins, then the topology, then the catalogue; and every figure says which."""
+"""Tests `fleet_of`: measurements override the topology, which overrides the catalogues."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SHIPPED = Path(__file__).parents[2] / "recipes" / "topologies"
 
 
 def topology(cluster: dict[str, Any] | None = None, link: dict[str, Any] | None = None) -> Topology:
-    """Sixteen H100 on two machines, eight A100 on one; ``cluster`` adds to the first."""
+    """Return a topology of 16 H100s and 8 A100s. `cluster` overrides fields of the first cluster."""
     return Topology.from_dict(
         {
             "clusters": [
@@ -40,7 +40,7 @@ def topology(cluster: dict[str, Any] | None = None, link: dict[str, Any] | None 
     )
 
 
-def test_the_catalogue_alone() -> None:
+def test_catalogue_defaults() -> None:
     fleet, notes = fleet_of(topology(), dtype="bf16")
     alpha, beta = fleet.sites
     row = accelerators()["H100-SXM-80"]
@@ -60,8 +60,8 @@ def test_the_catalogue_alone() -> None:
     assert any(
         note.startswith("alpha: 596 TFLOP/s per rank in bf16 (catalogue H100-SXM-80, 75%") for note in notes
     )
-    assert any("unlimited, bandwidth is not given" in note for note in notes)
-    assert any("taken to be free" in note and "alpha to beta, beta to alpha" in note for note in notes)
+    assert any("bandwidth is not given and is assumed to be unlimited" in note for note in notes)
+    assert any("assumed to be free" in note and "alpha to beta, beta to alpha" in note for note in notes)
 
 
 def test_the_topology_wins_over_the_catalogue() -> None:
@@ -90,7 +90,7 @@ def test_the_topology_wins_over_the_catalogue() -> None:
     assert alpha.local_one_way_s == 1e-5
 
 
-def test_what_was_measured_wins() -> None:
+def test_measurements_take_precedence() -> None:
     measured = {"as_of": DAY, "matmul_tflops": 600, "step_s_per_token": 2e-4, "step_model": "OLMoE"}
     fleet, notes = fleet_of(topology({"measured": measured}), dtype="bf16", model="olmoe")
     assert fleet.sites[0].flops == pytest.approx(PRODUCT_SHARE * 600e12)
@@ -107,12 +107,12 @@ def test_a_measurement_in_another_format_is_not_used() -> None:
     fleet, notes = fleet_of(topology({"measured": measured}), dtype="bf16")
     assert fleet.sites[0].flops == pytest.approx(PRODUCT_SHARE * 794.5e12)
     assert fleet.sites[0].step_s_per_token is None
-    assert "alpha: measured in fp16, which says nothing about bf16" in notes
+    assert "alpha: ignoring the fp16 measurement, as the job uses bf16" in notes
     fleet, _ = fleet_of(topology({"measured": measured}), dtype="fp16")
     assert fleet.sites[0].step_s_per_token == 2e-4
 
 
-def test_utilisation_that_somebody_gives_is_of_the_data_sheet() -> None:
+def test_mfu_is_relative_to_the_data_sheet() -> None:
     fleet, _ = fleet_of(topology(), dtype="bf16", mfu=0.5)
     assert (fleet.sites[0].flops, fleet.sites[0].rate) == (0.5 * 989e12, "flat")
     fleet, _ = fleet_of(topology({"accelerator": "l40s"}), dtype="bf16")  # nobody measured its matmul
@@ -120,13 +120,13 @@ def test_utilisation_that_somebody_gives_is_of_the_data_sheet() -> None:
     assert fleet.sites[0].flops_source == "catalogue L40S, 60% of its data sheet in matrix products"
 
 
-def test_a_name_that_is_not_exact_is_said() -> None:
+def test_resolved_alias_is_noted() -> None:
     fleet, notes = fleet_of(topology({"accelerator": "h100"}), dtype="bf16")
     assert fleet.sites[0].accelerator == "H100-SXM-80"
-    assert "alpha: 'h100' is taken to be H100-SXM-80" in notes
+    assert "alpha: 'h100' is assumed to be H100-SXM-80" in notes
 
 
-def test_devices_of_ones_own(tmp_path: Path) -> None:
+def test_custom_accelerators(tmp_path: Path) -> None:
     own = tmp_path / "own.yaml"
     own.write_text(
         "accelerators:\n  Ours:\n    vendor: Acme\n    memory: 32 GB\n    source: us\n"
@@ -139,21 +139,25 @@ def test_devices_of_ones_own(tmp_path: Path) -> None:
     fleet, notes = fleet_of(topology({"accelerator": "abacus", "measured": measured}), dtype="bf16")
     assert fleet.sites[0].flops == pytest.approx(MATMUL_SHARE * 50e12)
     assert fleet.sites[0].memory_bytes == math.inf
-    assert any("unknown accelerator 'abacus'" in note and "only what was measured" in note for note in notes)
-    assert "alpha: memory is taken to be unlimited, because its size is not known" in notes
+    assert any("unknown accelerator 'abacus'" in note and "only its measurements" in note for note in notes)
+    assert "alpha: memory is assumed to be unlimited, because its size is not known" in notes
 
 
 @pytest.mark.parametrize(
-    ("cluster", "dtype", "sentence"),
+    ("cluster", "dtype", "message"),
     [
         ({"accelerator": "v100"}, "bf16", r"accelerator: V100-SXM2-16 of cluster 'alpha' has no bf16 arithm"),
         ({"accelerator": "h1000"}, "bf16", r"accelerator: unknown accelerator 'h1000', did you mean"),
-        ({"accelerator": "gaudi"}, "bf16", r"accelerator: expected one of Gaudi2, Gaudi3, got 'gaudi'"),
-        ({"accelerator": "cpu"}, "bf16", r"measured: expected matmul_tflops or step_s_per_token for cluster"),
+        (
+            {"accelerator": "gaudi"},
+            "bf16",
+            r"accelerator: accelerator 'gaudi' is ambiguous; use one of Gaudi2, Gaudi3",
+        ),
+        ({"accelerator": "cpu"}, "bf16", r"measured: the speed of CPU cluster 'alpha' is unknown"),
         (
             {},
             "fp32",
-            r"measured: expected matmul_tflops in fp32 for cluster 'alpha', because no fp32 rate of",
+            r"measured: the fp32 speed of 'H100-SXM-80' is unknown; set matmul_tflops for cluster 'alpha'",
         ),
         (
             {
@@ -161,12 +165,12 @@ def test_devices_of_ones_own(tmp_path: Path) -> None:
                 "measured": {"as_of": DAY, "step_s_per_token": 1, "step_model": "another"},
             },
             "fp32",
-            r"measured: expected matmul_tflops in fp32 for cluster 'alpha', because no fp32 rate of 'cpu'",
+            r"measured: the fp32 speed of 'cpu' is unknown; set matmul_tflops for cluster 'alpha'",
         ),
     ],
 )
-def test_devices_that_cannot_be_planned(cluster: dict[str, Any], dtype: Any, sentence: str) -> None:
-    with pytest.raises(ConfigError, match=rf"^clusters\[0\].{sentence}"):
+def test_devices_that_cannot_be_planned(cluster: dict[str, Any], dtype: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=rf"^clusters\[0\].{message}"):
         fleet_of(topology(cluster), dtype=dtype, model="ours")
 
 
@@ -177,20 +181,20 @@ def test_a_v100_trains_in_fp16() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
         ({"dtype": "fp8"}, "dtype: expected one of bf16, fp16, fp32, got 'fp8'"),
-        ({"streams": 0}, "streams: expected a whole number of at least 1, got 0"),
-        ({"streams": 1.5}, "streams: expected a whole number of at least 1, got 1.5"),
-        ({"streams": True}, "streams: expected a whole number of at least 1, got True"),
+        ({"streams": 0}, "streams: expected a positive integer, got 0"),
+        ({"streams": 1.5}, "streams: expected a positive integer, got 1.5"),
+        ({"streams": True}, "streams: expected a positive integer, got True"),
         ({"backend": "mpi"}, "backend: expected gloo or nccl, got 'mpi'"),
         ({"mfu": 0}, "mfu: expected more than 0 and at most 1, got 0"),
         ({"mfu": 1.1}, "mfu: expected more than 0 and at most 1, got 1.1"),
         ({"mfu": math.nan}, "mfu: expected more than 0 and at most 1, got nan"),
     ],
 )
-def test_arguments_out_of_range(options: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=f"^{sentence}"):
+def test_arguments_out_of_range(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=f"^{message}"):
         fleet_of(topology(), **{"dtype": "bf16", **options})
 
 
@@ -218,7 +222,7 @@ def test_loss_limits_every_stream() -> None:
     assert path.source == "topology, 4 streams, limited by loss"
 
 
-def test_the_round_trip_is_that_of_both_ways() -> None:
+def test_round_trip_sums_both_directions() -> None:
     there_and_back = Topology.from_dict(
         {
             "clusters": [
@@ -260,20 +264,20 @@ def test_a_measured_rate_is_taken_at_the_nearest_streams_and_the_largest_size(
     assert path.source.startswith(f"measured {DAY}, ")
 
 
-def test_emulated_links_are_as_the_topology_has_them() -> None:
+def test_emulated_links_use_the_configured_values() -> None:
     link = {"measured": MEASURED, "jitter": "1 ms", "network": "ethernet"}
     path = fleet_of(topology({"egress_bandwidth": "1 Gbit/s"}, link), dtype="bf16", emulated=True)[0].paths[
         0, 1
     ]
     assert (path.bytes_per_s, path.one_way_s, path.jitter_s) == (1.25e9, 0.05, 0.001)
-    assert path.message_s == 0.0004  # of the software, which is there in an emulation too
+    assert path.message_s == 0.0004  # Software overhead also applies under emulation.
     lossy = topology(link={"loss": "0.01 %"})
     path = fleet_of(lossy, dtype="bf16", streams=8, emulated=True)[0].paths[0, 1]
     assert path.bytes_per_s == lossy_rate(1e-4, 0.1)
 
 
 @pytest.mark.parametrize(("loss", "rtt_s"), [(1e-4, 0.1), (0.02, 0.001), (0.0, 0.1)])
-def test_loss_costs_what_the_emulation_makes_it_cost(loss: float, rtt_s: float) -> None:
+def test_packet_loss_model_matches_the_emulation(loss: float, rtt_s: float) -> None:
     assert lossy_rate(loss, rtt_s) == emulation.lossy_rate(loss, rtt_s)
 
 
@@ -285,7 +289,7 @@ def test_kinds_of_network_between_sites() -> None:
     assert rates == pytest.approx([0.5 * 1.25e9, 0.95 * 1.25e9, 1.25e9])
 
 
-def test_the_way_out_of_a_cluster_limits_its_paths_only() -> None:
+def test_egress_limit_affects_only_outgoing_paths() -> None:
     fleet = fleet_of(topology({"egress_bandwidth": "1 Mbit/s"}), dtype="bf16")[0]
     assert fleet.paths[0, 1].bytes_per_s == 125e3
     assert fleet.paths[0, 1].source == "egress of alpha"
@@ -330,5 +334,5 @@ def test_one_cluster_is_a_fleet() -> None:
 def test_every_shipped_topology_of_accelerators_can_be_planned() -> None:
     fleet, _ = fleet_of(Topology.load(SHIPPED / "three-regions.yaml"), dtype="bf16")
     assert [site.accelerator for site in fleet.sites] == ["H100-SXM-80", "H100-SXM-80", "A100-SXM-80"]
-    with pytest.raises(ConfigError, match="because nothing is known about 'cpu'"):
+    with pytest.raises(ConfigError, match="the speed of CPU cluster .* is unknown"):
         fleet_of(Topology.load(SHIPPED / "two-local.yaml"), dtype="fp32")

@@ -151,9 +151,9 @@ def test_search_with_a_fully_frozen_trunk() -> None:
     job = make_job(freeze=["embed_tokens", "self_attn", "*norm", "router"])
     job = job.model_copy(update={"optimizer": "muon", "early": True})
     assert count_trainable(job.model).trunk == 0
-    found = plan(job, FLEET)
-    assert found.launched is found.best
-    assert not any(row.candidate.local_parallel for row in found.rows)
+    result = plan(job, FLEET)
+    assert result.best_launchable is result.best
+    assert not any(row.candidate.local_parallel for row in result.rows)
 
 
 def test_a_fully_frozen_stage_is_not_launchable() -> None:

@@ -1,4 +1,4 @@
-"""The catalogues: every shipped row is complete and sane, people's own rows win, bad rows are named."""
+"""Tests the built-in accelerator catalogue, user overrides and validation errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def write(tmp_path: Path, fields: str, name: str = "Ours") -> Path:
     return path
 
 
-def test_what_ships() -> None:
+def test_built_in_entries_are_plausible() -> None:
     rows = accelerators()
     assert len(rows) >= 20
     for name, row in rows.items():
@@ -48,20 +48,20 @@ def test_a_v100_has_no_bf16() -> None:
         row.dense_flops("bf16")
 
 
-def test_own_rows_are_added_and_win(tmp_path: Path) -> None:
-    own = write(tmp_path, "    bf16_dense_tflops: 7\n")
-    assert accelerators(own)["Ours"].dense_flops("bf16") == 7e12
-    assert len(accelerators(own)) == len(accelerators()) + 1
-    own = write(tmp_path, "    bf16_dense_tflops: 7\n", "H100-SXM-80")
-    assert accelerators(own)["H100-SXM-80"].dense_flops("bf16") == 7e12
+def test_user_entries_extend_and_override(tmp_path: Path) -> None:
+    path = write(tmp_path, "    bf16_dense_tflops: 7\n")
+    assert accelerators(path)["Ours"].dense_flops("bf16") == 7e12
+    assert len(accelerators(path)) == len(accelerators()) + 1
+    path = write(tmp_path, "    bf16_dense_tflops: 7\n", "H100-SXM-80")
+    assert accelerators(path)["H100-SXM-80"].dense_flops("bf16") == 7e12
 
 
 @pytest.mark.parametrize(
-    ("fields", "sentence"),
+    ("fields", "message"),
     [
         ("", "bf16_dense_tflops: required"),
-        ("    fp16_dense_tflops: 7\n", "lacks: expected bf16"),
-        ("    bf16_dense_tflops: 7\n    lacks: [bf16]\n", "bf16_dense_tflops: expected nothing"),
+        ("    fp16_dense_tflops: 7\n", "lacks: must list bf16"),
+        ("    bf16_dense_tflops: 7\n    lacks: [bf16]\n", "bf16_dense_tflops: must be omitted"),
         ("    bf16_dense_tflops: 0\n", "bf16_dense_tflops: expected more than 0"),
         ("    bf16_dense_tflops: .nan\n", "bf16_dense_tflops: .*nan"),
         (
@@ -73,13 +73,13 @@ def test_own_rows_are_added_and_win(tmp_path: Path) -> None:
         ("    bf16_dense_tflops: 7\n    price: 2\n", "price: unknown field"),
     ],
 )
-def test_bad_rows(tmp_path: Path, fields: str, sentence: str) -> None:
-    own = write(tmp_path, fields)
-    with pytest.raises(ConfigError, match=rf"^{own}: accelerators.Ours.{sentence}"):
-        accelerators(own)
+def test_invalid_entries_are_rejected(tmp_path: Path, fields: str, message: str) -> None:
+    path = write(tmp_path, fields)
+    with pytest.raises(ConfigError, match=rf"^{path}: accelerators.Ours.{message}"):
+        accelerators(path)
 
 
-def test_files_that_are_no_catalogue(tmp_path: Path) -> None:
+def test_invalid_files_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "own.yaml"
     path.write_text("gpus: {}\n")
     with pytest.raises(ConfigError, match="expected one field, accelerators, got gpus"):

@@ -1,4 +1,4 @@
-"""The catalogue of links: every row usable and dated, both directions right, what ships makes a topology."""
+"""Tests the link catalogue and the topology links generated from it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Topology
 
 
-def own(tmp_path: Path, fields: str) -> Path:
+def write_catalogue(tmp_path: Path, fields: str) -> Path:
     path = tmp_path / "own.yaml"
     path.write_text(
         'links:\n  ours:\n    source: our own ping\n    as_of: "2026-11-30"\n'
@@ -21,7 +21,7 @@ def own(tmp_path: Path, fields: str) -> Path:
     return path
 
 
-def test_what_ships() -> None:
+def test_built_in_entries_are_plausible() -> None:
     rows = links()
     assert len(rows) >= 40
     pairs = [frozenset(row.between) for row in rows.values()]
@@ -45,7 +45,7 @@ def test_directions_differ() -> None:
     assert there.row is back.row
 
 
-def test_the_best_rate_known_is_taken() -> None:
+def test_multi_stream_bandwidth_is_preferred() -> None:
     rows = links()
     europe = find_path(rows, "gcp:europe", "gcp:us")
     assert europe is not None
@@ -58,33 +58,33 @@ def test_the_best_rate_known_is_taken() -> None:
     assert find_path(rows, "gcp:us", "gcp:us") is None
 
 
-def test_own_rows_win(tmp_path: Path) -> None:
-    path = own(tmp_path, "between: [gcp:us, gcp:europe]\nrtt: 90 ms\nsingle_stream: 1 Gbit/s")
-    found = find_path(links(path), "gcp:europe", "gcp:us")
-    assert found is not None
-    assert (found.name, found.bytes_per_s) == ("ours", 125e6)
+def test_user_entries_override(tmp_path: Path) -> None:
+    path = write_catalogue(tmp_path, "between: [gcp:us, gcp:europe]\nrtt: 90 ms\nsingle_stream: 1 Gbit/s")
+    result = find_path(links(path), "gcp:europe", "gcp:us")
+    assert result is not None
+    assert (result.name, result.bytes_per_s) == ("ours", 125e6)
 
 
 @pytest.mark.parametrize(
-    ("fields", "sentence"),
+    ("fields", "message"),
     [
         ("rtt: 9 ms", "between: required, but not given"),
         ("between: [a]\nrtt: 9 ms", "between: .*2"),
         ("between: [a, a]\nrtt: 9 ms", "between: expected two different regions, got 'a' twice"),
-        ("between: [a, b]", "rtt: expected it or usd_per_gb, got neither"),
+        ("between: [a, b]", "rtt: required if usd_per_gb is not given"),
         ("between: [a, b]\nrtt: 9", "rtt: expected a duration with its unit"),
         ("between: [a, b]\nusd_per_gb: -1", "usd_per_gb: expected at least 0"),
         ("between: [a, b]\nusd_per_gb: .nan", "usd_per_gb: .*finite"),
-        ("between: [a, b]\nrtt: 9 ms\nnccl_back: 1 Gbit/s", "nccl: expected it beside nccl_back"),
+        ("between: [a, b]\nrtt: 9 ms\nnccl_back: 1 Gbit/s", "nccl: required if nccl_back is given"),
         ("between: [a, b]\nrtt: 9 ms\nnccl: 0 bit/s", "nccl: expected rates above zero"),
-        ("between: [a, b]\nrtt: 9 ms\nmany_streams: 1 Gbit/s", "streams: expected it beside many_streams"),
-        ("between: [a, b]\nrtt: 9 ms\nstreams: 4", "streams: expected it beside many_streams"),
+        ("between: [a, b]\nrtt: 9 ms\nmany_streams: 1 Gbit/s", "streams: set both streams and many_streams"),
+        ("between: [a, b]\nrtt: 9 ms\nstreams: 4", "streams: set both streams and many_streams"),
         ("between: [a, b]\nrtt: 9 ms\nloss: 1 %", "loss: unknown field"),
     ],
 )
-def test_bad_rows(tmp_path: Path, fields: str, sentence: str) -> None:
-    path = own(tmp_path, fields)
-    with pytest.raises(ConfigError, match=rf"^{path}: links.ours.{sentence}"):
+def test_invalid_entries_are_rejected(tmp_path: Path, fields: str, message: str) -> None:
+    path = write_catalogue(tmp_path, fields)
+    with pytest.raises(ConfigError, match=rf"^{path}: links.ours.{message}"):
         links(path)
 
 
@@ -105,8 +105,10 @@ def test_a_topology_starts_from_the_catalogue() -> None:
     assert fleet.link("oregon", "tokyo").usd_per_gb == 0.02
 
 
-def test_a_pair_nobody_measured_is_named() -> None:
-    with pytest.raises(ConfigError, match="from aws:us-east-1 to moon:base in the catalogue, found none"):
+def test_unknown_region_pair_is_rejected() -> None:
+    with pytest.raises(
+        ConfigError, match="lacks the round-trip time or bandwidth from aws:us-east-1 to moon:base"
+    ):
         topology_links({"a": "aws:us-east-1", "b": "moon:base"})
     with pytest.raises(ConfigError, match="measure the link from 'a' to 'b'"):  # a price, but no rate
         topology_links({"a": "aws:us-west-1", "b": "aws:us-west-2"})

@@ -1,4 +1,4 @@
-"""Names of accelerators as people write them."""
+"""Tests name lookup in the accelerator and model catalogues."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ from moe_fragment.planning.catalogue.models import find_model
         ("rtx4090", "RTX-4090"),
     ],
 )
-def test_found(name: str, row: str) -> None:
+def test_accelerator_name_is_resolved(name: str, row: str) -> None:
     assert find_accelerator(accelerators(), name) == row
 
 
 @pytest.mark.parametrize(
-    ("name", "sentence"),
+    ("name", "message"),
     [
-        ("gaudi", "expected one of Gaudi2, Gaudi3, got 'gaudi', which may be any of them"),
+        ("gaudi", "'gaudi' is ambiguous; use one of Gaudi2, Gaudi3"),
         ("h1000", "unknown accelerator 'h1000', did you mean 'H100-SXM-80'"),
         ("L4OS", "unknown accelerator 'L4OS', did you mean 'L40S'"),
         ("abacus", "unknown accelerator 'abacus', expected one of V100-SXM2-16, "),
         ("-", "unknown accelerator '-', expected one of V100-SXM2-16, "),
     ],
 )
-def test_not_found(name: str, sentence: str) -> None:
-    with pytest.raises(ValueError, match=sentence):
+def test_unknown_or_ambiguous_name_is_rejected(name: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         find_accelerator(accelerators(), name)
 
 
@@ -50,7 +50,7 @@ def test_every_row_is_found_by_its_own_name_and_aliases() -> None:
             assert find_accelerator(rows, spelling) == name
 
 
-def test_an_alias_of_ones_own_wins(tmp_path: Path) -> None:
+def test_user_alias_overrides(tmp_path: Path) -> None:
     path = tmp_path / "own.yaml"
     path.write_text(
         "accelerators:\n  Ours:\n    vendor: Acme\n    memory: 32 GB\n    source: us\n"
@@ -69,7 +69,7 @@ def test_matmul_rates() -> None:
 
 
 @pytest.mark.parametrize("name", ["Mixtral-8x7B", "mixtral-8x7b", "mistralai/Mixtral-8x7B"])
-def test_models_are_found_whatever_their_case_and_publisher(name: str) -> None:
+def test_model_lookup_ignores_case_and_publisher(name: str) -> None:
     assert find_model(models(), name) == "Mixtral-8x7B"
-    with pytest.raises(ValueError, match="expected a model of the catalogue"):
+    with pytest.raises(ValueError, match="expected a model from the catalogue"):
         find_model(models(), f"{name}-instruct")

@@ -1,4 +1,4 @@
-"""Case files: every kind evaluated, bad input named, and the command around it."""
+"""Tests `plan --check`: every kind of case, validation errors and the output."""
 
 from __future__ import annotations
 
@@ -95,8 +95,7 @@ def write(tmp_path: Path, *cases: Any) -> Path:
     return path
 
 
-# Unusual, and right all the same: fields left out that have a usual value, whole numbers with a point, null, capitals,
-# short names, and fields that only matter to another strategy.
+# Unusual but valid inputs: omitted defaults, integral floats, nulls, capitals, aliases and irrelevant fields.
 ODD: list[tuple[str, dict[str, Any], dict[str, float], Any]] = [
     ("all_reduce", {"nodes": 8.0, "bytes": 134217728, "gbps": 1, "delay_ms": None}, {"time_s": 1.895}, "1%"),
     ("all_reduce", {**LINK, "backend": "NCCL", "nodes": 1}, {"time_s": 0}, 0.1),
@@ -143,8 +142,8 @@ def test_a_bad_case_does_not_hide_the_others(tmp_path: Path) -> None:
     path = write(tmp_path, 3, bad, good, twice)
     outcomes = check_file(path)
     assert [outcome.passed for outcome in outcomes] == [False, False, True, False]
-    found = as_json(outcomes)
-    assert found["cases"][1] == {
+    result = as_json(outcomes)
+    assert result["cases"][1] == {
         "id": "negative",
         "kind": "tcp",
         "predicted": {},
@@ -152,10 +151,10 @@ def test_a_bad_case_does_not_hide_the_others(tmp_path: Path) -> None:
         "error": None,
         "passed": False,
     }
-    assert found["problems"] == {
+    assert result["problems"] == {
         "cases[0]": f"{path}: cases[0]: expected a mapping of fields, got 3",
         "negative": f"{path}: case 'negative': inputs.rtt_ms: expected at least 0.0, got -1",
-        "one": f"{path}: case 'one': id: expected a name of its own, but an earlier case has it",
+        "one": f"{path}: case 'one': id: an earlier case has the same id; use a unique one",
     }
     console = Console(file=io.StringIO(), width=140)
     print_check(outcomes, console)
@@ -163,11 +162,11 @@ def test_a_bad_case_does_not_hide_the_others(tmp_path: Path) -> None:
     assert "Not evaluated" in console.file.getvalue()
 
 
-def test_every_kind_is_tried_here() -> None:
+def test_every_kind_is_covered() -> None:
     assert {kind for kind, *_ in GOOD} == set(KINDS)
 
 
-def test_good_cases_pass_and_one_that_misses_says_by_how_much(tmp_path: Path) -> None:
+def test_passing_cases_and_the_error_of_a_miss(tmp_path: Path) -> None:
     cases = [case(*good, name=f"case-{index}") for index, good in enumerate(GOOD)]
     cases.append(
         case("bubble", {"stages": 2, "microbatches": 1, "schedule": "gpipe"}, {"fraction": 0.4}, "1%", "off")
@@ -175,13 +174,13 @@ def test_good_cases_pass_and_one_that_misses_says_by_how_much(tmp_path: Path) ->
     outcomes = check_file(write(tmp_path, *cases))
     assert [outcome.case.id for outcome in outcomes if not outcome.passed] == ["off"]
     assert outcomes[-1].error == pytest.approx(0.25)
-    found = as_json(outcomes)["cases"]
-    assert [set(entry) for entry in found] == [
+    result = as_json(outcomes)["cases"]
+    assert [set(entry) for entry in result] == [
         {"id", "kind", "predicted", "expected", "error", "passed"} for _ in cases
     ]
-    assert found[-1]["predicted"] == {"fraction": 0.5}
-    assert found[-1]["expected"] == {"fraction": 0.4}
-    json.dumps(found, allow_nan=False)
+    assert result[-1]["predicted"] == {"fraction": 0.5}
+    assert result[-1]["expected"] == {"fraction": 0.4}
+    json.dumps(result, allow_nan=False)
     assert as_json(outcomes)["kinds"]["bubble"] == {"passed": 2, "total": 3}
 
 
@@ -234,7 +233,7 @@ def test_the_table_counts_by_kind(tmp_path: Path) -> None:
         assert piece in text, piece
 
 
-def test_a_case_is_a_line_of_80_columns_and_a_mistake_is_said_once(tmp_path: Path) -> None:
+def test_table_fits_80_columns_and_groups_repeated_errors(tmp_path: Path) -> None:
     wrong = [case("tcp", {"rtt": 5}, {"gbps": 1}, "1%", f"wrong-{index}") for index in range(74)]
     console = Console(file=io.StringIO(), width=80)
     print_check(check_file(write(tmp_path, case(*GOOD[6], name="t4-1B-DP-0.5"), *wrong)), console)
@@ -243,7 +242,7 @@ def test_a_case_is_a_line_of_80_columns_and_a_mistake_is_said_once(tmp_path: Pat
     line = next(line for line in text.splitlines() if line.startswith("t4-1B-DP-0.5")).split()
     assert (line[2], line[-1]) == ("86.8", "pass")
     assert text.count("Not evaluated") == 1
-    assert "and 73 more alike" in " ".join(text.split())
+    assert "and 73 similar" in " ".join(text.split())
 
 
 BAD: list[tuple[dict[str, Any], str]] = [
@@ -267,13 +266,13 @@ BAD: list[tuple[dict[str, Any], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("change", "sentence"), BAD)
-def test_bad_cases_are_named(tmp_path: Path, change: dict[str, Any], sentence: str) -> None:
+@pytest.mark.parametrize(("change", "message"), BAD)
+def test_errors_name_the_case_and_field(tmp_path: Path, change: dict[str, Any], message: str) -> None:
     bad = case(*GOOD[0], name="one")
     for key, value in change.items():
         bad[key] = bad[key] | value if isinstance(value, dict) and value and key == "inputs" else value
     path = write(tmp_path, bad)
-    with pytest.raises(ConfigError, match=rf"^{path}: case 'one': {sentence}"):
+    with pytest.raises(ConfigError, match=rf"^{path}: case 'one': {message}"):
         check_file(path)
 
 
@@ -281,7 +280,7 @@ PLAN = {**TABLE_4, "target_utilisation": 0.5}
 
 
 @pytest.mark.parametrize(
-    ("kind", "inputs", "expected", "sentence"),
+    ("kind", "inputs", "expected", "message"),
     [
         (
             "training_cost",
@@ -293,19 +292,19 @@ PLAN = {**TABLE_4, "target_utilisation": 0.5}
         ("training_cost", {"gpu_hours": 1, "gpu": "H100-NVL"}, "usd", "usd_per_gpu_hour: required, because"),
         ("training_cost", {"gpu_hours": 1, "usd_per_gpu_hour": 2}, "days", "gpus: required"),
         ("training_cost", {}, "gpu_hours", "tokens: required"),
-        ("training_cost", {"tokens": 1}, "gpu_hours", "active_params: expected it or model"),
+        ("training_cost", {"tokens": 1}, "gpu_hours", "active_params: set exactly one of"),
         (
             "training_cost",
             {"tokens": 1, "active_params": 1},
             "gpu_hours",
-            "tflops_per_gpu: expected it or mfu",
+            "tflops_per_gpu: set exactly one of",
         ),
         ("training_cost", {"tokens": 1, "active_params": 1, "mfu": 0.4}, "gpu_hours", "gpu: required"),
         (
             "training_cost",
             {"tokens": 1, "active_params": 1, "tflops_per_gpu": 1, "seq": 1},
             "usd",
-            "seq: expected nothing",
+            "seq: has no effect",
         ),
         (
             "training_cost",
@@ -314,7 +313,7 @@ PLAN = {**TABLE_4, "target_utilisation": 0.5}
             "gpu: 'V100-SXM2-16' has no bf16",
         ),
         ("throughput", {**STEP, "gpu": "H1000"}, "mfu", "gpu: unknown accelerator 'H1000', did you mean"),
-        ("throughput", {**STEP, "model": "GPT-9"}, "mfu", "model: expected a model of the catalogue"),
+        ("throughput", {**STEP, "model": "GPT-9"}, "mfu", "model: expected a model from the catalogue"),
         ("parameters", {"config": {"hidden_size": 4}}, "total", "config.num_layers: required"),
         ("parameters", {"config": {"model_type": "mixtral"}}, "total", "config: hidden_size: required"),
         ("utilisation", {**PLAN, "strategy": "streaming"}, "gbps", "fragment_layers: required"),
@@ -324,7 +323,7 @@ PLAN = {**TABLE_4, "target_utilisation": 0.5}
             "gbps",
             "sync_every: required",
         ),
-        ("utilisation", {**PLAN, "gbps": 3}, "gbps", "target_utilisation: expected it or gbps"),
+        ("utilisation", {**PLAN, "gbps": 3}, "gbps", "target_utilisation: set exactly one of"),
         (
             "utilisation",
             {**PLAN, "target_utilisation": 1},
@@ -342,18 +341,18 @@ PLAN = {**TABLE_4, "target_utilisation": 0.5}
     ],
 )
 def test_inputs_that_contradict_each_other(
-    tmp_path: Path, kind: str, inputs: dict[str, Any], expected: str, sentence: str
+    tmp_path: Path, kind: str, inputs: dict[str, Any], expected: str, message: str
 ) -> None:
     path = write(tmp_path, case(kind, inputs, {expected: 1}, "1%"))
     with pytest.raises(ConfigError) as refused:
         check_file(path)
     assert str(refused.value).startswith(f"{path}: case 'one': inputs")
-    assert sentence in str(refused.value)
+    assert message in str(refused.value)
     assert "\n" not in str(refused.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "message"),
     [
         ("", "line 1, column 1: not valid JSON"),
         ("[]", "cases: expected a mapping with a list of cases"),
@@ -365,14 +364,14 @@ def test_inputs_that_contradict_each_other(
         ("[" * 100_000, "nested too deeply, the limit is 32 levels"),
     ],
 )
-def test_files_that_are_no_case_files(tmp_path: Path, text: str, sentence: str) -> None:
+def test_malformed_case_files_are_rejected(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "cases.json"
     path.write_text(text)
-    with pytest.raises(ConfigError, match=rf"^{path}: {sentence}"):
+    with pytest.raises(ConfigError, match=rf"^{path}: {message}"):
         check_file(path)
 
 
-def test_other_bad_files(tmp_path: Path) -> None:
+def test_unreadable_files_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no such file"):
         check_file(tmp_path / "none.json")
     with pytest.raises(ConfigError, match="cannot be read"):
@@ -389,7 +388,7 @@ def command(words: list[str], monkeypatch: pytest.MonkeyPatch) -> int | str | No
     return ended.value.code
 
 
-def test_the_command(
+def test_check_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     missed = case(

@@ -1,4 +1,4 @@
-"""Tolerances: what each form allows, and forms that are none."""
+"""Tests parsing and applying the tolerances of case files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from moe_fragment.planning.check.tolerance import Ranking, parse_tolerance
         ("2 cells of logspace(-1,3,50)", 10.985, [7.6, 15.9], [0, -1]),
     ],
 )
-def test_what_is_allowed(text: str, expected: float, right: list[float], wrong: list[float]) -> None:
+def test_tolerance_bounds(text: str, expected: float, right: list[float], wrong: list[float]) -> None:
     tolerance = parse_tolerance(text)
     for value in right:
         assert tolerance.holds(value, expected, first=True), value
@@ -27,13 +27,13 @@ def test_what_is_allowed(text: str, expected: float, right: list[float], wrong: 
         assert not tolerance.holds(value, expected, first=True), value
 
 
-def test_an_interval_is_about_the_first_value() -> None:
+def test_interval_applies_to_the_first_value() -> None:
     interval = parse_tolerance("[1,2]")
     assert interval.holds(1000.5, 1000, first=False)
     assert not interval.holds(1.5, 1000, first=False)
 
 
-def test_predictions_go_up_to_the_next_point_of_a_grid() -> None:
+def test_predictions_round_up_to_the_grid() -> None:
     cells = parse_tolerance("1 cell of logspace(0,2,3)")
     assert cells.comparable(10.0000001) == pytest.approx(10)
     assert cells.comparable(11) == pytest.approx(100)
@@ -41,7 +41,7 @@ def test_predictions_go_up_to_the_next_point_of_a_grid() -> None:
     assert cells.comparable(1234) == 1234  # beyond the grid
 
 
-def test_a_ranking_is_decided_elsewhere() -> None:
+def test_ranking_is_parsed() -> None:
     assert isinstance(parse_tolerance("ranking"), Ranking)
 
 
@@ -61,6 +61,6 @@ def test_a_ranking_is_decided_elsewhere() -> None:
         "1 cell of logspace(0,1,1)",
     ],
 )
-def test_what_is_no_tolerance(text: object) -> None:
+def test_invalid_tolerances_are_rejected(text: object) -> None:
     with pytest.raises(ValueError, match="expected a percentage"):
         parse_tolerance(text)

@@ -1,4 +1,4 @@
-"""Collectives: measured figures that no constant was fitted on, and what must hold for any."""
+"""Tests the all-reduce models against held-out measurements and for monotonicity."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ def test_rings_over_delayed_links(
 
 
 def test_a_small_vector_costs_gloo_round_trips() -> None:
-    """Two pieces for each of the n - 1 hops, twice: a kilobyte on a link that is fast but 20 ms long."""
+    """One kilobyte on a fast link with 20 ms latency takes 2 (n - 1) round trips."""
     for count in (2, 3, 8):
         assert ring_time("gloo", 1024, count, GBPS, 0.02) == pytest.approx(2 * (count - 1) * 0.04, rel=0.01)
 
 
-def test_a_slow_link_hides_gloos_round_trips_but_between_two_nodes() -> None:
+def test_slow_link_hides_gloo_latency_except_with_two_nodes() -> None:
     size, rate, one_way_s = 2**30, 1e6, 0.01
     added = {
         count: ring_time("gloo", size, count, rate, one_way_s) - ring_time("gloo", size, count, rate, 0)
@@ -95,14 +95,14 @@ def test_hierarchy_of_b200(mib: int, bus_gb_per_s: float) -> None:
     assert hierarchical_time(mib * 2**20, 4, 8, 900e9, 50e9) == pytest.approx(measured, rel=0.15)
 
 
-def test_what_crosses_sites_does_not_depend_on_the_accelerators_of_a_site() -> None:
+def test_inter_node_bytes_are_independent_of_gpus_per_node() -> None:
     for gpus in (1, 4, 8):
         assert gpus * hierarchical_wan_bytes(2**32, 4, gpus) == pytest.approx(ring_bytes(2**32, 4))
 
 
 @backends
 def test_a_hierarchy_of_one_tier_is_a_ring(backend: Backend) -> None:
-    """Rates are of payload here, of the wire there."""
+    """`hierarchical_time` takes payload rates, whereas `ring_time` takes wire rates."""
     size, fast, slow, one_way_s = 2**28, 4e8, 1e7, 0.02
     tiers = {"backend": backend, "one_way_s": one_way_s}
     one_node = hierarchical_time(size, 1, 8, fast, slow, **tiers)
@@ -120,18 +120,18 @@ def test_hierarchies_are_monotone(
     def time(size: float = size, count: int = count, inter: float = rate, delay: float = delay) -> float:
         return hierarchical_time(size, count, gpus, 1e9, inter, backend=backend, one_way_s=delay)
 
-    found = time()
-    assert found >= hierarchical_wan_bytes(size, count, gpus) / rate
-    assert time(size=size * factor) >= found
-    assert time(count=count + 1) >= found
-    assert time(delay=delay * factor) >= found
-    assert time(inter=rate * factor) <= found
+    result = time()
+    assert result >= hierarchical_wan_bytes(size, count, gpus) / rate
+    assert time(size=size * factor) >= result
+    assert time(count=count + 1) >= result
+    assert time(delay=delay * factor) >= result
+    assert time(inter=rate * factor) <= result
 
 
 @pytest.mark.parametrize(
     ("count", "gbps", "delay_ms"), [(4, 5, 1), (4, 2, 5), (4, 1, 10), (8, 5, 1), (8, 2, 5), (8, 1, 10)]
 )
-def test_order_of_the_ways_to_sync_copies(count: int, gbps: float, delay_ms: float) -> None:
+def test_sync_methods_rank_as_published(count: int, gbps: float, delay_ms: float) -> None:
     # tc_cluster_setting, results/Simulate_DP.md, 256 MB: in all six settings all-reduce, sharded, central.
     link = 256e6, count, gbps * GBPS, delay_ms / 1e3
     ring, sharded, central = (
@@ -141,8 +141,8 @@ def test_order_of_the_ways_to_sync_copies(count: int, gbps: float, delay_ms: flo
 
 
 @pytest.mark.parametrize(("count", "megabytes"), [(4, 256), (8, 256), (4, 1024)])
-def test_a_long_way_costs_a_ring_most(count: int, megabytes: int) -> None:
-    """The same table at 50 ms: a ring waits for its window. Seconds of the row it was fitted on, and of the others."""
+def test_high_latency_slows_the_ring_most(count: int, megabytes: int) -> None:
+    """At 50 ms the ring is window-limited. Only the first case was used for fitting."""
     measured = {(4, 256): 7.57, (8, 256): 8.27, (4, 1024): 29.83}[count, megabytes]
     link = megabytes * 1e6, count, GBPS, 0.05
     ring, sharded, central = (

@@ -1,4 +1,4 @@
-"""Compute seconds and a cluster's own collectives: parts that add up, limits, and what cannot be."""
+"""Tests the compute-time and intra-cluster communication models."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from moe_fragment.schema import FieldError
 
 CATALOGUE = models()
 MIXTRAL = CATALOGUE["Mixtral-8x7B"].shape
-HERE = Site(
+SITE = Site(
     name="here",
     ranks=16,
     accelerator="gpu",
@@ -48,7 +48,7 @@ def job(name: str = "Mixtral-8x7B", *, checkpointing: bool = False) -> Job:
 
 
 def whole_s(found: LayerTimes, asked: Job, tokens: float) -> float:
-    """Seconds of the whole model."""
+    """Return the forward plus backward time of the whole model."""
     shape = asked.model
     sparse = shape.num_layers - shape.dense_layers
     return found.stage_s(dense=shape.dense_layers, sparse=sparse, rows=tokens * shape.top_k, ends=True)
@@ -56,46 +56,46 @@ def whole_s(found: LayerTimes, asked: Job, tokens: float) -> float:
 
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_parts_add_up_to_the_training_flops(name: str) -> None:
-    asked, tokens = job(name), 8192
-    whole = whole_s(layer_times(asked, HERE, tokens=tokens), asked, tokens) * HERE.flops
-    assert whole == pytest.approx(tokens * training_flops_per_token(asked.model, 4096), rel=1e-12)
+    requested, tokens = job(name), 8192
+    whole = whole_s(layer_times(requested, SITE, tokens=tokens), requested, tokens) * SITE.flops
+    assert whole == pytest.approx(tokens * training_flops_per_token(requested.model, 4096), rel=1e-12)
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
 @pytest.mark.parametrize("checkpointing", [False, True])
-def test_a_measured_step_is_met(name: str, checkpointing: bool) -> None:
-    asked, tokens = job(name, checkpointing=checkpointing), 5000.0
-    found = layer_times(asked, replace(HERE, step_s_per_token=3e-5), tokens=tokens)
-    assert whole_s(found, asked, tokens) == pytest.approx(tokens * 3e-5, rel=1e-12)
+def test_measured_step_time_is_reproduced(name: str, checkpointing: bool) -> None:
+    requested, tokens = job(name, checkpointing=checkpointing), 5000.0
+    result = layer_times(requested, replace(SITE, step_s_per_token=3e-5), tokens=tokens)
+    assert whole_s(result, requested, tokens) == pytest.approx(tokens * 3e-5, rel=1e-12)
 
 
-def test_matrices_cost_the_same_three_times_and_scores_have_no_parameters() -> None:
-    found = layer_times(job(), HERE, tokens=4096)
-    for matrices in (found.expert_row, found.ends):
+def test_forward_dgrad_and_wgrad_costs() -> None:
+    result = layer_times(job(), SITE, tokens=4096)
+    for matrices in (result.expert_row, result.ends):
         assert matrices.forward_s == matrices.activations_s == matrices.parameters_s > 0
-    scores = attention_flops_per_token(MIXTRAL, 4096) / 3 / 32 * 4096 / HERE.flops
-    forward, activations, parameters = found.trunk
+    scores = attention_flops_per_token(MIXTRAL, 4096) / 3 / 32 * 4096 / SITE.flops
+    forward, activations, parameters = result.trunk
     assert forward - parameters == pytest.approx(scores)
     assert activations - parameters == pytest.approx(2 * scores)
 
 
 def test_checkpointing_costs_a_forward_of_the_layers() -> None:
-    once, again = (layer_times(job(checkpointing=on), HERE, tokens=1) for on in (False, True))
+    once, again = (layer_times(job(checkpointing=on), SITE, tokens=1) for on in (False, True))
     layer = {"dense": 0, "sparse": 1, "rows": 2}
     forward = once.trunk.forward_s + 2 * once.expert_row.forward_s
     assert again.stage_s(**layer, ends=True) - once.stage_s(**layer, ends=True) == pytest.approx(forward)
 
 
 def test_optimizer_is_bound_by_memory() -> None:
-    found = layer_times(job(), HERE, tokens=0, updated_parameters=3e9)
-    assert found.optimizer_s == pytest.approx(30 * 3e9 / 3e12)
-    assert sum(found.trunk) == sum(found.ends) == 0
-    unknown = replace(HERE, memory_bytes_per_s=math.inf)
+    result = layer_times(job(), SITE, tokens=0, updated_parameters=3e9)
+    assert result.optimizer_s == pytest.approx(30 * 3e9 / 3e12)
+    assert sum(result.trunk) == sum(result.ends) == 0
+    unknown = replace(SITE, memory_bytes_per_s=math.inf)
     assert layer_times(job(), unknown, tokens=0, updated_parameters=3e9).optimizer_s == 0
 
 
-def test_muon_multiplies_matrices_in_each_step() -> None:
-    """Of a model of nothing but square matrices: 30 FLOPs for each row, by `torch.utils.flop_counter`."""
+def test_muon_flops_match_the_flop_counter() -> None:
+    """For square matrices of width n, orthogonalization costs 30 n FLOPs per parameter."""
     import torch
     from torch.utils.flop_counter import FlopCounterMode
 
@@ -114,9 +114,9 @@ def test_muon_multiplies_matrices_in_each_step() -> None:
     with FlopCounterMode(display=False) as counter:
         directions(torch.zeros(7, width, width))
     assert orthogonalization_flops(shape) * 7 * width**2 == pytest.approx(counter.get_total_flops(), rel=0.02)
-    asked = Job(model=shape, sequence_length=1, batch=1, optimizer="muon")
-    more = layer_times(asked, HERE, tokens=0, updated_parameters=3e9).optimizer_s - 30 * 3e9 / 3e12
-    assert more == pytest.approx(orthogonalization_flops(shape) * 3e9 / HERE.flops)
+    requested = Job(model=shape, sequence_length=1, batch=1, optimizer="muon")
+    more = layer_times(requested, SITE, tokens=0, updated_parameters=3e9).optimizer_s - 30 * 3e9 / 3e12
+    assert more == pytest.approx(orthogonalization_flops(shape) * 3e9 / SITE.flops)
 
 
 @pytest.mark.parametrize(
@@ -133,25 +133,27 @@ def test_muon_multiplies_matrices_in_each_step() -> None:
         ({"step_s_per_token": math.nan}, {"tokens": 1.0}, "step_s_per_token"),
     ],
 )
-def test_compute_that_cannot_be(changes: dict[str, Any], arguments: dict[str, float], field: str) -> None:
+def test_invalid_compute_inputs_are_rejected(
+    changes: dict[str, Any], arguments: dict[str, float], field: str
+) -> None:
     with pytest.raises(FieldError, match=f"^{field}: expected"):
-        layer_times(job(), replace(HERE, **changes), **arguments)
+        layer_times(job(), replace(SITE, **changes), **arguments)
 
 
-def collectives(where: Site = HERE, **changes: Any) -> LocalTimes:
+def collectives(where: Site = SITE, **changes: Any) -> LocalTimes:
     candidate = replace(Candidate(strategy="allreduce", batches=(64,), pinned=(8,)), **changes)
     return local_collectives(job(), where, candidate, experts_held=8, cluster=0)
 
 
 def test_zero_1_reduces_once_and_gathers() -> None:
-    found, total = collectives(), count(MIXTRAL).total
+    result, total = collectives(), count(MIXTRAL).total
     inside, across = 2 * 7 / 8 / 4e11, 2 * 1 / 2 / 8 / 5e10
     latency = FABRIC_LATENCY_S + NCCL_DELAYS * 1e-5
-    assert found.reduce_s == pytest.approx(4 * total * (inside + across) + latency)
-    assert found.gather_s == pytest.approx((2 * total * (inside + across) + latency) / 2)
-    assert found.exposed_share == 1
-    assert found.exposed_s(1e9) == pytest.approx(found.reduce_s + found.gather_s)
-    assert found.stage_s == found.experts_s == 0
+    assert result.reduce_s == pytest.approx(4 * total * (inside + across) + latency)
+    assert result.gather_s == pytest.approx((2 * total * (inside + across) + latency) / 2)
+    assert result.exposed_share == 1
+    assert result.exposed_s(1e9) == pytest.approx(result.reduce_s + result.gather_s)
+    assert result.stage_s == result.experts_s == 0
 
 
 def test_other_zero_stages() -> None:
@@ -165,32 +167,32 @@ def test_other_zero_stages() -> None:
 
 
 def test_zero_3_hides_behind_compute_if_there_is_enough() -> None:
-    found = collectives(zero=3)
-    whole = found.reduce_s + found.gather_s
-    assert found.exposed_s(1e9) == pytest.approx(whole / 4)
-    assert found.exposed_s(0) == whole
-    assert found.exposed_s(whole / 2) == pytest.approx(whole / 2)
+    result = collectives(zero=3)
+    whole = result.reduce_s + result.gather_s
+    assert result.exposed_s(1e9) == pytest.approx(whole / 4)
+    assert result.exposed_s(0) == whole
+    assert result.exposed_s(whole / 2) == pytest.approx(whole / 2)
 
 
 def test_a_pipeline_passes_hidden_vectors() -> None:
-    found = collectives(stages=2, micro_batches=4)
+    result = collectives(stages=2, micro_batches=4)
     tokens = 2 * 4096
-    assert found.stage_s == pytest.approx(tokens * 4096 * 2 / 5e10 + 1e-5)
-    within = collectives(replace(HERE, ranks=8), stages=2, micro_batches=4)
+    assert result.stage_s == pytest.approx(tokens * 4096 * 2 / 5e10 + 1e-5)
+    within = collectives(replace(SITE, ranks=8), stages=2, micro_batches=4)
     assert within.stage_s == pytest.approx(2 * tokens * 4096 * 2 / 4e11)  # as many sequences on fewer ranks
-    assert found.reduce_s < collectives().reduce_s
+    assert result.reduce_s < collectives().reduce_s
 
 
-def test_spread_experts_travel_and_are_not_reduced() -> None:
-    found, tokens = collectives(local_parallel=True), 4 * 4096
-    assert found.reduce_s < 0.1 * collectives().reduce_s
+def test_expert_parallelism_replaces_reduction_with_all_to_all() -> None:
+    result, tokens = collectives(local_parallel=True), 4 * 4096
+    assert result.reduce_s < 0.1 * collectives().reduce_s
     each = 2 / 8 * tokens * 4096 * 2  # two of eight experts; a rank has one
     way = each * (7 / 4e11 + 8 / 5e10)
-    assert found.experts_s == pytest.approx(2 * way + 3 * (FABRIC_LATENCY_S / 2 + 1e-5))
+    assert result.experts_s == pytest.approx(2 * way + 3 * (FABRIC_LATENCY_S / 2 + 1e-5))
 
 
-def test_one_rank_says_nothing() -> None:
-    lone = collectives(replace(HERE, ranks=1), local_parallel=True, zero=3)
+def test_single_rank_has_no_communication() -> None:
+    lone = collectives(replace(SITE, ranks=1), local_parallel=True, zero=3)
     assert (lone.reduce_s, lone.gather_s, lone.stage_s, lone.experts_s) == (0, 0, 0, 0)
 
 
@@ -202,42 +204,41 @@ def test_one_rank_says_nothing() -> None:
         ({"ranks_per_node": 0}, "ranks_per_node"),
     ],
 )
-def test_sites_that_cannot_be(changes: dict[str, Any], field: str) -> None:
+def test_invalid_sites_are_rejected(changes: dict[str, Any], field: str) -> None:
     with pytest.raises(FieldError, match=f"^{field}: expected"):
-        collectives(replace(HERE, **changes))
+        collectives(replace(SITE, **changes))
 
 
 @pytest.mark.parametrize("share", [-0.1, 1.1, math.nan])
-def test_shares_that_cannot_be(share: float) -> None:
+def test_invalid_exposed_shares_are_rejected(share: float) -> None:
     candidate = Candidate(strategy="allreduce", batches=(64,), pinned=(8,))
     with pytest.raises(FieldError, match=r"^zero3_exposed: expected"):
-        local_collectives(job(), HERE, candidate, experts_held=8, cluster=0, zero3_exposed=share)
+        local_collectives(job(), SITE, candidate, experts_held=8, cluster=0, zero3_exposed=share)
 
 
 def test_fetched_weights_reach_all_ranks() -> None:
-    """However few experts a cluster holds, under ZeRO-3 its ranks gather all of them. Nothing hides that for those that
-    are fetched, and each rank gets all of them also where the cluster's own are spread."""
+    """Fetched experts are gathered on every rank without overlap, with or without expert parallelism."""
     ways = {"exchange": "weights", "batches": (32, 32), "zero": 3, "micro_batches": 4}
 
-    def of(held: int, **changes: Any) -> LocalTimes:
+    def times_for(held: int, **changes: Any) -> LocalTimes:
         candidate = Candidate(strategy="allreduce", pinned=(held, 8 - held), **ways, **changes)
         recomputed = job().model_copy(update={"activation_checkpointing": True})
-        return local_collectives(recomputed, HERE, candidate, experts_held=held, cluster=0)
+        return local_collectives(recomputed, SITE, candidate, experts_held=held, cluster=0)
 
-    def whole_s(found: LocalTimes) -> float:
-        return found.reduce_s + found.gather_s + found.fetched_s
+    def whole_s(result: LocalTimes) -> float:
+        return result.reduce_s + result.gather_s + result.fetched_s
 
-    everything = of(8)
+    everything = times_for(8)
     assert everything.fetched_s == 0
-    assert of(2).fetched_s > of(4).fetched_s > 0.2 * whole_s(everything)
-    # Those fetched are gathered by themselves, which doubles the delays.
-    assert whole_s(of(2)) == pytest.approx(whole_s(everything), rel=0.03)
-    assert of(4).exposed_s(1e3) > of(4).fetched_s
-    assert of(4, exchange_every=10).fetched_s == pytest.approx(of(4).fetched_s / 10)
-    assert of(2, local_parallel=True).fetched_s == of(2).fetched_s
+    assert times_for(2).fetched_s > times_for(4).fetched_s > 0.2 * whole_s(everything)
+    # Fetched experts are gathered separately, which doubles the latency.
+    assert whole_s(times_for(2)) == pytest.approx(whole_s(everything), rel=0.03)
+    assert times_for(4).exposed_s(1e3) > times_for(4).fetched_s
+    assert times_for(4, exchange_every=10).fetched_s == pytest.approx(times_for(4).fetched_s / 10)
+    assert times_for(2, local_parallel=True).fetched_s == times_for(2).fetched_s
 
 
-def test_candidates_that_cannot_be() -> None:
+def test_invalid_candidates_are_rejected() -> None:
     for changes, field in (({"zero": 4}, "zero"), ({"stages": 3}, "stages"), ({"pinned": (9,)}, "pinned")):
         with pytest.raises(FieldError, match=f"^{field}: expected"):
             collectives(**changes)

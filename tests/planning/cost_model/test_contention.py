@@ -1,4 +1,4 @@
-"""Shares of links are max-min fair, and jitter at a barrier is what a simulation shows."""
+"""Tests max-min fair bandwidth sharing and the jitter model."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_flows_of_one_link_share_it_evenly() -> None:
     assert fair_shares([], links) == ()
 
 
-def test_what_a_slow_link_leaves_of_the_egress_goes_to_the_others() -> None:
+def test_unused_egress_goes_to_other_flows() -> None:
     links = {(0, 1): 1e6, (0, 2): 100e6, (1, 2): 5e6}
     shares = fair_shares([(0, 1), (0, 2), (0, 2), (1, 2)], links, {0: 9e6})
     assert shares == (1e6, 4e6, 4e6, 5e6)
@@ -41,7 +41,7 @@ def test_unlimited_links() -> None:
     rates=st.lists(RATES, min_size=6, max_size=6),
     egress=st.dictionaries(st.integers(0, 2), RATES),
 )
-def test_nobody_can_get_more_without_taking_from_one_that_has_no_more(
+def test_shares_are_max_min_fair(
     flows: list[tuple[int, int]], rates: list[float], egress: dict[int, float]
 ) -> None:
     links = dict(zip(PAIRS, rates, strict=True))
@@ -104,10 +104,10 @@ def test_bad_jitter() -> None:
         jitter_at_barrier(0.1, -1)
 
 
-def test_the_simulator_leaves_to_others_what_a_slow_link_cannot_use() -> None:
+def test_simulator_redistributes_unused_egress() -> None:
     sites = [site("a", egress_bytes_per_s=1e9), site("b"), site("c")]
     whole = fleet(*sites, bytes_per_s=1e10, one_way_s=0.0)
     paths = {**whole.paths, (0, 2): replace(whole.paths[0, 2], bytes_per_s=1e8)}
     links = Links(replace(whole, paths=paths))
-    assert links.send(0.0, (0, 1), 9e8, "one", side=True, beside=(2,)) == pytest.approx(1, rel=1e-3)
-    assert links.send(0.0, (0, 2), 1e8, "other", side=True, beside=(1,)) == pytest.approx(1, rel=1e-3)
+    assert links.send(0.0, (0, 1), 9e8, "one", side=True, concurrent=(2,)) == pytest.approx(1, rel=1e-3)
+    assert links.send(0.0, (0, 2), 1e8, "other", side=True, concurrent=(1,)) == pytest.approx(1, rel=1e-3)

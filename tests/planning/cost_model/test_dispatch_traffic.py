@@ -1,4 +1,4 @@
-"""Trips of tokens under groups and budgets, against a router and against the runs that were recorded."""
+"""Tests predicted dispatch traffic against a real router and recorded runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks.planning import dispatch_cost as travel
+from benchmarks.planning import dispatch_cost
 from moe_fragment.models import FragmentMoeConfig
 from moe_fragment.models.router import FragmentMoeRouter
 from moe_fragment.planning.candidate import Candidate
@@ -24,39 +24,41 @@ from tests.planning.search.fleets import fleet, site
 
 
 @pytest.mark.parametrize("groups", [(1, 1), (4, 1), (4, 2), (8, 2)])
-def test_groups_spare_the_trips_that_a_router_does(groups: tuple[int, int]) -> None:
-    job = travel.JOB.model_copy(update={"groups": groups})
-    asked, _ = dispatch_counts(job, Candidate(strategy="allreduce", batches=(1,) * 4, pinned=(32,) * 4))
+def test_group_limited_routing_matches_the_router(groups: tuple[int, int]) -> None:
+    job = dispatch_cost.JOB.model_copy(update={"groups": groups})
+    requested, _ = dispatch_counts(job, Candidate(strategy="allreduce", batches=(1,) * 4, pinned=(32,) * 4))
     config = FragmentMoeConfig(
         num_experts=128, num_experts_per_tok=8, n_group=groups[0], topk_group=groups[1]
     )
     ids_TK = FragmentMoeRouter(config).choose(
         torch.rand(20_000, 128, generator=torch.Generator().manual_seed(0))
     )
-    assert asked[1, 0] / job.sequence_length == pytest.approx(
+    assert requested[1, 0] / job.sequence_length == pytest.approx(
         (ids_TK < 32).any(1).float().mean().item(), rel=0.03
     )
 
 
 def test_bytes_and_loss_of_the_recorded_runs() -> None:
     recipes: dict[str, Any] = {job.name: job.recipe for job in Sweep.load("travel").jobs}
-    for run in savings(travel.LOSSES).runs:
+    for run in savings(dispatch_cost.LOSSES).runs:
         if run.means == "home bias":  # what it saves depends on the router's scores
             continue
         job = job_of(recipes[run.name])
         candidate = candidate_of(recipes[run.name], job)
-        predicted = 2 * travel.link_bytes(job, candidate) / (candidate.exchange_every * job.tokens_per_step)
+        predicted = (
+            2 * dispatch_cost.link_bytes(job, candidate) / (candidate.exchange_every * job.tokens_per_step)
+        )
         assert predicted == pytest.approx(run.bytes_per_token, rel=0.05), run.name
         if run.means in ("budget", "fewer bits"):
             assert 100 * penalty(job, candidate).relative == pytest.approx(run.loss.mean, abs=0.3), run.name
 
 
 @pytest.mark.parametrize("every", [1, 4])
-def test_a_share_is_taken_of_each_link_and_of_the_step_that_results(every: int) -> None:
+def test_fractional_budget_holds_per_link_at_steady_state(every: int) -> None:
     sites = fleet(*(site(name, ranks=64) for name in "abc")).at(1e9)
     sites = replace(sites, paths={**sites.paths, (2, 0): replace(sites.paths[2, 0], bytes_per_s=2e8)})
-    job = travel.JOB.model_copy(update={"batch": 768, "link_share": 0.4})
-    how = Candidate(
+    job = dispatch_cost.JOB.model_copy(update={"batch": 768, "link_share": 0.4})
+    config = Candidate(
         strategy="diloco",
         every=400,
         codec="1-bit",
@@ -64,19 +66,23 @@ def test_a_share_is_taken_of_each_link_and_of_the_step_that_results(every: int) 
         pinned=(43, 42, 43),
         exchange_every=every,
     )
-    found = predict(job, sites, how)
+    result = predict(job, sites, config)
     for pair, slower_way in {(0, 1): 1e9, (2, 0): 2e8, (0, 2): 2e8}.items():
-        assert found.wan_bytes[pair] / found.step_s == pytest.approx(0.4 * slower_way, rel=0.02)
+        assert result.wan_bytes[pair] / result.step_s == pytest.approx(0.4 * slower_way, rel=0.02)
     if every == 1:
-        assert "of their trips" in make_row(job, sites, how, found).penalty.source
+        assert "of dispatches" in make_row(job, sites, config, result).penalty.source
     plenty, free = sites.at(1e14), job.model_copy(update={"link_share": None})
-    assert predict(job, plenty, how) == predict(free, plenty, how)
+    assert predict(job, plenty, config) == predict(free, plenty, config)
 
 
-def test_two_large_sites_are_as_the_page_says() -> None:
-    rows = travel.ratios({", ".join(link): travel.plans(*link) for link in travel.LINKS})
+@pytest.mark.slow
+def test_two_site_estimates_match_the_manual() -> None:
+    rows = dispatch_cost.ratios({", ".join(link): dispatch_cost.plans(*link) for link in dispatch_cost.LINKS})
     times = {row["way"]: row["times"] for row in rows}
     assert times["deep-budget-60"][0] <= 3
     assert times["every-10-deep-budget-60"][0] <= 1.1
     assert times["every-10-deep-budget-60"][3] <= 2
-    assert travel.render(rows) in (travel.fleet.ROOT / "docs" / "experiments" / "travel.md").read_text()
+    assert (
+        dispatch_cost.render(rows)
+        in (dispatch_cost.fleet.ROOT / "docs" / "experiments" / "travel.md").read_text()
+    )

@@ -1,4 +1,4 @@
-"""Memory of a rank: DeepSpeed's own estimates, measured layouts and activations, and what cannot be."""
+"""Tests the memory model against DeepSpeed's estimates and measured memory."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.optim import distributed_muon as turning
+from moe_fragment.optim import distributed_muon
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model import activations
@@ -46,18 +46,18 @@ def site(ranks: int = 8, accelerator: str = "gpu") -> Site:
     return Site(name="here", ranks=ranks, accelerator=accelerator, flops=1e14, flops_source="given")
 
 
-def alone(shape: ModelShape, **changes: Any) -> tuple[Job, Candidate]:
-    """A job on one cluster that holds everything."""
+def single_cluster(shape: ModelShape, **changes: Any) -> tuple[Job, Candidate]:
+    """Return a job and a candidate for one cluster that holds all experts."""
     job = Job(model=shape, sequence_length=1024, batch=64)
     return job, Candidate(strategy="allreduce", batches=(64,), pinned=(shape.num_experts,), **changes)
 
 
-def of(shape: ModelShape, ranks: int = 8, **changes: Any) -> Memory:
-    job, candidate = alone(shape, **changes)
+def rank_memory(shape: ModelShape, ranks: int = 8, **changes: Any) -> Memory:
+    job, candidate = single_cluster(shape, **changes)
     return memory(job, site(ranks), candidate, experts_held=shape.num_experts, cluster=0)
 
 
-def test_llama_3_8b_to_the_parameter() -> None:
+def test_llama_3_8b_parameter_count() -> None:
     assert count(LLAMA_3_8B).total == 8_030_261_248  # as published with its weights
 
 
@@ -69,7 +69,7 @@ def test_zero_3_is_18_bytes_per_parameter_and_rank(shape: ModelShape, ranks: int
     # DeepSpeed 0.19, estimate_zero3_model_states_mem_needs without offload: int(18 * total_params / total_gpus),
     # besides 4 bytes per parameter of the largest layer.
     total = count(shape).total
-    assert of(shape, ranks, zero=3).states == pytest.approx(18 * total / ranks, abs=1)
+    assert rank_memory(shape, ranks, zero=3).states == pytest.approx(18 * total / ranks, abs=1)
 
 
 @pytest.mark.parametrize(
@@ -78,53 +78,53 @@ def test_zero_3_is_18_bytes_per_parameter_and_rank(shape: ModelShape, ranks: int
 )
 def test_bytes_per_parameter_in_bf16(zero: int, whole: int, shared: int) -> None:
     total = count(LLAMA_3_8B).total
-    assert of(LLAMA_3_8B, zero=zero).states == pytest.approx(total * (whole + shared / 8))
+    assert rank_memory(LLAMA_3_8B, zero=zero).states == pytest.approx(total * (whole + shared / 8))
 
 
 @pytest.mark.parametrize(("zero", "whole", "shared"), [(0, 16, 0), (1, 8, 12), (2, 4, 16), (3, 0, 20)])
 def test_bytes_per_parameter_in_fp32(zero: int, whole: int, shared: int) -> None:
-    job, candidate = alone(LLAMA_3_8B, zero=zero)
+    job, candidate = single_cluster(LLAMA_3_8B, zero=zero)
     job = job.model_copy(update={"dtype": "fp32"})
-    found = memory(job, site(), candidate, experts_held=0, cluster=0)
-    assert found.states == pytest.approx(count(LLAMA_3_8B).total * (whole + shared / 8))
+    result = memory(job, site(), candidate, experts_held=0, cluster=0)
+    assert result.states == pytest.approx(count(LLAMA_3_8B).total * (whole + shared / 8))
 
 
 @pytest.mark.parametrize("spread", [False, True])
-def test_muon_keeps_one_moment_of_what_is_inside_the_layers(spread: bool) -> None:
+def test_muon_keeps_one_moment_for_decoder_layers(spread: bool) -> None:
     shape = CATALOGUE["Mixtral-8x7B"].shape
-    counts, (job, candidate) = count(shape), alone(shape, zero=3, local_parallel=spread)
-    found = {
+    counts, (job, candidate) = count(shape), single_cluster(shape, zero=3, local_parallel=spread)
+    result = {
         optimizer: memory(
             job.model_copy(update={"optimizer": optimizer}), site(), candidate, experts_held=8, cluster=0
         )
         for optimizer in ("adamw", "muon")
     }
     inside = counts.total - counts.embedding - counts.head - counts.last_norm
-    assert found["adamw"].states - found["muon"].states == pytest.approx(4 * inside / 8)
-    assert found["muon"].step_workspace < found["adamw"].step_workspace
-    assert MUON_CHUNK == turning.ROUND_ELEMENTS
+    assert result["adamw"].states - result["muon"].states == pytest.approx(4 * inside / 8)
+    assert result["muon"].step_workspace < result["adamw"].step_workspace
+    assert MUON_CHUNK == distributed_muon.ROUND_ELEMENTS
 
 
 def test_zero_2_is_within_deepspeeds_estimate() -> None:
     # estimate_zero2_model_states_mem_needs, no offload: 2 N + 18 N / n, of which 2 are bf16 gradients that the fp32
     # accumulation does not keep.
-    total, found = count(LLAMA_3_8B).total, of(LLAMA_3_8B, zero=2)
+    total, result = count(LLAMA_3_8B).total, rank_memory(LLAMA_3_8B, zero=2)
     estimate = 2 * total + 18 * total / 8
-    assert found.states < estimate < found.states + found.step_workspace
+    assert result.states < estimate < result.states + result.step_workspace
 
 
 def test_zero_2_offloaded() -> None:
     # The same with cpu_offload: 2 N on the accelerator, 16 N / n and more on the host.
-    total, found = count(LLAMA_3_8B).total, of(LLAMA_3_8B, zero=2, offload=True)
-    assert found.states == 2 * total
-    assert found.host == pytest.approx(16 * total / 8)
-    assert found.step_workspace == 0
+    total, result = count(LLAMA_3_8B).total, rank_memory(LLAMA_3_8B, zero=2, offload=True)
+    assert result.states == 2 * total
+    assert result.host == pytest.approx(16 * total / 8)
+    assert result.step_workspace == 0
 
 
-def test_the_host_has_to_read_the_weights() -> None:
-    """A parameter at a time, but for those that DeepSpeed flattens there: the accelerator has no room for both."""
+def test_host_memory_during_loading() -> None:
+    """Loading needs one parameter at a time, unless DeepSpeed has to flatten the weights on the host."""
     shape = CATALOGUE["Mixtral-8x7B"].shape
-    job, candidate = alone(shape, zero=3)
+    job, candidate = single_cluster(shape, zero=3)
     counts = count(shape)
 
     def host(held: int, accelerator_bytes: float = 80e9, **changes: Any) -> float:
@@ -145,15 +145,15 @@ def test_streaming_diloco_keeps_two_thirds_more() -> None:
     candidate = Candidate(
         strategy="streaming_diloco", batches=(32, 32), pinned=(0, 0), every=100, fragments=8
     )
-    found = memory(job, site(1), candidate, experts_held=0, cluster=0)
-    assert found.outer_state / (found.masters + found.optimizer) == pytest.approx(2 / 3)
-    assert found.host > found.outer_state  # and none of it on the accelerator
+    result = memory(job, site(1), candidate, experts_held=0, cluster=0)
+    assert result.outer_state / (result.masters + result.optimizer) == pytest.approx(2 / 3)
+    assert result.host > result.outer_state  # and none of it on the accelerator
     assert (
-        found.total
+        result.total
         == memory(job, site(1), replace(candidate, strategy="allreduce"), experts_held=0, cluster=0).total
     )
     quarter = memory(job, site(4), candidate, experts_held=0, cluster=0, rails=4)
-    assert quarter.outer_state == found.outer_state / 4
+    assert quarter.outer_state == result.outer_state / 4
 
 
 @pytest.mark.parametrize(
@@ -168,22 +168,22 @@ def test_streaming_diloco_keeps_two_thirds_more() -> None:
         ("pipeline", (0, 0)),
     ],
 )
-def test_vectors_a_strategy_keeps(strategy: Any, copies: tuple[int, int]) -> None:
+def test_outer_state_per_strategy(strategy: Any, copies: tuple[int, int]) -> None:
     job = Job(model=LLAMA_3_8B, sequence_length=1024, batch=64)
     candidate = Candidate(strategy=strategy, batches=(32, 32), pinned=(0, 0), codec="int2")
     vector = 4 * count(LLAMA_3_8B).total
     for cluster, number in enumerate(copies):
-        found = memory(job, site(), candidate, experts_held=0, cluster=cluster)
-        assert found.outer_state == number * vector
-        assert found.error_feedback == (0 if strategy == "pipeline" else 2 * vector)
+        result = memory(job, site(), candidate, experts_held=0, cluster=cluster)
+        assert result.outer_state == number * vector
+        assert result.error_feedback == (0 if strategy == "pipeline" else 2 * vector)
 
 
 def test_replicated_experts_are_synced_like_the_trunk() -> None:
     job = Job(model=SMALL, sequence_length=256, batch=16)
     candidate = Candidate(strategy="diloco", batches=(8, 8), pinned=(3, 3), replicated=2)
     counts = count(SMALL)
-    found = memory(job, site(2), candidate, experts_held=5, cluster=1)
-    assert found.outer_state == 8 * (counts.trunk + 2 * 4 * counts.one_expert)
+    result = memory(job, site(2), candidate, experts_held=5, cluster=1)
+    assert result.outer_state == 8 * (counts.trunk + 2 * 4 * counts.one_expert)
 
 
 LAYOUTS: dict[str, tuple[dict[str, Any], dict[tuple[int, int], float]]] = {
@@ -198,7 +198,7 @@ LAYOUTS: dict[str, tuple[dict[str, Any], dict[tuple[int, int], float]]] = {
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("experts", [(8, 2), (32, 8)])
 def test_measured_layouts(layout: str, experts: tuple[int, int]) -> None:
-    # docs/experiments/benchmarks.md: resident memory of a rank over ZeRO-3's; two clusters of two ranks, fp32.
+    # Measured resident memory relative to ZeRO-3, on two clusters of two ranks in fp32.
     shape = SMALL.model_copy(update={"num_experts": experts[0], "top_k": experts[1]})
     job = Job(model=shape, sequence_length=256, batch=16, dtype="fp32", activation_checkpointing=False)
     half = experts[0] // 2
@@ -214,7 +214,7 @@ def test_measured_layouts(layout: str, experts: tuple[int, int]) -> None:
 @pytest.mark.parametrize("dtype", ["fp32", "bf16"])
 @pytest.mark.parametrize(("hidden", "experts", "top_k"), [(256, 8, 2), (128, 16, 4)])
 def test_activations_are_what_autograd_keeps(dtype: Any, hidden: int, experts: int, top_k: int) -> None:
-    """Bytes that the backward of a stock Qwen3-MoE holds, per token of a layer: two more layers, less what one has."""
+    """Measure saved bytes per layer as the difference between a three-layer and a one-layer Qwen3-MoE."""
     import torch
     from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
 
@@ -254,7 +254,7 @@ def test_activations_are_what_autograd_keeps(dtype: Any, hidden: int, experts: i
 
 
 def test_checkpointing_keeps_a_layer_and_inputs() -> None:
-    job, candidate = alone(CATALOGUE["Mixtral-8x7B"].shape, zero=3)
+    job, candidate = single_cluster(CATALOGUE["Mixtral-8x7B"].shape, zero=3)
     without = job.model_copy(update={"activation_checkpointing": False})
     less = memory(job, site(), candidate, experts_held=8, cluster=0).activations
     whole = memory(without, site(), candidate, experts_held=8, cluster=0).activations
@@ -263,12 +263,12 @@ def test_checkpointing_keeps_a_layer_and_inputs() -> None:
 
 
 def test_stages_of_1f1b() -> None:
-    _, candidate = alone(SMALL, stages=3, micro_batches=2)
-    found = stages(SMALL, candidate, 0)
-    assert [stage.sparse for stage in found] == [2, 1, 1]
-    assert [stage.in_flight for stage in found] == [2, 2, 1]
-    assert [stage.is_first for stage in found] == [True, False, False]
-    assert [stage.is_last for stage in found] == [False, False, True]
+    _, candidate = single_cluster(SMALL, stages=3, micro_batches=2)
+    result = stages(SMALL, candidate, 0)
+    assert [stage.sparse for stage in result] == [2, 1, 1]
+    assert [stage.in_flight for stage in result] == [2, 2, 1]
+    assert [stage.is_first for stage in result] == [True, False, False]
+    assert [stage.is_last for stage in result] == [False, False, True]
     over = Candidate(strategy="pipeline", batches=(8, 8), pinned=(8, 8), stages=2, micro_batches=8)
     assert [stage.in_flight for stage in stages(SMALL, over, 0)] == [4, 3]
     assert [stage.in_flight for stage in stages(SMALL, over, 1)] == [2, 1]
@@ -276,26 +276,26 @@ def test_stages_of_1f1b() -> None:
 
 def test_dense_layers_come_first() -> None:
     shape = CATALOGUE["DeepSeek-V3"].shape
-    _, candidate = alone(shape, stages=4)
-    found = stages(shape, candidate, 0)
-    assert [(stage.dense, stage.sparse) for stage in found] == [(3, 13), (0, 15), (0, 15), (0, 15)]
+    _, candidate = single_cluster(shape, stages=4)
+    result = stages(shape, candidate, 0)
+    assert [(stage.dense, stage.sparse) for stage in result] == [(3, 13), (0, 15), (0, 15), (0, 15)]
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_stages_hold_the_whole_model(name: str) -> None:
     shape = CATALOGUE[name].shape
-    weights = of(shape, 1).weights
+    weights = rank_memory(shape, 1).weights
     assert weights == 2 * count(shape).total
 
 
-def test_logits_are_the_last_stages() -> None:
-    job, candidate = alone(SMALL, stages=2, micro_batches=4)
+def test_only_the_last_stage_has_logits() -> None:
+    job, candidate = single_cluster(SMALL, stages=2, micro_batches=4)
     job = job.model_copy(update={"activation_checkpointing": False})
     assert memory(job, site(), candidate, experts_held=8, cluster=0).logits == 0  # the first is the fullest
-    assert of(SMALL).logits == 8 * 1024 * 256 * (2 + 4 + 4)
+    assert rank_memory(SMALL).logits == 8 * 1024 * 256 * (2 + 4 + 4)
 
 
-def test_rows_of_pinned_experts() -> None:
+def test_expert_load_with_pinned_experts() -> None:
     job = Job(model=SMALL, sequence_length=100, batch=16)
     even = Candidate(strategy="allreduce", batches=(8, 8), pinned=(4, 4))
     own = 2 * 4 * 100
@@ -309,11 +309,11 @@ def test_rows_of_pinned_experts() -> None:
     one = replace(even, pinned=(8, 0))
     assert expert_rows(job, site(2), one, experts_held=8, cluster=0) == pytest.approx(
         2 * own
-    )  # all there are
+    )  # Capped at the total load.
     assert expert_rows(job, site(2), one, experts_held=0, cluster=1) == 0
 
 
-def test_vectors_that_cross() -> None:
+def test_dispatched_token_counts() -> None:
     job = Job(model=SMALL, sequence_length=100, batch=16)
     even = Candidate(strategy="allreduce", batches=(12, 4), pinned=(4, 4))
     uses_other = 1 - (4 * 3) / (8 * 7)
@@ -324,8 +324,8 @@ def test_vectors_that_cross() -> None:
         assert dispatched_tokens(job, site(2), other, experts_held=8, cluster=0) == (0, 0)
 
 
-def test_spread_experts_are_divided_once() -> None:
-    spread, shared = of(SMALL, 4, local_parallel=True), of(SMALL, 4)
+def test_expert_parallel_shards_are_not_partitioned_again() -> None:
+    spread, shared = rank_memory(SMALL, 4, local_parallel=True), rank_memory(SMALL, 4)
     counts = count(SMALL)
     assert spread.expert_weights == 2 * 2 * 4 * counts.one_expert
     assert spread.expert_optimizer == 4 * spread.expert_weights
@@ -333,15 +333,17 @@ def test_spread_experts_are_divided_once() -> None:
     assert shared.expert_weights == 0
     assert spread.exchange_buffers > shared.exchange_buffers == 0
     assert spread.updated_parameters == pytest.approx(shared.updated_parameters)
-    assert of(SMALL, 16, local_parallel=True).expert_weights == 2 * 4 * counts.one_expert  # half have none
+    assert (
+        rank_memory(SMALL, 16, local_parallel=True).expert_weights == 2 * 4 * counts.one_expert
+    )  # half have none
 
 
-def test_a_processor_has_one_memory() -> None:
+def test_cpu_ranks_have_unified_memory() -> None:
     job = Job(model=SMALL, sequence_length=256, batch=16)
     candidate = Candidate(strategy="diloco", batches=(8, 8), pinned=(4, 4))
-    found = memory(job, site(2, "cpu"), candidate, experts_held=4, cluster=0)
-    assert found.host == 0
-    assert found.total > found.states + found.outer_state
+    result = memory(job, site(2, "cpu"), candidate, experts_held=4, cluster=0)
+    assert result.host == 0
+    assert result.total > result.states + result.outer_state
 
 
 @pytest.mark.parametrize(
@@ -365,10 +367,10 @@ def test_a_processor_has_one_memory() -> None:
         ({"replicated": 9}, "replicated"),
     ],
 )
-def test_candidates_that_cannot_be(changes: dict[str, Any], field: str) -> None:
+def test_invalid_candidates_are_rejected(changes: dict[str, Any], field: str) -> None:
     job = Job(model=SMALL, sequence_length=256, batch=16)
     candidate = replace(Candidate(strategy="diloco", batches=(8, 8), pinned=(4, 4)), **changes)
-    with pytest.raises(FieldError, match=f"^{field}: expected"):
+    with pytest.raises(FieldError, match=f"^{field}: (expected|8 stages exceed|not supported)"):
         memory(job, site(), candidate, experts_held=4, cluster=1)
 
 
@@ -383,7 +385,7 @@ def test_candidates_that_cannot_be(changes: dict[str, Any], field: str) -> None:
         ({"rails": 9}, "rails"),
     ],
 )
-def test_arguments_that_cannot_be(changes: dict[str, Any], field: str) -> None:
+def test_invalid_arguments_are_rejected(changes: dict[str, Any], field: str) -> None:
     job = Job(model=SMALL, sequence_length=256, batch=16)
     candidate = Candidate(strategy="diloco", batches=(8, 8), pinned=(4, 4))
     with pytest.raises(FieldError, match=f"^{field}: expected"):

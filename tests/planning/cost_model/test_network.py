@@ -1,4 +1,4 @@
-"""One TCP path: measured figures, and what must hold for any path."""
+"""Tests the TCP model against published measurements and for monotonicity."""
 
 from __future__ import annotations
 
@@ -58,9 +58,7 @@ def test_point_to_point(size_mib: int, gbps: float, delay_ms: float, gloo_ms: fl
 
 @pytest.mark.parametrize("send", [nccl_send_time, gloo_send_time])
 @given(size=sizes, rate=rates, delay=delays, factor=more)
-def test_sending_never_gets_faster_with_size_or_delay_nor_slower_with_bandwidth(
-    send: object, size: float, rate: float, delay: float, factor: float
-) -> None:
+def test_send_time_is_monotone(send: object, size: float, rate: float, delay: float, factor: float) -> None:
     assert callable(send)
     slack = 1 + 1e-9
     time = send(size, rate, delay)
@@ -71,7 +69,7 @@ def test_sending_never_gets_faster_with_size_or_delay_nor_slower_with_bandwidth(
 
 
 @given(rtt=st.floats(0, 10), streams=st.integers(1, 1000), rate=rates, factor=more)
-def test_streams_never_exceed_the_card_and_help(rtt: float, streams: int, rate: float, factor: float) -> None:
+def test_stream_rate_is_monotone_and_capped(rtt: float, streams: int, rate: float, factor: float) -> None:
     carried = stream_rate(rtt, streams, rate)
     assert 0 < carried <= rate
     assert stream_rate(rtt, streams + 1, rate) >= carried

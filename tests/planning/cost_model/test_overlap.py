@@ -1,4 +1,4 @@
-"""The step graph: its limits by hand, and monotonicity; `test_docs.py` holds it to published bandwidths."""
+"""Tests the Streaming DiLoCo utilisation model. `test_docs.py` compares it with the published tables."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def test_one_layer_by_hand() -> None:
     assert utilisation(plan, 1) == pytest.approx(0.25)
     # Every fourth step: 4 of 7.
     assert utilisation(replace(plan, strategy="diloco", sync_every=4), 1) == pytest.approx(4 / 7)
-    # With a step to arrive, two of the three seconds still show: 4 of 6.
+    # One step of overlap hides one of the three seconds: 4 of 6.
     late = replace(plan, strategy="streaming_overlap", sync_every=4)
     assert utilisation(late, 1) == pytest.approx(4 / 6)
 
 
-def test_overlap_hides_nothing_for_ever() -> None:
-    # Synchronised in every step with a step of grace: the link, not the grace, sets the pace.
+def test_overlap_cannot_hide_a_saturated_link() -> None:
+    # With a sync in every step, the link's throughput bounds the step time.
     plan = OverlapCase(
         strategy="streaming_overlap",
         layers=1,
@@ -83,7 +83,7 @@ def test_bandwidth_is_the_inverse_of_utilisation(plan: OverlapCase, target: floa
     assert rate <= 2 or utilisation(plan, rate / 1.01) <= target + 1e-6
 
 
-def test_a_bandwidth_that_does_not_exist() -> None:
+def test_unreachable_target_needs_infinite_bandwidth() -> None:
     assert bandwidth_for(replace(BILLION, parameters=1e300), 0.5) == math.inf
 
 

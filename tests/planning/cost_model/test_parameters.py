@@ -1,4 +1,4 @@
-"""Counting parameters and FLOPs: published totals, stock models, and shapes that make no sense."""
+"""Tests parameter and FLOP counts against published totals and transformers models."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CATALOGUE = models()
 
 
 @pytest.mark.parametrize("name", [name for name, row in CATALOGUE.items() if not row.shape.num_experts])
-def test_dense_models_are_as_large_as_their_names_say(name: str) -> None:
+def test_dense_model_sizes_match_their_names(name: str) -> None:
     counted = count(CATALOGUE[name].shape)
     assert counted.total == pytest.approx(float(name.rpartition("-")[2][:-1]) * 1e9, rel=0.06)
     assert counted.active == counted.trunk == counted.total
@@ -42,7 +42,7 @@ def test_published_totals(name: str) -> None:
     assert counted.trunk + counted.experts == counted.total
 
 
-def test_deepseek_v3_to_the_parameter() -> None:
+def test_deepseek_v3_parameter_count() -> None:
     counted = count(CATALOGUE["DeepSeek-V3"].shape)
     assert counted.one_expert == 3 * 7168 * 2048
     assert counted.experts == 58 * 256 * 3 * 7168 * 2048
@@ -120,11 +120,12 @@ STOCK: dict[str, dict[str, Any]] = {
 }
 
 
-def test_stock_models_to_the_parameter() -> None:
-    asked = {name: {**TINY, **fields} for name, fields in STOCK.items()}
+@pytest.mark.slow
+def test_counts_match_transformers_models() -> None:
+    requested = {name: {**TINY, **fields} for name, fields in STOCK.items()}
     built = subprocess.run(
         [sys.executable, "-c", COUNT],
-        input=json.dumps(asked),
+        input=json.dumps(requested),
         capture_output=True,
         text=True,
         timeout=patient(100),
@@ -144,7 +145,7 @@ def test_flops_of_qwen3_235b_as_megatron_counts_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
+    ("change", "message"),
     [
         ({"top_k": 9}, "top_k.*1 to num_experts"),
         ({"num_kv_heads": 3}, "num_kv_heads.*divisor"),
@@ -153,11 +154,11 @@ def test_flops_of_qwen3_235b_as_megatron_counts_them() -> None:
         ({"first_k_dense": 1}, "intermediate_size.*required"),
         ({"attention": "mla"}, "kv_lora_rank.*required"),
         ({"num_heads": 5, "num_kv_heads": 5}, "head_dim.*required"),
-        ({"num_experts": 0}, "top_k.*nothing"),
+        ({"num_experts": 0}, "top_k.*no effect"),
         ({"hidden": 3}, "hidden.*unknown field"),
     ],
 )
-def test_shapes_that_make_no_sense(change: dict[str, Any], sentence: str) -> None:
+def test_invalid_shapes_are_rejected(change: dict[str, Any], message: str) -> None:
     good = {
         "hidden_size": 64,
         "num_layers": 4,
@@ -169,26 +170,26 @@ def test_shapes_that_make_no_sense(change: dict[str, Any], sentence: str) -> Non
         "moe_intermediate_size": 32,
     }
     ModelShape.model_validate(good)
-    with pytest.raises(ValidationError, match=sentence):
+    with pytest.raises(ValidationError, match=message):
         ModelShape.model_validate(good | change)
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
+    ("change", "message"),
     [
         ({"hidden_size": None}, "hidden_size: required"),
         ({"hidden_size": -1}, "hidden_size: expected at least 1"),
         ({"decoder_sparse_step": 2}, "not supported"),
         ({"moe_layer_freq": 2}, "moe_layer_freq: expected 1"),
-        ({"n_shared_experts": "two"}, "n_shared_experts: expected a whole number"),
+        ({"n_shared_experts": "two"}, "n_shared_experts: expected an integer"),
     ],
 )
-def test_configurations_that_cannot_be_counted(change: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+def test_configurations_that_cannot_be_counted(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         from_transformers({**TINY, **STOCK["mixtral"], **change})
 
 
-def test_a_tied_head_multiplies_with_the_embedding_and_its_bias_besides() -> None:
+def test_tied_head_counts_the_embedding_and_its_bias() -> None:
     shape = {
         "hidden_size": 64,
         "num_layers": 2,

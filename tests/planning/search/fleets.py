@@ -1,4 +1,4 @@
-"""Fleets and jobs that the search is tried on."""
+"""Builds fleets and jobs for the planner's tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SMALL_MODEL = {
 
 
 def site(name: str, **changes: Any) -> Site:
-    """A cluster of eight good accelerators."""
+    """Return a cluster of eight H100s."""
     given = {
         "ranks": 8,
         "accelerator": "H100",
@@ -39,7 +39,7 @@ def site(name: str, **changes: Any) -> Site:
 
 
 def fleet(*sites: Site, **path: Any) -> Fleet:
-    """All joined alike; by default 10 Gbit/s and 20 ms each way."""
+    """Connect the sites by identical links, by default 10 Gbit/s with 20 ms one-way latency."""
     given = {"bytes_per_s": 1.25e9, "one_way_s": 0.02} | path
     pairs = itertools.permutations(range(len(sites)), 2)
     return Fleet(
@@ -47,8 +47,8 @@ def fleet(*sites: Site, **path: Any) -> Fleet:
     )
 
 
-def with_an_old_one(seed: int) -> Fleet:
-    """Five to seven clusters in three places, each with its own speed, links and failures; the last is the slowest."""
+def fleet_with_straggler(seed: int) -> Fleet:
+    """Return five to seven random clusters in three regions, followed by one that is slower than all of them."""
     draw = random.Random(seed)
     sites = [
         site(
@@ -71,5 +71,5 @@ def with_an_old_one(seed: int) -> Fleet:
 
 
 def job(**changes: Any) -> Job:
-    """A model of half a billion parameters."""
+    """Return a job for a model of half a billion parameters."""
     return Job(**({"model": SMALL_MODEL, "sequence_length": 2048, "batch": 256} | changes))

@@ -1,4 +1,4 @@
-"""What people can ask of a plan: limits, one cluster, recomputation, offloading, a batch that wastes nothing."""
+"""Tests budgets, deadlines, single-cluster plans, checkpointing, offloading and batch advice."""
 
 from __future__ import annotations
 
@@ -19,47 +19,48 @@ from moe_fragment.train.preflight.planner_inputs import job_of
 from tests.planning.search.fleets import fleet, job, site
 
 TOKENS = 1e10
-UNEQUAL = fleet(site("cheap"), site("dear", usd_per_hour=20.0), bytes_per_s=1e10)
+UNEQUAL = fleet(site("cheap"), site("costly", usd_per_hour=20.0), bytes_per_s=1e10)
 
 
-def asked(objective: Any = "fastest", **limits: float) -> Plan:
+def plan_with(objective: Any = "fastest", **limits: float) -> Plan:
     return plan(job(tokens=TOKENS, **limits), UNEQUAL, objective=objective, exchange=["local"])
 
 
 @pytest.fixture(scope="module")
-def takes() -> dict[tuple[str, ...], tuple[float, float]]:
-    """Seconds and dollars by choice of clusters, without limits."""
+def costs() -> dict[tuple[str, ...], tuple[float, float]]:
+    """Return the time and cost of each cluster subset without limits."""
     return {
         row.clusters: (
             TOKENS / row.useful_tokens_per_s,
             TOKENS / 1e9 * (row.usd_per_billion_useful_tokens or 0),
         )
-        for row in asked().choices
+        for row in plan_with().choices
     }
 
 
-def test_a_budget_leaves_out_the_dear(takes: dict[tuple[str, ...], tuple[float, float]]) -> None:
-    found = asked(budget_usd=1.1 * takes["cheap",][1])
-    assert found.best.clusters == ("cheap",)
-    assert found.launched is found.best
-    assert found.advice[0].startswith("Within ")
-    both = next(row for row in found.rows if len(row.clusters) == 2)
+@pytest.mark.slow
+def test_budget_excludes_the_expensive_cluster(costs: dict[tuple[str, ...], tuple[float, float]]) -> None:
+    result = plan_with(budget_usd=1.1 * costs["cheap",][1])
+    assert result.best.clusters == ("cheap",)
+    assert result.best_launchable is result.best
+    assert result.advice[0].startswith("Within ")
+    both = next(row for row in result.rows if len(row.clusters) == 2)
     assert "over the limit" in summarize(both)
-    assert asked(budget_usd=1.1 * takes["cheap", "dear"][1]).best.clusters == ("cheap", "dear")
+    assert plan_with(budget_usd=1.1 * costs["cheap", "costly"][1]).best.clusters == ("cheap", "costly")
 
 
-def test_a_deadline_takes_in_the_dear(takes: dict[tuple[str, ...], tuple[float, float]]) -> None:
-    alone_s = takes["cheap",][0]
-    assert asked("cheapest", deadline_s=1.1 * alone_s).best.clusters == ("cheap",)
-    assert asked("cheapest", deadline_s=0.9 * alone_s).best.clusters == ("cheap", "dear")
+def test_deadline_includes_the_expensive_cluster(costs: dict[tuple[str, ...], tuple[float, float]]) -> None:
+    alone_s = costs["cheap",][0]
+    assert plan_with("cheapest", deadline_s=1.1 * alone_s).best.clusters == ("cheap",)
+    assert plan_with("cheapest", deadline_s=0.9 * alone_s).best.clusters == ("cheap", "costly")
 
 
-def test_limits_that_nothing_keeps_are_said(takes: dict[tuple[str, ...], tuple[float, float]]) -> None:
-    found = asked(budget_usd=takes["cheap",][1] / 2)
-    assert found.launched is None
-    assert found.best.clusters == ("cheap",)
-    assert found.advice[0].startswith("No plan stays within ")
-    assert found.advice[0].endswith("reaches 5e+09 within them")
+def test_unreachable_limits_are_reported(costs: dict[tuple[str, ...], tuple[float, float]]) -> None:
+    result = plan_with(budget_usd=costs["cheap",][1] / 2)
+    assert result.best_launchable is None
+    assert result.best.clusters == ("cheap",)
+    assert result.advice[0].startswith("No plan stays within ")
+    assert result.advice[0].endswith("reaches 5e+09 within the limit")
 
 
 def test_a_budget_needs_prices() -> None:
@@ -67,20 +68,20 @@ def test_a_budget_needs_prices() -> None:
         plan(job(tokens=TOKENS, budget_usd=1.0), fleet(site("a", usd_per_hour=None)))
 
 
-def test_one_cluster_is_told_its_layouts() -> None:
-    found = plan(job(), fleet(site("a", host_memory_bytes=1e11)))
-    assert {(row.candidate.recompute, row.candidate.offload) for row in found.rows} == {
+def test_single_cluster_plans_compare_layouts() -> None:
+    result = plan(job(), fleet(site("a", host_memory_bytes=1e11)))
+    assert {(row.candidate.recompute, row.candidate.offload) for row in result.rows} == {
         (recompute, offload) for recompute in (False, True) for offload in (False, True)
     }
-    assert len({row.inside for row in found.rows}) == len(found.rows)
-    assert (found.best.candidate.recompute, found.best.candidate.offload) == (False, False)
+    assert len({row.inside for row in result.rows}) == len(result.rows)
+    assert (result.best.candidate.recompute, result.best.candidate.offload) == (False, False)
 
 
-def test_layers_are_recomputed_where_they_must() -> None:
+def test_checkpointing_is_chosen_when_memory_requires_it() -> None:
     long, tight = job(sequence_length=32768), fleet(site("a", ranks=1, memory_bytes=30e9))
-    found = plan(long, tight)
-    assert "recomputed" in found.best.inside
-    assert any(sentence.startswith("Recompute layers") for sentence in found.advice)
+    result = plan(long, tight)
+    assert "activation checkpointing" in result.best.inside
+    assert any(message.startswith("Set model.activation_checkpointing") for message in result.advice)
     with pytest.raises(FieldError, match="do not fit"):
         plan(long, tight, recompute=False, offload=False)
 
@@ -109,7 +110,7 @@ def test_the_optimizer_is_offloaded_where_nothing_else_fits() -> None:
 
 
 @pytest.mark.parametrize("chosen", [False, True])
-def test_both_are_written(tmp_path: Path, chosen: bool) -> None:
+def test_checkpointing_and_offload_are_written_to_the_recipe(tmp_path: Path, chosen: bool) -> None:
     other = [f"model.activation_checkpointing={str(not chosen).lower()}"]
     recipe = Recipe.load("demo", other + ([] if chosen else ["deepspeed=zero3-offload-fp32"]))
     sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
@@ -121,32 +122,32 @@ def test_both_are_written(tmp_path: Path, chosen: bool) -> None:
     assert offloads(written.deepspeed_config(row.clusters[0])) is chosen
 
 
-def test_a_batch_that_wastes_is_said() -> None:
-    found = plan(job(batch=50), fleet(site("a")))
-    best = found.best
+def test_full_batch_is_suggested() -> None:
+    result = plan(job(batch=50), fleet(site("a")))
+    best = result.best
     assert best.full_batch == 56
-    assert any("A batch of 56 computes as long as one of 50" in sentence for sentence in found.advice)
+    assert any("Use --batch 56 to fill every micro-batch: 12.0% more" in message for message in result.advice)
     full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
     assert predict(job(batch=56), best.fleet, full).step_s == pytest.approx(best.prediction.step_s)
-    assert not any("--batch" in sentence for sentence in plan(job(batch=56), fleet(site("a"))).advice)
+    assert not any("--batch" in message for message in plan(job(batch=56), fleet(site("a"))).advice)
 
 
 def test_micro_batches_need_not_be_a_power_of_two() -> None:
-    """Memory for one sequence at a time, and eleven of them on each rank."""
-    found = plan(job(batch=88, sequence_length=32768), fleet(site("a", memory_bytes=40e9)), recompute=False)
-    best = next(row for row in found.rows if row.candidate.stages == 1)
+    """Each rank has eleven sequences and memory for only one at a time."""
+    result = plan(job(batch=88, sequence_length=32768), fleet(site("a", memory_bytes=40e9)), recompute=False)
+    best = next(row for row in result.rows if row.candidate.stages == 1)
     assert (best.candidate.micro_batches, best.full_batch) == (11, 88)
 
 
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"vector_bytes_per_s": 3e12}, "Speed: that of well-tuned peers"),
-        ({"vector_bytes_per_s": 3e12, "step_s_per_token": 1e-5}, "Speed: this package's own"),
-        ({}, "Speed: one share of the peak"),
+        ({"vector_bytes_per_s": 3e12}, "Speed: estimated from well-tuned frameworks"),
+        ({"vector_bytes_per_s": 3e12, "step_s_per_token": 1e-5}, "Speed: measured with this package"),
+        ({}, "Speed: estimated from a fixed MFU"),
     ],
 )
-def test_whose_speed_is_promised_is_said(changes: dict[str, float], words: str) -> None:
+def test_advice_states_the_source_of_the_speed(changes: dict[str, float], words: str) -> None:
     assert plan(job(), fleet(site("a", **changes))).advice[-1].startswith(words)
 
 
@@ -160,6 +161,6 @@ def test_fp8_is_planned_and_marked() -> None:
     assert narrow < 1.1 < 1.3 < wide < 2
     assert plan(job(fp8=True), fleet(able)).best.obstacles == ("fp8",)
     old = plan(job(fp8=True), fleet(replace(able, fp8_flops=None)))
-    assert old.advice[-1] == "No FP8 rate is known of a: counted as bf16"
-    with pytest.raises(FieldError, match="dtype: expected bf16 or fp32, in which launch trains, got fp8"):
+    assert old.advice[-1] == "No FP8 rate is known for a; assuming bf16 speed"
+    with pytest.raises(FieldError, match="dtype: launch cannot train in fp8; use bf16 or fp32"):
         plan(job(fp8=True), fleet(able), launchable=True)

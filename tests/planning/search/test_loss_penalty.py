@@ -1,4 +1,4 @@
-"""The loss penalty against the tables it was fitted on."""
+"""Tests the loss penalty against the published tables."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ LATER = {
 
 
 @pytest.mark.parametrize("size", [*LOSSES, *LATER])
-def test_replicas_cost_what_was_published(size: float) -> None:
+def test_replica_penalty_matches_published_losses(size: float) -> None:
     alone, *apart = (LOSSES | LATER)[size]
     for replicas, loss in zip((2, 4, 8), apart, strict=False):
         assert replicas_penalty(size, replicas) == pytest.approx(max(1.0, loss / alone), abs=0.008), replicas
 
 
-def test_penalty_grows_with_replicas_and_never_pays() -> None:
+def test_penalty_grows_with_replicas() -> None:
     for size in (1e7, 1e9, 1e12):
-        found = [replicas_penalty(size, replicas) for replicas in range(1, 65)]
-        assert found == sorted(found)
-        assert found[0] == 1.0
+        result = [replicas_penalty(size, replicas) for replicas in range(1, 65)]
+        assert result == sorted(result)
+        assert result[0] == 1.0
 
 
-def test_h_costs_what_streaming_diloco_published() -> None:
+def test_interval_penalty_matches_published_losses() -> None:
     """arXiv:2501.18512, table 5: losses with H = 30 and H = 100, 35M to 1B."""
     pairs = [(3.53, 3.56), (3.21, 3.22), (2.98, 3.00), (2.81, 2.83), (2.67, 2.69), (2.48, 2.50)]
     for at_30, at_100 in pairs:
@@ -62,12 +62,12 @@ def candidate(**changes: object) -> Candidate:
     return Candidate(**(given | changes))  # type: ignore[arg-type]
 
 
-def test_summed_gradients_cost_nothing() -> None:
+def test_synchronous_training_has_no_penalty() -> None:
     assert penalty(job(), candidate(strategy="allreduce", every=1)).tokens_factor == 1.0
     assert penalty(job(), candidate(batches=(16,), pinned=(16,), replicated=0)).tokens_factor == 1.0
 
 
-def test_what_nobody_published_counts_double() -> None:
+def test_unpublished_penalty_doubles_the_tokens() -> None:
     known = penalty(job(), candidate())
     unknown = penalty(job(), candidate(pinned=(8, 8), replicated=0))
     assert not known.unknown
@@ -78,5 +78,5 @@ def test_what_nobody_published_counts_double() -> None:
 
 
 def test_rarer_syncs_cost_more() -> None:
-    found = [penalty(job(), candidate(every=every)).relative for every in (10, 30, 100, 300)]
-    assert found[0] == found[1] < found[2] < found[3]
+    result = [penalty(job(), candidate(every=every)).relative for every in (10, 30, 100, 300)]
+    assert result[0] == result[1] < result[2] < result[3]

@@ -1,4 +1,4 @@
-"""A pipeline across clusters: who gets how many layers, what cover does, and the closed forms beside the simulator."""
+"""Tests cross-cluster pipeline plans: partitioning, warm-up, and formulas against the simulator."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DEEP = {**job().model.model_dump(), "num_layers": 24, "vocab_size": 1000}
 JOB = job(model=DEEP)
 
 
-def chain(*layers: int, **changes: Any) -> Candidate:
+def pipeline(*layers: int, **changes: Any) -> Candidate:
     batches = (JOB.batch, *[0] * (len(layers) - 1))
     placed: dict[str, Any] = {"pinned": (0,) * len(layers), "replicated": 16, "exchange": "local"}
     return Candidate(
@@ -42,14 +42,14 @@ def row_of(clusters: Fleet, asked: Job = JOB) -> PlanRow:
     return row
 
 
-def test_layers_go_by_speed() -> None:
+def test_layers_are_partitioned_by_speed() -> None:
     fast = site("fast")
     row = row_of(fleet(site("slow", flops=fast.flops / 3), fast, bytes_per_s=1e11))
     assert row.placement == "layers 6+18"
     assert row_json(row)["placement"]["layers"] == {"slow": 6, "fast": 18}
 
 
-def test_layers_go_by_memory_where_the_fast_cluster_is_small() -> None:
+def test_memory_limits_the_fast_clusters_layers() -> None:
     near = {"bytes_per_s": 1e11, "one_way_s": 1e-4}
     slow = site("slow", ranks=1, flops=site("fast").flops / 3, memory_bytes=1e12)
     states = 18 * count(JOB.model).total
@@ -57,11 +57,11 @@ def test_layers_go_by_memory_where_the_fast_cluster_is_small() -> None:
     assert not row.too_full
     assert row.candidate.layers[1] < 12
     more = replace(row.candidate, layers=(row.candidate.layers[0] - 1, row.candidate.layers[1] + 1))
-    assert predict(JOB, row.fleet, more).fits(row.fleet) == ["fast"]
+    assert predict(JOB, row.fleet, more).out_of_memory(row.fleet) == ["fast"]
 
 
-def test_clusters_without_stages_partition_what_does_not_fit() -> None:
-    """Their numbers of ranks have no common divisor."""
+def test_zero_sharding_is_used_if_stages_are_impossible() -> None:
+    """The clusters' rank counts have no common divisor."""
     dense = job(
         model={**DEEP, "num_experts": 1, "top_k": 1, "moe_intermediate_size": 16384}, sequence_length=256
     )
@@ -70,14 +70,16 @@ def test_clusters_without_stages_partition_what_does_not_fit() -> None:
     assert (row.candidate.stages, row.candidate.zero > 1, row.too_full) == (1, True, [])
 
 
-def test_cover_hides_a_round_trip_and_takes_memory() -> None:
+def test_warmup_hides_latency_and_costs_memory() -> None:
     far = fleet(site("a"), site("b"), bytes_per_s=1e11, one_way_s=0.1)
-    bare, covered = (predict(JOB, far, chain(12, 12, cover=cover)) for cover in (0, 8))
+    bare, covered = (predict(JOB, far, pipeline(12, 12, cover=cover)) for cover in (0, 8))
     assert covered.step_s < bare.step_s / 2
     assert covered.memory[0].activations > bare.memory[0].activations
     assert covered.memory[1] == bare.memory[1]
     assert row_of(far).candidate.cover > 0
-    mixed = chain(4, 8, 12, cover=2, engines=(Engine(1, False, 2), Engine(3, False, 1), Engine(1, False, 2)))
+    mixed = pipeline(
+        4, 8, 12, cover=2, engines=(Engine(1, False, 2), Engine(3, False, 1), Engine(1, False, 2))
+    )
     flying = [[stage.in_flight for stage in stages(JOB.model, mixed.of(at), at)] for at in range(3)]
     assert flying == [[9, 8], [5], [2, 1]]
 
@@ -85,15 +87,15 @@ def test_cover_hides_a_round_trip_and_takes_memory() -> None:
 @pytest.mark.parametrize("micro_batches", [1, 4, 32])
 @pytest.mark.parametrize("layers", [(12, 12), (16, 8), (5, 19), (8, 8, 8), (4, 14, 6)])
 def test_the_simulator_agrees_with_the_formula(layers: tuple[int, ...], micro_batches: int) -> None:
-    """Links are covered and faster than the stages (20 ms against 25 and more); the optimizer takes no time."""
+    """Links have enough warm-up and are faster than the stages (20 ms against at least 25). The optimizer is free."""
     clusters = fleet(
         *(site(name, ranks=1, memory_bytes_per_s=1e20) for name in "abc"[: len(layers)]),
         bytes_per_s=1e11,
         one_way_s=0.01,
     )
-    way = chain(*layers, micro_batches=micro_batches, cover=2, recompute=False)
+    candidate = pipeline(*layers, micro_batches=micro_batches, cover=2, recompute=False)
     tokens = JOB.tokens_per_step // micro_batches
-    times = layer_times(JOB, clusters.sites[0], tokens=tokens, candidate=way)
+    times = layer_times(JOB, clusters.sites[0], tokens=tokens, candidate=candidate)
     passes = []
     for at, held in enumerate(layers):
         last, rows = at == len(layers) - 1, tokens * JOB.model.top_k
@@ -104,43 +106,43 @@ def test_the_simulator_agrees_with_the_formula(layers: tuple[int, ...], micro_ba
     expected_s = step_s(
         passes, [away_s] * links, warmup_counts([1] * len(layers), [2] * links), micro_batches
     )
-    assert predict(JOB, clusters, way).step_s == pytest.approx(expected_s, rel=0.005)
+    assert predict(JOB, clusters, candidate).step_s == pytest.approx(expected_s, rel=0.005)
 
 
 @pytest.mark.parametrize(("bytes_per_s", "one_way_s"), [(1e11, 1e-4), (1e11, 0.1), (1e8, 0.01), (2e9, 0.05)])
 @pytest.mark.parametrize(
     "changes", [{}, {"cover": 3}, {"cover": 8, "stages": 4}, {"zero": 3, "micro_batches": 4}]
 )
-def test_the_screen_is_about_right(bytes_per_s: float, one_way_s: float, changes: dict[str, Any]) -> None:
-    """Also where the link is the limit or is not covered, and with a tied embedding."""
+def test_screen_matches_the_simulator(bytes_per_s: float, one_way_s: float, changes: dict[str, Any]) -> None:
+    """Includes bottleneck links, insufficient warm-up and a tied embedding."""
     tied = job(model={**DEEP, "vocab_size": 32000, "tie_word_embeddings": True})
     clusters = fleet(site("a"), site("b"), site("c"), bytes_per_s=bytes_per_s, one_way_s=one_way_s)
-    way = chain(8, 10, 6, **changes)
-    screened_s = Screen(tied, clusters, way).step_s(way)
-    assert screened_s == pytest.approx(predict(tied, clusters, way).step_s, rel=0.15)
+    candidate = pipeline(8, 10, 6, **changes)
+    screened_s = Screen(tied, clusters, candidate).step_s(candidate)
+    assert screened_s == pytest.approx(predict(tied, clusters, candidate).step_s, rel=0.15)
 
 
 @pytest.mark.parametrize(
-    ("way", "said"),
+    ("candidate", "message"),
     [
-        (chain(12, 11), "layers: expected the model's 24 on 2 clusters"),
-        (chain(23, 1, stages=2), "one for each stage at least"),
-        (chain(12, 12, cover=-1), "cover: expected at least 0"),
-        (replace(chain(12, 12), strategy="allreduce"), "layers: has no effect with allreduce"),
+        (pipeline(12, 11), "layers: expected 2 counts that sum to the model's 24"),
+        (pipeline(23, 1, stages=2), "at least one layer per stage"),
+        (pipeline(12, 12, cover=-1), "cover: expected at least 0"),
+        (replace(pipeline(12, 12), strategy="allreduce"), "layers: has no effect with allreduce"),
     ],
 )
-def test_nonsense_is_refused(way: Candidate, said: str) -> None:
-    with pytest.raises(FieldError, match=said):
-        predict(JOB, fleet(site("a"), site("b")), way)
+def test_invalid_pipelines_are_rejected(candidate: Candidate, message: str) -> None:
+    with pytest.raises(FieldError, match=message):
+        predict(JOB, fleet(site("a"), site("b")), candidate)
 
 
-def test_a_chain_is_written_and_taken_out_again(tmp_path: Path) -> None:
-    """It waits for a lost cluster, which `min_clusters` would not let it, and has checkpoints to go back to."""
+def test_recipe_converts_to_and_from_a_pipeline(tmp_path: Path) -> None:
+    """A pipeline recipe drops `min_clusters`, because it always waits, and needs checkpoints to roll back to."""
     clusters = [{"name": name, "processes": 8, "accelerator": "h100"} for name in "ab"]
     links = [{"between": ["a", "b"], "bandwidth": "8 Gbit/s", "rtt": "40 ms"}]
     topology = Topology.from_dict({"clusters": clusters, "links": links})
-    asked, both = job(model=DEEP, rows="half"), fleet(site("a", interruptions_per_hour=1.0), site("b"))
-    rows = plan(asked, both, strategies=["pipeline", "diloco"], exchange=["local"], together=True).rows
+    requested, both = job(model=DEEP, rows="int8"), fleet(site("a", interruptions_per_hour=1.0), site("b"))
+    rows = plan(requested, both, strategies=["pipeline", "diloco"], exchange=["local"], together=True).rows
     row, other = (
         next(row for row in rows if row.candidate.strategy == name) for name in ("pipeline", "diloco")
     )
@@ -150,5 +152,8 @@ def test_a_chain_is_written_and_taken_out_again(tmp_path: Path) -> None:
         assert written.chain is not None
         assert written.given_layers == dict(zip("ab", row.candidate.layers, strict=True))
         assert (written.chain.rows, written.chain.cover) == ("half", row.candidate.cover)
-        assert (written.fabric.min_clusters, written.train.checkpoint_every) == (None, asked.checkpoint_every)
+        assert (written.fabric.min_clusters, written.train.checkpoint_every) == (
+            None,
+            requested.checkpoint_every,
+        )
     assert Recipe.load(write_recipe(other, topology, tmp_path / "back.yaml", written)).chain is None

@@ -1,4 +1,4 @@
-"""A recipe that a plan has changed keeps what plans do not choose."""
+"""Tests that a written recipe keeps the settings that the planner does not choose."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from tests.planning.search.fleets import fleet, site
 
 
 @pytest.mark.parametrize(("exchange", "rows"), [("tokens", "half"), ("local", "exact")])
-def test_rows_stay_as_they_are_if_tokens_travel(tmp_path: Path, exchange: Any, rows: str) -> None:
+def test_quantization_is_kept_with_token_dispatch(tmp_path: Path, exchange: Any, rows: str) -> None:
     recipe = Recipe.load("demo", ["experts.rows=half"])
     topology, job = recipe.fleet(), job_of(recipe)
     sites = fleet(*(site(name, ranks=1) for name in topology.names))
     held = [job.model.num_experts // len(topology.names)] * len(topology.names)
-    how = Candidate(
+    config = Candidate(
         strategy="allreduce", batches=recipe.batches(topology), pinned=tuple(held), exchange=exchange
     )
-    row = make_row(job, sites, how, predict(job, sites, how))
+    row = make_row(job, sites, config, predict(job, sites, config))
     written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
     experts = Recipe.load(written).experts
     assert (experts.exchange, experts.rows) == (exchange, rows)
@@ -37,7 +37,7 @@ def test_rows_stay_as_they_are_if_tokens_travel(tmp_path: Path, exchange: Any, r
 @pytest.mark.parametrize(
     "setting", ["link_share=0.5", "link_bytes=2MB", "home_bias=1", "ahead=true", "defer=2"]
 )
-def test_so_does_all_else_about_their_trips(tmp_path: Path, exchange: Any, setting: str) -> None:
+def test_dispatch_options_are_kept_with_token_dispatch(tmp_path: Path, exchange: Any, setting: str) -> None:
     recipe = Recipe.load("many-experts", [f"experts.{setting}"])
     sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
     row = plan(job_of(recipe), sites, strategies=["allreduce"], exchange=[exchange], together=True).best
@@ -47,7 +47,7 @@ def test_so_does_all_else_about_their_trips(tmp_path: Path, exchange: Any, setti
 
 
 @pytest.mark.parametrize(("strategy", "kept"), [("allreduce", True), ("butterfly", True), ("diloco", False)])
-def test_a_sum_of_gradients_stays_early(tmp_path: Path, strategy: str, kept: bool) -> None:
+def test_overlapped_reduce_is_kept_if_supported(tmp_path: Path, strategy: str, kept: bool) -> None:
     recipe = Recipe.load("many-experts", ["sync.early=true"])
     sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
     row = plan(job_of(recipe), sites, strategies=[strategy], together=True).best
@@ -57,7 +57,7 @@ def test_a_sum_of_gradients_stays_early(tmp_path: Path, strategy: str, kept: boo
 
 
 @pytest.mark.parametrize(("defer", "kept"), [(2, 2), (48, 0)])
-def test_experts_defer_only_where_there_is_room(defer: int, kept: int) -> None:
+def test_delayed_wgrad_is_kept_only_if_it_fits(defer: int, kept: int) -> None:
     job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=256, defer=defer)
     sites = fleet(site("a", ranks=16), site("b", ranks=16))
     rows = plan(job, sites, strategies=["allreduce"], exchange=["tokens"], together=True).rows
@@ -71,9 +71,9 @@ def test_a_recipe_that_requires_all_clusters_still_does(tmp_path: Path, clusters
     recipe, topology = Recipe.load("demo", ["fabric.min_clusters=2"]), Topology.load("three-local")
     job, sites = job_of(recipe), fleet(*(site(name, ranks=1) for name in topology.names[:clusters]))
     batches = split_batch(job.batch, [1] * clusters)
-    how = Candidate(
+    config = Candidate(
         strategy="allreduce", batches=batches, pinned=(0,) * clusters, replicated=8, exchange="local"
     )
-    row = make_row(job, sites, how, predict(job, sites, how))
+    row = make_row(job, sites, config, predict(job, sites, config))
     written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
     assert Recipe.load(written).fabric.min_clusters == clusters

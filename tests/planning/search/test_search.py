@@ -1,4 +1,4 @@
-"""What the search recommends, in fleets whose right answer is known; and what it refuses."""
+"""Tests the search on fleets with a known best plan, and its input validation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from moe_fragment.planning.simulator import predict
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
-from tests.planning.search.fleets import fleet, job, site, with_an_old_one
+from tests.planning.search.fleets import fleet, fleet_with_straggler, job, site
 
 LARGE = {  # 42 billion parameters: two clusters of eight hold it, one does not
     "hidden_size": 4096,
@@ -43,7 +43,7 @@ def ordinary() -> Plan:
     return plan(job(tokens=1e9), fleet(site("a"), site("b", ranks=4)))
 
 
-def test_every_row_says_what_it_is(ordinary: Plan) -> None:
+def test_plans_are_self_consistent(ordinary: Plan) -> None:
     assert len(ordinary.rows) > 10
     for row in ordinary.rows:
         c = row.candidate
@@ -59,30 +59,31 @@ def test_every_row_says_what_it_is(ordinary: Plan) -> None:
 
 
 def test_every_choice_of_clusters_is_priced() -> None:
-    """Two that cost as much an hour, and a slow third that costs nearly nothing."""
+    """Two clusters have the same hourly price; a third is slow but nearly free."""
     slow = site("c", flops=4e13, usd_per_hour=0.01)
-    found = plan(job(tokens=1e9), fleet(site("a"), site("b", flops=2e14), slow))
-    choices = {row.clusters: row for row in found.choices}
+    result = plan(job(tokens=1e9), fleet(site("a"), site("b", flops=2e14), slow))
+    choices = {row.clusters: row for row in result.choices}
     assert {("a",), ("b",), ("c",), ("a", "b")} <= set(choices)
-    cheapest = min(found.choices, key=lambda row: row.usd_per_billion_useful_tokens or 0.0)
+    cheapest = min(result.choices, key=lambda row: row.usd_per_billion_useful_tokens or 0.0)
     assert cheapest.clusters == ("c",)
-    assert any(sentence.startswith("Cheapest to the same loss: c ") for sentence in found.advice)
-    for row, told in zip(found.choices, as_json(found)["choices"], strict=True):
-        assert told["target_s"] == pytest.approx(1e9 / row.useful_tokens_per_s)
-        hours = told["target_s"] / 3600
+    assert any(message.startswith("Cheapest for the same loss: c ") for message in result.advice)
+    for row, choice in zip(result.choices, as_json(result)["choices"], strict=True):
+        assert choice["target_s"] == pytest.approx(1e9 / row.useful_tokens_per_s)
+        hours = choice["target_s"] / 3600
         assert row.usd_per_hour is not None
-        assert told["target_usd"] == pytest.approx(hours * row.usd_per_hour)
+        assert choice["target_usd"] == pytest.approx(hours * row.usd_per_hour)
 
 
-def test_what_is_free_is_ranked_by_pace() -> None:
+@pytest.mark.slow
+def test_free_plans_are_ranked_by_speed() -> None:
     free = fleet(site("a", usd_per_hour=0), site("b", usd_per_hour=0))
-    found = plan(job(tokens=1e9), free, objective="cheapest")
-    assert found.best.clusters == plan(job(tokens=1e9), free).best.clusters == ("a", "b")
+    result = plan(job(tokens=1e9), free, objective="cheapest")
+    assert result.best.clusters == plan(job(tokens=1e9), free).best.clusters == ("a", "b")
 
 
 @pytest.mark.parametrize("others", [2, 3])
 def test_a_good_pair_is_found_among_bad_neighbours(others: int) -> None:
-    """Also where no single cluster that goes makes the rest any faster."""
+    """The pair is found even if dropping any single cluster does not help."""
     names = ("a", "b", *(f"far-{index}" for index in range(others)))
     far = Path(bytes_per_s=1e4, one_way_s=0.1)
     near = Path(bytes_per_s=1e10, one_way_s=0.001)
@@ -92,13 +93,13 @@ def test_a_good_pair_is_found_among_bad_neighbours(others: int) -> None:
 
 
 def test_measured_steps_and_rates_are_compared_in_one_unit() -> None:
-    """A cluster whose step was measured is as fast as its twin of which the FLOP/s are known."""
+    """A cluster with a measured step time matches its twin with the equivalent FLOP/s."""
     job_ = job(tokens=1e9)
     per_token = 4 / 3 * training_flops_per_token(job_.model, job_.sequence_length)
     measured = site("b", step_s_per_token=per_token / 4e14)
-    found = plan(job_, fleet(site("a"), measured), exchange=["tokens"], together=True)
-    assert all(row.candidate.pinned[0] == row.candidate.pinned[1] for row in found.rows)
-    assert all(row.candidate.batches[0] == pytest.approx(128, abs=8) for row in found.rows)
+    result = plan(job_, fleet(site("a"), measured), exchange=["tokens"], together=True)
+    assert all(row.candidate.pinned[0] == row.candidate.pinned[1] for row in result.rows)
+    assert all(row.candidate.batches[0] == pytest.approx(128, abs=8) for row in result.rows)
 
 
 def test_rows_are_ranked(ordinary: Plan) -> None:
@@ -106,26 +107,28 @@ def test_rows_are_ranked(ordinary: Plan) -> None:
     assert paces == sorted(paces, reverse=True)
 
 
-def test_what_people_know_is_compared(ordinary: Plan) -> None:
-    """Synchronous data parallel training, a pipeline over the clusters, each exchange mode, the best single cluster."""
+@pytest.mark.slow
+def test_baselines_are_included(ordinary: Plan) -> None:
+    """The baselines are synchronous data parallelism, a pipeline, each exchange mode and a single cluster."""
     kinds = {(row.candidate.strategy, row.candidate.exchange) for row in ordinary.rows}
     assert ("allreduce", "local") in kinds
     assert "pipeline" in {strategy for strategy, _ in kinds}
     assert {"tokens", "weights", "local"} == {exchange for _, exchange in kinds}
     assert any(len(row.clusters) == 1 for row in ordinary.rows)
     assert not any(row.obstacles for row in ordinary.rows)
-    assert not ordinary.unlaunched
+    assert not ordinary.launch_warnings
 
 
-def test_asking_twice_gives_the_same(ordinary: Plan) -> None:
+@pytest.mark.slow
+def test_search_is_deterministic(ordinary: Plan) -> None:
     again = plan(job(tokens=1e9), fleet(site("a"), site("b", ranks=4)))
     assert [row.candidate for row in again.rows] == [row.candidate for row in ordinary.rows]
     assert again.advice == ordinary.advice
 
 
 def test_faster_clusters_get_more_sequences() -> None:
-    found = plan(job(), fleet(site("a"), site("b", flops=1.3e14)), together=True, exchange=["local"])
-    batches = found.best.candidate.batches
+    result = plan(job(), fleet(site("a"), site("b", flops=1.3e14)), together=True, exchange=["local"])
+    batches = result.best.candidate.batches
     assert batches[0] > 2 * batches[1]
     assert sum(batches) == 256
 
@@ -138,13 +141,13 @@ def test_another_cluster_never_makes_the_plan_slower(speed: float, rate: float) 
     before, after = plan(job(), replace(two, rails=4)), plan(job(), three)
     assert after.best.useful_tokens_per_s >= 0.999 * before.best.useful_tokens_per_s
     if "old" not in after.best.clusters:
-        assert any("Leave out old" in sentence for sentence in after.advice)
+        assert any("Leave out old" in message for message in after.advice)
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_an_old_cluster_never_slows_a_large_fleet(seed: int) -> None:
-    """Also where not every choice of clusters is searched."""
-    whole = with_an_old_one(seed)
+    """This holds even though large fleets are not searched exhaustively."""
+    whole = fleet_with_straggler(seed)
     before, after = (
         plan(job(batch=64), each) for each in (whole.only(tuple(range(len(whole.sites) - 1))), whole)
     )
@@ -152,9 +155,9 @@ def test_an_old_cluster_never_slows_a_large_fleet(seed: int) -> None:
 
 
 def test_an_old_cluster_on_a_bad_link_is_left_out() -> None:
-    found = plan(job(), fleet(site("a"), site("old", flops=4e12, ranks=1), bytes_per_s=1e5))
-    assert found.best.clusters == ("a",)
-    assert any(sentence.startswith("Leave out old") for sentence in found.advice)
+    result = plan(job(), fleet(site("a"), site("old", flops=4e12, ranks=1), bytes_per_s=1e5))
+    assert result.best.clusters == ("a",)
+    assert any(message.startswith("Leave out old") for message in result.advice)
 
 
 def test_tokens_are_not_sent_across_a_slow_link(ordinary: Plan) -> None:
@@ -165,20 +168,22 @@ def test_tokens_are_not_sent_across_a_slow_link(ordinary: Plan) -> None:
 def test_tokens_are_sent_where_the_model_is_too_large_and_the_link_is_not_slow() -> None:
     near = fleet(site("a"), site("b"), bytes_per_s=4e11, one_way_s=1e-5)
     large = job(model=LARGE, sequence_length=4096)
-    assert plan(large, near).launched.candidate.strategy == "pipeline"  # type: ignore[union-attr]
-    found = plan(large, near, strategies=[name for name in PLANNED if name != "pipeline"])  # type: ignore[misc]
-    assert dispatches_tokens(found.best)
-    assert found.advice[0].startswith("Send tokens to their experts: ")
-    assert all(len(row.clusters) == 2 for row in found.rows if not row.too_full)
+    assert plan(large, near).best_launchable.candidate.strategy == "pipeline"  # type: ignore[union-attr]
+    result = plan(large, near, strategies=[name for name in PLANNED if name != "pipeline"])  # type: ignore[misc]
+    assert dispatches_tokens(result.best)
+    assert result.advice[0].startswith("Send tokens to their experts: ")
+    assert all(len(row.clusters) == 2 for row in result.rows if not row.too_full)
 
 
-def test_cheapest_leaves_out_the_dear() -> None:
-    clusters = fleet(site("cheap"), site("dear", usd_per_hour=50.0), bytes_per_s=1e10)
-    assert plan(job(), clusters).best.clusters == ("cheap", "dear")
+@pytest.mark.slow
+def test_cheapest_excludes_the_expensive_cluster() -> None:
+    clusters = fleet(site("cheap"), site("costly", usd_per_hour=50.0), bytes_per_s=1e10)
+    assert plan(job(), clusters).best.clusters == ("cheap", "costly")
     assert plan(job(), clusters, objective="cheapest").best.clusters == ("cheap",)
 
 
-def test_traffic_has_its_price() -> None:
+@pytest.mark.slow
+def test_egress_cost_is_included() -> None:
     free = plan(job(), fleet(site("a"), site("b")), together=True)
     priced = plan(job(), fleet(site("a"), site("b"), usd_per_gb=0.09), together=True)
     same = {(row.name, row.placement): row for row in free.rows}
@@ -192,24 +197,26 @@ def test_traffic_has_its_price() -> None:
 
 def test_clusters_that_are_often_lost_are_left_out() -> None:
     gone = site("gone", interruptions_per_hour=6.0, recovery_s=900.0)
-    found = plan(job(), fleet(site("a"), site("b"), gone, bytes_per_s=1e11))
-    assert "gone" not in found.best.clusters
+    result = plan(job(), fleet(site("a"), site("b"), gone, bytes_per_s=1e11))
+    assert "gone" not in result.best.clusters
 
 
-def test_only_what_is_asked_for() -> None:
-    found = plan(
+@pytest.mark.slow
+def test_filters_restrict_the_search() -> None:
+    result = plan(
         job(), fleet(site("a"), site("b")), strategies=["diloco"], exchange=["tokens"], together=True
     )
-    assert {(row.candidate.strategy, row.candidate.exchange) for row in found.rows} == {("diloco", "tokens")}
+    assert {(row.candidate.strategy, row.candidate.exchange) for row in result.rows} == {("diloco", "tokens")}
     launched = plan(job(), fleet(site("a"), site("b")), launchable=True)
     assert not any(row.obstacles for row in launched.rows)
 
 
-def test_an_exchange_now_and_then_is_written(tmp_path: File) -> None:
-    found = plan(
+@pytest.mark.slow
+def test_exchange_interval_is_written(tmp_path: File) -> None:
+    result = plan(
         job(), fleet(site("a"), site("b")), strategies=["allreduce"], exchange=["tokens"], together=True
     )
-    row = next(row for row in found.rows if row.candidate.exchange_every > 1)
+    row = next(row for row in result.rows if row.candidate.exchange_every > 1)
     assert not row.obstacles
     clusters = [{"name": name, "processes": 8, "accelerator": "h100"} for name in row.clusters]
     links = [{"between": ["a", "b"], "bandwidth": "8 Gbit/s", "rtt": "40 ms"}]
@@ -219,32 +226,35 @@ def test_an_exchange_now_and_then_is_written(tmp_path: File) -> None:
     assert Recipe.load(written).experts.exchange_every == row.candidate.exchange_every
 
 
-def test_launch_is_offered_no_accelerator_that_it_cannot_use() -> None:
+@pytest.mark.slow
+def test_unsupported_accelerators_are_not_launchable() -> None:
     clusters = fleet(site("a"), site("b"), site("pod", accelerator="TPU-v5p", is_launched=False))
     marked = plan(job(), clusters, together=True)
-    assert marked.launched is None
+    assert marked.best_launchable is None
     assert all("TPU-v5p" in row.obstacles for row in marked.rows)
-    said = "Plans with TPU-v5p are predictions only: launch does not train so"
-    assert json.dumps(as_json(marked)).count(said) == 1
-    found = plan(job(), clusters, launchable=True)
-    assert not any("pod" in row.clusters for row in found.rows)
-    assert "Leave out pod: launch cannot use TPU-v5p" in found.advice
+    warning = "Plans with TPU-v5p are predictions only: launch cannot run them"
+    assert json.dumps(as_json(marked)).count(warning) == 1
+    result = plan(job(), clusters, launchable=True)
+    assert not any("pod" in row.clusters for row in result.rows)
+    assert "Leave out pod: launch cannot use TPU-v5p" in result.advice
     with pytest.raises(FieldError, match=r"clusters\.pod\.accelerator: launch cannot use TPU-v5p"):
         plan(job(), clusters, launchable=True, together=True)
 
 
-def test_short_runs_sync_at_all() -> None:
-    found = plan(job(tokens=256 * 2048 * 50), fleet(site("a"), site("b")), together=True)
-    assert max(row.candidate.every for row in found.rows) <= 12
+@pytest.mark.slow
+def test_short_runs_limit_the_sync_interval() -> None:
+    result = plan(job(tokens=256 * 2048 * 50), fleet(site("a"), site("b")), together=True)
+    assert max(row.candidate.every for row in result.rows) <= 12
 
 
-def test_rows_that_do_not_fit_come_last_and_say_so() -> None:
+@pytest.mark.slow
+def test_out_of_memory_plans_rank_last() -> None:
     tight = fleet(site("a", host_memory_bytes=2e9), site("b", host_memory_bytes=2e9))
-    found = plan(job(model=LARGE, sequence_length=4096), tight)
-    full = [bool(row.too_full) for row in found.rows]
+    result = plan(job(model=LARGE, sequence_length=4096), tight)
+    full = [bool(row.too_full) for row in result.rows]
     assert full == sorted(full)
     assert any(full)
-    assert "of host memory" in summarize(found.rows[-1])
+    assert "of host memory" in summarize(result.rows[-1])
 
 
 def test_screening_is_near_the_simulation() -> None:
@@ -260,9 +270,6 @@ def test_screening_is_near_the_simulation() -> None:
             assert coarse == pytest.approx(predict(job(), lanes, layout).step_s, rel=0.35)
             tried += 1
     assert tried >= 3
-
-
-# -- nonsense --------------------------------------------------------------------------------------------------------
 
 
 def changed(**changes: Any) -> Fleet:
@@ -286,12 +293,14 @@ def changed(**changes: Any) -> Fleet:
         (changed(egress_bytes_per_s=0.0), r"clusters\.b\.egress_bytes_per_s"),
     ],
 )
-def test_nonsense_is_refused_by_name(clusters: Fleet, field: str) -> None:
+@pytest.mark.slow
+def test_invalid_fleets_are_rejected(clusters: Fleet, field: str) -> None:
     with pytest.raises(FieldError, match=f"^{field}: expected"):
         plan(job(), clusters)
 
 
-def test_a_model_that_cannot_fit_is_refused_with_what_is_missing() -> None:
+@pytest.mark.slow
+def test_out_of_memory_error_reports_the_requirement() -> None:
     small = Site(**(vars(site("a")) | {"memory_bytes": 1e9}))
     with pytest.raises(
         FieldError, match=r"model: 0\.\d+ billion parameters do not fit: at best a rank of a needs .* GB"
@@ -300,7 +309,7 @@ def test_a_model_that_cannot_fit_is_refused_with_what_is_missing() -> None:
 
 
 def test_a_batch_smaller_than_the_fleet_is_refused() -> None:
-    with pytest.raises(FieldError, match="batch: expected at least a sequence for each of 2 clusters"):
+    with pytest.raises(FieldError, match="batch: expected at least one sequence per cluster .2."):
         plan(job(batch=1), fleet(site("a"), site("b")))
 
 
@@ -314,13 +323,15 @@ def test_unknown_objective_is_refused() -> None:
         plan(job(), fleet(site("a"), site("b")), objective="best")  # type: ignore[arg-type]
 
 
-def test_nothing_that_composes_is_said() -> None:
-    with pytest.raises(FieldError, match="nothing that was asked for composes"):
+@pytest.mark.slow
+def test_incompatible_filters_are_rejected() -> None:
+    with pytest.raises(FieldError, match="strategies and exchange modes are incompatible"):
         plan(job(), fleet(site("a"), site("b")), strategies=["decoupled"], exchange=["tokens"], together=True)
 
 
-def test_all_stop_where_an_arrival_takes_too_long(tmp_path: File) -> None:
-    """A cluster that is often lost would read nothing for an hour each time, until it had the trunk again."""
+@pytest.mark.slow
+def test_restart_is_preferred_if_catch_up_is_slow(tmp_path: File) -> None:
+    """The unreliable cluster would spend an hour catching up after each failure."""
     often = fleet(site("a"), site("b", interruptions_per_hour=0.5), bytes_per_s=2.5e5)
     best = plan(
         job(tokens=1e12), often, strategies=["streaming_diloco"], exchange=["local"], together=True

@@ -1,4 +1,4 @@
-"""The fast engine against the plain one, which runs every event: many stages, uneven clusters, shared links."""
+"""Tests the fast engine against the reference engine, and the overlap models."""
 
 from __future__ import annotations
 
@@ -85,15 +85,15 @@ CASES: list[tuple[dict[str, object], dict[str, object]]] = [
 
 @pytest.mark.parametrize("uneven", [False, True])
 @pytest.mark.parametrize(("changes", "network"), CASES)
-def test_fast_engine_is_the_plain_one(
+def test_fast_engine_matches_the_reference(
     changes: dict[str, object], network: dict[str, float], uneven: bool
 ) -> None:
     batches = (32, 32, 32) if not uneven else (40, 32, 24)
     even = {"batches": batches, "pinned": (8, 8, 8), "row_codec": "int8"}
-    how = Candidate(**(even | changes))  # type: ignore[arg-type]
+    config = Candidate(**(even | changes))  # type: ignore[arg-type]
     fleet = fleet_of(uneven=uneven, **network)
-    fast, plain = Simulator(JOB, fleet, how), Simulator(JOB, fleet, how, plain=True)
-    for index in range(2 * how.every + 3):
+    fast, plain = Simulator(JOB, fleet, config), Simulator(JOB, fleet, config, plain=True)
+    for index in range(2 * config.every + 3):
         fast.step(index)
         plain.step(index)
     assert fast.now == pytest.approx(plain.now, rel=1e-6)
@@ -102,36 +102,37 @@ def test_fast_engine_is_the_plain_one(
 
 
 @pytest.mark.parametrize(("changes", "network"), CASES)
-def test_prediction_is_what_every_step_gives(changes: dict[str, object], network: dict[str, float]) -> None:
-    """Steps that are counted and not simulated are those that go like earlier ones, and so are rounds."""
+def test_prediction_matches_simulating_every_step(
+    changes: dict[str, object], network: dict[str, float]
+) -> None:
     even = {"batches": (32, 32, 32), "pinned": (8, 8, 8), "row_codec": "int8", "every": 1}
-    how = Candidate(**(even | changes))  # type: ignore[arg-type]
-    if how.every > 1:
-        how = replace(how, every=3 * how.every)
+    config = Candidate(**(even | changes))  # type: ignore[arg-type]
+    if config.every > 1:
+        config = replace(config, every=3 * config.every)
     fleet = fleet_of(uneven=True, **network)
-    found = predict(JOB, fleet, how)
-    simulator = Simulator(JOB, fleet, how)
-    period = how.every * how.exchange_every
+    result = predict(JOB, fleet, config)
+    simulator = Simulator(JOB, fleet, config)
+    period = config.every * config.exchange_every
     warm, steps = MOST_ROUNDS * period, 12 * period
     for index in range(warm):
         simulator.step(index)
     begun, sent = simulator.now, simulator.links.sent.copy()
     for index in range(warm, warm + steps):
         simulator.step(index)
-    assert [found.step_s] * 3 == pytest.approx(((simulator.now - begun) / steps).tolist(), rel=1e-6)
-    for link, size in found.wan_bytes.items():
+    assert [result.step_s] * 3 == pytest.approx(((simulator.now - begun) / steps).tolist(), rel=1e-6)
+    for link, size in result.wan_bytes.items():
         assert size == pytest.approx((simulator.links.sent - sent)[link] / steps, rel=1e-9)
 
 
 @pytest.mark.parametrize("ratio", [0.3, 0.9, 3.0])
-def test_ahead_a_step_takes_the_longer_of_computing_and_transfer(ratio: float) -> None:
+def test_forward_backward_overlap_takes_the_maximum_of_compute_and_transfer(ratio: float) -> None:
     job = Job(model={**SHAPE, "first_k_dense": 0, "vocab_size": 64}, sequence_length=128, batch=9216)
-    how = Candidate(
+    config = Candidate(
         strategy="diloco", every=9, batches=(3072,) * 3, pinned=(8,) * 3, micro_batches=16, interleave=4
     )
 
     def step(rate: float, ahead: bool) -> tuple[float, float]:
-        simulator = Simulator(job, fleet_of(rate=rate, uneven=False), replace(how, ahead=ahead))
+        simulator = Simulator(job, fleet_of(rate=rate, uneven=False), replace(config, ahead=ahead))
         simulator.step(0)
         return simulator.now.max(), simulator.links.sent.max()
 
@@ -143,12 +144,12 @@ def test_ahead_a_step_takes_the_longer_of_computing_and_transfer(ratio: float) -
 
 
 @pytest.mark.parametrize("ratio", [1e-6, 0.6, 3.0])
-def test_what_is_deferred_fills_waits_and_is_not_lost(ratio: float) -> None:
+def test_delayed_wgrad_fills_waits_and_conserves_compute(ratio: float) -> None:
     job = Job(model={**SHAPE, "first_k_dense": 0, "vocab_size": 64}, sequence_length=128, batch=9216)
-    how = Candidate(strategy="allreduce", batches=(3072,) * 3, pinned=(8,) * 3, micro_batches=2)
+    config = Candidate(strategy="allreduce", batches=(3072,) * 3, pinned=(8,) * 3, micro_batches=2)
 
     def step(rate: float, defer: int) -> Simulator:
-        simulator = Simulator(job, fleet_of(rate=rate, uneven=False), replace(how, defer=defer))
+        simulator = Simulator(job, fleet_of(rate=rate, uneven=False), replace(config, defer=defer))
         simulator.step(0)
         return simulator
 

@@ -1,4 +1,4 @@
-"""What plans say of a sum of gradients that begins during the last backward."""
+"""Tests the simulation of a gradient all-reduce that overlaps with backward."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def step(how: Candidate, rate: float) -> Simulator:
 
 @pytest.mark.parametrize("exchange", ["local", "tokens", "weights"])
 @pytest.mark.parametrize("rate", [1e6, 1e8, 1e10])
-def test_the_same_bytes_are_waited_for_less(exchange: Any, rate: float) -> None:
+def test_overlap_shortens_the_wait_for_equal_traffic(exchange: Any, rate: float) -> None:
     late, early = (step(replace(LATE, exchange=exchange, early=early), rate) for early in (False, True))
     np.testing.assert_allclose(early.links.sent, late.links.sent)
     assert early.now.max() >= early.links.sent.max() / rate
@@ -36,7 +36,7 @@ def test_the_same_bytes_are_waited_for_less(exchange: Any, rate: float) -> None:
     assert early.waits["local"] > late.waits["local"], "the cluster sums them twice"
 
 
-def test_where_tokens_stay_more_hides() -> None:
+def test_local_routing_allows_more_overlap() -> None:
     def saved_s(exchange: Any) -> float:
         late, early = (step(replace(LATE, exchange=exchange, early=early), 1e7) for early in (False, True))
         return late.waits["sync"] - early.waits["sync"]
@@ -44,12 +44,12 @@ def test_where_tokens_stay_more_hides() -> None:
     assert saved_s("local") > 2 * saved_s("tokens")
 
 
-def test_every_rank_has_these_gradients_whole() -> None:
+def test_overlapped_gradients_are_not_sharded() -> None:
     late, early = (step(replace(LATE, early=early), 1e9).traffic.memory[0] for early in (False, True))
     assert early.total - late.total == pytest.approx(4 * count_overlappable(JOB.model))
 
 
 @pytest.mark.parametrize("other", [{"zero": 3}, {"stages": 2}, {"strategy": "diloco", "every": 4}])
-def test_what_has_no_such_gradients_is_refused(other: dict[str, Any]) -> None:
-    with pytest.raises(FieldError, match="sum of gradients, under ZeRO 1 or 2 without a pipeline"):
+def test_unsupported_layouts_are_rejected(other: dict[str, Any]) -> None:
+    with pytest.raises(FieldError, match="gradient sync, and ZeRO 1 or 2 without pipeline stages"):
         step(replace(LATE, early=True, **other), 1e9)

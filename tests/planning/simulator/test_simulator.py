@@ -1,4 +1,4 @@
-"""The simulator against closed forms, against itself without memory, and against what cannot be simulated."""
+"""Tests the simulator against closed forms, with and without caching, and on invalid candidates."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.cost_model.throughput import bubble_fraction
 from moe_fragment.planning.fleet import Fleet, Path, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator import Prediction, predict, simulate
-from moe_fragment.planning.simulator import failures as rounds
+from moe_fragment.planning.simulator import Prediction, failures, predict, simulate
 from moe_fragment.planning.simulator.links import FRAME_BYTES, Links
 from moe_fragment.planning.simulator.passes import schedule_1f1b
 from moe_fragment.planning.simulator.step import Simulator
@@ -61,21 +60,21 @@ def candidate(count: int = 2, **changes: object) -> Candidate:
 
 def test_step_of_one_cluster_is_its_compute() -> None:
     times = layer_times(JOB, fleet_of(1).sites[0], tokens=8 * 128)
-    found = predict(JOB, fleet_of(1), candidate(1))
-    assert found.step_s == pytest.approx(times.stage_s(dense=0, sparse=4, rows=8 * 128 * 2, ends=True))
-    assert found.compute_utilisation == pytest.approx(1.0)
-    assert not found.wan_bytes
+    result = predict(JOB, fleet_of(1), candidate(1))
+    assert result.step_s == pytest.approx(times.stage_s(dense=0, sparse=4, rows=8 * 128 * 2, ends=True))
+    assert result.compute_utilisation == pytest.approx(1.0)
+    assert not result.wan_bytes
 
 
 @pytest.mark.parametrize(("stages", "micro_batches"), [(2, 1), (2, 8), (4, 4)])
 def test_bubble_of_equal_stages(stages: int, micro_batches: int) -> None:
     job = JOB.model_copy(update={"model": JOB.model.model_copy(update={"vocab_size": 1})})
     fleet = fleet_of(1, ranks=stages)
-    found = predict(job, fleet, candidate(1, stages=stages, micro_batches=micro_batches))
-    assert 1 - found.compute_utilisation == pytest.approx(bubble_fraction(stages, micro_batches), abs=0.002)
+    result = predict(job, fleet, candidate(1, stages=stages, micro_batches=micro_batches))
+    assert 1 - result.compute_utilisation == pytest.approx(bubble_fraction(stages, micro_batches), abs=0.002)
 
 
-def test_program_runs_every_micro_batch_forward_then_backward() -> None:
+def test_schedule_runs_forward_before_backward() -> None:
     for stage in range(3):
         steps = schedule_1f1b(stage, 3, 5)
         assert sorted(steps) == sorted((way, m) for way in "FB" for m in range(5))
@@ -84,7 +83,7 @@ def test_program_runs_every_micro_batch_forward_then_backward() -> None:
 
 
 def test_delays_of_a_token_step_add_up() -> None:
-    """Without compute and serialisation: four exchanges a layer, two of the sum, the verdict."""
+    """Only latency remains: four exchanges per layer, two for the all-reduce and one for the commit vote."""
     fleet = fleet_of(one_way_s=0.01, rate=1e15)
     fleet = replace(fleet, sites=tuple(replace(site, flops=1e30) for site in fleet.sites))
     gateway = count(JOB.model).trunk * SUM_S
@@ -99,12 +98,12 @@ def test_bytes_of_a_token_step() -> None:
     row = 256 * 4
     layer = tokens * chance * ((row + 2 * 2 + 2 * 4) + row + row + (row + 2 * 4)) + 4 * FRAME_BYTES
     trunk = 4 * count(JOB.model).trunk + 2 * FRAME_BYTES
-    found = predict(JOB, fleet_of(), candidate())
-    assert found.wan_bytes[0, 1] == pytest.approx(4 * layer + trunk + 40 + FRAME_BYTES)
-    assert found.wan_bytes[1, 0] == pytest.approx(found.wan_bytes[0, 1])
+    result = predict(JOB, fleet_of(), candidate())
+    assert result.wan_bytes[0, 1] == pytest.approx(4 * layer + trunk + 40 + FRAME_BYTES)
+    assert result.wan_bytes[1, 0] == pytest.approx(result.wan_bytes[0, 1])
 
 
-def test_rare_sync_costs_its_share() -> None:
+def test_sync_cost_is_amortized_over_the_interval() -> None:
     every = predict(JOB, fleet_of(), candidate(strategy="diloco", every=10, exchange="local"))
     never = predict(JOB, fleet_of(), candidate(strategy="diloco", every=1000, exchange="local"))
     trunk = 4 * count(JOB.model).trunk
@@ -113,7 +112,7 @@ def test_rare_sync_costs_its_share() -> None:
     assert every.wan_bytes[0, 1] == pytest.approx(100 * never.wan_bytes[0, 1])
 
 
-def test_gateways_share_what_a_sync_computes() -> None:
+def test_gateways_share_the_sync_compute() -> None:
     size, fleet = 4e9, fleet_of()
     exact = work_s(candidate(), size, fleet)
     assert exact == pytest.approx([1e9 * SUM_S] * 2)
@@ -125,7 +124,7 @@ def test_gateways_share_what_a_sync_computes() -> None:
         assert encoded == pytest.approx([1e9 * (ROUND_S + ENCODE_S + clusters * DECODE_S)] * clusters)
 
 
-def test_stages_of_unequal_work_are_not_busier_than_the_clock() -> None:
+def test_unequal_stages_lower_utilisation() -> None:
     """The first stage has all dense layers and most of the work."""
     uneven = {**SHAPE, "first_k_dense": 2, "num_layers": 6, "intermediate_size": 4096}
     job = Job(**(JOB.model_dump() | {"model": uneven}))
@@ -144,7 +143,7 @@ def test_overlap_hides_a_transfer(replicated: int) -> None:
 
 
 @pytest.mark.parametrize("size", [0.0, 1000.0, 1e9])
-def test_a_message_takes_one_trip(size: float) -> None:
+def test_message_pays_latency_once(size: float) -> None:
     links = Links(fleet_of(one_way_s=0.5, rate=1e9))
     arrived = 0.5 + (size + FRAME_BYTES) / 1e9
     assert links.exchange(np.zeros(2), links.messages(size)) == pytest.approx([arrived, arrived])
@@ -157,14 +156,16 @@ def test_slow_cluster_is_waited_for() -> None:
     assert predict(JOB, slow, candidate()).step_s > 5 * predict(JOB, fleet, candidate()).step_s
 
 
-def test_remembered_steps_are_those_simulated() -> None:
-    how = candidate(strategy="streaming_diloco", every=6, fragments=3, overlap=1, codec="int8")
-    simulator = Simulator(JOB, fleet_of(), how)
+def test_cached_steps_match_simulated_steps() -> None:
+    config = candidate(strategy="streaming_diloco", every=6, fragments=3, overlap=1, codec="int8")
+    simulator = Simulator(JOB, fleet_of(), config)
     for index in range(12):
         if index == 6:
             begun = simulator.now.max()
         simulator.step(index)
-    assert predict(JOB, fleet_of(), how).step_s == pytest.approx((simulator.now.max() - begun) / 6, rel=1e-4)
+    assert predict(JOB, fleet_of(), config).step_s == pytest.approx(
+        (simulator.now.max() - begun) / 6, rel=1e-4
+    )
 
 
 def test_failures_cost_goodput() -> None:
@@ -180,20 +181,20 @@ def test_failures_cost_goodput() -> None:
 
 
 def test_equal_clusters_are_predicted_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = []
+    calls = []
 
     def counted(*arguments: Any) -> Prediction:
-        asked.append(arguments)
+        calls.append(arguments)
         return predict(*arguments)
 
-    monkeypatch.setattr(rounds, "predict", counted)
+    monkeypatch.setattr(failures, "predict", counted)
     failing = fleet_of(3, interruptions_per_hour=20, recovery_s=60, rate=1e12, one_way_s=0.0)
     spread = candidate(3, pinned=(0, 0, 0), replicated=8, exchange="local")
     simulate(JOB, failing, spread, rounds=5000)
-    assert 1 < len(asked) <= 3
+    assert 1 < len(calls) <= 3
 
 
-def test_fleet_waits_for_whom_it_needs() -> None:
+def test_pipeline_waits_for_a_lost_cluster() -> None:
     needs = candidate(strategy="pipeline", exchange="local", pinned=(0, 0), replicated=8)
     fleet = fleet_of(rate=1e12, one_way_s=0.0)
     fleet = replace(
@@ -229,7 +230,7 @@ def test_endless_interruptions_are_refused() -> None:
         ({"zero": 3, "stages": 2}, "zero"),
     ],
 )
-def test_what_does_not_compose_is_refused(changes: dict[str, object], field: str) -> None:
+def test_incompatible_options_are_rejected(changes: dict[str, object], field: str) -> None:
     with pytest.raises(FieldError) as caught:
         predict(JOB, fleet_of(ranks=2), candidate(**changes))
     assert caught.value.field.startswith(field)

@@ -1,4 +1,4 @@
-"""Wire bytes, bubble, goodput, throughput and cost: small formulas, by hand."""
+"""Tests the formulas for payload size, pipeline bubble, goodput, throughput and cost."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_encodings(codec: str, bits: float) -> None:
         "topk 9 of 8, 2-bit values, 1-bit indices",
     ],
 )
-def test_encodings_nobody_knows(codec: str) -> None:
+def test_invalid_encodings_are_rejected(codec: str) -> None:
     with pytest.raises(ValueError, match="expected one of fp32"):
         bits_per_parameter(codec)
 

@@ -1,4 +1,4 @@
-"""The worked numbers of the pages in docs/planning: what the code gives, written as the page writes it."""
+"""Computes the worked examples of the cost model page, formatted as on the page."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ SITE = Site(
     node_bytes_per_s=4.5e11,
     local_bytes_per_s=5e10,
 )
-"""The cluster on the pages on compute, memory and local collectives."""
-WAY = Candidate(
+"""The cluster of the compute, memory and local collectives examples."""
+CANDIDATE = Candidate(
     strategy="streaming_diloco",
     batches=(256, 256),
     pinned=(4, 4),
@@ -71,13 +71,14 @@ WAY = Candidate(
 
 
 def percent(share: float, digits: int = 0) -> str:
-    return f"{100 * share:.{digits}f} %"
+    return f"{100 * share:.{digits}f}%"
 
 
 def parameters() -> list[str]:
-    found = count(MIXTRAL)
+    result = count(MIXTRAL)
     return [
-        f"{number:,}" for number in (found.one_expert, found.experts, found.trunk, found.total, found.active)
+        f"{number:,}"
+        for number in (result.one_expert, result.experts, result.trunk, result.total, result.active)
     ]
 
 
@@ -91,18 +92,21 @@ def flops() -> list[str]:
 
 
 def _memory() -> Memory:
-    return memory(JOB, SITE, WAY, experts_held=4, cluster=0, rails=8)
+    return memory(JOB, SITE, CANDIDATE, experts_held=4, cluster=0, rails=8)
 
 
 def _compute_s() -> tuple[list[str], float]:
-    """The parts as the page has them, and seconds of a micro-batch."""
-    found = layer_times(JOB, SITE, tokens=4096, updated_parameters=_memory().updated_parameters)
-    row_s, micro_batch_s = found.expert_row.forward_s, found.stage_s(dense=0, sparse=32, rows=8192, ends=True)
+    """Return the formatted component times and the seconds per micro-batch."""
+    result = layer_times(JOB, SITE, tokens=4096, updated_parameters=_memory().updated_parameters)
+    row_s, micro_batch_s = (
+        result.expert_row.forward_s,
+        result.stage_s(dense=0, sparse=32, rows=8192, ends=True),
+    )
     parts = [
-        f"trunk {found.trunk.forward_s * 1e3:.2f} ms",
-        f"{row_s * 1e6:.2f} us {8192 * row_s * 1e3:.1f} ms",
-        f"head {found.ends.forward_s * 1e3:.1f} ms",
-        f"optimizer {found.optimizer_s * 1e3:.0f} ms",
+        f"trunk {result.trunk.forward_s * 1e3:.2f} ms",
+        f"{row_s * 1e6:.2f} us = {8192 * row_s * 1e3:.1f} ms",
+        f"head {result.ends.forward_s * 1e3:.1f} ms",
+        f"optimizer {result.optimizer_s * 1e3:.0f} ms",
     ]
     return parts, micro_batch_s
 
@@ -113,23 +117,26 @@ def compute() -> list[str]:
 
 
 def memory_of_a_rank() -> list[str]:
-    found = _memory()
+    result = _memory()
     return [
-        f"states {found.states / 1e9:.1f} GB",
-        f"activations {found.activations / 1e9:.1f}",
-        f"logits {found.logits / 1e9:.1f}",
-        f"exchange buffers {found.exchange_buffers / 1e9:.1f}",
-        f"workspace {found.workspace / 1e9:.1f}",
-        f"{found.total / 1e9:.1f} GB",
-        f"{found.outer_state / 1e9:.1f} GB of outer state",
-        f"{(found.sync_buffers + found.staging) / 1e9:.1f} GB of buffers",
-        f"{found.start / 1e9:.1f} GB at the start",
+        f"states {result.states / 1e9:.1f} GB",
+        f"activations {result.activations / 1e9:.1f}",
+        f"logits {result.logits / 1e9:.1f}",
+        f"exchange buffers {result.exchange_buffers / 1e9:.1f}",
+        f"workspace {result.workspace / 1e9:.1f}",
+        f"{result.total / 1e9:.1f} GB",
+        f"{result.outer_state / 1e9:.1f} GB of outer state",
+        f"{(result.sync_buffers + result.staging) / 1e9:.1f} GB of buffers",
+        f"{result.start / 1e9:.1f} GB at the start",
     ]
 
 
 def collectives() -> list[str]:
-    found, compute_s = local_collectives(JOB, SITE, WAY, experts_held=4, cluster=0), 8 * _compute_s()[1]
-    seconds = found.reduce_s, found.gather_s, compute_s, found.exposed_s(compute_s)
+    result, compute_s = (
+        local_collectives(JOB, SITE, CANDIDATE, experts_held=4, cluster=0),
+        8 * _compute_s()[1],
+    )
+    seconds = result.reduce_s, result.gather_s, compute_s, result.exposed_s(compute_s)
     return [f"{number:.1f} s" for number in seconds]
 
 
@@ -178,9 +185,9 @@ def tiers() -> list[str]:
 
 
 def overlap() -> list[str]:
-    def busy(**how: Any) -> str:
-        """Utilisation with one layer that computes for 1 s and is reduced for 3 s."""
-        plan = OverlapCase(layers=1, parameters=3, step_s=1, bits=1 / WIRE_BITS_PER_BIT, **how)
+    def busy(**config: Any) -> str:
+        """Return the utilisation for one layer with 1 s of compute and 3 s of reduction."""
+        plan = OverlapCase(layers=1, parameters=3, step_s=1, bits=1 / WIRE_BITS_PER_BIT, **config)
         return percent(utilisation(plan, 1))
 
     return [
@@ -204,7 +211,7 @@ def bubble() -> list[str]:
 def loss_penalty() -> list[str]:
     every = (100 / FITTED_EVERY) ** EVERY_EXPONENT
     eight, two = (replicas_penalty(1e9, replicas) for replicas in (8, 2))
-    both = [Penalty(relative=found * every - 1, unknown=(), source="") for found in (eight, two)]
+    both = [Penalty(relative=result * every - 1, unknown=(), source="") for result in (eight, two)]
     return [
         f"{eight:.4f}",
         f"{every:.4f}",
@@ -217,11 +224,11 @@ def loss_penalty() -> list[str]:
 
 
 def goodput_of_chips() -> list[str]:
-    return [f"{goodput(1.2e6, YEAR_S, clusters):.2f}".lstrip("0") for clusters in (2, 8)]
+    return [f"{goodput(1.2e6, YEAR_S, clusters):.2f}" for clusters in (2, 8)]
 
 
 def _interrupted(clusters: int) -> Fleet:
-    """Clusters of 8 ranks, each interrupted once in 50 hours."""
+    """Return clusters of 8 ranks that each fail once in 50 hours."""
     one = replace(SITE, ranks=8, interruptions_per_hour=1 / 50, recovery_s=300, usd_per_hour=2.5)
     return Fleet(
         sites=(one,) * clusters,
@@ -232,23 +239,23 @@ def _interrupted(clusters: int) -> Fleet:
 
 
 def availability() -> list[str]:
-    way = Candidate(strategy="diloco", every=50, batches=(1, 1, 1), pinned=(3, 3, 2))
+    candidate = Candidate(strategy="diloco", every=50, batches=(1, 1, 1), pinned=(3, 3, 2))
     fleet = _interrupted(3)
-    both = elastic_goodput(fleet, way, 10, JOB), restart_goodput(fleet, 10, checkpoint_every=50)
+    both = elastic_goodput(fleet, candidate, 10, JOB), restart_goodput(fleet, 10, checkpoint_every=50)
     return [percent(share, 2) for share in both]
 
 
 def price() -> list[str]:
     seen = Prediction(step_s=10, wan_bytes={(0, 1): 10e9}, compute_utilisation=1, mfu=1, terms={}, memory=())
-    found = make_row(JOB, _interrupted(2), WAY, seen)
-    assert found.usd_per_hour is not None
-    assert found.usd_per_billion_tokens is not None
+    result = make_row(JOB, _interrupted(2), CANDIDATE, seen)
+    assert result.usd_per_hour is not None
+    assert result.usd_per_billion_tokens is not None
     return [
-        percent(found.goodput, 2),
-        f"{360 * found.goodput:.1f} steps an hour",
-        f"{found.usd_per_hour:.2f} USD per hour",
-        f"{round(found.tokens_per_s, -3):,.0f} tokens per second",
-        f"{found.usd_per_billion_tokens:.0f} USD per billion tokens",
+        percent(result.goodput, 2),
+        f"{360 * result.goodput:.1f} steps an hour",
+        f"{result.usd_per_hour:.2f} USD per hour",
+        f"{round(result.tokens_per_s, -3):,.0f} tokens per second",
+        f"{result.usd_per_billion_tokens:.0f} USD per billion tokens",
     ]
 
 
@@ -270,22 +277,22 @@ def cost() -> list[str]:
 
 
 def simulator() -> list[str]:
-    """The page's example, with tokens that travel."""
-    page = File(__file__).parents[2] / "docs" / "planning" / "simulator.md"
+    """Run the simulator page's example with token dispatch."""
+    page = File(__file__).parents[2] / "docs" / "concepts" / "planner" / "simulator.md"
     example: dict[str, Any] = {}
     exec(re.findall(r"^```python\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)[0], example)
-    job, fleet, way = example["job"], example["fleet"], example["way"]
-    travel = replace(way, exchange="tokens")
-    found = predict(job, fleet, travel)
+    job, fleet, candidate = example["job"], example["fleet"], example["candidate"]
+    dispatch = replace(candidate, exchange="tokens")
+    result = predict(job, fleet, dispatch)
     return [
-        f"wait {found.terms['exchange']:.0f} s",
-        f"{found.terms['sync']:.2f} s per step",
-        f"verdicts take {found.terms['meeting']:.2f} s",
-        f"local collectives {found.terms['local']:.2f} s",
-        f"{found.step_s:.0f} s per step",
-        f"{percent(found.compute_utilisation, 1)} of it compute",
-        f"{predict(job, fleet, way).step_s:.1f} s",
-        f"{simulate(job, fleet, travel, rounds=100).goodput:.2f}",
+        f"wait {result.terms['exchange']:.0f} s",
+        f"{result.terms['sync']:.2f} s per step",
+        f"commit votes take {result.terms['meeting']:.2f} s",
+        f"local collectives {result.terms['local']:.2f} s",
+        f"{result.step_s:.0f} s per step",
+        f"{percent(result.compute_utilisation, 1)} of it compute",
+        f"{predict(job, fleet, candidate).step_s:.1f} s",
+        f"{simulate(job, fleet, dispatch, rounds=100).goodput:.2f}",
     ]
 
 
@@ -301,7 +308,7 @@ NUMBERS: Mapping[str, Callable[[], list[str]]] = {
     "data-parallel-sync": data_parallel_sync,
     "fair-shares": shares,
     "jitter": jitter,
-    "tiers": tiers,
+    "network-efficiency": tiers,
     "overlap": overlap,
     "wire-bytes": wire,
     "bubble": bubble,
@@ -313,4 +320,4 @@ NUMBERS: Mapping[str, Callable[[], list[str]]] = {
     "cost": cost,
     "simulator": simulator,
 }
-"""Worked numbers by page, in the page's order."""
+"""Maps each example's title to a function that returns its numbers in order."""
