@@ -37,10 +37,10 @@ class Method:
     def at(self, every: int, layout: Candidate, layers: int) -> Candidate:
         """Apply this method, with a sync interval of `every` steps, to the candidate `layout`."""
         strategy = STRATEGIES[self.strategy]
-        if not strategy.apart:
+        if not strategy.has_local_steps:
             return replace(layout, codec=self.codec)
         candidate = replace(layout, strategy=self.strategy, every=every, codec=self.codec)
-        if strategy.in_parts:
+        if strategy.uses_fragments:
             fragments = max(1, min(FRAGMENTS[0], layers, every - 1))
             candidate = replace(candidate, fragments=fragments, overlap=int(every > 1))
         return candidate

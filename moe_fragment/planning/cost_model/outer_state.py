@@ -48,7 +48,7 @@ def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails:
     vector, fragment = FP32_BYTES * interval, FP32_BYTES * interval / candidate.fragments
     strategy = STRATEGIES[candidate.strategy]
     # The global weights, plus momentum if the gateway runs the outer optimizer.
-    copies = 0 if not strategy.apart else 1 if strategy.asynchronous else 1 + strategy.momentum
+    copies = 0 if not strategy.has_local_steps else 1 if strategy.asynchronous else 1 + strategy.momentum
     # The local contribution and every cluster's encoded one. An exact sum is reduced in place.
     payload = wire_bytes(interval / candidate.fragments, candidate.codec)
     buffers = fragment + (clusters * payload if bits < 32 else payload)

@@ -52,7 +52,7 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
         for every, codec, parts, overlap in itertools.product(
             grid.every, grid.codecs, fragments, grid.overlaps
         ):
-            rare = strategy.apart and LEAST_ROUNDS * every > steps
+            rare = strategy.has_local_steps and LEAST_ROUNDS * every > steps
             late = overlap and not strategy.asynchronous and overlap * parts >= every
             if not rare and not late:
                 yield replace(

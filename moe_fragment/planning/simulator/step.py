@@ -264,7 +264,7 @@ class Simulator:
         """Simulate asynchronous pushes to the server on cluster 0, which replies immediately."""
         self._wait_for_due(done)
         strategy = self.candidate.strategy
-        whole = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].in_parts
+        whole = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments
         size = sum(self.traffic.domains) / self._fragments
         up, down = push_bytes(self.candidate, size, self.links.rails)
         others = len(self.now) - 1
