@@ -153,6 +153,8 @@ def test_every_json_key_is_documented() -> None:
         if isinstance(inner, dict) and fields != "`memory_bytes`":
             assert set(re.findall(r"`(\w+)`", what)) == set(inner), fields
     assert set(re.findall(r"`(\w+)`", section.split("\n\n")[1])) == set(as_json(result))
+    choice = section.strip().split("\n\n")[-1]
+    assert set(re.findall(r"`(\w+)`", choice)) == {"choices", *as_json(result)["choices"][0]}
 
 
 @pytest.mark.slow

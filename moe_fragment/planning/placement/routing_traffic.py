@@ -99,14 +99,14 @@ class RoutingSample:
         np.add.at(visits_CC, self.source_N, touched_NC * self.weight_N[:, None])
         return visits_CC
 
-    def trips(self, serving_CE: Ints) -> Ints:
+    def fan_out(self, serving_CE: Ints) -> Ints:
         """Count the remote clusters to which each token is dispatched."""
         touched_NC = self.counts(serving_CE[self.source_N[:, None], self.ids_NK]) > 0
         return np.asarray(touched_NC.sum(axis=1) - touched_NC[np.arange(len(touched_NC)), self.source_N])
 
     def crossing(self, serving_CE: Ints) -> float:
         """Return the total number of cross-cluster dispatches per step."""
-        return float((self.weight_N * self.trips(serving_CE)).sum())
+        return float((self.weight_N * self.fan_out(serving_CE)).sum())
 
     def work(self, serving_CE: Ints) -> Floats:
         """Return the (token, expert) pairs per step that each cluster computes."""

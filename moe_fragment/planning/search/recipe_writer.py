@@ -192,8 +192,8 @@ def _sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) ->
     c, names = row.candidate, row.clusters
     if c.strategy == "pipeline":
         layers = {name: cluster_partition(row.job.model, c, index)[1] for index, name in enumerate(names)}
-        chain = {"layers": layers, "rows": row.job.rows, "cover": c.cover}
-        across = {"chain": chain, "experts": {"local_parallel": c.local_parallel}}
+        pipeline = {"layers": layers, "rows": row.job.rows, "cover": c.cover}
+        across = {"chain": pipeline, "experts": {"local_parallel": c.local_parallel}}
         saves = {"checkpoint_every": row.job.checkpoint_every}
     else:
         across, saves = {"placement": _placement(row), "experts": _experts(row), "sync": _sync(row)}, {}
