@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.backends.gpu import ROUNDING, SIZES, whole_and_fragments
+from benchmarks.backends.gpu import ROUNDING, SIZES, measure_errors
 from benchmarks.fleet import Rank, Wiring
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.threads import in_threads
@@ -23,7 +23,7 @@ def test_parity_check_detects_wrong_outputs(wrong: bool, monkeypatch: pytest.Mon
 
     def act(fabric: Fabric) -> dict[str, tuple[float, float]]:
         rank = Rank(fabric.cluster, 0, wiring, topology, fabric, {})
-        return whole_and_fragments(rank, SIZES["cpu"].whole, "float32")
+        return measure_errors(rank, SIZES["cpu"].whole, "float32")
 
     for errors in in_threads(topology, act).values():
         assert all((error > 100 * ROUNDING) == wrong for error, _ in errors.values()), errors
