@@ -90,5 +90,5 @@ def test_a_plan_says_how_a_configuration_was_counted(tmp_path: Path) -> None:
         plans[family] = question.plan(objective="fastest", strategies=["allreduce"], exchange=["local"])
     assert plans["qwen3_next"].job.model.context_layers == 1  # the others keep a state
     assert plans["somebody_elses"].job.model.context_layers is None
-    counted = [any("counted from what" in note for note in found.notes) for found in plans.values()]
+    counted = [any("parameters estimated" in note for note in found.notes) for found in plans.values()]
     assert counted == [False, True]

@@ -144,8 +144,8 @@ def test_model_that_does_not_fit_shows_an_error(view: PlanView) -> None:
         ({"model": "GPT-2"}, "model: expected one of Mixtral-8x7B"),
         ({"accelerator": "abacus"}, "accelerator: unknown accelerator 'abacus'"),
         ({"topology": "missing.yaml"}, "missing.yaml: no such file"),
-        ({"topology": TOPOLOGIES / "two-local.yaml"}, "expected matmul_tflops or step_s_per_token"),
-        ({"batch": 1}, "batch: expected at least a sequence for each of 2 clusters, got 1"),
+        ({"topology": TOPOLOGIES / "two-local.yaml"}, "set matmul_tflops or step_s_per_token"),
+        ({"batch": 1}, "batch: expected at least one sequence per cluster"),
         ({"clusters": 9}, "clusters: expected 2 to 8, got 9"),
         ({"every": 0}, "every: expected at least 1 step"),
     ],
@@ -179,12 +179,12 @@ def test_saved_recipe_is_launchable(view: PlanView, tmp_path: Path) -> None:
     assert recipe["train"]["shares"] == dict(zip(row.clusters, row.candidate.batches, strict=True))
     assert [cluster["name"] for cluster in recipe["topology"]["clusters"]] == list(row.clusters)
     before = path.read_bytes()
-    with pytest.raises(ViewError, match="exists already, expected the name of a new file"):
+    with pytest.raises(ViewError, match="already exists; choose another file name"):
         view.save(path)
     assert path.read_bytes() == before
     view.set(model="Grok-1", size=256)
     assert view.plan
-    with pytest.raises(ViewError, match="no transformers configuration"):
+    with pytest.raises(ViewError, match="no supported family"):
         view.save(tmp_path / "grok.yaml")
     view.set(size=8)
     assert [file.name for file in tmp_path.iterdir()] == ["two-labs.yaml"]
