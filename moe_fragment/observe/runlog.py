@@ -17,6 +17,7 @@ import pandas as pd
 
 from moe_fragment.observe.layout import METRICS_FILE, SCHEMA_FILE, RunLogError
 from moe_fragment.observe.reader import ClusterLog
+from moe_fragment.observe.summary import summarise
 
 StepSelection = slice | Sequence[int] | npt.NDArray[np.int64] | None
 
@@ -191,8 +192,6 @@ class RunLog:
 
     def summary(self) -> dict[str, Any]:
         """Return the summary that `moe-fragment report` prints; `observe.summary.summarise` documents the keys."""
-        from moe_fragment.observe.summary import summarise
-
         return summarise(self)
 
     def _discover(self) -> bool:

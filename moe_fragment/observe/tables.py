@@ -12,7 +12,7 @@ TIMES = {
     "compute_s": "compute (s)",
     "local_wait_s": "local wait (s)",
     "wan_wait_s": "WAN wait (s)",
-    "wan_hidden_s": "WAN overlapped (s)",
+    "wan_hidden_s": "overlap (s)",
 }
 """Column heading for each per-cluster timing field of a run summary."""
 
