@@ -77,10 +77,10 @@ def test_campus_example(plan_json: Any) -> None:
 def test_readme_example(plan_json: Any) -> None:
     words = re.findall(r"^moe-fragment plan (.*)$", README, flags=re.MULTILINE)[0].split()
     assert words == PLANS["campus-and-spot"]
-    message = plan_json(words)["advice"]
+    advice = plan_json(words)["advice"]
     quoted = (
         README.split("among others:\n\n```\n- ")[1].split("\n```")[0].replace("\n- ", "\n\n").split("\n\n")
     )
     assert len(quoted) == 2
     for message in quoted:
-        assert " ".join(message.split()).rstrip(".") in message
+        assert " ".join(message.split()).rstrip(".") in advice

@@ -168,7 +168,7 @@ def _optimize_layer(fitted: RoutingSample, held_out: RoutingSample, owner_E: Int
 
 def _is_better(sample: RoutingSample, now_CE: Ints, new_CE: Ints) -> bool:
     """Return whether the proposed placement saves a worthwhile and statistically significant amount of traffic."""
-    now_N, new_N = sample.fan_out(now_CE), sample.trips(new_CE)
+    now_N, new_N = sample.fan_out(now_CE), sample.fan_out(new_CE)
     fewer_N, weight_N = now_N - new_N, sample.weight_N
     chance = np.sqrt((fewer_N**2 * weight_N * sample.grain_N).sum())
     return bool(
