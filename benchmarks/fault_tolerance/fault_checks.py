@@ -30,11 +30,11 @@ def _steps(run: Run) -> Iterator[str]:
             before = row["step"]
             taken.setdefault(before, {})[name] = set(names) - set(row.get("absent", ()))
     if not taken:
-        yield "nobody has taken a step"
+        yield "no cluster took a step"
         return
     missing = sorted(set(range(1, max(taken) + 1)) - taken.keys())
     if missing:
-        yield f"nobody has taken steps {missing}"
+        yield f"no cluster took steps {missing}"
     if run.setting.is_asynchronous:
         return
     for step, present in taken.items():
@@ -42,7 +42,7 @@ def _steps(run: Run) -> Iterator[str]:
         # A killed cluster may have logged a step that the survivors then repeated, or may not have logged its last
         # step.
         if len(lone) > 1 and len({frozenset(present[name]) for name in lone}) > 1:
-            yield f"step {step}: {present} were there"
+            yield f"step {step}: clusters logged different memberships: {present}"
 
 
 def _checkpoints(run: Run) -> Iterator[str]:
@@ -60,7 +60,7 @@ def _checkpoints(run: Run) -> Iterator[str]:
     saved = [Checkpoint(checkpoint_path(directory, step)) for directory in directories]
     read = [checkpoint.manifest.consumed_by for checkpoint in saved]
     if any(one != read[0] for one in read) and not run.setting.is_asynchronous:
-        yield f"clusters do not agree on who has read what: {read}"
+        yield f"clusters disagree on the data positions: {read}"
     for name, checkpoint in zip(run.setting.names, saved, strict=True):
         yield from _data(run, name, step, checkpoint.manifest.consumed)
     has_global_weights = (
@@ -85,7 +85,7 @@ def _data(run: Run, cluster: str, last: int, consumed: int) -> Iterator[str]:
     if run.setting.is_asynchronous:
         # Only the parameter server knows which steps took effect, so just check that nothing was skipped.
         if set().union(*read.values()) != set(range(consumed)):
-            yield f"{cluster} has not read all of its first {consumed} sequences, or more"
+            yield f"{cluster} did not read exactly its first {consumed} sequences"
         return
     due = 0
     for step in effective_steps(run, cluster, last):
@@ -95,7 +95,7 @@ def _data(run: Run, cluster: str, last: int, consumed: int) -> Iterator[str]:
             return
         due += len(numbers)
     if due != consumed:
-        yield f"{cluster} has read {due} sequences for what counts up to step {last}, and says {consumed}"
+        yield f"{cluster} trained on {due} sequences up to step {last}, but its checkpoint records {consumed}"
 
 
 def effective_steps(run: Run, cluster: str, last: int) -> list[int]:

@@ -254,7 +254,7 @@ class Launched(Run):
         last = max(step for name in self.setting.names for step in saved_steps(self.directory / name)) + 5
         self._launch = self.start("launch", self.recipe, f"train.steps={last}")
         code = self._launch.wait(self.setting.patience_s)
-        return [f"its last steps ended with code {code}: {self.output()[-1500:]}"] if code else []
+        return [f"the final steps exited with code {code}: {self.output()[-1500:]}"] if code else []
 
 
 class Joined(Run):

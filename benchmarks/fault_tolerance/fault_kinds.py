@@ -95,7 +95,7 @@ def preempt(run: Run, cluster: str, rng: random.Random) -> Injection:
     yield None
     code = command.wait(run.setting.patience_s)
     if code != (0 if isinstance(run, Joined) else 130):
-        raise RuntimeError(f"it ended with code {code} after SIGTERM:\n{run.output()[-1500:]}")
+        raise RuntimeError(f"the command exited with code {code} after SIGTERM:\n{run.output()[-1500:]}")
     time.sleep(rng.uniform(0.0, 2.0) * run.setting.heartbeat_s)
     run.begin(cluster)
 
@@ -122,7 +122,7 @@ def _refused(run: Run, command: psutil.Popen, why: str) -> None:
     code = command.wait(run.setting.patience_s)
     if not code or why not in run.output():
         raise RuntimeError(
-            f"it ended with code {code}, and was not refused because {why}:\n{run.output()[-1500:]}"
+            f"the command exited with code {code}, instead of being refused with: {why}:\n{run.output()[-1500:]}"
         )
 
 

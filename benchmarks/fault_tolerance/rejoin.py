@@ -96,7 +96,7 @@ def lost_steps(run: Run, *, disk: bool) -> dict[str, Any]:
 
 COLUMNS = {
     "strategy": "{strategy}",
-    "the trunk comes": "{way}",
+    "trunk transfer": "{way}",
     "a step, s": "{usual_s:.2f}",
     "steps until all read": "{steps}",
     "longest step, in steps": "{longest:.1f}",

@@ -125,10 +125,10 @@ class Checkpointer:
         manifest, state, rank, events = checkpoint.manifest, self.state, self.fabric.local_rank, []
         self.validate(checkpoint)
         if manifest.data != state.data_fingerprint:
-            message = f"the data changed since step {manifest.step}; its position {manifest.consumed} is kept"
+            message = f"the data changed since step {manifest.step}; reading resumes at {manifest.consumed}"
             events.append(("data_changed", message))
         if manifest.optimizer != (optimizer := state.shards.optimizer):
-            message = f"train.optimizer was {manifest.optimizer} and is {optimizer}, whose moments begin anew"
+            message = f"the optimizer changed from {manifest.optimizer} to {optimizer}; its state is reset"
             events.append(("optimizer_changed", message))
         restore_rank(checkpoint, state.shards, state.model, rank)
         try:

@@ -33,18 +33,24 @@ def check_compatible(
     """
     manifest = checkpoint.manifest
     if manifest.cluster != cluster:
-        raise CheckpointError(f"{checkpoint.path}: was written by cluster {manifest.cluster}, not {cluster}")
+        raise CheckpointError(
+            f"{checkpoint.path}: was written by cluster {manifest.cluster}, not {cluster}; "
+            "move it to that cluster's run directory"
+        )
     if placement is not None and manifest.placement != placement:
-        raise CheckpointError(f"{checkpoint.path}: was written under another placement than the recipe's")
+        raise CheckpointError(
+            f"{checkpoint.path}: was written under a different expert placement; "
+            "restart all clusters with the same placement settings"
+        )
     for name in sorted({*sizes, *manifest.sizes}):
         saved, current = manifest.sizes.get(name), sizes.get(name)
         if saved != current and (placement is not None or (saved and current)):
             raise CheckpointError(
-                f"{checkpoint.path}: is of another model than the recipe's: {name} has {saved or 'no'} elements there, "
-                f"{current or 'none'} here"
+                f"{checkpoint.path}: belongs to a different model: {name} has {saved or 'no'} elements in the "
+                f"checkpoint, {current or 'none'} in this run; restore the model settings or use a new run name"
             )
     if differs := config_mismatch(manifest.model, model):
-        raise CheckpointError(f"{checkpoint.path}: {differs}")
+        raise CheckpointError(f"{checkpoint.path}: {differs}; restore that setting or use a new run name")
 
 
 def config_mismatch(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str:
@@ -54,5 +60,5 @@ def config_mismatch(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str
         value = normalized.get(field)
         saved_value = saved.get(field, _LEGACY_DEFAULTS.get(field) if field in normalized else None)
         if saved_value != value and not _IGNORED_FIELDS.fullmatch(field):
-            return f"is of another model than the recipe's: {field} is {saved_value!r} there, {value!r} here"
+            return f"belongs to a different model: {field} is {saved_value!r} in the checkpoint, {value!r} in this run"
     return ""

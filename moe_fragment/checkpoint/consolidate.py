@@ -44,8 +44,8 @@ class ConsolidatedModel:
             fragment["tokens"] for sync in first.manifest.sync["rounds"] for fragment in sync["own"]
         ):
             raise CheckpointError(
-                f"{first.path}: the clusters' trunks were too far apart to be merged (sync.guard.refuse) and are no "
-                f"one model; raise that bound and train.steps, and go on"
+                f"{first.path}: the clusters' trunks diverged too far to be averaged (sync.guard.refuse); "
+                f"raise that limit and train.steps, then resume the run"
             )
         served = {
             name: checkpoint
@@ -84,7 +84,8 @@ class ConsolidatedModel:
         for parameter, experts in held.items():
             if missing := set(range(self._experts)) - experts:
                 raise CheckpointError(
-                    f"{expert_name(parameter, min(missing))}: is in no cluster's checkpoint"
+                    f"{expert_name(parameter, min(missing))}: is in no cluster's checkpoint; "
+                    "collect the run directories of all clusters"
                 )
         outline = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
         return outline | {
@@ -115,6 +116,7 @@ class ConsolidatedModel:
         for replica in others:
             if not self._is_gossip and not torch.equal(values, replica.read(name)):
                 raise CheckpointError(
-                    f"clusters {self._first_name} and {replica.cluster} hold different copies of {name}"
+                    f"clusters {self._first_name} and {replica.cluster} hold different copies of {name}; "
+                    "check that their checkpoints belong to the same run"
                 )
         return values

@@ -142,7 +142,7 @@ class Manifest:
             reason = explain(error, "")
         except (KeyError, TypeError, PlacementError) as error:
             reason = str(error)
-        raise CheckpointError(f"{where}: not a manifest of this version: {reason}")
+        raise CheckpointError(f"{where}: invalid checkpoint manifest: {reason}")
 
 
 _FIELDS = TypeAdapter(Manifest)
@@ -289,7 +289,9 @@ class Checkpoint:
         except CheckpointError as error:
             raise DamagedError(str(error)) from None
         if step_of(path) not in (None, self.manifest.step):
-            raise DamagedError(f"{path / MANIFEST}: is of step {self.manifest.step}")
+            raise DamagedError(
+                f"{path / MANIFEST}: records step {self.manifest.step}, unlike its directory name"
+            )
         try:
             for file in fields["files"]:
                 self._check_size(path / file["name"], file["bytes"])
@@ -305,10 +307,10 @@ class Checkpoint:
     @staticmethod
     def _check_size(path: Path, expected: int) -> None:
         if not path.is_file():
-            raise DamagedError(f"{path}: missing")
+            raise DamagedError(f"{path}: missing from the checkpoint")
         size = path.stat().st_size
         if size != expected:
-            raise DamagedError(f"{path}: {size} bytes, expected {expected}")
+            raise DamagedError(f"{path}: the file has {size} bytes, expected {expected}")
 
     def verify(self, rank: int = 0, ranks: int = 1) -> None:
         """Verify the hashes of all files, or of this rank's share of them.
@@ -350,7 +352,10 @@ class Checkpoint:
                 result[low - offset : high - offset] = piece[low - start : high - start]
                 filled += high - low
         if filled != size:
-            raise CheckpointError(f"{self.path}: holds {filled} of {size} elements of {kind} of {name}")
+            raise CheckpointError(
+                f"{self.path}: holds {filled} of {size} elements of {kind} of {name}; "
+                "load it with the model and sync settings that wrote it"
+            )
         return result
 
     def extra(self, key: str) -> torch.Tensor | None:

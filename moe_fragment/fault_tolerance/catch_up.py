@@ -9,6 +9,9 @@ from moe_fragment.fabric import Together, Verdict
 from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.strategies import AsyncStrategy
 
+TRANSFER_FAILED = (
+    "catch-up transfers to a rejoining cluster keep failing; check the links with `moe-fragment doctor`"
+)
 NO_DONOR = "all clusters with a complete trunk were lost during catch-up; restart the run to resume from a checkpoint"
 
 

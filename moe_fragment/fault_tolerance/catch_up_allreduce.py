@@ -20,7 +20,7 @@ from moe_fragment.checkpoint.canonical_state import step_counts, trunk_checksum
 from moe_fragment.fabric import FAILED, OK, FleetError, Together, Transfer, Verdict
 from moe_fragment.fabric.collectives import hand_over
 from moe_fragment.fabric.rails import Rail
-from moe_fragment.fault_tolerance.catch_up import NO_DONOR, CatchUp
+from moe_fragment.fault_tolerance.catch_up import NO_DONOR, TRANSFER_FAILED, CatchUp
 from moe_fragment.sync.canonical import CanonicalVector
 from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.rail_vector import RailVector
@@ -151,7 +151,8 @@ class AllReduceCatchUp(CatchUp):
             self._pending[this] = self._first_window(0)  # prevents the wrong trunk from being saved
             self._publish_pending()
             raise FleetError(
-                f"the trunk that came is not that of cluster {self._fabric.names[up_to_date[0]]}"
+                f"the trunk received during catch-up differs from that of cluster {self._fabric.names[up_to_date[0]]}; "
+                "restart this cluster to rejoin"
             )
         self._publish_pending()
 
@@ -164,9 +165,7 @@ class AllReduceCatchUp(CatchUp):
             if verdict.outcome == FAILED:
                 retries -= 1
                 if retries < 0:
-                    raise FleetError(
-                        f"the trunk did not reach a cluster that came back: {self._fabric.cause()}"
-                    )
+                    raise FleetError(f"{TRANSFER_FAILED} (last error: {self._fabric.cause()})")
         if was_pending:
             self._shards.publish_masters()
 

@@ -20,7 +20,7 @@ import torch
 from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
-from moe_fragment.fault_tolerance.catch_up import NO_DONOR, CatchUp
+from moe_fragment.fault_tolerance.catch_up import NO_DONOR, TRANSFER_FAILED, CatchUp
 from moe_fragment.sync.diloco_state import DiLoCoFragment
 from moe_fragment.sync.strategies import DiLoCoStrategy
 
@@ -93,7 +93,7 @@ class DiLoCoCatchUp(CatchUp):
             self._changed.wait_for(lambda: self._ended or self._step >= step)
             broken = self._broken
         if not self._fabric.cluster_min(int(not broken)):
-            raise FleetError("the cluster that sent the trunk is gone")
+            raise FleetError("the donor cluster was lost during catch-up; restart this cluster to rejoin")
 
     def finish(self, step: int, retries: int) -> None:
         while self._pending:
@@ -104,7 +104,7 @@ class DiLoCoCatchUp(CatchUp):
                 break
             retries -= broken
             if retries < 0:
-                raise FleetError("the trunk did not reach a cluster that came back")
+                raise FleetError(TRANSFER_FAILED)
             self._start_transfers()
 
     def _start_transfers(self) -> None:
@@ -173,7 +173,9 @@ class DiLoCoCatchUp(CatchUp):
             if verdict.outcome != FAILED:
                 break
         else:
-            raise FleetError(f"the clusters could not agree on who has the trunk: {fabric.cause()}")
+            raise FleetError(
+                f"the vote on catch-up progress keeps failing: {fabric.cause()}; check the links"
+            )
         reference = next((cluster for cluster in verdict.present if cluster not in self._pending), None)
         verified = [
             cluster
@@ -193,7 +195,9 @@ class DiLoCoCatchUp(CatchUp):
                     fragment.vector.distribute(fragment.outer, masters)
             self._shards.publish_masters()
         elif fabric.cluster in complete:
-            raise FleetError("the trunk that came is not that of the other clusters")
+            raise FleetError(
+                "the trunk received during catch-up differs from its peers'; restart this cluster"
+            )
 
     def _next_available(self, cluster: int, group: int) -> int:
         """Return the first replica group from `group` on for which `cluster` has a donor."""

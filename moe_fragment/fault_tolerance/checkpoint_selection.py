@@ -27,7 +27,10 @@ def newest_common(
         if all(not saved[cluster] or cluster in (absent or {}).get(step, ()) for cluster in missing):
             return step, missing
     listing = ", ".join(f"{name} {list(steps)}" for name, steps in zip(clusters, saved, strict=True))
-    raise FleetError(f"run {run} has checkpoints, but none that all clusters have: {listing}")
+    raise FleetError(
+        f"run {run} has checkpoints, but none that all clusters have: {listing}; "
+        "restore the missing checkpoints or use a new run name"
+    )
 
 
 def newest_intact(
@@ -54,7 +57,7 @@ def newest_intact(
             raise FleetError("; ".join([*errors, str(error)])) from None
         if step is None and errors:
             raise FleetError(
-                f"{'; '.join(errors)}; run {run} has no other checkpoint: choose another name to begin anew"
+                f"{'; '.join(errors)}; run {run} has no other checkpoint: use a new run name to start over"
             )
         if step is None:
             return None, [], []

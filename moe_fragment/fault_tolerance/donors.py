@@ -40,29 +40,31 @@ class Inventory:
 
     needs: Sequence[str]
     """The names of all parameters that the placement assigns to this cluster."""
-    has: Contents | None
+    checkpoint: Contents | None
     """The contents of this cluster's own checkpoint, if it has one."""
-    keeps: Mapping[str, Contents]
+    backups: Mapping[str, Contents]
     """The expert backups that this cluster stores, by the name of their owner."""
 
     def to_json(self) -> dict[str, Any]:
         """Serialize the inventory for the other clusters."""
 
-        def plain(contents: Contents | None) -> list[Any] | None:
+        def encode(contents: Contents | None) -> list[Any] | None:
             return [contents.step, sorted(contents.names)] if contents is not None else None
 
-        keeps = {name: plain(contents) for name, contents in self.keeps.items()}
-        return {"needs": list(self.needs), "has": plain(self.has), "keeps": keeps}
+        backups = {name: encode(contents) for name, contents in self.backups.items()}
+        return {"needs": list(self.needs), "checkpoint": encode(self.checkpoint), "backups": backups}
 
     @staticmethod
     def from_json(data: Mapping[str, Any]) -> Inventory:
         """Deserialize an inventory received from another cluster."""
 
-        def read(entry: Any) -> Contents:
+        def decode(entry: Any) -> Contents:
             return Contents(entry[0], frozenset(entry[1]))
 
-        has = read(data["has"]) if data["has"] is not None else None
-        return Inventory(data["needs"], has, {name: read(entry) for name, entry in data["keeps"].items()})
+        checkpoint = decode(data["checkpoint"]) if data["checkpoint"] is not None else None
+        return Inventory(
+            data["needs"], checkpoint, {name: decode(entry) for name, entry in data["backups"].items()}
+        )
 
 
 def plan_donations(
@@ -95,9 +97,9 @@ def plan_donations(
         if missing:
             raise FleetError(
                 f"cluster {clusters[receiver]} has no checkpoint, and {len(missing)} of its parameters are on no other "
-                f"cluster (the first is {min(missing)}): put its run directory back or, if it never saved anything, "
-                f"choose another name for the run; experts survive the loss of a disk where another cluster has a copy "
-                f"(fabric.copy_share, placement.policy)"
+                f"cluster (the first is {min(missing)}): restore its run directory or, if it never saved anything, "
+                f"use a new run name. Experts survive a lost disk only if another cluster has a backup or replica "
+                f"(fabric.backup_bandwidth_fraction, placement.policy)"
             )
     return donations
 
@@ -110,10 +112,10 @@ def _sources(
     for donor in ((receiver + distance) % len(clusters) for distance in range(len(clusters))):
         if donor not in inventories:
             continue
-        has = inventories[donor].has
-        if has is not None and has.step == step:
-            yield donor, has, None
-        elif has is not None:
-            older.append((donor, has, None))
-        older += [(donor, contents, name) for name, contents in inventories[donor].keeps.items()]
+        checkpoint = inventories[donor].checkpoint
+        if checkpoint is not None and checkpoint.step == step:
+            yield donor, checkpoint, None
+        elif checkpoint is not None:
+            older.append((donor, checkpoint, None))
+        older += [(donor, contents, name) for name, contents in inventories[donor].backups.items()]
     yield from sorted(older, key=lambda source: -source[1].step)  # ties go to the receiver's own checkpoint

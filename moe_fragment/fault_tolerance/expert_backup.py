@@ -189,8 +189,8 @@ class ExpertBackup:
         except ExchangeError:
             pass
         except (ConfigError, OSError, ValueError, KeyError, SafetensorError) as error:
-            log.warning("the experts of cluster %s are not copied here: %s", name, error)
-            mailbox.hang_up(partner, f"its copy could not be kept: {error}")
+            log.warning("could not store the expert backup of cluster %s: %s", name, error)
+            mailbox.hang_up(partner, f"the expert backup could not be stored: {error}")
         shutil.rmtree(incoming, ignore_errors=True)
 
 

@@ -134,10 +134,12 @@ class PeerRestore:
         ]
         donors = " and ".join(names[donation.donor] for donation in current if donation.donor != this)
         message = (
-            f"took step {self._step} from cluster {donors}" if current else f"goes on from step {self._step}"
+            f"restored step {self._step} from cluster {donors}"
+            if current
+            else f"resumed from step {self._step}"
         )
         if current and current[0].donor == this:
-            message = f"holds other {unit} from step {self._step} on"
+            message = f"was assigned different {unit} at step {self._step}"
             message += f", some of them from cluster {donors}" if donors else ""
         stale = [donation for donation in donations if donation not in current]
         if stale:
@@ -146,9 +148,9 @@ class PeerRestore:
             message = f"had no checkpoint and {message}"
         for donation in stale:
             owner = donation.backup_of or names[donation.donor]
-            whose = f"its own {unit}" if owner == names[this] else f"those of {owner}"
-            message += f"; {whose} are of step {donation.step}"
-            message += f", of which cluster {names[donation.donor]} had a copy" if donation.backup_of else ""
+            whose = f"its own {unit}" if owner == names[this] else f"the {unit} of {owner}"
+            message += f"; {whose} are from step {donation.step}"
+            message += f" (backup on cluster {names[donation.donor]})" if donation.backup_of else ""
         return message
 
     def _all_gather(self, key: str, value: Any) -> dict[int, Any]:
@@ -171,7 +173,7 @@ class PeerRestore:
         failures = [(self._fabric.names[cluster], error) for cluster, error in errors.items() if error]
         if failures:
             name, error = min(failures, key=lambda row: row[1].startswith(_TRANSFER_ERROR_PREFIX))
-            raise FleetError(f"cluster {name} cannot begin: {error}")
+            raise FleetError(f"cluster {name} cannot start: {error}")
 
     def _open(self) -> None:
         """Open and verify the local checkpoint and the expert backups that this cluster can contribute."""
@@ -240,7 +242,7 @@ class PeerRestore:
             return False, cause[0]
         return (
             False,
-            f"{_TRANSFER_ERROR_PREFIX} {self._fabric.names[receiver]} broke off: {self._fabric.failure}; start again",
+            f"{_TRANSFER_ERROR_PREFIX} {self._fabric.names[receiver]} failed: {self._fabric.failure}; restart it",
         )
 
     def _serialize(self, donation: Donation) -> Iterator[bytes]:

@@ -73,10 +73,10 @@ class Rejoin(Restorer):
         if self._may_be_ahead and self._fabric.share(max(saved_steps(self._directory))) > step:
             self._checkpointer.save(self._progress, scheduled=False)
             self._delete_later_checkpoints(step)
-        message = f"takes part after step {step}, and gets the trunk on the way"
+        message = f"rejoined after step {step} and catches up while the fleet trains"
         if self._state.placement.is_needed(self._fabric.cluster) and self._trains_experts:
             self._experts_step = loaded_step
-            message += f"; its own experts are of step {loaded_step}"
+            message += f"; its own experts are from step {loaded_step}"
         self._events.append(("healed", message))
         self._listener.post_start(step)
         self._log_events()

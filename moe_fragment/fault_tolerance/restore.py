@@ -60,8 +60,8 @@ class Restorer:
         for cluster, age in ages.items():
             if limit is not None and age > limit and self._state.placement.is_needed(cluster):
                 return (
-                    f"the experts that cluster {self._clusters[cluster]} alone has are {age} steps older "
-                    f"(fabric.stale_experts: {limit})"
+                    f"the unreplicated experts of cluster {self._clusters[cluster]} are {age} steps stale "
+                    f"(fabric.max_expert_staleness: {limit})"
                 )
         return ""
 
@@ -126,7 +126,7 @@ class Restorer:
         self._listener.check_start(step)
         if step is not None and step > self._config.train.steps:
             raise ConfigError(
-                f"train.steps: expected at least {step}, where run {self._config.name} is already, got "
+                f"train.steps: expected at least {step}, which run {self._config.name} has already reached, got "
                 f"{self._config.train.steps}; raise it, or choose another name"
             )
 

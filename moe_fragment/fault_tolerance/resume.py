@@ -61,11 +61,11 @@ class Resume(Restorer):
         ):
             common, lacking, more = newest_intact(self._config.name, self._clusters, saved, self._verify)
             if common is not None and common != step:
-                text = f"goes back from step {step} to {common}, which all clusters have, because {reason}"
+                text = f"rolled back from step {step} to {common}, which all clusters have, because {reason}"
                 self._events.append(("went_back", text))
                 step, missing, errors = common, lacking, more
         if errors:
-            self._events.append(("went_back", f"goes on from step {step}: {'; '.join(errors)}"))
+            self._events.append(("went_back", f"resumed from step {step}: {'; '.join(errors)}"))
         missing = [*self._fabric.here(missing)]  # absent clusters rejoin later
         moved = self._changed_placements(step) if step is not None else []
         if not (missing or moved):

@@ -35,10 +35,10 @@ def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, 
     names = [fabric.names[cluster] for cluster in fabric.present]
     for name, (reason, theirs) in zip(names, votes, strict=True):
         if reason is not None:
-            return FleetError(f"cluster {name} cannot begin: {reason}")
+            return FleetError(f"cluster {name} cannot start: {reason}")
         if differences := [what for what, value in theirs.items() if value != votes[0][1][what]]:
             return FleetError(
-                f"clusters {names[0]} and {name} begin with different weights (in their "
+                f"clusters {names[0]} and {name} start with different weights (mismatch in the "
                 f"{differences[0]}); compare model.pretrained, or the run directories they resume from"
             )
     return None

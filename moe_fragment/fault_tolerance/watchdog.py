@@ -88,7 +88,7 @@ class Watchdog:
             time.sleep(0.05)
         if dead:
             names = " and ".join(map(str, dead))
-            write_log(f"moe-fragment: {names} died; {self.this} ends because of it")
+            write_log(f"moe-fragment: {names} died, so {self.this} is exiting")
 
     def _wait_for_signal(self) -> None:
         launch = int(os.environ.get(LAUNCH_PID, "0"))
@@ -101,13 +101,13 @@ class Watchdog:
                 self.report()
                 os._exit(128 + signal.SIGTERM)
             if launch and not _is_running(launch):
-                self._end(f"the launch (pid {launch}) is gone; {self.this} ends")
+                self._end(f"the launcher (pid {launch}) died, so {self.this} is exiting")
             if not self._is_given_up():
                 given_up_at_s = None
             elif given_up_at_s is None:
                 given_up_at_s = time.monotonic()
             elif time.monotonic() - given_up_at_s > self._patience_s:
-                self._end(f"{self.this} is stuck, and the other clusters have gone on without it: it ends")
+                self._end(f"{self.this} is unresponsive and was evicted from the fleet; exiting")
 
     @staticmethod
     def _end(reason: str) -> None:

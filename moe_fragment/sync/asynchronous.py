@@ -118,7 +118,10 @@ class AsynchronousSync:
                 ):  # a vote that was resolved by a new rendezvous makes all clusters repeat this
                     break
         else:
-            raise FleetError(f"the clusters could not begin together: {fabric.failure}")
+            raise FleetError(
+                f"the asynchronous clusters could not reconcile their weights: {fabric.failure}; "
+                "check the links with `moe-fragment doctor` and restart the run"
+            )
         if not last:
             self._start_messaging(newest.steps)
         every, parts = self._local_every, len(self._fragments)

@@ -67,7 +67,7 @@ class ParameterSync:
         if rounds.overlap and rounds.overlap * len(vectors) >= rounds.every:
             raise ValueError(
                 f"expected an overlap below every / fragments = {rounds.every / len(vectors):g} steps, got "
-                f"{rounds.overlap}: one fragment is under way at a time"
+                f"{rounds.overlap}; only one fragment can be in flight, so lower sync.overlap or raise sync.every"
             )
         self._fabric: Fabric = vectors[0].fabric
         self._rounds = rounds
@@ -337,7 +337,7 @@ class ParameterSync:
 
     def _failed(self, index: int, step: int) -> SyncReport:
         fragment = self.fragments[index]
-        reason = str(self._fabric.failure or "a transfer did not arrive everywhere")
+        reason = str(self._fabric.failure or "a transfer did not reach all clusters")
         settle_residual(fragment.feedback, False)
         fragment.not_before = step + 1
         return SyncReport(step, index, "failed", reason=reason)
@@ -352,7 +352,7 @@ class ParameterSync:
         for cluster in up_to_date:
             if digests[cluster] != digests[first]:
                 raise FleetError(
-                    f"after step {step} clusters {names[first]} and {names[cluster]} hold different global copies; "
+                    f"after step {step} clusters {names[first]} and {names[cluster]} hold different global weights; "
                     f"restart all clusters from their last common checkpoint"
                 )
 
@@ -414,8 +414,8 @@ class ParameterSync:
         """
         if len(numbers["fragments"]) != len(self.fragments):
             raise ValueError(
-                f"sync.fragments: the checkpoint has {len(numbers['fragments'])}, the recipe says "
-                f"{len(self.fragments)}"
+                f"sync.fragments: the checkpoint has {len(numbers['fragments'])} fragments, but this run has "
+                f"{len(self.fragments)}; restore the previous value to resume"
             )
         self._restore_interval(numbers)
         stored = numbers["in_flight"]

@@ -76,11 +76,11 @@ class Guard:
         if distance <= self.warn * self.allowance:
             return GuardDecision(every, False)
         shorter = min(every, max(shortest, every // 2))
-        message = f"copies are {distance:.3g} of their norm apart (cosine of their updates {cosine:.2f})"
-        rounds = f"rounds are {shorter} steps from now on"
+        message = f"replicas diverged by {distance:.3g} of their norm (update cosine {cosine:.2f})"
+        rounds = f"the sync interval is now {shorter} steps"
         if distance > self.refuse * self.allowance:
             bound = f"more than {self._bound('refuse')}"
-            return GuardDecision(shorter, True, f"{message}, {bound}: each cluster keeps its own; {rounds}")
+            return GuardDecision(shorter, True, f"{message}, {bound}: the outer step is skipped; {rounds}")
         return GuardDecision(shorter, False, f"{message}, more than {self._bound('warn')}; {rounds}")
 
     def _bound(self, name: str) -> str:

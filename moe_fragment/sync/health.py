@@ -41,7 +41,7 @@ class OuterStepFailures:
             self._counts[key] += 1
             if self._counts[key] > self._max_retries:
                 raise FleetError(
-                    f"a merge failed {self._counts[key]} times in a row (fabric.max_retries), last after step "
+                    f"an outer step failed {self._counts[key]} times in a row (fabric.max_retries), last at step "
                     f"{report.step}: {report.reason}. Check the links with `moe-fragment doctor`, then start the run "
                     f"again to resume"
                 )

@@ -175,8 +175,11 @@ def _check_cover(runs: list[FlatRun], total: int) -> None:
     for run in sorted(runs, key=lambda run: run.start):
         if run.start != end:
             raise ValueError(
-                f"the ranks of this cluster hold element {min(run.start, end)} twice or not at all"
+                f"the ranks' shards overlap or leave a gap at element {min(run.start, end)}; "
+                "exactly one rank must hold each element"
             )
         end += run.size
     if end != total:
-        raise ValueError(f"the ranks of this cluster hold {end} elements of a vector of {total}")
+        raise ValueError(
+            f"the ranks' shards hold {end} of {total} elements; they must cover the whole vector"
+        )

@@ -173,7 +173,9 @@ def test_no_altered_byte_of_a_manifest_goes_unnoticed(tmp_path: Path) -> None:
 def test_renamed_checkpoint_is_rejected(tmp_path: Path) -> None:
     write(tmp_path, 2, 2.0)
     checkpoint_path(tmp_path, 2).rename(tmp_path / "checkpoints" / "step-00000004")
-    with pytest.raises(DamagedError, match="step-00000004/manifest.json: is of step 2; "):
+    with pytest.raises(
+        DamagedError, match="step-00000004/manifest.json: records step 2, unlike its directory name; "
+    ):
         Checkpoint(checkpoint_path(tmp_path, 4))
 
 

@@ -135,5 +135,7 @@ def test_newcomer_ends_bitwise_equal(steps: int, breaks: int | None) -> None:
 
 
 def test_corrupt_trunk_is_detected() -> None:
-    with pytest.raises(FleetError, match="the trunk that came is not that of cluster ada"):
+    with pytest.raises(
+        FleetError, match="the trunk received during catch-up differs from that of cluster ada"
+    ):
         together(fabrics(3), lambda fabric: train(fabric, 20, corrupt=True))

@@ -57,4 +57,4 @@ def test_hung_rank_exits_after_eviction() -> None:
     code = RANK.replace("time.sleep", "watch.exit_if_evicted(lambda: True, 0.1); time.sleep")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=patient(60.0))
     assert done.returncode == 1
-    assert "is stuck, and the other clusters have gone on without it: it ends" in done.stderr
+    assert "is unresponsive and was evicted from the fleet; exiting" in done.stderr

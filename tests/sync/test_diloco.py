@@ -313,4 +313,4 @@ def test_every_fragment_is_checked() -> None:
         return "never noticed"
 
     for message in together(fabrics(2), run):
-        assert message.startswith("after step 5 clusters ada and bob hold different global copies")
+        assert message.startswith("after step 5 clusters ada and bob hold different global weights")
