@@ -36,7 +36,7 @@ def test_state_across_resume_new_placement_lost_disk_and_new_rank_count(
 ) -> None:
     def run(steps: int, sizes: tuple[int, ...] = (2, 1), **sections: Any) -> list[Any]:
         recipe = recipe_for(tmp_path, steps=steps, sizes=sizes, sections=sections)
-        return fleets(*sizes).run(train_with_state, recipe)
+        return [result for cluster in fleets(*sizes).run(train_with_state, recipe) for result in cluster]
 
     def restored(step: int) -> list[Any]:
         return [[(name, step), (rank, step)] for name, rank in (("ada", 0), ("ada", 1), ("bob", 0))]
