@@ -22,7 +22,11 @@ from moe_fragment.schema import ConfigError
 from tests.damage import damage
 
 ONE_RANK: Any = SimpleNamespace(
-    names=["ada"], cluster=0, local_rank=0, cluster_gather=lambda value: [value], everyone=lambda call: call()
+    names=["ada"],
+    cluster=0,
+    local_rank=0,
+    cluster_gather=lambda value: [value],
+    run_on_all_ranks=lambda call: call(),
 )
 
 

@@ -104,7 +104,7 @@ def train(
         if breaks == step and fabric.cluster == LATE:
             ends_of(fabric, side=True).drop()
             breaks = None
-        verdict = catch_up.vote(SimpleNamespace(decide=fabric.vote), OK, [0.0])
+        verdict = catch_up.vote(SimpleNamespace(vote=fabric.vote), OK, [0.0])
         if corrupt and fabric.cluster == LATE:
             held.flat[0] += 1
         if verdict.outcome == FAILED:
