@@ -165,7 +165,7 @@ def running_already(bed: Bed) -> None:
 
 @planted(
     "error",
-    "run/ada: its newest checkpoint is of another model .*: hidden_size is 64 there, 32 here",
+    "run/ada: its newest checkpoint belongs to a different model: hidden_size is 64 in the checkpoint, 32 in this run",
     "`name`",
 )
 def checkpoint_of_another_run(bed: Bed) -> None:

@@ -304,7 +304,7 @@ def restore_weights(rank: Rank, recipe: dict[str, Any]) -> tuple[list[str], bool
     with run_on(rank, recipe) as run:
         shards, last = (
             run.fleet._loop.executor.shards,
-            Checkpoint(checkpoint_path(run.saver.directory, run.fleet.progress.step)),
+            Checkpoint(checkpoint_path(run.fleet.directory, run.fleet.progress.step)),
         )
         masters = [master.clone() for master in shards.masters()]
         for flat, master in enumerate(shards.masters()):

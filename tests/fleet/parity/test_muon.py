@@ -143,7 +143,7 @@ def test_another_optimizer_begins_anew(fleets: Fleets, tmp_path: Path, before: s
     recipe["train"] = {**recipe["train"], "steps": 5, "optimizer": after}
     assert fleets(2, 1).run(train_run, recipe) == [[3, 3], [3]]
     events = RunLog(tmp_path / "run").events
-    assert f"train.optimizer was {before} and is {after}, whose moments begin anew" in {*events["message"]}
+    assert f"the optimizer changed from {before} to {after}; its state is reset" in {*events["message"]}
     state = state_of(tmp_path, recipe, 5)
     assert {float(steps) for name, steps in state.items() if " steps " in name} == {2.0}
     second = {name.split()[2] for name in state if " exp_avg_sq " in name}

@@ -144,7 +144,7 @@ def test_the_others_go_on_and_it_comes_back(
     assert healed["fields"]["experts_step"] % 5 == 0 < healed["fields"]["experts_step"]
     log = (home / "lost" / lost / "launcher.log").read_text()
     assert keeper or f"{newest}/rank-00000.safetensors: damaged" in log
-    assert (f"of which cluster {keeper} had a copy" in healed["message"]) == bool(keeper)
+    assert (f"(backup on cluster {keeper})" in healed["message"]) == bool(keeper)
     saved = [Checkpoint(checkpoint_path(path, common()[-1])) for path in directories]
     read = [checkpoint.manifest.consumed_by for checkpoint in saved]
     assert all(one == read[0] for one in read)
@@ -296,7 +296,7 @@ def test_all_go_back_for_experts_that_are_too_old(home: Path) -> None:
     wait(lambda: events(home, "lost", "went_back"))
     wait(lambda: "restarting all clusters" in command.said)
     back = events(home, "lost", "went_back")[0]
-    assert "the experts that cluster bob alone has are" in back["message"]
+    assert "the unreplicated experts of cluster bob are" in back["message"]
     runs = home / "lost"
     wait(lambda: set(saved_steps(runs / "ada")) & set(saved_steps(runs / "bob")) - {back["step"]})
     command.process.send_signal(signal.SIGTERM)

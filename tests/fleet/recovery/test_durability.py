@@ -177,7 +177,7 @@ def train_with_failing_merges(rank: Rank, recipe: dict[str, Any]) -> str:
 def test_a_run_saves_and_stops_when_merges_keep_failing(fleets: Fleets, tmp_path: Path) -> None:
     recipe = recipe_for(tmp_path, sizes=(1, 1), model="qwen3", sections=DILOCO, steps=7)
     for (error,) in fleets(1, 1).run(train_with_failing_merges, recipe):
-        assert "a merge failed 4 times in a row (fabric.max_retries), last after step 5" in error
+        assert "an outer step failed 4 times in a row (fabric.max_retries), last at step 5" in error
     assert fleets(1, 1).run(train, recipe) == [[5], [5]]
 
 
@@ -199,6 +199,6 @@ def test_a_deleted_run_directory_is_restored_from_the_peer(tmp_path: Path, chain
         wait_for(command, lambda: max(saved_steps(run / "bob")) > healed["step"])
         command.process.send_signal(signal.SIGTERM)
         assert command.ends() == 130, command.said
-    assert "of which cluster ada had a copy" in healed["message"]
+    assert "(backup on cluster ada)" in healed["message"]
     assert healed["fields"]["experts_step"] > 0
     assert report(run)["last_step"] > healed["step"]

@@ -131,7 +131,7 @@ def test_a_lost_cluster_is_started_without(home: Path) -> None:
     assert set(copy.manifest.sizes) < set(held.sizes)
     assert held.absent == ["bob"]
     (healed,) = events(home, "without", "healed")
-    assert f"those of bob are of step {copy.manifest.step}" in healed["message"]
+    assert f"the experts of bob are from step {copy.manifest.step}" in healed["message"]
 
     bob = join(home, recipe, "bob", address, patiently)
     wait(lambda: events(home, "without", "joined"), ada, bob)

@@ -71,7 +71,7 @@ def test_healed_run_is_the_one_that_lost_nothing(
     log = RunLog(tmp_path / life["name"])
     healed = log.events[log.events["kind"] == "healed"]
     other = {"ada": "bob", "bob": "ada"}[lost]
-    assert list(healed["message"]) == [f"had no checkpoint and took step 3 from cluster {other}"]
+    assert list(healed["message"]) == [f"had no checkpoint and restored step 3 from cluster {other}"]
     assert set(healed["cluster"]) == {lost}
     received = sum(
         path.stat().st_size
@@ -224,7 +224,7 @@ def test_a_run_goes_on_with_experts_that_have_moved(fleets: Fleets, tmp_path: Pa
     life = cut(tmp_path, recipe, 3, "halfway")
     said = fleet.run(moved_halfway, {**life, "placement": {"policy": "manual", "table": new}}, timeout_s=60.0)
     assert {answer for ranks in said for answer in ranks} == {
-        "FleetError: cluster bob cannot begin: [Errno 5] Input/output error"
+        "FleetError: cluster bob cannot start: [Errno 5] Input/output error"
     }
     for name, held in (("again", new), ("back", PLACEMENT["table"]), ("third", third)):
         shutil.copytree(tmp_path / "halfway", tmp_path / name)
@@ -240,12 +240,12 @@ def test_a_heal_that_fails_leaves_nothing_and_names_the_cause(fleets: Fleets, tm
     shutil.rmtree(tmp_path / "full" / "bob" / "checkpoints")
     for ranks in fleet.run(heal_on_a_full_disk, recipe, timeout_s=60.0):
         for answer in ranks:
-            assert answer == "FleetError: cluster bob cannot begin: [Errno 28] No space left on device"
+            assert answer == "FleetError: cluster bob cannot start: [Errno 28] No space left on device"
     changed = recipe_for(
         tmp_path, name="full", sections=EVERYWHERE, steps=2, config={"num_experts_per_tok": 1}
     )
     for ranks in fleet.run(refused, changed, timeout_s=60.0):
-        assert all("is of another model than the recipe's" in answer for answer in ranks), ranks
+        assert all("belongs to a different model" in answer for answer in ranks), ranks
     assert not list((tmp_path / "full" / "bob").glob("checkpoints/*"))
     assert fleet.run(train, recipe) == [[1, 1], [1]]
 

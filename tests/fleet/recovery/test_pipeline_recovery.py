@@ -78,9 +78,7 @@ def test_the_others_wait_and_go_back_with_it(home: Path) -> None:
     wait(lambda: newest(home, "cyd") > healed["step"])
     command.process.send_signal(signal.SIGTERM)
     assert command.ends(30.0) == 130
-    assert (
-        f"its own layers are of step {healed['step']}, of which cluster ada had a copy" in healed["message"]
-    )
+    assert f"its own layers are from step {healed['step']} (backup on cluster ada)" in healed["message"]
     assert "cluster bob is gone" in command.said
     assert "cluster ada restarts" not in command.said
     assert_losses_of_one_process(home, recipe, healed["step"] + 5)

@@ -170,12 +170,12 @@ def damage(path: Path, how: str) -> None:
 
 
 DAMAGES = {
-    "truncated": "rank-00000.safetensors: [0-9]+ bytes, expected [0-9]+",
+    "truncated": "rank-00000.safetensors: the file has [0-9]+ bytes, expected [0-9]+",
     "altered": "rank-00000.safetensors: damaged since it was written",
-    "missing": "rank-00000.safetensors: missing",
+    "missing": "rank-00000.safetensors: missing from the checkpoint",
     "half a manifest": "manifest.json: damaged",
     "not a manifest": "manifest.json: damaged",
-    '{"placement": {}}': "manifest.json: not a manifest of this version: version: required, but not given",
+    '{"placement": {}}': "manifest.json: invalid checkpoint manifest: version: required, but not given",
 }
 UNUSABLE = {
     '{"version": 99}': "manifest.json: version 99, but this package reads version 1",
@@ -195,7 +195,7 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
         for cluster, ranks in enumerate(fleet.run(refused, life, timeout_s=30.0)):
             for error in ranks:
                 assert re.search(sentence, error), error
-                assert cluster == 0 or error.startswith("FleetError: cluster ada cannot begin: ")
+                assert cluster == 0 or error.startswith("FleetError: cluster ada cannot start: ")
 
     for index, (how, sentence) in enumerate((DAMAGES | UNUSABLE).items()):
         life = cut(tmp_path, recipe, 2, f"damaged-{index}")
@@ -207,10 +207,11 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
         nobody = "; without it, cluster ada has no checkpoint, and [0-9]+ of its parameters are on no other"
         assert re.match(f"FleetError: cluster ada: .*step-00000002/{sentence}{nobody}", said), said
 
-    everywhere = r"^(CheckpointError|FleetError: cluster ada cannot begin): .*step-00000002: "
+    everywhere = r"^(CheckpointError|FleetError: cluster ada cannot start): .*step-00000002: "
     other = recipe_for(tmp_path, name="whole", steps=2, config={"moe_intermediate_size": 16})
     found = fleet.run(refused, other)
-    wrong = "is of another model than the recipe's: model.layers.0.mlp.experts.down_proj#0 has 768 elements there, 512"
+    wrong = "belongs to a different model: model.layers.0.mlp.experts.down_proj#0 has "
+    wrong += "768 elements in the checkpoint, 512"
     assert all(re.search(everywhere + wrong, error) for ranks in found[:1] for error in ranks), found
 
     (tmp_path / "whole" / "ada" / "schema.json").write_text(
@@ -247,7 +248,8 @@ def test_checkpoints_left_by_interrupted_lives(fleets: Fleets, tmp_path: Path) -
         for step in steps:
             shutil.rmtree(tmp_path / "apart-2" / cluster / "checkpoints" / f"step-{step:08d}")
     sentence = (
-        "FleetError: run apart-2 has checkpoints, but none that all clusters have: ada [1, 4], bob [2, 3]"
+        "FleetError: run apart-2 has checkpoints, but none that all clusters have: ada [1, 4], bob [2, 3]; "
+        "restore the missing checkpoints or use a new run name"
     )
     assert fleet.run(refused, life) == [[sentence, sentence], [sentence]]
 
@@ -268,7 +270,7 @@ def test_damaged_checkpoints_are_passed_over(fleets: Fleets, tmp_path: Path) -> 
     assert sorted(events["cluster"]) == ["ada", "bob"]
     for message in events["message"]:
         assert re.fullmatch(
-            f"goes on from step 2: cluster ada: {ada}/step-00000004/{DAMAGES['truncated']}; "
+            f"resumed from step 2: cluster ada: {ada}/step-00000004/{DAMAGES['truncated']}; "
             f"cluster bob: {bob}/step-00000003/{DAMAGES['altered']}",
             message,
         )
@@ -364,9 +366,11 @@ def test_another_model_of_the_same_sizes_a_held_directory_and_fewer_steps_are_re
     fields = recipe["model"]["config"]
     others = {**recipe["model"], "config": {**fields, "rms_norm_eps": 1e-3}}
     ((sentence, _), _) = fleet.run(refused, {**recipe, "model": others})
-    assert "is of another model than the recipe's: rms_norm_eps is 1e-06 there, 0.001 here" in sentence
+    assert (
+        "belongs to a different model: rms_norm_eps is 1e-06 in the checkpoint, 0.001 in this run" in sentence
+    )
     ((sentence, _), _) = fleet.run(refused, {**recipe, "train": {**recipe["train"], "steps": 1}})
-    assert "train.steps: expected at least 2, where run whole is already, got 1" in sentence
+    assert "train.steps: expected at least 2, which run whole has already reached, got 1" in sentence
     held = RunLock(tmp_path / "whole" / "ada")
     ((sentence, _), _) = fleet.run(refused, {**recipe, "train": {**recipe["train"], "steps": 3}})
     assert f"another run is writing here (process {os.getpid()})" in sentence

@@ -191,7 +191,7 @@ def test_copies_that_were_refused_are_not_exported(fleets: Fleets, tmp_path: Pat
     fleets(2, 1).run(train, recipe)
     events = RunLog(tmp_path / "apart").events
     assert "sync_refused" in set(events["kind"])
-    with pytest.raises(CheckpointError, match="too far apart to be merged"):
+    with pytest.raises(CheckpointError, match="diverged too far to be averaged"):
         whole_state(open_checkpoints(tmp_path / "apart"))
     near = {**recipe, "sync": {"strategy": "teleport", "every": 3}, "train": {**recipe["train"], "steps": 6}}
     fleets(2, 1).run(train, near)

@@ -263,7 +263,7 @@ def test_a_lost_disk_without_a_copy_is_said(fleets: Fleets, tmp_path: Path) -> N
     shutil.rmtree(tmp_path / "run" / "bob")
     for (said,) in fleets(1, 1).run(refused, {**recipe, "train": {**recipe["train"], "steps": 2}}):
         assert "cluster bob has no checkpoint" in said
-        assert "fabric.copy_share" in said
+        assert "fabric.backup_bandwidth_fraction" in said
 
 
 @pytest.mark.parametrize("others_have_its_step", [True, False])
@@ -278,7 +278,7 @@ def test_layers_come_back_from_the_copy(fleets: Fleets, tmp_path: Path, others_h
         shutil.rmtree(checkpoint_path(run / "ada", 1))
     step = 1 if others_have_its_step else 2
     assert fleets(1, 1).run(train, life) == [[step], [step]]
-    said = f"goes on from step {step}; its own layers are of step 1, of which cluster ada had a copy"
+    said = f"resumed from step {step}; its own layers are from step 1 (backup on cluster ada)"
     assert said in {*RunLog(run).events["message"]}
     found, expected = state_of(tmp_path, life, STEPS), state_of(tmp_path, recipe, STEPS)
     assert [found[f"{name} consumed"] for name in NAMES[:2]] == [
