@@ -16,11 +16,11 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.train.data_agreement import open_data
-from tests.fleet.commands import Command, belonging_to, free_port, nobody_outlives
+from tests.fleet.commands import Command, free_port, nobody_outlives
 from tests.fleet.finetuning import save_base
 from tests.fleet.harness import topology_of
 from tests.fleet.launch.test_launch import losses
-from tests.fleet.recovery.test_cluster_loss import events, wait_for
+from tests.fleet.recovery.test_cluster_loss import events, strike, wait_for
 from tests.patience import limits
 from tests.train.runs import ROOT, load, recipe_for, train
 
@@ -50,13 +50,7 @@ def kill_and_rejoin(home, command):
     """Kill cluster bob, wait until it has rejoined and trained on, and stop the run. Return the step of the rejoin."""
     run = home / "script"
     wait_for(command, lambda: saved_steps(run / "bob"))
-    (victim,) = (
-        process
-        for process in belonging_to(home)
-        if {("MOE_FRAGMENT_CLUSTER", "bob"), ("LOCAL_RANK", "0")} <= process.environ().items()
-        or {"--local_rank=0", "bob"} <= set(process.info["cmdline"])
-    )
-    victim.kill()
+    strike(home, "bob", signal.SIGKILL)
     wait_for(command, lambda: events(home, "script", "joined"))
     (lost,), (joined,) = events(home, "script", "gone"), events(home, "script", "joined")
     wait_for(command, lambda: saved_steps(run / "bob")[-1] > joined["step"] + 20)

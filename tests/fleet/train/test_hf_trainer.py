@@ -36,6 +36,7 @@ def build(kind, base, home, fleet=None, **overrides):
     rows = {"input_ids": ids.tolist(), "labels": ids.masked_fill(ids < 15, -100).tolist()}
     arguments = {
         "per_device_train_batch_size": 2 if fleet else 6,
+        "per_device_eval_batch_size": 6,  # no rank pads its last batch
         "gradient_accumulation_steps": 2,
         "num_train_epochs": 2,
         "learning_rate": 3e-3,
