@@ -1,4 +1,4 @@
-"""The `moe-fragment` command: help at once, clear endings."""
+"""Help, completion and exit codes of the `moe-fragment` command."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ print(names, [name for name in ("torch", "transformers", "deepspeed", "datasets"
 def main(
     words: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> tuple[object, str, str]:
-    """Exit code, standard output and standard error of the command."""
+    """Run the CLI and return its exit code, stdout and stderr."""
     monkeypatch.setattr(sys, "argv", ["moe-fragment", *words])
     with pytest.raises(SystemExit) as ended:
         cli.main()
@@ -44,10 +44,10 @@ def main(
 
 
 def test_help_of_every_command_needs_nothing_heavy() -> None:
-    found = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=patient(60))
-    assert found.returncode == 0, found.stderr
+    result = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=patient(60))
+    assert result.returncode == 0, result.stderr
     names = "demo init doctor launch plan profile sweep report diagnose place export notebooks coordinator join collect"
-    assert found.stdout == f"{names.split()} []\n"
+    assert result.stdout == f"{names.split()} []\n"
 
 
 def test_version(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -64,21 +64,21 @@ def test_version(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[
     ],
 )
 def test_shells_complete_names_and_runs(tmp_path: Path, typed: str, completed: list[str]) -> None:
-    """As bash asks; where nothing comes back it completes files."""
+    """Request completions as bash does. Bash falls back to file names if there are none."""
     (tmp_path / "runs" / "mine").mkdir(parents=True)
     asked = {
         "_MOE_FRAGMENT_COMPLETE": "complete_bash",
         "COMP_WORDS": f"moe-fragment {typed}",
         "COMP_CWORD": str(len(typed.split(" "))),
     }
-    found = subprocess.run([COMMAND], capture_output=True, text=True, cwd=tmp_path, env=os.environ | asked)
-    assert (found.stdout.split(), found.stderr) == (completed, "")
+    result = subprocess.run([COMMAND], capture_output=True, text=True, cwd=tmp_path, env=os.environ | asked)
+    assert (result.stdout.split(), result.stderr) == (completed, "")
 
 
 def test_bad_usage_ends_with_code_2(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    for words, sentence in (
+    for words, message in (
         (["lunch"], "No such command 'lunch'"),
         (["launch"], "Missing argument 'RECIPE'"),
         (["coordinator", "--clusters", "0"], "'--clusters': Input should be greater"),
@@ -90,13 +90,13 @@ def test_bad_usage_ends_with_code_2(
     ):
         code, out, err = main(words, monkeypatch, capsys)
         assert (code, out) == (2, ""), words
-        assert sentence in " ".join(err.split()), err
+        assert message in " ".join(err.split()), err
 
 
 def test_report_writes_a_page(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """Into the run directory, or where a FILE.html says; without the extra, one sentence that names it."""
+    """The page goes to the run directory or to FILE.html. A missing plotting library gives a one-line error."""
     run, page = tmp_path / "run", tmp_path / "page.html"
     Recorded(run, clusters=2).write(3).close()
     code, out, _ = main(["report", str(run), "--html", "--json"], monkeypatch, capsys)
@@ -120,7 +120,8 @@ def test_report_writes_a_page(
 
 @pytest.mark.parametrize("flag", ["--json", ""])
 @pytest.mark.timeout(90)
-def test_coordinator_says_where_it_is_and_leaves_on_sigterm(flag: str) -> None:
+@pytest.mark.slow
+def test_coordinator_prints_its_address_and_exits_on_sigterm(flag: str) -> None:
     words = ["coordinator", "--clusters", "2", *([flag] if flag else [])]
     process = subprocess.Popen(
         [COMMAND, *words],

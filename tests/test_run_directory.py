@@ -1,4 +1,4 @@
-"""A run directory has one writer, and one that cannot be written is refused by name."""
+"""A run directory allows one writer, and an unwritable directory is reported with its path."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_directory_that_cannot_be_written(tmp_path: Path) -> None:
         RunLock(tmp_path / "run")
 
 
-def test_launch_refuses_it_before_anything_starts(tmp_path: Path) -> None:
+def test_launch_rejects_an_unwritable_directory(tmp_path: Path) -> None:
     recipe = tmp_path / "recipe.yaml"
     recipe.write_text(yaml.safe_dump(recipe_for(tmp_path)))
     (tmp_path / "file").write_text("")

@@ -1,4 +1,4 @@
-"""`moe-fragment doctor` as people and programs call it."""
+"""Output and exit codes of the `moe-fragment doctor` command."""
 
 from __future__ import annotations
 
@@ -26,21 +26,22 @@ def doctor(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.usefixtures("warm_starts")
-def test_a_recipe_that_runs_ends_with_0(tmp_path: Path) -> None:
-    found = doctor("demo", f"out={tmp_path}", "--json", "--within", "900")
-    said = json.loads(found.stdout)
-    assert (found.returncode, said["findings"], said["clusters"]) == (0, [], ["alpha", "beta"])
-    assert {"host", "time_s", "facts", "can_run"} <= said.keys()
+def test_valid_recipe_exits_with_0(tmp_path: Path) -> None:
+    result = doctor("demo", f"out={tmp_path}", "--json", "--within", "900")
+    output = json.loads(result.stdout)
+    assert (result.returncode, output["findings"], output["clusters"]) == (0, [], ["alpha", "beta"])
+    assert {"host", "time_s", "facts", "can_run"} <= output.keys()
     assert "nothing is wrong; the installation can be used" in doctor().stdout
 
 
 @pytest.mark.usefixtures("warm_starts")
-def test_one_that_cannot_run_ends_with_1() -> None:
-    found = doctor("demo", "out=/proc/runs")
-    assert found.returncode == 1
-    assert "error (run directory): /proc/runs/demo cannot be a run directory" in found.stdout
-    assert "\n  -> set `out` to a directory that can be written\n" in found.stdout
-    assert found.stdout.endswith("1 error; the recipe cannot run here\n")
+@pytest.mark.slow
+def test_failed_check_exits_with_1() -> None:
+    result = doctor("demo", "out=/proc/runs")
+    assert result.returncode == 1
+    assert "error (run directory): /proc/runs/demo cannot be a run directory" in result.stdout
+    assert "\n  -> set `out` to a directory that can be written\n" in result.stdout
+    assert result.stdout.endswith("1 error; the recipe cannot run here\n")
 
 
 @pytest.mark.usefixtures("warm_starts")
@@ -56,7 +57,7 @@ def test_one_that_cannot_run_ends_with_1() -> None:
         (["demo", "--within", "0"], "above zero"),
     ],
 )
-def test_bad_input_ends_with_2(words: list[str], sentence: str) -> None:
-    found = doctor(*words)
-    assert (found.returncode, found.stdout) == (2, "")
-    assert sentence in " ".join(found.stderr.split())
+def test_bad_input_ends_with_2(words: list[str], message: str) -> None:
+    result = doctor(*words)
+    assert (result.returncode, result.stdout) == (2, "")
+    assert message in " ".join(result.stderr.split())

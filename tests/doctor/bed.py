@@ -1,4 +1,4 @@
-"""Where problems are planted: a recipe that runs here as it is, and tools to spoil it or this host."""
+"""A test bed with a valid recipe, and helpers that inject faults into the recipe or the host."""
 
 from __future__ import annotations
 
@@ -20,20 +20,14 @@ from tests.train.runs import recipe_for
 
 @dataclass
 class Bed:
-    """For one test.
-
-    Args:
-        home: an empty directory.
-        patch: undone after the test.
-        stack: closed after the test.
-    """
+    """The recipe, temporary directory and patches of one doctor test."""
 
     home: Path
     patch: pytest.MonkeyPatch
     stack: contextlib.ExitStack
     recipe: dict[str, Any] = field(default_factory=dict)
     options: dict[str, Any] = field(default_factory=dict)
-    """Of `diagnose`."""
+    """Keyword arguments for `diagnose`."""
 
     def __post_init__(self) -> None:
         self.recipe = recipe_for(self.home, sizes=(1, 1))
@@ -43,7 +37,7 @@ class Bed:
         self.recipe["topology"]["clusters"][0].update(fields)
 
     def on_hosts(self, *names: str, **fields: Any) -> None:
-        """Ada, which runs here, has these hosts, and bob is on another; all of them are this machine."""
+        """Give cluster ada these hosts and put bob on another one. All addresses belong to this machine."""
         ada, bob = self.recipe["topology"]["clusters"]
         del ada["processes"], bob["processes"]
         ada.update({"hosts": [{"host": name, "slots": 1} for name in names], **fields})
@@ -51,7 +45,7 @@ class Bed:
         self.options["cluster"] = "ada"
 
     def program(self, name: str, script: str) -> None:
-        """A program that is found first."""
+        """Put a fake executable first on PATH."""
         folder = self.home / "bin"
         folder.mkdir(exist_ok=True)
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
@@ -69,19 +63,19 @@ class Bed:
         accelerator: str = "h100",
         ranks: int = 1,
     ) -> None:
-        """A host with GPUs, as its driver lists them, a torch for them, and a cluster that wants them."""
+        """Fake a host with these GPUs and a CUDA build of torch, and make the cluster require GPUs."""
         rows = "\n".join(f"{at}, GPU-{at}a, {name}, {driver}, {memory}, {used}" for at in range(number))
         self.program("nvidia-smi", f"cat <<END\n{rows}\nEND")
         self.torch("13.0")
         self.cluster(accelerator=accelerator, processes=ranks)
 
     def torch(self, cuda: str | None) -> None:
-        """A torch that is built for this CUDA."""
+        """Fake a torch build for this CUDA version."""
         build = {"__version__": "2.13.0", **({"cuda": cuda} if cuda else {})}
         self.patch.setattr(accelerators, "_torch_build", lambda: build)
 
     def serve(self, talk: Callable[[socket.socket], Any]) -> str:
-        """A server that talks to whoever calls; its address."""
+        """Start a loopback server with the given connection handler, and return its address."""
         listener = self.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
 
         def welcome() -> None:
@@ -96,7 +90,7 @@ class Bed:
         return f"127.0.0.1:{listener.getsockname()[1]}"
 
     def diagnose(self, **options: Any) -> Diagnosis:
-        """What `moe-fragment doctor` says."""
+        """Run all checks against the test bed's recipe and host."""
         path = self.home / "recipe.yaml"
         path.write_text(yaml.safe_dump(self.recipe))
         return diagnose(path, **{**self.options, **options})

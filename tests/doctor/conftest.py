@@ -1,4 +1,4 @@
-"""A `Bed` for each test; what it starts begins at once."""
+"""Provide a test bed whose subprocesses start with preloaded imports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a launch looks at first: in milliseconds, without torch, and it refuses only what cannot work."""
+"""Pre-launch checks are fast, do not import torch, and reject only runs that cannot work."""
 
 from __future__ import annotations
 
@@ -33,44 +33,44 @@ print(said, heavy, time.perf_counter() - began)
 """
 
 
-def written(bed: Bed) -> Path:
+def write_recipe(bed: Bed) -> Path:
     path = bed.home / "recipe.yaml"
     path.write_text(yaml.safe_dump(bed.recipe))
     return path
 
 
-def test_it_is_quick_and_light(bed: Bed) -> None:
-    found = subprocess.run([sys.executable, "-c", QUICK, str(written(bed))], capture_output=True, text=True)
-    said, heavy, took_s = found.stdout.rsplit(maxsplit=2)
-    assert (said, heavy) == ("[]", "[]"), found.stderr
+def test_quick_checks_avoid_heavy_imports(bed: Bed) -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", QUICK, str(write_recipe(bed))], capture_output=True, text=True
+    )
+    output, heavy, took_s = result.stdout.rsplit(maxsplit=2)
+    assert (output, heavy) == ("[]", "[]"), result.stderr
     assert float(took_s) < patient(0.2)
 
 
-def test_launch_refuses_what_cannot_work(bed: Bed) -> None:
-    """Before any process starts."""
+def test_launch_fails_before_starting_any_process(bed: Bed) -> None:
     (bed.home / "text.txt").write_text("")
     with keep_handlers(), pytest.raises(ConfigError, match="text.txt is empty; copy the data again"):
-        launch(written(bed), [], quiet=True)
+        launch(write_recipe(bed), [], quiet=True)
     assert not (bed.home / "run").exists()
 
 
-def test_join_refuses_it_too(bed: Bed) -> None:
-    """Before it calls the coordinator."""
+def test_join_fails_before_contacting_the_coordinator(bed: Bed) -> None:
     bed.torch(None)
     bed.cluster(accelerator="h100")
     with keep_handlers(), pytest.raises(ConfigError, match="is built for CPUs only"):
-        join(written(bed), "ada", coordinator="127.0.0.1:1", quiet=True)
+        join(write_recipe(bed), "ada", coordinator="127.0.0.1:1", quiet=True)
 
 
-def test_what_only_warns_is_said(bed: Bed) -> None:
-    bed.gpus(driver="550.54.14")  # NVIDIA has a package that makes it do
-    said: list[str] = []
-    before_start(load(bed.recipe), say=said.append)
-    assert len(said) == 1
-    assert said[0].startswith("warning: the NVIDIA driver 550.54.14 is too old")
+def test_warnings_are_reported_without_failing(bed: Bed) -> None:
+    bed.gpus(driver="550.54.14")  # may work with forward compatibility
+    output: list[str] = []
+    before_start(load(bed.recipe), say=output.append)
+    assert len(output) == 1
+    assert output[0].startswith("warning: the NVIDIA driver 550.54.14 is too old")
 
 
-def test_hosts_that_were_given_hold(bed: Bed) -> None:
+def test_explicit_hosts_override_the_topology(bed: Bed) -> None:
     """Two GPUs here are too few for three ranks, unless one of them runs elsewhere."""
     bed.gpus(2, ranks=3)
     hosts = [Host(host="127.0.0.1", slots=2), Host(host="127.0.0.2", slots=1)]
@@ -79,8 +79,8 @@ def test_hosts_that_were_given_hold(bed: Bed) -> None:
         before_start(load(bed.recipe), "ada", (), say=None)
 
 
-def test_a_launch_leaves_clusters_elsewhere_to_their_hosts(bed: Bed) -> None:
-    """Their text is there, and their names may be known to ssh alone."""
+def test_remote_clusters_are_not_checked_locally(bed: Bed) -> None:
+    """Their data is on their own hosts, whose names may be ssh aliases."""
     bed.on_hosts("127.0.0.1")
     (bed.home / "text.txt").write_text("")
     bed.patch.setattr(socket, "getaddrinfo", None)
@@ -95,18 +95,17 @@ def test_hosts_are_compared() -> None:
 
     alike = [answer("one", 100.0), answer("two", 107.0)]
     assert compare(alike, [100.1, 107.3]) == []
-    found = compare([*alike, answer("three", 40.0, torch="2.12.1")], [100.1, 107.3, 100.0])
-    assert [finding.severity for finding in found] == ["error", "warning"]
-    assert found[0].message.startswith("two has torch 2.13.0, three has 2.12.1")
-    assert found[1].message.startswith("the clock of one is 59.9 s ahead of that of three")
+    result = compare([*alike, answer("three", 40.0, torch="2.12.1")], [100.1, 107.3, 100.0])
+    assert [finding.severity for finding in result] == ["error", "warning"]
+    assert result[0].message.startswith("two has torch 2.13.0, three has 2.12.1")
+    assert result[1].message.startswith("the clock of one is 59.9 s ahead of that of three")
 
 
-def test_the_host_is_named(bed: Bed) -> None:
-    """Findings are merged from many."""
+def test_findings_name_their_host(bed: Bed) -> None:
     bed.cluster(processes=1)
     bed.recipe["out"] = "/proc/runs"
-    (found,) = bed.diagnose().as_json()["findings"]
-    assert (found["host"], found["check"], found["severity"]) == (
+    (result,) = bed.diagnose().as_json()["findings"]
+    assert (result["host"], result["check"], result["severity"]) == (
         socket.gethostname(),
         "run directory",
         "error",

@@ -1,4 +1,4 @@
-"""Two doctors measure the way between their hosts, here over loopback."""
+"""Link measurement between two doctors over loopback."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ ENDS = ("ada", "bob")
 
 
 @pytest.fixture(autouse=True)
-def brief(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link, "_SEND_S", 0.5)
 
 
-def both(bed: Bed, **stated: Any) -> list[Any]:
-    """What ada, who listens, and bob, who calls, say of a link that the topology states so."""
+def measure_both_ends(bed: Bed, **stated: Any) -> list[Any]:
+    """Return the results of ada (listening) and bob (connecting) for a topology with the given link."""
     bed.recipe["topology"]["links"] = [
         {"between": [*ENDS], "bandwidth": "1 Mbit/s", "rtt": "20 ms", **stated}
     ]
@@ -37,8 +37,8 @@ def both(bed: Bed, **stated: Any) -> list[Any]:
         return [first.result(), second.result()]
 
 
-def test_both_ends_know_the_link(bed: Bed) -> None:
-    (ada, of_ada), (bob, of_bob) = both(bed)
+def test_both_ends_report_the_measurement(bed: Bed) -> None:
+    (ada, of_ada), (bob, of_bob) = measure_both_ends(bed)
     assert (of_ada, of_bob) == ([], [])
     assert (ada.cluster, bob.cluster) == ("bob", "ada")
     assert ada.there_bytes_per_s == bob.back_bytes_per_s > 1e6
@@ -47,15 +47,15 @@ def test_both_ends_know_the_link(bed: Bed) -> None:
 
 
 def test_a_link_slower_than_stated_is_found(bed: Bed) -> None:
-    for way, found in both(bed, bandwidth="900 Tbit/s"):
+    for way, result in measure_both_ends(bed, bandwidth="900 Tbit/s"):
         assert way is not None
-        assert [finding.severity for finding in found] == ["warning", "warning"]
-        assert "the topology states 900 Tbit/s" in found[0].message
-        assert "correct `bandwidth`" in found[0].fix
+        assert [finding.severity for finding in result] == ["warning", "warning"]
+        assert "the topology states 900 Tbit/s" in result[0].message
+        assert "correct `bandwidth`" in result[0].fix
 
 
-def test_strangers_measure_nothing(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The listener waits on for somebody who knows the secret."""
+def test_unauthenticated_peer_is_rejected(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The listener keeps waiting for a peer that has the secret."""
     address, answers = f"127.0.0.1:{free_port()}", iter(["ours", "theirs"])
     monkeypatch.setattr(link, "fleet_secret", lambda: next(answers))
     context = CheckContext(load(bed.recipe), clusters=["ada"])
@@ -63,22 +63,22 @@ def test_strangers_measure_nothing(bed: Bed, monkeypatch: pytest.MonkeyPatch) ->
         listening = threads.submit(measure, context, at=address, to=None, wait_s=2.0)
         while not listening.running():
             pass
-        way, (found,) = measure(context, at=None, to=address, wait_s=0.0)
+        way, (result,) = measure(context, at=None, to=address, wait_s=0.0)
         assert way is None
-        assert (found.severity, "secret" in found.message) == ("error", True)
-        way, (found,) = listening.result()
-        assert (way, found.severity) == (None, "unknown")
-        assert f"--connect {address}" in found.fix
+        assert (result.severity, "secret" in result.message) == ("error", True)
+        way, (result,) = listening.result()
+        assert (way, result.severity) == (None, "unknown")
+        assert f"--connect {address}" in result.fix
 
 
-def test_what_cannot_be_called_or_listened_at(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_and_listen_errors_are_reported(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link, "_CONNECT_TIMEOUT_S", 0.2)
     context = CheckContext(load(bed.recipe), clusters=["ada"])
     address = f"127.0.0.1:{free_port()}"
-    _, (found,) = measure(context, at=None, to=address, wait_s=0.0)
-    assert (found.severity, f"--listen {address}" in found.fix) == ("error", True)
+    _, (result,) = measure(context, at=None, to=address, wait_s=0.0)
+    assert (result.severity, f"--listen {address}" in result.fix) == ("error", True)
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        _, (found,) = measure(context, at=f"127.0.0.1:{taken.getsockname()[1]}", to=None, wait_s=0.0)
-    assert (found.severity, found.fix) == ("error", "listen on another one")
-    _, (found,) = measure(context, at="203.0.113.7:4000", to=None, wait_s=0.0)
-    assert "name an address of this host" in found.fix
+        _, (result,) = measure(context, at=f"127.0.0.1:{taken.getsockname()[1]}", to=None, wait_s=0.0)
+    assert (result.severity, result.fix) == ("error", "listen on another one")
+    _, (result,) = measure(context, at="203.0.113.7:4000", to=None, wait_s=0.0)
+    assert "name an address of this host" in result.fix

@@ -1,4 +1,4 @@
-"""Problems that people have, each planted on this host: `doctor` names every one of them, and the cure."""
+"""Inject common problems into this host, and check that `doctor` reports each one with a fix."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from tests.train.runs import DEEPSPEED, ROOT, load
 
 Plant = Callable[[Bed], None]
 PLANTED: dict[str, tuple[Plant, str, str, str]] = {}
-"""Problem to how it is planted, and severity, sentence and cure that are expected."""
+"""Maps each problem to the function that injects it and the expected severity, message and fix."""
 HUGE = {"hidden_size": 8192, "moe_intermediate_size": 65536, "num_experts": 512}
-"""Of a model that no test machine has room for."""
+"""Settings of a model that is too large for any test machine."""
 
 
-def planted(severity: str, sentence: str, cure: str) -> Callable[[Plant], Plant]:
+def planted(severity: str, message: str, fix: str) -> Callable[[Plant], Plant]:
     def add(plant: Plant) -> Plant:
-        PLANTED[plant.__name__] = plant, severity, sentence, cure
+        PLANTED[plant.__name__] = plant, severity, message, fix
         return plant
 
     return add
@@ -109,8 +109,8 @@ def old_deepspeed(bed: Bed) -> None:
 
 
 @planted("error", "ranks cannot start: ImportError: cannot import name 'PipelineModule'", "pip check")
-def names_that_have_moved(bed: Bed) -> None:
-    """A DeepSpeed that keeps other names to itself, in a process that has not imported the right one."""
+def incompatible_deepspeed_internals(bed: Bed) -> None:
+    """Shadow DeepSpeed with a package that lacks the expected names, in a fresh process."""
     package = bed.home / "site" / "deepspeed"
     kept = "get_accelerator = BackwardPass = RecvGrad = SendActivation = TrainSchedule = object\n"
     for name in ("", "accelerator", "pipe", "runtime/pipe/schedule"):
@@ -223,7 +223,7 @@ def no_coordinator(bed: Bed) -> None:
 
 @planted("error", "cannot be reached from this host: nothing answers", "open TCP port")
 def coordinator_behind_a_firewall(bed: Bed) -> None:
-    """A listener that is full leaves calls unanswered, as a firewall does."""
+    """A socket with a full backlog drops connection attempts, as a firewall does."""
     listener = bed.stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
     for _ in range(3):
         caller = bed.stack.enter_context(socket.socket())
@@ -247,7 +247,7 @@ def coordinator_with_another_secret(bed: Bed) -> None:
     "another --port",
 )
 def port_of_the_coordinator_taken(bed: Bed) -> None:
-    """By a web server."""
+    """Occupy the coordinator's port with a web server."""
     page = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\nno\n"
     bed.options["coordinator"] = bed.serve(lambda caller: (caller.recv(1024), caller.sendall(page)))
 
@@ -258,7 +258,7 @@ def silence_at_the_coordinators_port(bed: Bed) -> None:
 
 
 @planted("warning", r"this host's clock is 1 min 30 s behind|this host's clock is .* behind the coord", "NTP")
-def clock_off(bed: Bed) -> None:
+def clock_skew(bed: Bed) -> None:
     bed.patch.setattr(coordinator, "time", SimpleNamespace(time=lambda: time.time() + 90.0))
     server = Coordinator(2)
     bed.stack.callback(server.close)
@@ -283,7 +283,7 @@ def address_of_another_host(bed: Bed) -> None:
 
 
 @planted("error", "address of cluster ada: .* is not a valid host name", "DNS")
-def address_that_is_none(bed: Bed) -> None:
+def invalid_address(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", address="x" * 64)
 
 
@@ -345,19 +345,19 @@ def a_host_of_no_cluster(bed: Bed) -> None:
 
 @pytest.mark.parametrize("problem", PLANTED)
 def test_it_is_found(bed: Bed, problem: str) -> None:
-    plant, severity, sentence, cure = PLANTED[problem]
+    plant, severity, message, fix = PLANTED[problem]
     plant(bed)
-    found = bed.diagnose()
-    named = [finding for finding in found.findings if re.search(sentence, finding.message)]
-    assert named, found.findings
+    result = bed.diagnose()
+    named = [finding for finding in result.findings if re.search(message, finding.message)]
+    assert named, result.findings
     assert named[0].severity == severity
-    assert re.search(cure, named[0].fix), named[0]
-    assert found.can_run == all(
-        finding.severity != "error" and not finding.skipped for finding in found.findings
+    assert re.search(fix, named[0].fix), named[0]
+    assert result.can_run == all(
+        finding.severity != "error" and not finding.skipped for finding in result.findings
     )
 
 
 def test_a_recipe_that_runs_has_no_problems(bed: Bed) -> None:
-    found = bed.diagnose()
-    assert found.findings == ()
-    assert (found.can_run, found.clusters) == (True, ("ada", "bob"))
+    result = bed.diagnose()
+    assert result.findings == ()
+    assert (result.can_run, result.clusters) == (True, ("ada", "bob"))

@@ -1,4 +1,4 @@
-"""A launch from its recipe to its result, with clusters that only write what ranks would."""
+"""`launch` from recipe to result, with fake clusters that only write logs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if not steps:
 
 
 def run(home: Path, monkeypatch: pytest.MonkeyPatch, steps: int) -> dict[str, Any]:
-    """Launch clusters that write so many steps."""
+    """Launch fake clusters that log `steps` steps."""
 
     def begin(_recipe: Path, _overrides: object, directory: Path, cluster: str, *_: object) -> Launcher:
         words = [sys.executable, "-c", CLUSTER, str(directory.parent), cluster, str(steps)]
@@ -43,7 +43,7 @@ def run(home: Path, monkeypatch: pytest.MonkeyPatch, steps: int) -> dict[str, An
         return Launcher(cluster, 1, process, directory / "launcher.log", 0)
 
     monkeypatch.setattr(Launcher, "start_local", begin)
-    # They save no checkpoints, which say whether all have come to the end.
+    # The fake clusters save no checkpoints, from which completion is normally detected.
     monkeypatch.setattr(
         fleet, "is_complete", lambda recipe: (recipe.run_directory / "bob/schema.json").exists()
     )
@@ -57,13 +57,14 @@ def test_a_launch_shows_its_run_and_returns_its_result(
 ) -> None:
     result = run(tmp_path, monkeypatch, 6)
     assert (result["steps"], result["eval_loss"], result["clusters"]) == (6, 1.5, ["ada", "bob"])
-    said = capsys.readouterr().err
-    assert said.startswith("starting clusters ada (1) and bob (1)\n")
-    assert "step 6 of 6, loss 2.000, 200 tok/s" in said
-    assert "step 6: evaluation loss 1.5000 on 64 tokens" in said
+    output = capsys.readouterr().err
+    assert output.startswith("starting clusters ada (1) and bob (1)\n")
+    assert "step 6 of 6, loss 2.000, 200 tok/s" in output
+    assert "step 6: evaluation loss 1.5000 on 64 tokens" in output
 
 
-def test_a_cluster_that_ends_badly_ends_the_launch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+def test_failed_cluster_fails_the_launch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(
         LaunchError, match="cluster (ada|bob) ended with code 1; .*\n  moe-fragment: no steps"
     ):

@@ -1,4 +1,4 @@
-"""The command that starts a cluster's ranks: deepspeed's own where there are several hosts."""
+"""Launcher commands for single-node and multi-node clusters."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ TWO = Cluster(name="ada", hosts=(Host(host="one", slots=2), Host(host="two", slo
 HERE = Cluster(name="bob", hosts=(Host(host="three", slots=2),), accelerator="h100")
 
 
-def test_several_hosts_are_told_to_what_reaches_them() -> None:
+def test_hosts_are_passed_to_the_multinode_launcher() -> None:
     command = launcher_command_factory(TWO, hosts_of(TWO, None))()
     assert command[3] == "moe_fragment.launch.remote.multinode"
     assert Cluster.read(json.loads(command[4])) == TWO
 
 
-def test_other_hosts_must_have_as_many_slots(tmp_path: Path) -> None:
+def test_hostfile_must_match_the_cluster_size(tmp_path: Path) -> None:
     file = tmp_path / "hosts"
     file.write_text("four slots=1\nfive slots=2\n")
     assert [host.host for host in hosts_of(TWO, file)] == ["four", "five"]
@@ -33,7 +33,7 @@ def test_other_hosts_must_have_as_many_slots(tmp_path: Path) -> None:
         hosts_of(TWO, tmp_path / "none")
 
 
-def test_one_host_gets_the_gpus_that_the_environment_names(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_node_uses_the_visible_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
     def devices() -> object:
         (world,) = (word for word in launcher_command_factory(HERE, ())() if word.startswith("--world_info="))
         return json.loads(base64.urlsafe_b64decode(world.partition("=")[2]))["localhost"]
@@ -49,7 +49,7 @@ def test_one_host_gets_the_gpus_that_the_environment_names(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("how", DAMAGES)
-def test_a_damaged_hostfile_is_named(tmp_path: Path, how: str) -> None:
+def test_invalid_hostfile_is_reported(tmp_path: Path, how: str) -> None:
     file = tmp_path / "hosts"
     file.write_text("four slots=1\nfive slots=2\n")
     damage(file, how)

@@ -1,4 +1,4 @@
-"""What `moe-fragment join` does around a cluster, which is a process that trains nothing here."""
+"""Restarts and preemption under `moe-fragment join`, with a fake cluster process."""
 
 from __future__ import annotations
 
@@ -17,9 +17,8 @@ import pytest
 import yaml
 
 from moe_fragment.coordination import Coordinator
-from moe_fragment.launch import LaunchError
-from moe_fragment.launch import join as joining
-from moe_fragment.launch import restart_policy as policy
+from moe_fragment.launch import LaunchError, restart_policy
+from moe_fragment.launch import join as join_module
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.run_directory import RunLock
@@ -46,19 +45,19 @@ def recipe(tmp_path: Path) -> Path:
 def run(
     recipe: Path,
     monkeypatch: pytest.MonkeyPatch,
-    lives: Sequence[str],
+    attempts: Sequence[str],
     *,
     trains: bool = True,
     signals: Sequence[int] = (),
     **options: Any,
 ) -> dict[str, Any]:
-    """Join with a cluster that runs this code in each life; signals come once the last of them trains."""
-    start, codes, last = Launcher.run, iter(lives), threading.Event()
+    """Join with a cluster that runs one code snippet per attempt. Send `signals` once the last attempt trains."""
+    start, codes, last = Launcher.run, iter(attempts), threading.Event()
 
     def begin(_command: object, directory: Path, cluster: str, ranks: int, variables: Any) -> Launcher:
         code = next(codes)
         launcher = start([sys.executable, "-c", code, str(directory)], directory, cluster, ranks, variables)
-        if code is lives[-1]:
+        if code is attempts[-1]:
             threading.Thread(target=send, args=(launcher,)).start()
         return launcher
 
@@ -66,13 +65,13 @@ def run(
         while "phase" not in launcher.output() and launcher.process.poll() is None:
             time.sleep(0.01)
         for number in signals:
-            time.sleep(1.2)  # longer than `join` takes to look, and than signals that belong together
+            time.sleep(1.2)  # longer than the poll interval and the signal debounce time
             os.kill(os.getpid(), number)
         last.set()
 
     monkeypatch.setattr(Launcher, "run", begin)
-    monkeypatch.setattr(joining, "fleet_trains", lambda *_: trains)
-    monkeypatch.setattr(policy, "_FIRST_WAIT_S", 0.01)
+    monkeypatch.setattr(join_module, "fleet_trains", lambda *_: trains)
+    monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.01)
     with keep_handlers():
         try:
             return join(recipe, "ada", coordinator="localhost:1", **options)
@@ -80,19 +79,20 @@ def run(
             last.wait()
 
 
-def test_it_leaves_on_sigterm(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    found = run(recipe, monkeypatch, [LEAVES], signals=[signal.SIGTERM])
-    assert (found["cluster"], found["step"], found["complete"]) == ("ada", 0, False)
+def test_sigterm_preempts_the_cluster(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    result = run(recipe, monkeypatch, [LEAVES], signals=[signal.SIGTERM])
+    assert (result["cluster"], result["step"], result["complete"]) == ("ada", 0, False)
     assert not (recipe.parent / "run" / "ada" / "notice").exists()
 
 
-def test_ctrl_c_lets_it_leave_too(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_preempts_the_cluster(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(KeyboardInterrupt):
         run(recipe, monkeypatch, [LEAVES], signals=[signal.SIGINT])
 
 
-def test_a_closed_terminal_lets_it_leave_too(recipe: Path) -> None:
-    """Nothing can be written there any more; an interpreter of its own, because the signal comes from the terminal."""
+@pytest.mark.slow
+def test_closed_terminal_preempts_the_cluster(recipe: Path) -> None:
+    """Writes to a closed terminal fail. The test needs its own interpreter, as the terminal sends the signal."""
     case = f"""
 import sys
 from pathlib import Path
@@ -110,7 +110,7 @@ recipe.with_name("found").write_text(str(found["complete"]))
     while not (log.exists() and log.read_text().endswith("step\n")) and time.monotonic() < deadline:
         if select.select([terminal], [], [], 0.1)[0]:
             os.read(terminal, 1 << 16)
-    time.sleep(1.2)  # longer than `join` takes to look
+    time.sleep(1.2)  # longer than the poll interval
     os.close(terminal)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
     assert recipe.with_name("found").read_text() == "False"
@@ -124,7 +124,8 @@ recipe.with_name("found").write_text(str(found["complete"]))
     ],
     ids=["second signal", "no time left"],
 )
-def test_it_does_not_wait_for_ever(
+@pytest.mark.slow
+def test_second_signal_or_expired_grace_period_kills_the_cluster(
     recipe: Path,
     monkeypatch: pytest.MonkeyPatch,
     options: dict[str, Any],
@@ -135,33 +136,32 @@ def test_it_does_not_wait_for_ever(
         run(recipe, monkeypatch, [f"{TRAINS}time.sleep(600)"], signals=signals, **options)
 
 
-def test_a_cluster_that_dies_is_started_again(
+def test_failed_cluster_is_restarted_until_it_reports_bad_input(
     recipe: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Until it could only end the same way."""
     with pytest.raises(ConfigError, match="moe-fragment: no such file"):
         run(recipe, monkeypatch, [f"{TRAINS}exit(1)", "print('moe-fragment: no such file'); exit(2)"])
     assert "cluster ada restarts in 0.01 s" in capsys.readouterr().err
 
 
-def test_it_is_not_when_the_fleet_is_gone(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_restart_without_a_running_fleet(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LaunchError, match="cluster ada ended with code 1"):
         run(recipe, monkeypatch, [f"{TRAINS}exit(1)"], trains=False)
 
 
-def test_an_end_before_the_end_is_none(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clean_exit_before_the_final_step_is_an_error(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LaunchError, match="run run stopped early: another cluster has left"):
         run(recipe, monkeypatch, [TRAINS])
 
 
-def test_a_cluster_that_trains_is_not_started_again(recipe: Path) -> None:
+def test_running_cluster_cannot_be_joined_twice(recipe: Path) -> None:
     lock = RunLock(recipe.parent / "run" / "ada")
     with pytest.raises(ConfigError, match=rf"another run is writing here \(process {os.getpid()}\)"):
         join(recipe, "ada", coordinator="localhost:1")
     lock.release()
 
 
-def test_what_is_missing_is_named(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_arguments_are_reported(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="unknown cluster 'cyd', expected one of ada, bob"):
         join(recipe, "cyd")
     with pytest.raises(ConfigError, match="cluster ada does not know where the coordinator is"):

@@ -1,4 +1,4 @@
-"""What a launch shows while a cluster is lost and comes back: the fleet's steps, and who is missing."""
+"""Progress reporting while a cluster is lost and rejoins."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from moe_fragment.launch.startup_phases import PHASES
 from tests.observe.test_run_log import CLUSTERS, open_writer, write_step
 
 
-class Shown(ProgressLine):
-    """Keeps what it is told."""
+class RecordingProgress(ProgressLine):
+    """Records progress updates instead of displaying them."""
 
     def __init__(self) -> None:
         super().__init__(10, "demo")
@@ -30,7 +30,7 @@ class Shown(ProgressLine):
 
 
 def launcher(home: Path, cluster: str, phase: int) -> Launcher:
-    """One that runs; `process.code` ends it."""
+    """Return a fake running launcher. Set `process.code` to make it exit."""
     log = home / f"{cluster}-{phase}.log"
     log.write_text(f"phase: {PHASES[phase]}\n")
     process: Any = SimpleNamespace(code=None)
@@ -39,9 +39,9 @@ def launcher(home: Path, cluster: str, phase: int) -> Launcher:
 
 
 @pytest.mark.parametrize("told", [True, False])
-def test_steps_are_counted_while_a_cluster_starts_again(tmp_path: Path, told: bool) -> None:
-    """Also if the others train apart, and write nothing about it before they merge."""
-    shown = Shown()
+def test_progress_continues_during_a_restart(tmp_path: Path, told: bool) -> None:
+    """Clusters that take local steps do not log the loss of a peer until their next outer step."""
+    shown = RecordingProgress()
     launchers = [launcher(tmp_path, cluster, 1) for cluster in CLUSTERS]
     monitor = RunMonitor(tmp_path, CLUSTERS, shown)
     monitor.refresh(launchers)

@@ -1,4 +1,4 @@
-"""A process that ends with the one that wanted it."""
+"""A launcher exits together with the process given by `--parent-pid`."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ time.sleep(60)
 """
 
 
-def test_ends_when_its_owner_was_killed_even_if_nobody_collects_that() -> None:
-    """The owner stays a zombie here, as in a container whose first process collects none."""
+def test_exits_when_the_parent_becomes_a_zombie() -> None:
+    """The parent is never reaped, as in a container without an init process."""
     with subprocess.Popen(["sleep", "60"]) as parent_pid:
         watching = subprocess.Popen(
             [sys.executable, "-c", WATCH, str(parent_pid.pid)], stdout=subprocess.PIPE, text=True
@@ -35,7 +35,7 @@ def test_ends_when_its_owner_was_killed_even_if_nobody_collects_that() -> None:
             assert watching.wait(patient(20)) == -signal.SIGTERM
 
 
-def test_an_owner_that_is_gone_is_a_mistake() -> None:
+def test_missing_parent_is_rejected() -> None:
     gone = subprocess.Popen(["true"])
     gone.wait()
     with pytest.raises(ConfigError, match=f"--parent-pid: there is no process {gone.pid} on this machine"):

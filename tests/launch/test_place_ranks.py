@@ -1,4 +1,4 @@
-"""Which devices each cluster of a local fleet gets."""
+"""Device assignment for the clusters of a local fleet."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from moe_fragment.topology import Topology
 
 
 def fleet(*accelerators: str) -> Topology:
-    """Clusters of 2, 1 and 1 processes on these accelerators."""
+    """Build a topology with clusters of 2, 1 and 1 processes on these accelerators."""
     names = ("alpha", "beta", "gamma")
     return Topology.from_dict(
         {
@@ -26,7 +26,7 @@ def fleet(*accelerators: str) -> Topology:
     )
 
 
-def test_a_cluster_on_the_cpu_gets_a_number_of_processes_whatever_the_machine_has() -> None:
+def test_cpu_clusters_need_no_gpus() -> None:
     expected = {"alpha": [0, 1], "beta": [0], "gamma": [0]}
     assert place_ranks(fleet("cpu", "cpu", "cpu"), 0) == expected
     assert place_ranks(fleet("cpu", "cpu", "cpu"), 8) == expected

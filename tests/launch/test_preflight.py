@@ -1,4 +1,4 @@
-"""Processes beside a launch: they say what was asked, and end with whoever started them."""
+"""The launcher's coordinator subprocess: startup, restart and shutdown."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.patience import patient
 
 @pytest.mark.timeout(120)
 def test_a_coordinator_serves_until_it_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that dies is replaced, and the gateways find the next."""
+    """A coordinator that dies is restarted, and the gateways reconnect."""
     with contextlib.closing(CoordinatorProcess(1, FabricConfig())) as coordinator:
         monkeypatch.setenv("MOE_FRAGMENT_SECRET", coordinator.secret)
         member = Member(
@@ -41,7 +41,8 @@ def test_a_coordinator_serves_until_it_is_closed(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.timeout(120)
-def test_a_coordinator_that_cannot_serve_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+def test_coordinator_startup_error_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("", 0)) as taken:
         port = taken.getsockname()[1]
         monkeypatch.setattr("moe_fragment.launch.preflight.free_port", lambda: port)

@@ -1,4 +1,4 @@
-"""Processes of a launch end to the last one, and their story is told from what they printed in this launch."""
+"""Terminating a cluster's processes, and reporting failures from the log of the current attempt."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ for rank in ranks:
 
 
 def start(log: Path, code: str, ranks: int = 1) -> Launcher:
-    """A launcher of another kind."""
+    """Run Python code as a fake launcher."""
     with log.open("ab") as output:
         process = subprocess.Popen(
             [sys.executable, "-c", code], stdout=output, stderr=subprocess.STDOUT, start_new_session=True
@@ -37,7 +37,7 @@ def start(log: Path, code: str, ranks: int = 1) -> Launcher:
 
 @contextlib.contextmanager
 def keep_handlers() -> Iterator[None]:
-    """Of signals: whoever stops launchers ignores them from then on."""
+    """Restore the signal handlers, which `stop` leaves ignored."""
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     try:
         yield
@@ -47,7 +47,7 @@ def keep_handlers() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("reused", [False, True], ids=["new numbers", "a number that another process had"])
-def test_ranks_that_ignore_the_end_are_killed(
+def test_ranks_that_ignore_sigterm_are_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reused: bool
 ) -> None:
     monkeypatch.setattr("moe_fragment.launch.processes._GRACE_S", 0.5)
@@ -56,7 +56,7 @@ def test_ranks_that_ignore_the_end_are_killed(
         time.sleep(0.05)
     ranks = psutil.Process(launcher.process.pid).children()
     assert len(ranks) == 2
-    if reused:  # psutil remembers one that began earlier, as after a long run's earlier look
+    if reused:  # simulate a stale psutil cache entry for a reused PID
         remembered = next(each for each in psutil.process_iter() if each.pid == ranks[0].pid)
         remembered._ident = (remembered.pid, 1.0)
     with keep_handlers():
@@ -76,7 +76,7 @@ def test_ranks_that_ignore_the_end_are_killed(
         ("exit(247)", 1, "ended because its rank 0 was killed (SIGKILL); LOG says:\n  "),
     ],
 )
-def test_the_story_of_an_end(tmp_path: Path, code: str, ranks: int, story: str) -> None:
+def test_failure_report(tmp_path: Path, code: str, ranks: int, story: str) -> None:
     log = tmp_path / "log"
     log.write_text("moe-fragment: of an earlier launch\n")
     launcher = start(log, code, ranks)
@@ -84,15 +84,15 @@ def test_the_story_of_an_end(tmp_path: Path, code: str, ranks: int, story: str) 
     assert launcher.failure_report() == f"cluster ada {story.replace('LOG', str(log))}"
 
 
-def test_the_phase_is_the_last_that_was_told() -> None:
+def test_phase_is_the_latest_announced() -> None:
     assert phase_of("") == 0
     told = f"INFO\nphase: {PHASES[1]}\nWARNING\nphase: {PHASES[3]}\nphase: unknown\n"
     assert phase_of(told) == 3
 
 
 @pytest.mark.parametrize("emptied", [True, False], ids=["emptied", "moved"])
-def test_a_log_may_be_taken_away(tmp_path: Path, emptied: bool) -> None:
-    """As by logrotate: that a cluster trains is still known, or it could not save when it is told to leave."""
+def test_phase_survives_log_rotation(tmp_path: Path, emptied: bool) -> None:
+    """The launcher must remember that a cluster trains, or it would not let it save when preempted."""
     log = tmp_path / "log"
     log.write_text("of an earlier launch\n" * 9)
     launcher = start(log, f"print('phase: {PHASES[-1]}')")

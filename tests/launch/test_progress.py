@@ -1,4 +1,4 @@
-"""What a launch shows: one line that fits the terminal, or lines that stay where there is none."""
+"""Progress output in a terminal and in a log file."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ progress.close()
 """
 
 
-def shown(columns: int) -> str:
-    """What the program above sends to a terminal that is so wide."""
+def terminal_output(columns: int) -> str:
+    """Run the sample program in a terminal of the given width and return its output."""
     ours, theirs = pty.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
     with subprocess.Popen([sys.executable, "-c", SHOWN], stderr=theirs) as process:
@@ -41,7 +41,7 @@ def shown(columns: int) -> str:
         while True:
             try:
                 sent += os.read(ours, 65536)
-            except OSError:  # how a terminal without writers ends
+            except OSError:  # EOF on a pseudo-terminal
                 break
     os.close(ours)
     assert process.returncode == 0
@@ -50,7 +50,7 @@ def shown(columns: int) -> str:
 
 @pytest.mark.parametrize(("columns", "figures"), [(60, 1), (80, 3), (120, 4)])
 def test_a_terminal_shows_one_line_that_fits(columns: int, figures: int) -> None:
-    sent = shown(columns)
+    sent = terminal_output(columns)
     drawn = [part for part in re.split(r"[\r\n]+", sent) if part.strip()]
     assert max(map(len, drawn)) <= columns
     assert drawn[0] == "demo: checking the recipe (00:00)"
@@ -58,13 +58,13 @@ def test_a_terminal_shows_one_line_that_fits(columns: int, figures: int) -> None
     assert stay[:2] == ["starting clusters", "step 100: evaluation loss 2.1842 on 32,768 tokens"]
     assert stay[2].startswith("demo 100%|")
     assert len(stay) == 3
-    found = [
+    result = [
         text for text in ("loss 12.346", "12,346 tok/s", "29.4 MB/step", "50% remote") if text in stay[2]
     ]
-    assert len(found) == figures
+    assert len(result) == figures
 
 
-def test_who_is_missing_is_said_first(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_clusters_are_shown_first(capsys: pytest.CaptureFixture[str]) -> None:
     progress = ProgressLine(2, "demo")
     progress.show(
         2, loss=2.5, tokens_per_s=1000.0, remote_fraction=0.5, wan_bytes=1000, missing={"bob": 1, "cyd": 2}
@@ -72,7 +72,7 @@ def test_who_is_missing_is_said_first(capsys: pytest.CaptureFixture[str]) -> Non
     assert "step 2 of 2, without bob since 1, without cyd since 2, loss 2.500" in capsys.readouterr().err
 
 
-def test_without_a_terminal_lines_stay_and_are_few(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lines_are_throttled_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     progress = ProgressLine(260, "demo")
     progress.check()
     progress.wait("reading the text")
@@ -89,9 +89,9 @@ def test_without_a_terminal_lines_stay_and_are_few(capsys: pytest.CaptureFixture
     ]
 
 
-def test_tokens_travel_in_some_steps(capsys: pytest.CaptureFixture[str]) -> None:
-    shown = {"loss": 2.5, "tokens_per_s": 1000.0, "remote_fraction": 0.05, "wan_bytes": 1000.0}
-    ProgressLine(2, "demo").show(2, **shown, exchange_every=10)  # type: ignore[arg-type]
+def test_periodic_dispatch_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
+    terminal_output = {"loss": 2.5, "tokens_per_s": 1000.0, "remote_fraction": 0.05, "wan_bytes": 1000.0}
+    ProgressLine(2, "demo").show(2, **terminal_output, exchange_every=10)  # type: ignore[arg-type]
     assert "1 kB/step, 5% remote by 1 step in 10" in capsys.readouterr().err
 
 

@@ -1,4 +1,4 @@
-"""What a replay launches, and what it refuses; `tests/fleet/train/test_diagnose.py` has it run."""
+"""The overrides and argument checks of a replay. `tests/fleet/train/test_diagnose.py` runs real replays."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ APART = ("experts.exchange=local", "sync.strategy=diloco")
 
 
 def run_of(home: Path, *overrides: str) -> RunLog:
-    """A log of ten steps, with the demo's recipe."""
+    """Write a ten-step run log with the demo recipe."""
     run = write_log(home / "moved", steps=10, names=("alpha", "beta"))
     (run / "alpha" / "recipe.yaml").write_text(Recipe.load("demo", overrides).dump())
     return RunLog(run)
@@ -33,15 +33,17 @@ def run_of(home: Path, *overrides: str) -> RunLog:
         ((*APART, "sync.strategy=decoupled"), 5, "exact", "cannot be reproduced"),
     ],
 )
-def test_refused(tmp_path: Path, overrides: tuple[str, ...], step: int, how: Any, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_unsupported_replay_is_rejected(
+    tmp_path: Path, overrides: tuple[str, ...], step: int, how: Any, output: str
+) -> None:
+    with pytest.raises(ConfigError, match=output):
         replay_launches(run_of(tmp_path, *overrides), step, how)
 
 
 @pytest.mark.parametrize(
     "sync", ["{preset: sparseloco}", "{preset: streaming_fp4, every: 24}", "{codec: int8}"]
 )
-def test_without_compression_all_else_stays(tmp_path: Path, sync: str) -> None:
+def test_uncompressed_replay_changes_only_compression(tmp_path: Path, sync: str) -> None:
     log = run_of(tmp_path, f"sync={sync}", "experts.rows=half")
     (tmp_path / "moved-replay-1").mkdir()
     path, directory, launches = replay_launches(log, 5, "uncompressed")

@@ -1,4 +1,4 @@
-"""`between: all`: one entry for every link that has none of its own."""
+"""`between: all` sets the default for links without their own entry."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ def read(*links: Any, clusters: Any = CLUSTERS) -> Topology:
     return Topology.from_dict({"clusters": clusters, "links": list(links)})
 
 
-def test_it_is_the_same_as_every_pair_written_out() -> None:
+def test_default_equals_explicit_pairs() -> None:
     assert read(ALL) == read(*({**ALL, "between": list(pair)} for pair in ("ab", "ac", "bc")))
     assert read(ALL, clusters=CLUSTERS[:1]).links == ()
 
 
-def test_an_entry_of_its_own_wins_wherever_it_stands() -> None:
-    found = read(ALL, OWN)
-    assert found == read(OWN, ALL) == Topology.from_dict(found.to_dict())
-    assert (found.link("b", "a").one_way_s, found.link("a", "b").one_way_s) == (0.001, 0.0125)
+def test_explicit_entry_overrides_the_default_in_any_order() -> None:
+    result = read(ALL, OWN)
+    assert result == read(OWN, ALL) == Topology.from_dict(result.to_dict())
+    assert (result.link("b", "a").one_way_s, result.link("a", "b").one_way_s) == (0.001, 0.0125)
 
 
-def test_the_way_out_is_that_of_each_cluster_that_has_none() -> None:
-    found = read(HOMES, clusters=[{**CLUSTERS[0], "egress_bandwidth": "8 Mbit/s"}, *CLUSTERS[1:]])
-    assert [cluster.egress_bytes_per_s for cluster in found.clusters] == [1e6, 12.5e6, 12.5e6]
-    assert found.links == read(ALL).links
+def test_default_egress_applies_to_clusters_without_their_own() -> None:
+    result = read(HOMES, clusters=[{**CLUSTERS[0], "egress_bandwidth": "8 Mbit/s"}, *CLUSTERS[1:]])
+    assert [cluster.egress_bytes_per_s for cluster in result.clusters] == [1e6, 12.5e6, 12.5e6]
+    assert result.links == read(ALL).links
 
 
 @pytest.mark.parametrize(
@@ -51,18 +51,18 @@ def test_the_way_out_is_that_of_each_cluster_that_has_none() -> None:
         ([{**HOMES, "egress_bandwidth": 5}], r"links\[0\]\.egress_bandwidth: expected a rate"),
     ],
 )
-def test_what_is_wrong_is_named(links: list[Any], sentence: str) -> None:
-    with pytest.raises(TopologyError, match=f"^topology.yaml: {sentence}"):
+def test_invalid_default_is_reported(links: list[Any], message: str) -> None:
+    with pytest.raises(TopologyError, match=f"^topology.yaml: {message}"):
         read(*links)
 
 
-def test_a_profile_is_written_beside_it(tmp_path: Path) -> None:
-    path, found = tmp_path / "topology.yaml", read(HOMES, OWN)
+def test_profile_adds_explicit_entries(tmp_path: Path) -> None:
+    path, result = tmp_path / "topology.yaml", read(HOMES, OWN)
     path.write_text(yaml.safe_dump({"clusters": CLUSTERS, "links": [HOMES, OWN]}))
     measured = MeasuredLink(as_of="2026-12-01", rtt_s=0.03)
-    found = found.model_copy(
-        update={"links": tuple(link.model_copy(update={"measured": measured}) for link in found.links)}
+    result = result.model_copy(
+        update={"links": tuple(link.model_copy(update={"measured": measured}) for link in result.links)}
     )
     for _ in range(2):
-        write_into(path, found)
-        assert Topology.load(path) == found
+        write_into(path, result)
+        assert Topology.load(path) == result

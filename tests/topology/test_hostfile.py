@@ -1,4 +1,4 @@
-"""DeepSpeed 3669 and 575 (errors that name nothing, a missing file), mpich 6719 (no newline at the end)."""
+"""Hostfile parsing. Covers DeepSpeed 3669 and 575 (vague errors, missing file) and mpich 6719 (no final newline)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_hosts_of_a_hostfile(tmp_path: Path, text: str) -> None:
     assert cluster.address == "node-1"
 
 
-def test_what_is_written_does_not_need_the_hostfile(tmp_path: Path) -> None:
+def test_serialized_topology_inlines_the_hostfile(tmp_path: Path) -> None:
     fleet = _load(tmp_path, "node-1 slots=8\n")
     assert Topology.from_dict(fleet.to_dict()) == fleet
     assert "hostfile" not in fleet.to_dict()["clusters"][0]
@@ -53,14 +53,14 @@ def test_what_is_written_does_not_need_the_hostfile(tmp_path: Path) -> None:
         (None, "alpha.hosts: no such hostfile"),
     ],
 )
-def test_a_bad_hostfile_names_file_line_and_text(tmp_path: Path, text: str | None, sentence: str) -> None:
+def test_a_bad_hostfile_names_file_line_and_text(tmp_path: Path, text: str | None, message: str) -> None:
     with pytest.raises(TopologyError) as caught:
         _load(tmp_path, text)
     start = f"{tmp_path / 'fleet.yaml'}: clusters[0].hostfile: {tmp_path}"
-    assert str(caught.value) == f"{start}/{sentence}"
+    assert str(caught.value) == f"{start}/{message}"
 
 
-def test_a_hostfile_that_is_no_path() -> None:
+def test_hostfile_must_be_a_path() -> None:
     with pytest.raises(
         TopologyError, match=r"clusters\[0\].hostfile: expected the path of a hostfile, got 8"
     ):

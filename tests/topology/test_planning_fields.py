@@ -1,4 +1,4 @@
-"""What a topology says for plans: read with units, kept apart from what a run uses, refused when it makes no sense."""
+"""Parsing, serialization and validation of the topology fields that only the planner uses."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _data() -> dict[str, Any]:
     }
 
 
-def test_what_is_read() -> None:
+def test_fields_are_parsed_with_units() -> None:
     fleet = Topology.from_dict(_data())
     alpha, beta = fleet.clusters
     assert alpha.region == "aws:us-east-1"
@@ -94,14 +94,14 @@ def test_what_is_read() -> None:
     )
 
 
-def test_the_form_reads_back() -> None:
+def test_yaml_round_trip() -> None:
     fleet = Topology.from_dict(_data())
     assert Topology.from_dict(fleet.to_dict()) == fleet
     assert fleet.to_dict()["clusters"][0]["memory"] == "80 GB"
     assert fleet.to_dict()["links"][0]["measured"] == _data()["links"][0]["measured"]
 
 
-def test_directions_that_differ_in_price_only_are_written_apart() -> None:
+def test_directions_with_different_prices_get_separate_entries() -> None:
     data = _data()
     link = data["links"].pop()
     del link["between"]
@@ -114,7 +114,7 @@ def test_directions_that_differ_in_price_only_are_written_apart() -> None:
     assert Topology.from_dict(fleet.to_dict()) == fleet
 
 
-def test_an_unquoted_day_of_a_yaml_file_is_text(tmp_path: Any) -> None:
+def test_unquoted_yaml_date_is_read_as_text(tmp_path: Any) -> None:
     path = tmp_path / "fleet.yaml"
     path.write_text(
         "clusters: [{name: a, processes: 1, measured: {as_of: 2026-11-30, step_s_per_token: 0.001}}]\n"
@@ -128,7 +128,7 @@ def test_an_unquoted_day_of_a_yaml_file_is_text(tmp_path: Any) -> None:
     duration=st.floats(0, 1e6),
     memory=st.integers(1, 2**50),
 )
-def test_any_figures_read_back_exactly(size: int, rate: float, duration: float, memory: int) -> None:
+def test_arbitrary_values_round_trip_exactly(size: int, rate: float, duration: float, memory: int) -> None:
     cluster = Cluster(name="a", processes=1, memory_bytes=memory, recovery_s=duration, node_bytes_per_s=rate)
     measured = MeasuredLink(
         as_of="2026-01-02",
@@ -223,7 +223,7 @@ def test_any_figures_read_back_exactly(size: int, rate: float, duration: float, 
         ),
     ],
 )
-def test_nonsense_is_refused(where: tuple[str | int, ...], value: Any, sentence: str) -> None:
+def test_invalid_values_are_rejected(where: tuple[str | int, ...], value: Any, message: str) -> None:
     data = _data()
     node: Any = data
     for part in where[:-1]:
@@ -234,7 +234,7 @@ def test_nonsense_is_refused(where: tuple[str | int, ...], value: Any, sentence:
         node[where[-1]] = value
     with pytest.raises(TopologyError) as caught:
         Topology.from_dict(data, "fleet.yaml")
-    assert str(caught.value).startswith(f"fleet.yaml: {sentence}")
+    assert str(caught.value).startswith(f"fleet.yaml: {message}")
     assert "\n" not in str(caught.value)
 
 

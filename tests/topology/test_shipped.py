@@ -16,7 +16,7 @@ def test_every_shipped_topology_loads(path: Path) -> None:
     assert 1 <= fleet.num_rails <= min(fleet.sizes)
 
 
-def test_they_are_what_their_names_say() -> None:
+def test_shipped_topologies_match_their_names() -> None:
     fleets = {path.stem: Topology.load(path) for path in SHIPPED}
     assert fleets["two-local"].sizes == (1, 1)
     assert fleets["two-by-two"].sizes == (2, 2)

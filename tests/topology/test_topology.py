@@ -33,7 +33,7 @@ def _data() -> dict[str, Any]:
 
 
 def _changed(path: str, value: Any) -> dict[str, Any]:
-    """The good topology with the value at a dotted path (list indices are parts of it) set, or deleted."""
+    """Return the valid topology with the value at a dotted path, which may include list indices, set or deleted."""
     data = copy.deepcopy(_data())
     *parents, last = [int(part) if part.isdigit() else part for part in path.split(".")]
     node: Any = data
@@ -46,7 +46,7 @@ def _changed(path: str, value: Any) -> dict[str, Any]:
     return data
 
 
-def _sentence(data: Any, **options: Any) -> str:
+def _error_message(data: Any, **options: Any) -> str:
     with pytest.raises(TopologyError) as caught:
         Topology.from_dict(data, "fleet.yaml", **options)
     assert "\n" not in str(caught.value)
@@ -54,7 +54,7 @@ def _sentence(data: Any, **options: Any) -> str:
     return str(caught.value)
 
 
-def test_what_a_topology_answers() -> None:
+def test_topology_properties() -> None:
     fleet = Topology.from_dict(_data())
     assert fleet.names == ("alpha", "beta", "gamma")
     assert fleet.index("gamma") == 2
@@ -95,7 +95,7 @@ def test_the_order_of_the_links_does_not_matter() -> None:
     assert Topology.from_dict(data) == Topology.from_dict(_data())
 
 
-def test_part_of_a_fleet() -> None:
+def test_subset_of_clusters() -> None:
     whole = Topology.from_dict(
         {
             "clusters": [{"name": name, "processes": size} for name, size in (("a", 4), ("b", 1), ("c", 2))],
@@ -168,7 +168,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
 @pytest.mark.parametrize(
     ("path", "value", "sentence"),
     [
-        # Latency that does not say which, or says it twice.
+        # Ambiguous or duplicate latency.
         (
             "links.0",
             {"between": ["alpha", "beta"], "bandwidth": "5 Gbit/s", "latency": "30 ms"},
@@ -220,7 +220,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
         ("links.0.loss", "100 %", "links[0].loss: expected less than 100 %"),
         ("clusters.1.bandwidth", 400, f"clusters[1].bandwidth: {RATE}400"),
         ("clusters.1.bandwidth", "0 B/s", "clusters[1].bandwidth: expected a rate above zero"),
-        # Which links there are.
+        # Link endpoints.
         ("links.3", ..., "links: no link from 'gamma' to 'beta'"),
         ("links", ..., "links: no link from 'alpha' to 'beta'"),
         (
@@ -292,7 +292,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
             "eth1",
             "clusters[0].inner_network: applies only to a cluster with several hosts; remove it",
         ),
-        # How they are started.
+        # Remote launch settings.
         (
             "clusters.0.start",
             {"python": "python"},
@@ -332,19 +332,21 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
         ("cluster", [], "cluster: unknown field, did you mean 'clusters'?"),
     ],
 )
-def test_one_sentence_names_file_field_and_expectation(path: str, value: Any, sentence: str) -> None:
-    assert _sentence(_changed(path, value)).startswith(f"fleet.yaml: {sentence}")
+def test_error_names_file_field_and_expected_value(path: str, value: Any, message: str) -> None:
+    assert _error_message(_changed(path, value)).startswith(f"fleet.yaml: {message}")
 
 
 def test_a_topology_inside_a_recipe_is_named_with_its_whole_path() -> None:
     data = _changed("links.0.bandwidth", 5)
-    assert _sentence(data, within="topology").startswith("fleet.yaml: topology.links[0].bandwidth: ")
+    assert _error_message(data, within="topology").startswith("fleet.yaml: topology.links[0].bandwidth: ")
     data = _changed("links.3", ...)
-    assert _sentence(data, within="topology").startswith("fleet.yaml: topology.links: no link from 'gamma'")
+    assert _error_message(data, within="topology").startswith(
+        "fleet.yaml: topology.links: no link from 'gamma'"
+    )
 
 
-def test_not_even_a_mapping() -> None:
-    assert _sentence("two-local") == "fleet.yaml: expected a mapping of fields, got 'two-local'"
+def test_non_mapping_is_rejected() -> None:
+    assert _error_message("two-local") == "fleet.yaml: expected a mapping of fields, got 'two-local'"
 
 
 def test_files(tmp_path: Path) -> None:
@@ -364,7 +366,7 @@ def test_files(tmp_path: Path) -> None:
     assert Topology.load(path) == Topology.from_dict(_data())
 
 
-def test_what_is_built_in_python_is_checked_too() -> None:
+def test_constructors_validate_too() -> None:
     alpha, beta = Cluster(name="alpha", processes=1), Cluster(name="beta", processes=1)
     there = Link(source="alpha", target="beta", bandwidth_bytes_per_s=1e6, one_way_s=0.01)
     back = Link(source="beta", target="alpha", bandwidth_bytes_per_s=1e6, one_way_s=0.01)

@@ -1,4 +1,4 @@
-"""What one end of a mirror sends, the other has; whatever has happened before."""
+"""File sync brings the receiver up to date from any earlier state."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from moe_fragment.launch.remote.file_sync import (
 
 
 def copy(sender: Sender, there: Path) -> int:
-    """Send what is new, through a stream; how many bytes."""
+    """Send the missing chunks through a stream and return their size in bytes."""
     stream = io.BytesIO(b"".join(chunk.encode() + data for chunk, data in sender.new_chunks()))
     sent = 0
     while (news := receive(stream)) is not None:
@@ -53,13 +53,13 @@ def test_a_log_grows_and_files_change(tmp_path: Path) -> None:
     assert copy(sender, there) == 4
     (here / "schema.json").write_text("[]")
     assert copy(sender, there) == 2
-    # Another sender, as after a connection that broke; and a file that was begun anew in the meantime.
+    # A new sender, as after a lost connection, and a file that was rewritten in the meantime.
     (here / "metrics.jsonl").write_bytes(b"3\n" * 5002)
     assert copy(Sender(here, log_files, inventory(there, log_files)), there) == 10_004
     assert contents(there) == {name: data for name, data in contents(here).items() if name != "notice"}
 
 
-def test_a_checkpoint_is_whole_before_it_says_so(tmp_path: Path) -> None:
+def test_manifest_is_sent_after_the_checkpoint_files(tmp_path: Path) -> None:
     here, there = tmp_path / "here", tmp_path / "there"
     for step in (1, 2):
         checkpoint = here / "checkpoints" / f"step-{step:08d}"
@@ -86,12 +86,12 @@ def test_a_checkpoint_is_whole_before_it_says_so(tmp_path: Path) -> None:
         Chunk("a", 0, 1 << 40).encode(),
     ],
 )
-def test_what_is_no_piece_of_a_run_is_refused(line: bytes) -> None:
+def test_invalid_chunk_header_is_rejected(line: bytes) -> None:
     with pytest.raises(FileSyncError, match=r"^expected a file chunk"):
         receive(io.BytesIO(line + b"x"))
 
 
-def test_both_ends_notice_that_they_see_the_same_directory(tmp_path: Path) -> None:
+def test_shared_directory_is_detected(tmp_path: Path) -> None:
     word = write_token(tmp_path / "run")
     assert has_token(tmp_path / "run", word)
     assert not has_token(tmp_path, word)

@@ -1,4 +1,4 @@
-"""What becomes of a scheduler's jobs, told by commands that stand for its own."""
+"""Slurm job submission and resubmission, against fake Slurm commands."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DONE = "JobState=COMPLETED Reason=None ExitCode=0:0"
 
 
 def run(home: Path, monkeypatch: pytest.MonkeyPatch, *states: str) -> list[str]:
-    """Jobs that were submitted, one for each state that they come to, until the run is complete."""
+    """Run one job per given final state, and return the submitted jobs."""
     for name, act in {
         "sbatch": f"echo $(($(wc -l < {home}/jobs) + 1)) | tee -a {home}/jobs",
         "scontrol": f"tail -n 1 {home}/jobs | xargs -I N sed -n Np {home}/states",
@@ -47,12 +47,12 @@ def run(home: Path, monkeypatch: pytest.MonkeyPatch, *states: str) -> list[str]:
 def test_a_job_that_could_not_be_started_is_submitted_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Slurm would hold it for ever."""
+    """Slurm would keep such a job on hold indefinitely."""
     assert run(tmp_path, monkeypatch, HELD, HELD, DONE) == ["1", "2", "3"]
     assert "Slurm could not start job 2 on its nodes" in capsys.readouterr().err
 
 
-def test_not_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resubmission_of_held_jobs_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LaunchError, match="could not start 3 jobs on their nodes; slurmd.log"):
         run(tmp_path, monkeypatch, HELD, HELD, HELD, HELD)
 

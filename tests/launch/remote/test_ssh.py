@@ -1,4 +1,4 @@
-"""The command that reaches a cluster's first machine, as a shell there understands it."""
+"""The ssh command that starts Python on a cluster's first host, run through a real shell."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def cluster(**start: object) -> Cluster:
 
 
 @pytest.mark.parametrize("directory", ["it's here", "~/it's here", "~"])
-def test_a_shell_there_comes_to_python_in_the_right_place(tmp_path: Path, directory: str) -> None:
+def test_python_starts_in_the_configured_directory(tmp_path: Path, directory: str) -> None:
     (tmp_path / "it's here").mkdir()
     module = tmp_path / "it's here" / "where.py"
     module.write_text("import os; print(os.getcwd(), os.environ['SAID'])")
@@ -29,8 +29,8 @@ def test_a_shell_there_comes_to_python_in_the_right_place(tmp_path: Path, direct
     )
     assert words[0] == "ssh"
     assert words[-2] == "me@oregon"
-    # The login shell of the test's home directory has nothing to say; ssh hands the last word to the user's shell.
-    said = subprocess.run(
+    # The test's home directory has no login scripts. ssh passes its last argument to the user's shell.
+    output = subprocess.run(
         ["sh", "-c", words[-1]],
         cwd=tmp_path,
         env={**os.environ, "HOME": str(tmp_path)},
@@ -39,10 +39,10 @@ def test_a_shell_there_comes_to_python_in_the_right_place(tmp_path: Path, direct
         check=True,
     ).stdout
     expected = tmp_path if directory == "~" else tmp_path / "it's here"
-    assert said == f"{expected} a  b\n"
+    assert output == f"{expected} a  b\n"
 
 
-def test_a_missing_directory_ends_it() -> None:
+def test_missing_directory_fails_the_command() -> None:
     asked = subprocess.run(
         ["sh", "-c", python_command(cluster(directory="/none"), "this")[-1]], capture_output=True, check=False
     )
@@ -50,7 +50,7 @@ def test_a_missing_directory_ends_it() -> None:
     assert b"/none" in asked.stderr
 
 
-def test_where_a_cluster_is_started() -> None:
+def test_ssh_host_selection() -> None:
     assert host_of(cluster()) == "me@oregon"
     assert host_of(cluster(ssh="jump")) == "jump"
     assert host_of(Cluster(name="ada", processes=2, start=Start(slurm=Slurm()))) is None
