@@ -31,7 +31,7 @@ def demo(
 ) -> None:
     """Train a small demo model on two local clusters.
 
-    Takes a few minutes. The clusters are joined by an emulated link and train on help texts and source code report on
+    Takes a few minutes. The clusters are joined by an emulated link and train on help texts and source code found on
     this machine. Results go to runs/demo. Equivalent to `moe-fragment launch demo`.
 
     \b

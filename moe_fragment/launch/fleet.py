@@ -79,8 +79,8 @@ def launch(
     run = config.run_directory
     check_cluster_list(run, config.fleet().names)
     complete = is_complete(config)
-    if config.meeting_place is not None and not complete:
-        check_store(config.meeting_place)
+    if config.object_store_path is not None and not complete:
+        check_store(config.object_store_path)
     while not complete:
         try:
             if run.is_dir():
@@ -245,7 +245,7 @@ def _run_attempt(
     shutdown.install()
     try:
         coordinator = start_coordinator(config)
-        address = coordinator.address if coordinator else config.meeting_place or topology.coordinator
+        address = coordinator.address if coordinator else config.object_store_path or topology.coordinator
         assert address is not None
         secret = coordinator.secret if coordinator else ""
 
@@ -271,7 +271,7 @@ def _run_attempt(
         policy = RestartPolicy(
             launchers,
             start_cluster,
-            config.least_clusters,
+            config.min_clusters,
             optional=optional,
             needs_all=config.chain is not None and config.fabric.adopt_after_s is None,
             frozen_s=config.fabric.heartbeat_timeout_s,

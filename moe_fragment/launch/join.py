@@ -78,8 +78,8 @@ def join(
     config = load_config(recipe_path, overrides)
     topology = config.fleet()
     spec = topology.clusters[topology.index(cluster)]
-    address = coordinator or config.meeting_place or topology.coordinator
-    if coordinator is not None and config.meeting_place is not None:
+    address = coordinator or config.object_store_path or topology.coordinator
+    if coordinator is not None and config.object_store_path is not None:
         raise ConfigError(
             "--coordinator: this fleet uses an object store (fabric.object_store) instead; remove the option"
         )
@@ -89,7 +89,7 @@ def join(
             f"topology.coordinator (start one with `moe-fragment coordinator`)"
         )
     try:
-        if config.meeting_place is None:
+        if config.object_store_path is None:
             check_address(address)
     except ValueError as error:
         raise ConfigError(f"--coordinator: {error}") from None
@@ -233,7 +233,7 @@ class _ClusterSupervisor:
     @property
     def _is_needed(self) -> bool:
         """Whether the fleet cannot continue without this cluster."""
-        return self._config.least_clusters == len(self._config.fleet().names)
+        return self._config.min_clusters == len(self._config.fleet().names)
 
     def _preempt(self, launcher: Launcher, elapsed_s: float) -> None:
         """Ask the cluster to checkpoint and leave, more urgently as time passes. Call repeatedly until it exits.

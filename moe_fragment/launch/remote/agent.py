@@ -79,7 +79,7 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
     threading.Thread(target=_watch_stdin, name="lifeline", daemon=True).start()
     try:
         _wait_for_previous_attempt(directory)
-        address = None if config.meeting_place else request["coordinator"]
+        address = None if config.object_store_path else request["coordinator"]
         start = config.fleet().clusters[config.fleet().index(cluster)].start
         if start is not None and start.slurm is not None:
             run_jobs(path, config, cluster, address, notice_s=request["notice_s"])
