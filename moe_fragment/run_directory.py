@@ -124,7 +124,7 @@ def _hash(fields: dict[str, Any]) -> str:
     return hashlib.blake2b(json.dumps(fields).encode(), digest_size=16).hexdigest()
 
 
-def is_merged(run: Path, step: int) -> bool:
+def is_final_checkpoint(run: Path, step: int) -> bool:
     """Return whether the checkpoint was saved after the run's final sync and has no missing or truncated file."""
     path = checkpoint_path(run, step)
     try:
@@ -166,7 +166,7 @@ def _stored_clusters(directory: Path) -> list[str]:
     return []
 
 
-def adopted_by(run: Path) -> tuple[str, ...]:
+def read_failed_over(run: Path) -> tuple[str, ...]:
     """Return the lost clusters whose experts have failed over, as recorded in a cluster's run directory."""
     path = run / _ADOPTED
     try:
@@ -182,19 +182,19 @@ def adopted_by(run: Path) -> tuple[str, ...]:
     )
 
 
-def write_adopted(run: Path, clusters: Sequence[str]) -> None:
+def write_failed_over(run: Path, clusters: Sequence[str]) -> None:
     """Atomically record the lost clusters whose experts have failed over to other clusters."""
     partial = run / f"{_ADOPTED}.partial"
     partial.write_text(json.dumps([*clusters]), encoding="utf-8")
     partial.replace(run / _ADOPTED)
 
 
-def ask_again(run: Path, reason: str) -> None:
+def request_restart(run: Path, reason: str) -> None:
     """Ask the launcher to restart the cluster as soon as it exits."""
     (run / _RESTART_REQUEST).write_text(reason, encoding="utf-8")
 
 
-def asked_again(run: Path) -> str:
+def pop_restart_request(run: Path) -> str:
     """Remove a cluster's restart request and return its reason, or an empty string if there is none."""
     path = run / _RESTART_REQUEST
     try:

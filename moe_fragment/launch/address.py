@@ -22,7 +22,9 @@ def start_coordinator(config: FleetConfig) -> CoordinatorProcess | None:
     clusters = len(topology.names)
     if config.object_store_path is not None:
         is_local = topology.is_local
-        return CoordinatorProcess(clusters, config.fabric, store=config.object_store_path) if is_local else None
+        return (
+            CoordinatorProcess(clusters, config.fabric, store=config.object_store_path) if is_local else None
+        )
     if topology.coordinator is None:
         return CoordinatorProcess(clusters, config.fabric, host=local_address(topology))
     host, _, port = topology.coordinator.rpartition(":")

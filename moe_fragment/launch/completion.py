@@ -7,7 +7,12 @@ from collections.abc import Iterable
 
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.observe.follow import Follower
-from moe_fragment.run_directory import is_merged, is_script_finished, read_total_steps, reset_script_state
+from moe_fragment.run_directory import (
+    is_final_checkpoint,
+    is_script_finished,
+    read_total_steps,
+    reset_script_state,
+)
 from moe_fragment.settings import epochs
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
@@ -24,7 +29,7 @@ def total_steps(config: FleetConfig, cluster: str | None = None) -> int:
 def has_finished(config: FleetConfig, cluster: str) -> bool:
     """Return whether the cluster has saved its final checkpoint, or its script has run to its end."""
     directory, steps = config.run_directory / cluster, total_steps(config, cluster)
-    return (steps > 0 and is_merged(directory, steps)) or bool(
+    return (steps > 0 and is_final_checkpoint(directory, steps)) or bool(
         config.script and is_script_finished(directory)
     )
 

@@ -37,11 +37,11 @@ from moe_fragment.launch.restart_policy import RestartPolicy
 from moe_fragment.run_directory import (
     LockHeldError,
     RunLock,
-    adopted_by,
-    asked_again,
     check_cluster_list,
-    is_merged,
+    is_final_checkpoint,
     make_directory,
+    pop_restart_request,
+    read_failed_over,
     saved_steps,
 )
 from moe_fragment.schema import ConfigError
@@ -131,7 +131,7 @@ def _launch(
             message = (
                 "some clusters missed the final step; restarting all from their latest common checkpoint"
             )
-            if reasons := [reason for name in topology.names if (reason := asked_again(run / name))]:
+            if reasons := [reason for name in topology.names if (reason := pop_restart_request(run / name))]:
                 message = f"{reasons[0]}; restarting all clusters"
             elif all_succeeded:
                 lock.set_status(COMPLETE)
@@ -159,7 +159,7 @@ def result(run: Path) -> dict[str, Any]:
 def _failed_over_clusters(config: FleetConfig) -> list[str]:
     """Return the clusters that the run no longer needs because their experts failed over to other clusters."""
     names = config.fleet().names
-    known = {lost for name in names for lost in adopted_by(config.run_directory / name)}
+    known = {lost for name in names for lost in read_failed_over(config.run_directory / name)}
     return [name for name in names if name in known]
 
 
@@ -175,7 +175,9 @@ def is_complete(recipe: FleetConfig) -> bool:
     if recipe.train.epochs and any(files_changed(recipe, directory.name) for directory in directories):
         return False
     last = total_steps(recipe)
-    saved = all(last in saved_steps(directory) and is_merged(directory, last) for directory in directories)
+    saved = all(
+        last in saved_steps(directory) and is_final_checkpoint(directory, last) for directory in directories
+    )
     return saved and _was_started_before(recipe)
 
 

@@ -20,7 +20,7 @@ from moe_fragment.doctor import before_start
 from moe_fragment.launch.completion import ScriptAttempt, has_finished, total_steps
 from moe_fragment.launch.hosts import hosts_of, launcher_command_factory
 from moe_fragment.launch.monitor import RunMonitor
-from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
+from moe_fragment.launch.preemption import AFTER_OUTER_STEP, NOW, STAY, PreemptionNotice
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import (
     Launcher,
@@ -33,7 +33,7 @@ from moe_fragment.launch.processes import (
 )
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.restart_policy import BAD_INPUT, RestartPolicy
-from moe_fragment.run_directory import RunLock, asked_again, check_cluster_list, saved_steps
+from moe_fragment.run_directory import RunLock, check_cluster_list, pop_restart_request, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import load_config
@@ -157,7 +157,7 @@ class _ClusterSupervisor:
         self._config, self._cluster, self._address = config, cluster, address
         self._progress, self._notice_s, self._multinode = progress, notice_s, multinode
         self._directory = config.run_directory / cluster
-        self._notice, self._request = Notice(self._directory), STAY
+        self._notice, self._request = PreemptionNotice(self._directory), STAY
 
     @property
     def is_complete(self) -> bool:
@@ -210,7 +210,7 @@ class _ClusterSupervisor:
             shutdown.graceful_stop = None
             self._terminate(launchers[0])
         if shutdown.requested_at_s is None and not (self.is_complete or config.train.is_trial):
-            if reason := asked_again(self._directory):
+            if reason := pop_restart_request(self._directory):
                 self._report(f"{reason}; restarting all clusters")
                 return True
             raise LaunchError(
@@ -248,11 +248,11 @@ class _ClusterSupervisor:
                 f"cluster {self._cluster} had not saved after {format_duration(elapsed_s)} and was killed; it will "
                 "resume from its last checkpoint. Raise --grace-period to give it more time"
             )
-        request = NOW if elapsed_s > self._notice_s / 2 else AFTER_A_MERGE
+        request = NOW if elapsed_s > self._notice_s / 2 else AFTER_OUTER_STEP
         if request == self._request:
             return
         try:
-            self._notice.give(request)
+            self._notice.write(request)
         except OSError:
             return  # the disk is full; retry at the next poll
         if self._request == STAY:

@@ -11,12 +11,12 @@ from pathlib import Path
 
 from moe_fragment.schema import ConfigError
 
-NOW, AFTER_A_MERGE, STAY = 0, 1, 2
+NOW, AFTER_OUTER_STEP, STAY = 0, 1, 2
 """Preemption requests: leave after this step, leave after the next outer step, or keep training."""
-_WORDS = {"now": NOW, "after a merge": AFTER_A_MERGE}
+_WORDS = {"now": NOW, "after a merge": AFTER_OUTER_STEP}
 
 
-class Notice:
+class PreemptionNotice:
     """The file in a cluster's run directory through which the launcher asks the cluster to leave."""
 
     def __init__(self, directory: Path) -> None:
@@ -31,7 +31,7 @@ class Notice:
                 f"{self._path}: cannot be written ({error.strerror}); preemption needs this file, so make it writable"
             ) from None
 
-    def give(self, request: int) -> None:
+    def write(self, request: int) -> None:
         """Ask the cluster to leave, either now or after the next outer step."""
         (word,) = (word for word, meaning in _WORDS.items() if meaning == request)
         self._path.write_text(word, encoding="utf-8")

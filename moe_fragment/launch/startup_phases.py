@@ -8,8 +8,8 @@ import sys
 
 PHASES = (
     "importing torch and DeepSpeed",
-    "reading the text",
-    "meeting the other clusters",
+    "loading the data",
+    "waiting for the other clusters",
     "building the model",
     "taking the first step",
 )
@@ -19,7 +19,7 @@ reached_phases: set[str] = set()
 """The phases that this process has announced."""
 
 
-def tell(phase: str) -> None:
+def announce_phase(phase: str) -> None:
     """Record that a startup phase begins; local rank 0 also writes it to the launcher log."""
     assert phase in PHASES
     reached_phases.add(phase)

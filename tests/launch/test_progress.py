@@ -22,7 +22,7 @@ progress = ProgressLine(260, "demo")
 progress.check()
 progress.note("starting clusters")
 for _ in range(2):
-    progress.wait("reading the text")
+    progress.wait("loading the data")
 for step in range(1, 261):
     progress.show(step, loss=12.3456, tokens_per_s=12345.6, remote_fraction=0.5, wan_bytes=29_400_000)
     if step == 100:
@@ -75,15 +75,15 @@ def test_missing_clusters_are_shown_first(capsys: pytest.CaptureFixture[str]) ->
 def test_lines_are_throttled_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     progress = ProgressLine(260, "demo")
     progress.check()
-    progress.wait("reading the text")
-    progress.wait("reading the text")
+    progress.wait("loading the data")
+    progress.wait("loading the data")
     for step in range(1, 261):
         progress.show(step, loss=2.5, tokens_per_s=1000.0, remote_fraction=0.5, wan_bytes=1000)
     progress.close()
     out, err = capsys.readouterr()
     assert out == ""
     assert err.splitlines() == [
-        "demo: reading the text",
+        "demo: loading the data",
         "demo: step 1 of 260, loss 2.500, 1,000 tok/s, 1 kB/step, 50% remote",
         "demo: step 260 of 260, loss 2.500, 1,000 tok/s, 1 kB/step, 50% remote",
     ]

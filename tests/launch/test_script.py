@@ -22,7 +22,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import load_config
 
 ROOT = Path(__file__).parents[2]
-JOINS = f"from moe_fragment.launch.startup_phases import tell; tell({PHASES[-1]!r})\n"
+JOINS = f"from moe_fragment.launch.startup_phases import announce_phase; announce_phase({PHASES[-1]!r})\n"
 TRAINS = f"""{JOINS}
 import os, sys, time
 from pathlib import Path

@@ -45,7 +45,7 @@ def test_slurm_submits_jobs_until_one_has_derived_the_steps(tmp_path, monkeypatc
     monkeypatch.setattr(slurm, "_run_slurm", lambda _: "1")
     monkeypatch.setattr(slurm, "_state", state)
     monkeypatch.setattr(slurm.subprocess, "run", lambda *_, **__: None)
-    monkeypatch.setattr("moe_fragment.launch.completion.is_merged", lambda _, step: step in merged)
+    monkeypatch.setattr("moe_fragment.launch.completion.is_final_checkpoint", lambda _, step: step in merged)
     slurm.run_jobs(tmp_path / "recipe.yaml", recipe, "bob", None, notice_s=1.0)
     assert not states
 
@@ -63,7 +63,7 @@ def test_a_run_is_incomplete_when_its_files_grow(tmp_path, monkeypatch, files):
     path.write_text("text")
     recipe = recorded_run(tmp_path, files)
     monkeypatch.setattr(fleet, "saved_steps", lambda _: [4])
-    monkeypatch.setattr(fleet, "is_merged", lambda _, step: step == 4)
+    monkeypatch.setattr(fleet, "is_final_checkpoint", lambda _, step: step == 4)
     assert fleet.is_complete(recipe)
     path.write_text("more text")
     assert not fleet.is_complete(recipe)

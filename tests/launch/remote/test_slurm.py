@@ -33,7 +33,7 @@ def run(home: Path, monkeypatch: pytest.MonkeyPatch, *states: str) -> list[str]:
     (home / "runs" / "ada").mkdir(parents=True)
     monkeypatch.setenv("PATH", str(home), prepend=":")
     complete = itertools.chain([False] * len(states), itertools.repeat(True))
-    monkeypatch.setattr("moe_fragment.launch.completion.is_merged", lambda *_: next(complete))
+    monkeypatch.setattr("moe_fragment.launch.completion.is_final_checkpoint", lambda *_: next(complete))
     form = recipe_for(home, name="runs")
     form["topology"]["clusters"][0]["start"] = {"slurm": {}}
     recipe = load(form)
