@@ -25,7 +25,16 @@ def test_script_is_stopped_resumed_and_rerun(tmp_path, ssh_server):  # noqa: F81
     (tmp_path / "fleet.yaml").write_text(yaml.safe_dump({"name": "run", "out": ".", "topology": topology}))
 
     def launch(steps, *options):
-        arguments = ("fleet.yaml", "--script", "code/pytorch_loop.py", "--json", *options, "--", "--steps", steps)
+        arguments = (
+            "fleet.yaml",
+            "--script",
+            "code/pytorch_loop.py",
+            "--json",
+            *options,
+            "--",
+            "--steps",
+            steps,
+        )
         command = Command(tmp_path, "moe-fragment", "launch", *arguments, PATH=ssh_server.path)
         assert command.ends() == 0, command.said
         assert "restart" not in command.said
