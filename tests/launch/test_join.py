@@ -70,7 +70,7 @@ def run(
         last.set()
 
     monkeypatch.setattr(Launcher, "run", begin)
-    monkeypatch.setattr(join_module, "fleet_trains", lambda *_: trains)
+    monkeypatch.setattr(join_module, "is_fleet_training", lambda *_: trains)
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.01)
     with keep_handlers():
         try:
