@@ -49,7 +49,7 @@ class ScriptAttempt:
     def failed_in_first_step(self, launcher: Launcher) -> bool:
         """Return whether the script raised an error before its cluster logged any step in this attempt."""
         if launcher.cluster not in self._stepped:
-            latest = Follower(self._config.run_directory, [launcher.cluster], self._start_time).now()
+            latest = Follower(self._config.run_directory, [launcher.cluster], self._start_time).latest_status()
             if latest is None or latest.time < self._start_time:
                 return launcher.process.poll() == 1
             self._stepped.add(launcher.cluster)

@@ -46,7 +46,7 @@ def test_failed_check_exits_with_1() -> None:
 
 @pytest.mark.usefixtures("warm_starts")
 @pytest.mark.parametrize(
-    ("words", "sentence"),
+    ("words", "message"),
     [
         (["none.yaml"], "none.yaml: no such file"),
         (["demo", "--cluster", "gamma"], "unknown cluster 'gamma'"),

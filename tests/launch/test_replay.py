@@ -24,7 +24,7 @@ def run_of(home: Path, *overrides: str) -> RunLog:
 
 
 @pytest.mark.parametrize(
-    ("overrides", "step", "how", "said"),
+    ("overrides", "step", "how", "output"),
     [
         ((), 11, "exact", "expected a step of run moved, up to 10, got 11"),
         ((), 0, "exact", "got 0"),

@@ -39,7 +39,7 @@ def test_default_egress_applies_to_clusters_without_their_own() -> None:
 
 
 @pytest.mark.parametrize(
-    ("links", "sentence"),
+    ("links", "message"),
     [
         ([ALL, ALL], r"links\[1\]\.between: all was given before, in links\[0\]"),
         ([OWN, {**ALL, "rtt": "25"}], r"links\[1\]\.rtt: expected a duration"),

@@ -39,7 +39,7 @@ def test_serialized_topology_inlines_the_hostfile(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "message"),
     [
         ("ok slots=1\nhost lots=8\n", "alpha.hosts, line 2: expected 'host slots=8', got 'host lots=8'"),
         ("host\n", "alpha.hosts, line 1: expected 'host slots=8', got 'host'"),

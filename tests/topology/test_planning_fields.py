@@ -142,7 +142,7 @@ def test_arbitrary_values_round_trip_exactly(size: int, rate: float, duration: f
 
 
 @pytest.mark.parametrize(
-    ("where", "value", "sentence"),
+    ("where", "value", "message"),
     [
         (("clusters", 0, "region"), "", "clusters[0].region: expected text that is not empty"),
         (("clusters", 0, "network"), "token ring", "clusters[0].network: expected 'distance_aware' or 'eth"),

@@ -166,7 +166,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
 
 
 @pytest.mark.parametrize(
-    ("path", "value", "sentence"),
+    ("path", "value", "message"),
     [
         # Ambiguous or duplicate latency.
         (
