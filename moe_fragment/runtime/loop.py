@@ -23,9 +23,15 @@ from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.failover import Failover
-from moe_fragment.launch.preemption import AFTER_A_MERGE, NOW, STAY, Notice
+from moe_fragment.launch.preemption import AFTER_OUTER_STEP, NOW, STAY, PreemptionNotice
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
-from moe_fragment.run_directory import ask_again, asked_again, checkpoint_path, saved_steps, write_adopted
+from moe_fragment.run_directory import (
+    checkpoint_path,
+    pop_restart_request,
+    request_restart,
+    saved_steps,
+    write_failed_over,
+)
 from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.lr_control import LearningRateControl
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
@@ -85,11 +91,11 @@ class TrainLoop:
         if config.experts.is_limited and len(fabric.names) > 1:
             fragmented = self.executor.engine.fragmented
             self.executor.budget = Budget(config.experts, fleet.topology, fabric, fragmented, self.progress)
-        self._preemption = Notice(fleet.directory)
+        self._preemption = PreemptionNotice(fleet.directory)
         if self._rank.is_first:
             self._preemption.begin()
             cleanup.callback(self._preemption.end)
-            asked_again(fleet.directory)  # clears the restart request of the previous attempt
+            pop_restart_request(fleet.directory)  # clears the restart request of the previous attempt
             fabric.is_preempted = lambda: self._preemption.read() != STAY
         needs_backup = config.chain is not None or not self.state.info.frozen_experts
         self._failover = Failover(
@@ -337,7 +343,7 @@ class TrainLoop:
             self._stop("left", f"left after step {step}, as requested")
         if lost := self._failover.agreed():
             if self._rank.is_first:
-                write_adopted(self.fleet.directory, [*self._config.placement.adopted, *lost])
+                write_failed_over(self.fleet.directory, [*self._config.placement.adopted, *lost])
             part = "experts" if self._config.chain is None else "layers"
             self._restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
 
@@ -348,13 +354,15 @@ class TrainLoop:
         """
         if not self._fabric.should_leave(alone=not self.executor.meets):
             return False
-        urgency = self._fabric.cluster_min(self._preemption.read() if self._rank.is_first else AFTER_A_MERGE)
+        urgency = self._fabric.cluster_min(
+            self._preemption.read() if self._rank.is_first else AFTER_OUTER_STEP
+        )
         return urgency == NOW or self.progress.merged_by == self.progress.consumed_by
 
     def _restart(self, reason: str) -> NoReturn:
         self._save_once(scheduled=self.executor.meets)
         if self._rank.is_first:
-            ask_again(self.fleet.directory, reason)
+            request_restart(self.fleet.directory, reason)
         self._stop("stopped", f"stopped after step {self.progress.step} to restart: {reason}")
 
     def _stop(self, kind: str, message: str) -> NoReturn:

@@ -21,15 +21,15 @@ from moe_fragment.data.loader import SeekableLoader
 from moe_fragment.fabric import Fabric, connect
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
-from moe_fragment.launch.startup_phases import tell
+from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.models.fragment import fragment
 from moe_fragment.models.placement import place_model
 from moe_fragment.models.router import routers
 from moe_fragment.run_directory import (
-    adopted_by,
-    ask_again,
     check_cluster_list,
     make_directory,
+    read_failed_over,
+    request_restart,
     write_total_steps,
 )
 from moe_fragment.runtime.loop import TrainLoop
@@ -98,13 +98,13 @@ class FleetManager:
         check_cluster_list(config.run_directory, names)
         rates = config.copy_rates(name)
         self._backup = ExpertBackup(self.directory, names, rates) if rates and self.rank.is_first else None
-        config = config.adopting({*config.placement.adopted, *adopted_by(self.directory)})
+        config = config.adopting({*config.placement.adopted, *read_failed_over(self.directory)})
         self.fabric = self._connect(config, facts or {})
         self.config = config.adopting(self.fabric.failed_over)
         self._cleanup.callback(self.fabric.close)
         if self._backup is not None:
             self._cleanup.callback(self._backup.close)
-        tell("building the model")
+        announce_phase("building the model")
 
     @classmethod
     def from_env(cls) -> FleetManager:
@@ -125,7 +125,7 @@ class FleetManager:
         versions = {
             f"version of {name}": importlib.metadata.version(name).partition("+")[0] for name in _PACKAGES
         }
-        tell("meeting the other clusters")
+        announce_phase("waiting for the other clusters")
         fabric = connect(
             self.topology,
             config.fabric.model_copy(update={"min_clusters": config.least_clusters}),
@@ -241,7 +241,7 @@ class FleetManager:
         if self.rank.is_first and self.config.script is not None:
             write_total_steps(self.directory, steps)
         if not self.config.train.only_measure:
-            tell("taking the first step")
+            announce_phase("taking the first step")
 
     def _seekable(self, loader: DataLoader[Any], shard: bool, seed: int | None) -> SeekableLoader:
         shares = self.config.batches(self.topology)
@@ -320,7 +320,7 @@ class FleetManager:
         self.fabric.join()
         if self.rank.is_first:
             make_directory(self.directory)
-            ask_again(self.directory, reason)
+            request_restart(self.directory, reason)
 
     def wait_for_peers(self) -> None:
         """Wait in `Callback.evaluate` until all clusters of an asynchronous strategy have reached this step."""

@@ -14,7 +14,7 @@ from moe_fragment.checkpoint.retention import delete_after
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.rejoin import Rejoin
 from moe_fragment.fault_tolerance.resume import PipelineResume, Resume
-from moe_fragment.run_directory import adopted_by, write_adopted
+from moe_fragment.run_directory import read_failed_over, write_failed_over
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.runtime.step import Step
 from moe_fragment.settings.fleet import split_batch
@@ -163,7 +163,9 @@ class RollbackPolicy(RecoveryPolicy):
         stages, directory = self._loop.state.essential_clusters, self._fleet.directory
         if new := [self._fabric.names[cluster] for cluster in joining if cluster not in stages]:
             if self._fleet.rank.is_first:
-                write_adopted(directory, [name for name in adopted_by(directory) if name not in new])
+                write_failed_over(
+                    directory, [name for name in read_failed_over(directory) if name not in new]
+                )
             return f"cluster {' and '.join(new)} has joined and needs layers"
         if joining and self.has_valid_state:
             raise BrokenChainError("a pipeline stage restarted before its loss was detected")
@@ -219,7 +221,7 @@ class RollbackPolicy(RecoveryPolicy):
         if fleet.rank.is_first:
             delete_after(fleet.directory, progress.step)
             idle = [name for name in self._fabric.names if name not in state.info.pipeline_layers]
-            if idle != [*adopted_by(fleet.directory)]:
-                write_adopted(fleet.directory, idle)
+            if idle != [*read_failed_over(fleet.directory)]:
+                write_failed_over(fleet.directory, idle)
         self.has_valid_state, self._present = True, self._fabric.present
         return progress

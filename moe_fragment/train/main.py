@@ -14,7 +14,7 @@ from moe_fragment import init_world
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.watchdog import Watchdog
 from moe_fragment.import_speedup import heavy_imports
-from moe_fragment.launch.startup_phases import tell, write_log
+from moe_fragment.launch.startup_phases import announce_phase, write_log
 from moe_fragment.runtime.device import DeviceError
 from moe_fragment.runtime.process_group import WorldError
 from moe_fragment.schema import ConfigError
@@ -55,7 +55,7 @@ def main(argv: list[str] | None = None) -> None:
             world = init_world(recipe, cluster=options.cluster, coordinator=options.coordinator)
             watch = world.watchdog
             from moe_fragment.train.trainer import train_recipe
-        tell("reading the text")
+        announce_phase("loading the data")
         train_recipe(recipe, world)
         world.leave()
     except (ConfigError, WorldError, FleetError) as error:

@@ -13,7 +13,13 @@ from collections.abc import Callable
 import torch.distributed as dist
 
 from moe_fragment import ConfigError, FleetManager, Recipe, World
-from moe_fragment.run_directory import adopted_by, checkpoint_path, final_path, saved_steps, write_adopted
+from moe_fragment.run_directory import (
+    checkpoint_path,
+    final_path,
+    read_failed_over,
+    saved_steps,
+    write_failed_over,
+)
 
 
 def replay(fleet: FleetManager, run_step: Callable[[], object]) -> None:
@@ -39,8 +45,8 @@ def link_checkpoints(recipe: Recipe, world: World) -> None:
         for step in saved_steps(source) if world.local_rank == 0 and not saved_steps(target) else ():
             if step < settings.step:
                 shutil.copytree(checkpoint_path(source, step), final_path(target, step), copy_function=_link)
-                if failed_over := adopted_by(source):
-                    write_adopted(target, failed_over)
+                if failed_over := read_failed_over(source):
+                    write_failed_over(target, failed_over)
     except OSError as error:
         raise ConfigError(
             f"train.replay.of: cannot link or copy the checkpoints of {source} ({error})"

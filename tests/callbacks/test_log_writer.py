@@ -12,7 +12,7 @@ import pytest
 from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.fabric import OK
-from moe_fragment.launch.preemption import NOW, STAY, Notice
+from moe_fragment.launch.preemption import NOW, STAY, PreemptionNotice
 from moe_fragment.observe import RunLog
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
@@ -50,11 +50,11 @@ def test_what_a_life_finds_in_its_directory(tmp_path: Path, how: str) -> None:
     recipe = load(recipe_for(tmp_path, steps=9))
     for name in (*files, "schema.json", "notice"):
         directory = tmp_path / name
-        journal, notice = LogWriter(directory, "ada", NAMES), Notice(directory)
+        journal, notice = LogWriter(directory, "ada", NAMES), PreemptionNotice(directory)
         journal.open(None, files, **SHAPE)
         journal.close()
         notice.begin()
-        notice.give(NOW)
+        notice.write(NOW)
         damage(directory / name, how)
         assert not recipe.is_in(directory / "recipe.yaml")
         assert rate_changed(directory, recipe.train, 3) is None or name != "recipe.yaml"

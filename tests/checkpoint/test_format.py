@@ -21,7 +21,7 @@ from moe_fragment.checkpoint.format import (
 )
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.placement import Placement
-from moe_fragment.run_directory import checkpoint_path, is_merged, saved_steps
+from moe_fragment.run_directory import checkpoint_path, is_final_checkpoint, saved_steps
 from tests.damage import DAMAGES, damage, ran
 
 MUTATING_CALLS = ("mkdir", "rename", "replace", "unlink", "rmdir", "fsync")
@@ -132,12 +132,12 @@ def test_retention_ignores_foreign_directories(tmp_path: Path) -> None:
 def test_run_with_truncated_final_checkpoint_is_incomplete(tmp_path: Path) -> None:
     """Running the same command again then resumes from the previous checkpoint."""
     write(tmp_path, 2, 2.0)
-    assert is_merged(tmp_path, 2)
+    assert is_final_checkpoint(tmp_path, 2)
     part = checkpoint_path(tmp_path, 2) / "rank-00000.safetensors"
     part.write_bytes(part.read_bytes()[:-1])
-    assert not is_merged(tmp_path, 2)
+    assert not is_final_checkpoint(tmp_path, 2)
     part.unlink()
-    assert not is_merged(tmp_path, 2)
+    assert not is_final_checkpoint(tmp_path, 2)
 
 
 @pytest.mark.parametrize("how", DAMAGES)
@@ -149,7 +149,11 @@ def test_corrupt_file_is_named_and_never_executed(tmp_path: Path, file: str, how
     with pytest.raises(DamagedError) as caught:
         Checkpoint(path).verify()
     assert re.match(f"{path / file}: .*; use an earlier checkpoint$", str(caught.value))
-    assert not is_merged(tmp_path, 2) or how in ("noise", "zeros", "huge numbers")  # sizes are as they were
+    assert not is_final_checkpoint(tmp_path, 2) or how in (
+        "noise",
+        "zeros",
+        "huge numbers",
+    )  # sizes are as they were
     assert absent_at(tmp_path, 2) == []
     assert not ran(tmp_path)
 

@@ -21,7 +21,7 @@ import yaml
 
 from moe_fragment.observe import RunLog
 from moe_fragment.placement import Placement
-from moe_fragment.run_directory import is_merged
+from moe_fragment.run_directory import is_final_checkpoint
 from moe_fragment.runtime.process_group import free_port
 from tests.fleet.commands import (
     PRETRAIN,
@@ -315,7 +315,7 @@ def test_cluster_lost_while_a_fragment_is_under_way_gets_its_state_back(home: Pa
         "ada": [*range(1, 97)],
         "bob": [*range(saved + 1, 97)],
     }
-    assert all(is_merged(home / "unfinished" / name, 96) for name in ("ada", "bob"))
+    assert all(is_final_checkpoint(home / "unfinished" / name, 96) for name in ("ada", "bob"))
 
 
 @pytest.mark.timeout(LIMIT_S)

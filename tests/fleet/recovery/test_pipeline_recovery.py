@@ -15,7 +15,7 @@ import yaml
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.export import export
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
-from moe_fragment.run_directory import adopted_by, checkpoint_path, saved_steps
+from moe_fragment.run_directory import checkpoint_path, read_failed_over, saved_steps
 from tests.fleet.commands import Command, address_of, nobody_outlives, one_rank
 from tests.fleet.launch.test_launch import losses
 from tests.fleet.recovery.test_cluster_loss import LIMIT_S, events, strike, wait_for
@@ -115,7 +115,7 @@ def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None
     back = newest(home, "ada")
     wait(lambda: newest(home, "bob") > back)
     assert held() == recipe["chain"]["layers"]
-    assert not adopted_by(home / "run" / "ada")
+    assert not read_failed_over(home / "run" / "ada")
     for commands in ((ada, bob, cyd), (coordinator,)):
         for command in commands:
             command.process.send_signal(signal.SIGTERM)

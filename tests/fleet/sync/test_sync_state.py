@@ -12,7 +12,7 @@ import torch
 from moe_fragment.checkpoint.format import CheckpointError
 from moe_fragment.export import open_checkpoints, whole_state
 from moe_fragment.observe import RunLog
-from moe_fragment.run_directory import is_merged
+from moe_fragment.run_directory import is_final_checkpoint
 from tests.fleet.harness import Fleets
 from tests.fleet.recovery.test_resume import assert_same_bits, cut, worst
 from tests.fleet.training import Scenario, train_on_links
@@ -209,9 +209,9 @@ def test_a_last_merge_that_failed_is_made_up_for(fleets: Fleets, tmp_path: Path)
     assert all(
         "the final outer step failed 4 times" in said for said in fleets(2, 1).run(train_unmerged, recipe)[0]
     )
-    assert not is_merged(tmp_path / "unmerged" / "ada", 5)
+    assert not is_final_checkpoint(tmp_path / "unmerged" / "ada", 5)
     fleets(2, 1).run(train, recipe)
-    assert is_merged(tmp_path / "unmerged" / "ada", 5)
+    assert is_final_checkpoint(tmp_path / "unmerged" / "ada", 5)
     state = state_of(tmp_path, recipe, 5)
     assert torch.equal(state["ada weight model.norm.weight"], state["bob weight model.norm.weight"])
 
