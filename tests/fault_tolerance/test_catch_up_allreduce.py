@@ -104,7 +104,7 @@ def train(
         if breaks == step and fabric.cluster == LATE:
             ends_of(fabric, side=True).drop()
             breaks = None
-        verdict = catch_up.vote(SimpleNamespace(decide=fabric.vote), OK, [0.0])
+        verdict = catch_up.vote(SimpleNamespace(vote=fabric.vote), OK, [0.0])
         if corrupt and fabric.cluster == LATE:
             held.flat[0] += 1
         if verdict.outcome == FAILED:
@@ -135,5 +135,7 @@ def test_newcomer_ends_bitwise_equal(steps: int, breaks: int | None) -> None:
 
 
 def test_corrupt_trunk_is_detected() -> None:
-    with pytest.raises(FleetError, match="the trunk that came is not that of cluster ada"):
+    with pytest.raises(
+        FleetError, match="the trunk received during catch-up differs from that of cluster ada"
+    ):
         together(fabrics(3), lambda fabric: train(fabric, 20, corrupt=True))
