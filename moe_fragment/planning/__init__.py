@@ -6,7 +6,7 @@ The package has a cost model, a simulator and a search. It imports neither torch
 
 from moe_fragment.planning.check.run import Outcome, check_file
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.planner import Plan, plan
+from moe_fragment.planning.search.planner import Plan, plan
 from moe_fragment.planning.simulator import Absence, Prediction, predict, replay, simulate
 from moe_fragment.planning.sites import fleet_of
 

@@ -19,7 +19,7 @@ from moe_fragment.planning.catalogue.models import find_model, models
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.model_config import read_model_config, resolve_pretrained
-from moe_fragment.planning.planner import Plan, PlanObjective, plan
+from moe_fragment.planning.search.planner import Plan, PlanObjective, plan
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.strategies import PLANNED
 from moe_fragment.planning.shape import EXACT_FAMILIES, ModelShape, from_transformers

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from moe_fragment.viz.errors import ViewError
     from moe_fragment.viz.html_report.page import write_page
     from moe_fragment.viz.run import Run
-    from moe_fragment.viz.training import Training
     from moe_fragment.viz.views.compare import CompareView
     from moe_fragment.viz.views.compression import CompressionView
     from moe_fragment.viz.views.diagnosis import DiagnosisView
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
     from moe_fragment.viz.views.planning import PlanView
     from moe_fragment.viz.views.sentence import SentenceView
     from moe_fragment.viz.views.traffic import TrafficView
+    from moe_fragment.viz.views.training import Training
 
 __all__ = [
     "CompareView",
@@ -52,7 +52,7 @@ _MODULES = {
     "Run": "moe_fragment.viz.run",
     "SentenceView": "moe_fragment.viz.views.sentence",
     "TrafficView": "moe_fragment.viz.views.traffic",
-    "Training": "moe_fragment.viz.training",
+    "Training": "moe_fragment.viz.views.training",
     "TravelView": "moe_fragment.viz.views.dispatch",
     "ViewError": "moe_fragment.viz.errors",
     "write_page": "moe_fragment.viz.html_report.page",

@@ -11,8 +11,8 @@ from pydantic import Field
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.planning.check.kinds import CaseInsensitive, Inputs, Predictions
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.planner import Plan, plan
 from moe_fragment.planning.search.layouts import padded_batches
+from moe_fragment.planning.search.planner import Plan, plan
 from moe_fragment.planning.simulator import predict
 from moe_fragment.planning.sites import fleet_of
 from moe_fragment.schema import ConfigError, Count, FieldError, Positive

@@ -9,11 +9,11 @@ from typing import NamedTuple
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.layout import hit_probability
 from moe_fragment.planning.cost_model.model_state import ITEM_BYTES
 from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import hit_probability
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
 ID_BYTES, WEIGHT_BYTES = 2, 4

@@ -13,11 +13,7 @@ from dataclasses import dataclass
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.activations import ITEM_BYTES
 from moe_fragment.planning.cost_model.all_reduce import FABRIC_LATENCY_S, hierarchical_time
-from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
-from moe_fragment.planning.cost_model.parameters import count, count_overlappable
-from moe_fragment.planning.fleet import Site
-from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import (
+from moe_fragment.planning.cost_model.layout import (
     check_experts,
     dispatched_tokens,
     hit_probability,
@@ -25,6 +21,10 @@ from moe_fragment.planning.layout import (
     stage_ranks,
     trainable_stages,
 )
+from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
+from moe_fragment.planning.cost_model.parameters import count, count_overlappable
+from moe_fragment.planning.fleet import Site
+from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
 
 ZERO3_EXPOSED = 0.25

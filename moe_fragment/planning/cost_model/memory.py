@@ -12,6 +12,16 @@ from dataclasses import dataclass
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model import activations
+from moe_fragment.planning.cost_model.layout import (
+    StageLayers,
+    check_experts,
+    dispatched_tokens,
+    expert_rows,
+    hit_probability,
+    micro_batch_tokens,
+    stage_ranks,
+    trainable_stages,
+)
 from moe_fragment.planning.cost_model.model_state import (
     ModelState,
     expert_parallel_state,
@@ -30,16 +40,6 @@ from moe_fragment.planning.cost_model.parameters import (
 from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import (
-    StageLayers,
-    check_experts,
-    dispatched_tokens,
-    expert_rows,
-    hit_probability,
-    micro_batch_tokens,
-    stage_ranks,
-    trainable_stages,
-)
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 

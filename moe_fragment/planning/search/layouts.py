@@ -13,11 +13,7 @@ from dataclasses import dataclass, replace
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.compute import layer_times
-from moe_fragment.planning.cost_model.local_collectives import local_collectives
-from moe_fragment.planning.cost_model.memory import USABLE_SHARE, Memory, memory
-from moe_fragment.planning.fleet import Fleet, Site
-from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import (
+from moe_fragment.planning.cost_model.layout import (
     cluster_partition,
     distinct_stages,
     expert_rows,
@@ -26,6 +22,10 @@ from moe_fragment.planning.layout import (
     stage_ranks,
     stages,
 )
+from moe_fragment.planning.cost_model.local_collectives import local_collectives
+from moe_fragment.planning.cost_model.memory import USABLE_SHARE, Memory, memory
+from moe_fragment.planning.fleet import Fleet, Site
+from moe_fragment.planning.job import Job
 
 MOST_MICRO_BATCHES = 1024
 

@@ -16,9 +16,9 @@ from dataclasses import replace
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.compute import layer_times
+from moe_fragment.planning.cost_model.layout import boundary_bytes, micro_batch_tokens
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import boundary_bytes, micro_batch_tokens
 from moe_fragment.planning.pipeline_partition import link_warmup
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.screen import Screen

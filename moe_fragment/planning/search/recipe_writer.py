@@ -10,7 +10,7 @@ from typing import Any
 
 from moe_fragment.planning.architecture import to_transformers
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.layout import cluster_partition
+from moe_fragment.planning.cost_model.layout import cluster_partition
 from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.variants import CODECS

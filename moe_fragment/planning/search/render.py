@@ -12,8 +12,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from moe_fragment.planning.cost_model.parameters import count, count_trainable, training_flops_per_token
-from moe_fragment.planning.planner import Plan
 from moe_fragment.planning.search.advice import dispatches_tokens, format_usd, summarize, wait_label
+from moe_fragment.planning.search.planner import Plan
 from moe_fragment.planning.search.ranking_table import cells, is_over_limit, print_ranking
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.simulator.compatibility import PARAMETER

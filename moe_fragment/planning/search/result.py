@@ -12,9 +12,9 @@ from moe_fragment.planning.cost_model.availability import (
     should_stop_all,
 )
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
+from moe_fragment.planning.cost_model.layout import cluster_partition, has_frozen_stage
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import cluster_partition, has_frozen_stage
 from moe_fragment.planning.search.layouts import padded_batches
 from moe_fragment.planning.search.loss_penalty import Penalty, penalty
 from moe_fragment.planning.search.variants import unsupported_dtypes

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.availability import availability
 from moe_fragment.planning.cost_model.compute import token_s
+from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import stage_ranks
 from moe_fragment.planning.search.layouts import Layouts, family
 from moe_fragment.planning.search.loss_penalty import penalty
 from moe_fragment.planning.search.pipelines import best_pipeline

@@ -10,13 +10,13 @@ import numpy as np
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.compute import layer_times
 from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts, token_bytes
+from moe_fragment.planning.cost_model.layout import boundary_bytes, micro_batch_tokens, stage_ranks, stages
 from moe_fragment.planning.cost_model.local_collectives import local_collectives
 from moe_fragment.planning.cost_model.memory import Memory, memory
 from moe_fragment.planning.cost_model.model_state import ITEM_BYTES
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import boundary_bytes, micro_batch_tokens, stage_ranks, stages
 from moe_fragment.planning.simulator.compatibility import check
 
 

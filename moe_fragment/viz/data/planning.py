@@ -22,7 +22,7 @@ from moe_fragment.planning.method_comparison import (
     required_bandwidth,
     utilisation_at,
 )
-from moe_fragment.planning.planner import PlanObjective
+from moe_fragment.planning.search.planner import PlanObjective
 from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.planning.search.search import with_stage_rails
 from moe_fragment.planning.simulator.spans import Span, spans

@@ -16,9 +16,9 @@ from moe_fragment.viz.data.sweep import LABELS, Settings, from_run, read_sweep
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import compression as figures
 from moe_fragment.viz.run import Run
-from moe_fragment.viz.training import Training
 from moe_fragment.viz.views.base import View, assign_colours, remove_tag
 from moe_fragment.viz.views.new_run import NewRun
+from moe_fragment.viz.views.training import Training
 
 MAX_CURVES = 7
 """Maximum number of curves shown at once, limited by the palette."""

@@ -17,8 +17,8 @@ from moe_fragment.shipped import find
 from moe_fragment.viz.data.codecs import PLAIN
 from moe_fragment.viz.data.sweep import LABELS, SeededRun, Settings
 from moe_fragment.viz.errors import ViewError, user_errors
-from moe_fragment.viz.training import Training
 from moe_fragment.viz.views.controls import dropdown
+from moe_fragment.viz.views.training import Training
 
 _SEEDS = ("model.seed", "data.seed", "train.seed")
 _STEP_DIVISORS = (1, 2, 5)

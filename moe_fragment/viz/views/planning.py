@@ -16,8 +16,8 @@ import ipywidgets as widgets
 from moe_fragment.planning import Plan
 from moe_fragment.planning.catalogue import accelerators, find_accelerator, models
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.planner import PlanObjective, check
 from moe_fragment.planning.search.advice import summarize
+from moe_fragment.planning.search.planner import PlanObjective, check
 from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.schema import ConfigError, FieldError

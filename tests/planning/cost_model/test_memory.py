@@ -11,11 +11,11 @@ from moe_fragment.optim import distributed_muon
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model import activations
+from moe_fragment.planning.cost_model.layout import dispatched_tokens, expert_rows, stages
 from moe_fragment.planning.cost_model.memory import MUON_CHUNK, Memory, memory
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.layout import dispatched_tokens, expert_rows, stages
 from moe_fragment.planning.shape import ModelShape, from_transformers
 from moe_fragment.schema import FieldError
 

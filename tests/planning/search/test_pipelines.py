@@ -11,9 +11,9 @@ import pytest
 from moe_fragment.planning import Job, plan, predict
 from moe_fragment.planning.candidate import Candidate, Engine
 from moe_fragment.planning.cost_model.compute import layer_times
+from moe_fragment.planning.cost_model.layout import stages
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
-from moe_fragment.planning.layout import stages
 from moe_fragment.planning.pipeline_partition import step_s, warmup_counts
 from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.planning.search.render import row_json
