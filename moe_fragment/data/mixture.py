@@ -26,8 +26,7 @@ from moe_fragment.data.chat import default_template
 from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.domains import ExampleDomain, TextDomain, open_domain, permutation
 from moe_fragment.data.tokenizer import bos_prefix, run_tokenizer, tokenizer_fingerprint
-from moe_fragment.settings.data import DataConfig
-from moe_fragment.settings.epochs import DomainRecord
+from moe_fragment.settings.data import DataConfig, DomainRecord
 
 BOS_MARK = "bos-"
 """Prefix of the data fingerprint in checkpoints of runs whose documents start with BOS."""

@@ -17,12 +17,12 @@ from typing import Any
 import psutil
 
 from moe_fragment.doctor.background import run_in_thread
+from moe_fragment.doctor.checks import all_checks, quick_checks
 from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, skipped
 from moe_fragment.doctor.link_comparison import measure
 from moe_fragment.doctor.link_measurement import LinkMeasurement
 from moe_fragment.doctor.probe import Probe
-from moe_fragment.doctor.registry import all_checks, quick_checks
 from moe_fragment.doctor.runner import by_severity, run_checks
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig

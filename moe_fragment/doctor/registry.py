@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-import importlib
-import pkgutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from moe_fragment.doctor.context import CheckContext
@@ -24,29 +21,14 @@ class Check:
     """Whether the check runs before every launch. It must take milliseconds, without large imports or remote calls."""
 
 
-_REGISTRY: list[Check] = []
+REGISTRY: list[Check] = []
 
 
 def check(*, quick: bool = False) -> Callable[[CheckFunction], CheckFunction]:
     """Return a decorator that registers a function as a check under the function's name."""
 
     def add(run: CheckFunction) -> CheckFunction:
-        _REGISTRY.append(Check(getattr(run, "__name__", "").replace("_", " "), run, quick))
+        REGISTRY.append(Check(getattr(run, "__name__", "").replace("_", " "), run, quick))
         return run
 
     return add
-
-
-@functools.cache
-def all_checks() -> tuple[Check, ...]:
-    """Import the check modules in alphabetical order and return all registered checks."""
-    from moe_fragment.doctor import checks
-
-    for module in pkgutil.iter_modules(checks.__path__):
-        importlib.import_module(f"{checks.__name__}.{module.name}")
-    return tuple(_REGISTRY)
-
-
-def quick_checks() -> Iterator[Check]:
-    """Return the checks that are fast enough to run before every launch."""
-    return (entry for entry in all_checks() if entry.quick)

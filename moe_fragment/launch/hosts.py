@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import socket
+import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from moe_fragment.launch.processes import local_launcher_command
-from moe_fragment.launch.remote.slurm import srun_command
+from moe_fragment.coordination.network import address_in, address_towards
+from moe_fragment.launch.processes import free_port, local_launcher_command, world_info
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster, Host
 from moe_fragment.topology.hostfile import HostfileError, read_hostfile
@@ -43,7 +46,7 @@ def launcher_command_factory(cluster: Cluster, hosts: Sequence[Host]) -> Callabl
         ConfigError: fewer GPUs are visible than the cluster has ranks.
     """
     if cluster.start is not None and cluster.start.slurm is not None and cluster.start.slurm.nodes > 1:
-        return lambda: srun_command(cluster)
+        return lambda: _srun_command(cluster)
     if not hosts:
         devices = _devices(cluster)
         return lambda: local_launcher_command(devices)
@@ -79,3 +82,30 @@ def _devices(cluster: Cluster) -> list[int | str]:
             f"{_VISIBLE}: cluster {cluster.name} needs {cluster.size} GPUs, got {len(visible)} ({','.join(visible)})"
         )
     return [*visible[: cluster.size]]
+
+
+def _srun_command(cluster: Cluster) -> list[str]:
+    """Return the srun command that starts a deepspeed launcher on every node of the current job."""
+    assert cluster.start is not None
+    assert cluster.start.slurm is not None
+    nodes = cluster.start.slurm.nodes
+    world = {f"node{number}": range(cluster.ranks_per_host) for number in range(nodes)}
+    return [
+        *("srun", f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1", "--kill-on-bad-exit=1"),
+        *(sys.executable, "-u", "-m", "moe_fragment.launch.remote.slurm_node", world_info(world)),
+        *(f"--master_addr={_master_address(cluster)}", f"--master_port={free_port()}"),
+    ]
+
+
+def _master_address(cluster: Cluster) -> str:
+    """Return the address at which the job's other nodes reach this node, which is the first."""
+    if address := address_in(cluster, "inner_network"):
+        return address
+    nodes, hostname = os.environ.get("SLURM_JOB_NODELIST", ""), socket.gethostname()
+    output = subprocess.run(
+        ["scontrol", "show", "node", "--oneliner", nodes], capture_output=True, text=True, check=False
+    ).stdout
+    others = [word.partition("=")[2] for word in output.split() if word.startswith("NodeAddr=")][1:]
+    with contextlib.suppress(OSError):
+        return address_towards(others[-1]) if others else hostname
+    return hostname

@@ -14,7 +14,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from moe_fragment.coordination.object_store.store import StoreError, open_store
+from moe_fragment.coordination.object_store.filesystem import SharedDirectory
+from moe_fragment.coordination.object_store.fsspec_store import FsspecStore
+from moe_fragment.coordination.object_store.s3 import S3Store
+from moe_fragment.coordination.object_store.store import Store, StoreError
 from moe_fragment.coordination.secret import SECRET, SECRET_FILE, AuthenticationError
 
 log = logging.getLogger(__name__)
@@ -141,3 +144,13 @@ class StoreClient:
 
 def _describe(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
+
+
+def open_store(address: str) -> Store:
+    """Open a directory path, `s3://bucket/prefix` or fsspec URL. Raise StoreError if no installed library can."""
+    if address.startswith(("s3://", "s3a://")):
+        return S3Store(address.partition("://")[2])
+    path = address.removeprefix("file://")
+    if "://" not in path:
+        return SharedDirectory(path)
+    return FsspecStore(address)

@@ -1,12 +1,9 @@
-"""The object-store interface, and the selection of an implementation from an address."""
+"""The object-store interface that the S3, fsspec and shared-directory stores implement."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Protocol
-
-_S3 = ("s3://", "s3a://")
-_FILE = "file://"
 
 
 class StoreError(RuntimeError):
@@ -38,19 +35,3 @@ class Store(Protocol):
 def is_store(address: str) -> bool:
     """Return whether `address` is an object-store path or URL rather than `host:port`."""
     return "/" in address
-
-
-def open_store(address: str) -> Store:
-    """Open a directory path, `s3://bucket/prefix` or fsspec URL. Raise StoreError if no installed library can."""
-    if address.startswith(_S3):
-        from moe_fragment.coordination.object_store.s3 import S3Store
-
-        return S3Store(address.partition("://")[2])
-    path = address.removeprefix(_FILE)
-    if "://" not in path:
-        from moe_fragment.coordination.object_store.filesystem import SharedDirectory
-
-        return SharedDirectory(path)
-    from moe_fragment.coordination.object_store.fsspec_store import FsspecStore
-
-    return FsspecStore(address)

@@ -6,9 +6,7 @@ fleet, and rejoins in the requeued job or in a new one.
 
 from __future__ import annotations
 
-import contextlib
 import math
-import os
 import shlex
 import socket
 import subprocess
@@ -16,10 +14,9 @@ import sys
 import time
 from pathlib import Path
 
-from moe_fragment.coordination.network import address_in, address_towards
 from moe_fragment.launch.completion import has_finished
 from moe_fragment.launch.preflight import LaunchError
-from moe_fragment.launch.processes import free_port, stop_on_signals, world_info
+from moe_fragment.launch.processes import stop_on_signals
 from moe_fragment.launch.remote.secret_file import secret_in_file
 from moe_fragment.run_directory import reset_script_state
 from moe_fragment.schema import ConfigError
@@ -135,33 +132,6 @@ def job_script(
             "",
         ]
     )
-
-
-def srun_command(cluster: Cluster) -> list[str]:
-    """Return the srun command that starts a deepspeed launcher on every node of the current job."""
-    assert cluster.start is not None
-    assert cluster.start.slurm is not None
-    nodes = cluster.start.slurm.nodes
-    world = {f"node{number}": range(cluster.ranks_per_host) for number in range(nodes)}
-    return [
-        *("srun", f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1", "--kill-on-bad-exit=1"),
-        *(sys.executable, "-u", "-m", "moe_fragment.launch.remote.slurm_node", world_info(world)),
-        *(f"--master_addr={_master_address(cluster)}", f"--master_port={free_port()}"),
-    ]
-
-
-def _master_address(cluster: Cluster) -> str:
-    """Return the address at which the job's other nodes reach this node, which is the first."""
-    if address := address_in(cluster, "inner_network"):
-        return address
-    nodes, hostname = os.environ.get("SLURM_JOB_NODELIST", ""), socket.gethostname()
-    output = subprocess.run(
-        ["scontrol", "show", "node", "--oneliner", nodes], capture_output=True, text=True, check=False
-    ).stdout
-    others = [word.partition("=")[2] for word in output.split() if word.startswith("NodeAddr=")][1:]
-    with contextlib.suppress(OSError):
-        return address_towards(others[-1]) if others else hostname
-    return hostname
 
 
 def _run_slurm(command: list[str]) -> str:
