@@ -45,7 +45,8 @@ def build(rank: Rank, case: Case) -> None:
     from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
 
     from moe_fragment.experts import LayerPlacement
-    from moe_fragment.models.fragment import expert_layers, fragment
+    from moe_fragment.models.fragment import fragment
+    from moe_fragment.models.moe_layers import expert_layers
     from moe_fragment.placement import place_experts
 
     assert rank.fabric is not None

@@ -26,9 +26,9 @@ from moe_fragment.backends.deepspeed.pipeline.stages import copy_layer, pipeline
 from moe_fragment.backends.deepspeed.pipeline.stages import run as run_stage
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.threads import in_threads
-from moe_fragment.models.fragment import placeable_layers
 from moe_fragment.models.load_balancing import balancing_method
 from moe_fragment.models.loss import Batch, micro_batch_losses
+from moe_fragment.models.moe_layers import placeable_layers
 from moe_fragment.topology import Topology
 from moe_fragment.train.model_builder import outline
 

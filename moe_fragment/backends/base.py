@@ -11,7 +11,7 @@ import torch
 
 from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import FleetError
-from moe_fragment.models.fragment import Fragmented
+from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.loss import Losses, micro_batch_losses
 from moe_fragment.sync.sharded_state import Gather, ShardedState, expert_name
 from moe_fragment.sync.sharded_state import Shared as Shared

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 if TYPE_CHECKING:
-    from moe_fragment.models.fragment import ExpertLayer
+    from moe_fragment.models.moe_layers import ExpertLayer
 
 
 def use_routers_in_fp32(model: Any, layers: Iterable[ExpertLayer]) -> None:

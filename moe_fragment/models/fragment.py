@@ -6,13 +6,8 @@ the first dimension of `down_proj` and `gate_up_proj` (or `up_proj`). Only that 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
-import torch
 from torch import nn
 
 from moe_fragment.experts import (
@@ -23,297 +18,26 @@ from moe_fragment.experts import (
     LayerPlacement,
     register,
 )
-from moe_fragment.experts.frozen import PROJECTIONS, factor_names
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.shared_overlap import SHARED_LAST, overlap_shared_experts
-from moe_fragment.experts.token_dropping import TokenDropper
-from moe_fragment.experts.weight_gather import Groups, WeightGather
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fp32_router import use_routers_in_fp32
+from moe_fragment.models.fragmented import Fragmented
+from moe_fragment.models.moe_layers import (
+    ExpertLayer,
+    expert_layers,
+    placeable_layers,
+    top_k_of,
+)
 from moe_fragment.models.optimizer_guard import mark_replaced
-from moe_fragment.models.peft_support import PEFT_PREFIX, check_not_adapted, guard_experts, unwrap_peft
-from moe_fragment.models.router import FragmentMoeRouter, routers
-from moe_fragment.models.selection_bias import SelectionBias, selection_biases
+from moe_fragment.models.peft_support import guard_experts, unwrap_peft
+from moe_fragment.models.router import routers
+from moe_fragment.models.selection_bias import selection_biases
 from moe_fragment.observe.layout import SAMPLED
-from moe_fragment.placement import Placement, splits_groups
+from moe_fragment.placement import Placement
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
-TOP_K = ("num_experts_per_tok", "num_experts_per_token", "moe_topk", "moe_k")
-"""Names that different model configurations use for the number of experts per token."""
-_STACKED = (
-    *PROJECTIONS,
-    *(f"{name}_bias" for name in PROJECTIONS),
-    *(factor for name in PROJECTIONS for factor in factor_names(name)),
-)
-
-
-@dataclass(frozen=True)
-class ExpertLayer:
-    """One MoE layer of a model: decoder layer index, dotted name of its experts module, and the module."""
-
-    index: int
-    name: str
-    module: Any
-
-    def stacked(self) -> Iterator[tuple[str, nn.Parameter]]:
-        """Yield the attribute name and value of each parameter that stacks experts along its first dimension."""
-        for attribute in _STACKED:
-            parameter = getattr(self.module, attribute, None)
-            if isinstance(parameter, nn.Parameter):
-                yield attribute, parameter
-
-    def others(self) -> list[str]:
-        """Return the names of the module's other parameters and buffers, such as a per-expert norm."""
-        stacked = {attribute for attribute, _ in self.stacked()}
-        return [
-            name
-            for name, _ in (*self.module.named_parameters(), *self.module.named_buffers())
-            if name not in stacked
-        ]
-
-
-@dataclass(frozen=True)
-class Fragmented:
-    """Expert placement and routing controls of a sharded model, available as `model.fragmented`."""
-
-    placement: Placement
-    cluster: int
-    layers: tuple[ExpertLayer, ...]
-    """The MoE layers on this rank. Under pipeline parallelism, these are the layers of its stage."""
-    statistics: ExpertStatistics
-    routers: tuple[FragmentMoeRouter, ...] = ()
-    """The FragmentMoe routers of `layers`. Empty for other model families."""
-    biases: tuple[SelectionBias | None, ...] = ()
-    """The router selection bias of each layer. Empty for FragmentMoe, whose routers manage their own."""
-    parallel: ExpertParallel | None = None
-    """Expert parallelism within the cluster, or None if each rank holds all of the cluster's experts.
-
-    If set, expert parameters are unregistered attributes, so that data parallelism does not treat them as replicas.
-    """
-
-    def held(self, layer: ExpertLayer) -> tuple[int, ...]:
-        """Return the global ids of this rank's experts in a layer, in the order in which they are stacked."""
-        experts = self.placement.experts_of(layer.index, self.cluster)
-        return experts if self.parallel is None else self.parallel.own(experts)
-
-    def expert_ids(self, parameter_name: str) -> tuple[int, ...] | None:
-        """Return the global expert ids along a parameter's first dimension, or None for a non-expert parameter."""
-        for layer in self.layers:
-            prefix, _, attribute = parameter_name.removeprefix(PEFT_PREFIX).rpartition(".")
-            if prefix == layer.name and attribute in _STACKED:
-                return self.held(layer)
-        return None
-
-    def stacked(self) -> Iterator[tuple[str, ExpertLayer, nn.Parameter]]:
-        """Yield the name, layer and value of every stacked expert parameter on this rank."""
-        for layer in self.layers:
-            for attribute, parameter in layer.stacked():
-                yield f"{layer.name}.{attribute}", layer, parameter
-
-    def holders(self, parameter_name: str, expert: int) -> tuple[int, ...]:
-        """Return the indices of the clusters that hold `expert` in the named parameter's layer."""
-        return self.placement.holders(layer_index(parameter_name), expert)
-
-    def replica_sets(self) -> tuple[tuple[int, ...], ...]:
-        """Return the distinct sets of clusters that replicate an expert, in the same order on every cluster."""
-        holder_sets = {
-            self.placement.holders(layer, expert)
-            for layer in self.placement.layers
-            for expert in range(self.placement.num_experts)
-        }
-        return tuple(sorted(holders for holders in holder_sets if len(holders) > 1))
-
-    @contextmanager
-    def micro_batch(self, index: int, *, counted: bool = True) -> Iterator[None]:
-        """Mark the enclosed forward as micro-batch `index`. Pass `counted=False` to exclude it from statistics."""
-        self.statistics.micro_batch = index
-        self.count(counted)
-        yield
-        self.count(True)
-
-    @property
-    def counts(self) -> bool:
-        """Whether forwards currently contribute to the routing statistics and the router load."""
-        return not self.statistics.paused
-
-    def count(self, counts: bool) -> None:
-        """Enable or disable the counting of routing statistics and router load."""
-        self.statistics.paused = not counts
-        for router in self.routers:
-            router.is_counting = counts
-
-    def enable_token_dropping(self, dropper: TokenDropper) -> None:
-        """Skip the cross-cluster dispatches that fall below the thresholds of `dropper` during training.
-
-        FragmentMoe's routers reroute the token if this cluster has enough experts. Otherwise the experts are
-        dropped.
-        """
-        for position, layer in enumerate(self.layers):
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
-            router = self.routers[position] if self.routers else None
-            held = self.placement.layers[layer.index]
-            if (
-                router is None
-                or len(held[self.cluster]) < router.top_k
-                or any(splits_groups(experts, router.num_experts, router.n_group) for experts in held)
-            ):
-                path.token_dropper = dropper
-            else:
-                router.reroute = partial(path.reroute_low_value, dropper)
-
-    def enable_weight_gather(self, groups: Groups) -> None:
-        """Fetch remote weights during training instead of dispatching tokens. Call before `deepspeed.initialize`."""
-        for layer in self.layers:
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
-            shapes = {attribute: parameter.shape[1:] for attribute, parameter in layer.stacked()}
-            path.weight_gather = WeightGather(path, self.placement, self.held(layer), shapes, groups)
-
-    def set_locality_bias(self, bias: float) -> None:
-        """Add `bias` to the logits of local experts when FragmentMoe's routers select experts during training."""
-        for layer, router in zip(self.layers, self.routers, strict=True):
-            router.preferred_E = torch.zeros(router.num_experts)
-            router.preferred_E[list(self.placement.experts_of(layer.index, self.cluster))] = bias
-
-    def positions(self) -> list[int]:
-        """Return the index of each of this rank's layers among all MoE layers of the model."""
-        indices = sorted(self.placement.layers)
-        return [indices.index(layer.index) for layer in self.layers]
-
-    def set_present_clusters(self, present: tuple[int, ...]) -> None:
-        """Route tokens only to the experts of the `present` clusters.
-
-        FragmentMoe's routers select among those experts if enough remain. Otherwise unavailable experts are
-        dropped.
-        """
-        for layer in self.layers:
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
-            if path.present == present:
-                return
-            path.present = present
-            path.placement = LayerPlacement.of(
-                self.placement, layer.index, self.cluster, path.fabric.near, present
-            )
-        if self.layers:
-            self.route_locally(path.local_only)
-
-    def present_experts(self) -> torch.Tensor | None:
-        """Return a mask [L, E] of the experts that present clusters hold, or None if all experts are available."""
-        absent = [getattr(layer.module, ATTRIBUTE).placement.absent_E for layer in self.layers]
-        if all(absent_E is None for absent_E in absent):
-            return None
-        every_E = torch.ones(self.placement.num_experts, dtype=torch.bool)
-        return torch.stack([every_E if absent_E is None else ~absent_E.cpu() for absent_E in absent])
-
-    def competing_groups(self) -> list[torch.Tensor | None]:
-        """Return a mask [L, E] for each group of experts that compete for the same tokens. None means all experts.
-
-        Under local routing, a group is the experts held by the same set of present clusters. Load can be balanced
-        only within a group, because clusters may have different numbers of tokens per expert.
-        """
-        paths: list[ExpertPath] = [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
-        if not paths or not self.routes_locally:
-            return [self.present_experts()]
-        held_CLE = torch.zeros(
-            len(paths[0].present), len(paths), self.placement.num_experts, dtype=torch.bool
-        )
-        for held_LE, cluster in zip(held_CLE, paths[0].present, strict=True):
-            for held_E, layer in zip(held_LE, self.layers, strict=True):
-                held_E[list(self.placement.experts_of(layer.index, cluster))] = True
-        holders, group_LE = held_CLE.flatten(1).unique(dim=1, return_inverse=True)
-        return [
-            (group_LE == group).view(held_CLE.shape[1:])
-            for group, among in enumerate(holders.T)
-            if among.any()
-        ]
-
-    @property
-    def routes_locally(self) -> bool:
-        """Whether routing is restricted to this cluster's experts."""
-        return all(getattr(layer.module, ATTRIBUTE).local_only for layer in self.layers)
-
-    def route_locally(self, local: bool) -> None:
-        """Restrict routing to this cluster's experts (`exchange: local`), or lift the restriction.
-
-        FragmentMoe's routers select among the local experts, and raise `ValueError` if there are fewer than top-k.
-        With other routers, the selected remote experts are dropped.
-        """
-        for layer in self.layers:
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
-            path.local_only = local
-        for layer, router in zip(self.layers if self.routers else (), self.routers, strict=True):
-            held: tuple[int, ...] | None = self.placement.experts_of(layer.index, self.cluster)
-            if not local:
-                absent_E = getattr(layer.module, ATTRIBUTE).placement.absent_E
-                held = None if absent_E is None else tuple((~absent_E).nonzero().flatten().tolist())
-                held = held if held and len(held) >= router.top_k else None
-            router.restrict(held)
-
-
-def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[ExpertLayer, ...]:
-    """Return the MoE layers of a transformers model in order.
-
-    Raises:
-        ValueError: If there are none and `may_have_none` is False, or experts are not stacked along dimension 0.
-    """
-    layers = []
-    for name, module in model.named_modules():
-        if not hasattr(module, "_is_expert_parallel") or not hasattr(module, "num_experts"):
-            continue
-        layer = ExpertLayer(layer_index(name), name, module)
-        wrong = [
-            f"{attribute} {tuple(parameter.shape)}"
-            for attribute, parameter in layer.stacked()
-            if parameter.shape[0] != module.num_experts
-        ]
-        if wrong or not list(layer.stacked()):
-            raise ValueError(
-                f"{name}: expected {module.num_experts} experts in the first dimension, got {wrong}"
-            )
-        layers.append(layer)
-    if not layers and not may_have_none:
-        raise ValueError(
-            f"{type(model).__name__} has no experts module that dispatches through transformers' experts interface"
-        )
-    return tuple(layers)
-
-
-def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLayer, ...]:
-    """Return the MoE layers of a model, or of a pipeline stage if `part` is set, checking that they can be sharded.
-
-    Raises:
-        ValueError: If `expert_layers` fails, or experts have state besides their projections, which is not sharded.
-    """
-    layers = expert_layers(model, may_have_none=part)
-    for layer in layers:
-        check_not_adapted(model.get_submodule(layer.name.rpartition(".")[0]), layer.name)
-        if others := layer.others():
-            raise ValueError(
-                f"the experts of {type(model).__name__} cannot be sharded over clusters: besides their projections "
-                f"they have {', '.join(others)}. Use another model family."
-            )
-    return layers
-
-
-def is_router(name: str, layers: Iterable[ExpertLayer]) -> bool:
-    """Return whether a module or parameter belongs to the router of one of `layers`."""
-    blocks = (layer.name.rpartition(".")[0] for layer in layers)
-    return not {"gate", "router"}.isdisjoint(name.split(".")) and any(
-        name.startswith(f"{block}.") for block in blocks
-    )
-
-
-def top_k_of(configuration: Any) -> int | None:
-    """Return the number of experts per token in a transformers configuration, or None if it is not specified."""
-    text = configuration.get_text_config(decoder=True)
-    return next((k for field in TOP_K if (k := getattr(text, field, None))), None)
-
-
-def layer_index(name: str) -> int:
-    """Return the decoder layer index in a dotted module or parameter name, or raise `ValueError` if it has none."""
-    numbers = [int(part) for part in name.split(".") if part.isdigit()]
-    if not numbers:
-        raise ValueError(f"{name}: cannot tell which decoder layer these experts belong to")
-    return numbers[-1]
+__all__ = ["expert_layers", "fragment"]  # `expert_layers` was released under this module.
 
 
 def fragment(
@@ -444,12 +168,3 @@ def _use_cross_cluster(model: Any, layers: tuple[ExpertLayer, ...]) -> None:
             f"uses {layers[0].module.config._experts_implementation}); its experts class must be decorated with "
             f"transformers' use_experts_implementation"
         )
-
-
-def local_state(state: Mapping[str, torch.Tensor], fragmented: Fragmented) -> dict[str, torch.Tensor]:
-    """Return an unsharded model's state dict with the stacked parameters sliced to this rank's experts."""
-    local = {}
-    for name, tensor in state.items():
-        ids = fragmented.expert_ids(name)
-        local[name] = tensor if ids is None else tensor[list(ids)]
-    return local

@@ -12,8 +12,9 @@ from typing import Any
 import torch
 
 from moe_fragment.fabric import OK, Fabric
-from moe_fragment.models.fragment import Fragmented, expert_layers
+from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.loss import stock_auxiliary_weight
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.router import reset_router_load, router_load, routers, update_router_bias
 from moe_fragment.models.selection_bias import selection_biases
 from moe_fragment.schema import ConfigError

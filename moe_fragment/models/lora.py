@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
-from moe_fragment.models.fragment import expert_layers, is_router
+from moe_fragment.models.moe_layers import expert_layers, is_router
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import LoraConfig
 

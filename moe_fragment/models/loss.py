@@ -18,7 +18,7 @@ import torch.nn.functional as F
 from moe_fragment.data.batch import IGNORED as IGNORED
 from moe_fragment.data.batch import Batch as Batch
 from moe_fragment.experts.interleave import run_interleaved
-from moe_fragment.models.fragment import expert_layers
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.peft_support import unwrap_peft
 
 

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from moe_fragment.models.fragment import Fragmented
+from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.lora import Adapters, base_name
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from moe_fragment.models.fragment import ExpertLayer, placeable_layers
+from moe_fragment.models.moe_layers import ExpertLayer, placeable_layers
 from moe_fragment.models.router import routers
 from moe_fragment.placement import Placement, splits_groups
 from moe_fragment.schema import ConfigError

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from moe_fragment.models.fragment import ExpertLayer, expert_layers
+from moe_fragment.models.moe_layers import ExpertLayer, expert_layers
 from moe_fragment.observe.text_routing import RoutedText, RoutingError
 
 _SUBSCRIPTS = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")

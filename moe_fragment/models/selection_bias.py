@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 if TYPE_CHECKING:
-    from moe_fragment.models.fragment import ExpertLayer
+    from moe_fragment.models.moe_layers import ExpertLayer
 
 NAMES = ("e_score_correction_bias", "expert_bias")
 

@@ -15,7 +15,7 @@ import torch
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
-from moe_fragment.models.fragment import TOP_K, ExpertLayer, expert_layers, top_k_of
+from moe_fragment.models.moe_layers import TOP_K, ExpertLayer, expert_layers, top_k_of
 from moe_fragment.models.pretrained.multimodal import text_config
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.planning.model_config import has_experts

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from moe_fragment.models.fragment import expert_layers, is_router
 from moe_fragment.models.lora import Adapters, add_adapters
+from moe_fragment.models.moe_layers import expert_layers, is_router
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
 

@@ -14,7 +14,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from moe_fragment.models.fragment import Fragmented, is_router, layer_index
+from moe_fragment.models.fragmented import Fragmented
+from moe_fragment.models.moe_layers import is_router, layer_index
 
 _GATED = ("gate_up_proj", "input_linear")
 """Names of the parameters and modules that fuse a gate and an up projection."""

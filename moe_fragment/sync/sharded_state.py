@@ -18,7 +18,7 @@ import torch
 from moe_fragment.settings.sync import MAX_BUCKETS, MIN_BUCKET_ELEMENTS
 
 if TYPE_CHECKING:
-    from moe_fragment.models.fragment import Fragmented
+    from moe_fragment.models.fragmented import Fragmented
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 """Keys under which per-element optimizer state is stored and transferred. An optimizer may use both, one or none."""

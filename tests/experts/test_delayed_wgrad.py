@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM
 from benchmarks.experts.families import small
 from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.interface import experts
-from moe_fragment.models.fragment import expert_layers
+from moe_fragment.models.moe_layers import expert_layers
 
 FAMILIES = ["qwen3_moe", "gpt_oss", "nemotron_h"]
 """Gated; transposed and with biases; without a gate."""

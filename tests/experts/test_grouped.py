@@ -11,7 +11,7 @@ import torch
 
 from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.interface import experts
-from moe_fragment.models.fragment import expert_layers
+from moe_fragment.models.moe_layers import expert_layers
 from tests.fleet.models import EXPERTS, HIDDEN, build
 
 TOKENS = 40

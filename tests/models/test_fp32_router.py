@@ -9,7 +9,8 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import small
-from moe_fragment.models.fragment import expert_layers, fragment
+from moe_fragment.models.fragment import fragment
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import place_experts
 from tests.fabric.pair import NAMES, fabrics
 

@@ -11,7 +11,9 @@ from transformers import ErgoConfig, ErgoForCausalLM
 
 from moe_fragment.experts import IMPLEMENTATION
 from moe_fragment.fabric import Fabric
-from moe_fragment.models.fragment import expert_layers, fragment, local_state
+from moe_fragment.models.fragment import fragment
+from moe_fragment.models.fragmented import local_state
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import Placement
 from tests.fabric.pair import fabrics
 from tests.fleet.models import LAYERS, build

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from benchmarks.experts.families import small
-from moe_fragment.models.fragment import expert_layers
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.selection_bias import selection_biases
 from moe_fragment.train.model_builder import outline
 

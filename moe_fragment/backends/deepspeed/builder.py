@@ -30,7 +30,8 @@ from moe_fragment.backends.deepspeed.zero import full_shape
 from moe_fragment.experts import ExpertParallel
 from moe_fragment.fabric import Fabric
 from moe_fragment.models import selection_bias
-from moe_fragment.models.fragment import Fragmented, fragment
+from moe_fragment.models.fragment import fragment
+from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.loss import enable_interleaving
 from moe_fragment.models.materialize import Weights, materialize, trim_heap
 from moe_fragment.optim.adamw import AdamW

@@ -12,7 +12,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from moe_fragment.models.fragment import ExpertLayer, Fragmented
+from moe_fragment.models.fragmented import Fragmented
+from moe_fragment.models.moe_layers import ExpertLayer
 from moe_fragment.optim.muon import parameter_group
 
 

@@ -20,9 +20,9 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     run,
 )
 from moe_fragment.data.batch import Batch
-from moe_fragment.models.fragment import expert_layers
 from moe_fragment.models.loss import token_losses
 from moe_fragment.models.materialize import Weights, materialize
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import Placement
 from moe_fragment.planning.pipeline_partition import minimax_partition
 from moe_fragment.settings.deepspeed import is_bf16

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import nn
 
-from moe_fragment.models.fragment import expert_layers
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.schema import ConfigError
 
 EMBEDDING, NORM, HEAD = "embed_tokens", "norm", "lm_head"

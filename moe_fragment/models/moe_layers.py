@@ -1,0 +1,112 @@
+"""Find the MoE layers of a transformers model, with their stacked expert parameters and their routers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+
+from moe_fragment.experts.frozen import PROJECTIONS, factor_names
+from moe_fragment.models.peft_support import check_not_adapted
+
+TOP_K = ("num_experts_per_tok", "num_experts_per_token", "moe_topk", "moe_k")
+"""Names that different model configurations use for the number of experts per token."""
+STACKED_PARAMETERS = (
+    *PROJECTIONS,
+    *(f"{name}_bias" for name in PROJECTIONS),
+    *(factor for name in PROJECTIONS for factor in factor_names(name)),
+)
+
+
+@dataclass(frozen=True)
+class ExpertLayer:
+    """One MoE layer of a model: decoder layer index, dotted name of its experts module, and the module."""
+
+    index: int
+    name: str
+    module: Any
+
+    def stacked(self) -> Iterator[tuple[str, nn.Parameter]]:
+        """Yield the attribute name and value of each parameter that stacks experts along its first dimension."""
+        for attribute in STACKED_PARAMETERS:
+            parameter = getattr(self.module, attribute, None)
+            if isinstance(parameter, nn.Parameter):
+                yield attribute, parameter
+
+    def others(self) -> list[str]:
+        """Return the names of the module's other parameters and buffers, such as a per-expert norm."""
+        stacked = {attribute for attribute, _ in self.stacked()}
+        return [
+            name
+            for name, _ in (*self.module.named_parameters(), *self.module.named_buffers())
+            if name not in stacked
+        ]
+
+
+def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[ExpertLayer, ...]:
+    """Return the MoE layers of a transformers model in order.
+
+    Raises:
+        ValueError: If there are none and `may_have_none` is False, or experts are not stacked along dimension 0.
+    """
+    layers = []
+    for name, module in model.named_modules():
+        if not hasattr(module, "_is_expert_parallel") or not hasattr(module, "num_experts"):
+            continue
+        layer = ExpertLayer(layer_index(name), name, module)
+        wrong = [
+            f"{attribute} {tuple(parameter.shape)}"
+            for attribute, parameter in layer.stacked()
+            if parameter.shape[0] != module.num_experts
+        ]
+        if wrong or not list(layer.stacked()):
+            raise ValueError(
+                f"{name}: expected {module.num_experts} experts in the first dimension, got {wrong}"
+            )
+        layers.append(layer)
+    if not layers and not may_have_none:
+        raise ValueError(
+            f"{type(model).__name__} has no experts module that dispatches through transformers' experts interface"
+        )
+    return tuple(layers)
+
+
+def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLayer, ...]:
+    """Return the MoE layers of a model, or of a pipeline stage if `part` is set, checking that they can be sharded.
+
+    Raises:
+        ValueError: If `expert_layers` fails, or experts have state besides their projections, which is not sharded.
+    """
+    layers = expert_layers(model, may_have_none=part)
+    for layer in layers:
+        check_not_adapted(model.get_submodule(layer.name.rpartition(".")[0]), layer.name)
+        if others := layer.others():
+            raise ValueError(
+                f"the experts of {type(model).__name__} cannot be sharded over clusters: besides their projections "
+                f"they have {', '.join(others)}. Use another model family."
+            )
+    return layers
+
+
+def is_router(name: str, layers: Iterable[ExpertLayer]) -> bool:
+    """Return whether a module or parameter belongs to the router of one of `layers`."""
+    blocks = (layer.name.rpartition(".")[0] for layer in layers)
+    return not {"gate", "router"}.isdisjoint(name.split(".")) and any(
+        name.startswith(f"{block}.") for block in blocks
+    )
+
+
+def top_k_of(configuration: Any) -> int | None:
+    """Return the number of experts per token in a transformers configuration, or None if it is not specified."""
+    text = configuration.get_text_config(decoder=True)
+    return next((k for field in TOP_K if (k := getattr(text, field, None))), None)
+
+
+def layer_index(name: str) -> int:
+    """Return the decoder layer index in a dotted module or parameter name, or raise `ValueError` if it has none."""
+    numbers = [int(part) for part in name.split(".") if part.isdigit()]
+    if not numbers:
+        raise ValueError(f"{name}: cannot tell which decoder layer these experts belong to")
+    return numbers[-1]
