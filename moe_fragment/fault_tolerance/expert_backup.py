@@ -30,7 +30,7 @@ from moe_fragment.checkpoint.retention import keep_only, promote_checkpoint
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
-from moe_fragment.models.fragment import layer_index
+from moe_fragment.models.moe_layers import layer_index
 from moe_fragment.run_directory import checkpoint_path, partial_path, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import is_expert

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.experts.token_dropping import BINS, EDGES, TokenDropper
 from moe_fragment.fabric import Fabric, VoteResult
-from moe_fragment.models.fragment import Fragmented
+from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.settings.sections import ExpertsConfig
 from moe_fragment.topology import Topology
 

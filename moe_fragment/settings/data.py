@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import BaseModel, Field, field_validator, model_validator
 
 from moe_fragment.schema import ConfigError, Count, FieldError, Section
 
@@ -198,3 +198,10 @@ class DataConfig(Section):
             return path
         candidates = (str(Path(folder, path)) for folder in (self.data_dir, glob.escape(self.data_dir)))
         return next(filter(path_exists, candidates), path)
+
+
+class DomainRecord(BaseModel):
+    """The fingerprint and sequence count of a dataset, which clusters share with each other."""
+
+    fingerprint: str
+    sequences: int

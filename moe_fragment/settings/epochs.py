@@ -16,16 +16,10 @@ from typing import Any
 from pydantic import BaseModel
 
 from moe_fragment.schema import ConfigError, load_yaml
+from moe_fragment.settings.data import DomainRecord
 from moe_fragment.settings.recipe import Recipe
 
 _RECORD = "data.json"
-
-
-class DomainRecord(BaseModel):
-    """The fingerprint and sequence count of a dataset, which clusters share with each other."""
-
-    fingerprint: str
-    sequences: int
 
 
 class DataRecord(BaseModel):

@@ -18,9 +18,9 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.models.packing import isolates_examples
 from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import DomainRecord
 from moe_fragment.settings.epochs import (
     DataRecord,
-    DomainRecord,
     file_bytes,
     sampling_rates,
     step_settings,

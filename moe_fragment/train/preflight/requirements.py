@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from moe_fragment.planning.cost_model.layout import cluster_partition, stages
 from moe_fragment.planning.cost_model.memory import memory
 from moe_fragment.planning.cost_model.model_state import MASTER_BYTES, moments_bytes
 from moe_fragment.planning.cost_model.outer_state import outer_state
 from moe_fragment.planning.cost_model.parameters import count, count_synced, count_trainable
 from moe_fragment.planning.fleet import Site
-from moe_fragment.planning.layout import cluster_partition, stages
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.dry_run import candidate_of
 from moe_fragment.train.preflight.planner_inputs import job_of
