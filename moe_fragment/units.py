@@ -68,13 +68,7 @@ _KINDS: dict[_Dimension, str] = {
     _KM: _DISTANCE,
     _FRACTION_OF_ONE: _FRACTION,
 }
-_EXAMPLES = {
-    _SIZE: "512 MiB",
-    _RATE: "5 Gbit/s",
-    _DURATION: "30 ms",
-    _DISTANCE: "80 km",
-    _FRACTION: "0.1 %",
-}
+_EXAMPLES = {_SIZE: "512 MiB", _RATE: "5 Gbit/s", _DURATION: "30 ms", _DISTANCE: "80 km", _FRACTION: "0.1 %"}
 
 _QUANTITY = re.compile(
     r"\s*(?P<number>[+-]?(?:(?:\d[\d_]*(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|nan|inf(?:inity)?))"

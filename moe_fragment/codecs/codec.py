@@ -65,12 +65,12 @@ class Codec(CodecConfig):
         check_finite(flat, "cannot encode a vector that contains NaN or infinity", NonFiniteError)
         gradient = None if gradient is None else to_device(gradient, flat.device)
         if self.sparsifier is None:
-            payload = self._empty(self.values.payload_bytes(len(flat)), flat.device)
+            payload = flat.new_empty(self.values.payload_bytes(len(flat)), dtype=torch.uint8)
             self.values.encode_weighted(gradient, flat, payload, self.scratch, seed)
             return payload
         coordinates, index = self.sparsifier.select(flat, self.scratch)
         split = self.values.payload_bytes(len(coordinates))
-        payload = self._empty(split + len(index), flat.device)
+        payload = flat.new_empty(split + len(index), dtype=torch.uint8)
         gradient = None if gradient is None else gradient.index_select(0, coordinates)
         self.values.encode_weighted(
             gradient, flat.index_select(0, coordinates), payload[:split], self.scratch, seed
@@ -80,11 +80,7 @@ class Codec(CodecConfig):
 
     @torch.no_grad()
     def decode(self, payload: torch.Tensor, size: int) -> torch.Tensor:
-        """Decompress `payload` into fp32 [size] on the same device. Values that a sparsifier dropped are zero.
-
-        Raises:
-            ValueError: the payload is not a valid encoding of `size` elements.
-        """
+        """Decode `payload` to fp32 [size] on its device, with zeros for dropped values. Raise ValueError if corrupt."""
         payload = _bytes(payload)
         if self.sparsifier is None:
             out = torch.empty(size, dtype=torch.float32, device=payload.device)
@@ -160,10 +156,6 @@ class Codec(CodecConfig):
         values = torch.empty(len(coordinates), dtype=torch.float32, device=payload.device)
         self._decode_values(payload[: len(payload) - index_bytes], values)
         return coordinates, values
-
-    @staticmethod
-    def _empty(size: int, device: torch.device) -> torch.Tensor:
-        return torch.empty(size, dtype=torch.uint8, device=device)
 
     lender = Alias("accelerator")
 

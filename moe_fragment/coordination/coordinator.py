@@ -91,7 +91,7 @@ class Coordinator:
         )
         self._thread.start()
         if office is not None:
-            threading.Thread(target=self._accept_loop, args=(office,), name="calls", daemon=True).start()
+            threading.Thread(target=self._accept_loop, args=(office,), name="accept", daemon=True).start()
 
     @property
     def addresses(self) -> frozenset[str]:

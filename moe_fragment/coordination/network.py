@@ -13,11 +13,7 @@ from moe_fragment.topology import Cluster
 
 
 def address_in(cluster: Cluster, field: Literal["inner_network", "outer_network"]) -> str:
-    """Return this machine's address in the subnet or interface that the cluster's `field` names, or "" if unset.
-
-    Raises:
-        ConfigError: this machine has no such address.
-    """
+    """Return the local address in the cluster's network `field` ("" if unset). Raise ConfigError if there is none."""
     network: str | None = getattr(cluster, field)
     if network is None:
         return ""

@@ -53,11 +53,7 @@ def fleet_secret() -> str:
 
 
 def handshake(secret: str, *, connecting: bool) -> Handshake:
-    """Yield the steps of the challenge-response handshake, as the client if `connecting`, else as the server.
-
-    Raises:
-        AuthenticationError: the peer uses a different protocol or secret.
-    """
+    """Yield the handshake steps, as the client if `connecting`. Raise AuthenticationError if the peer fails them."""
     challenge = os.urandom(_CHALLENGE_BYTES)
     if connecting:
         yield _GREETING + challenge

@@ -1,7 +1,8 @@
 """Counts the bytes transferred between clusters, by peer and channel.
 
 Payload (tokens, expert ids, routing weights, gradients) is counted separately from framing, so that it can be
-compared exactly with the predicted traffic. TCP/IP overhead is not counted.
+compared exactly with the predicted traffic. TCP/IP overhead is not counted. The channels are `dispatch` and `combine` (both
+including the backward pass), `trunk`, `control` (votes and membership) and `heal` (recovery and backups).
 """
 
 from __future__ import annotations
@@ -10,9 +11,6 @@ import threading
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
-
-CHANNELS = ("dispatch", "combine", "trunk", "control", "heal")
-"""Traffic categories. `dispatch` and `combine` include the backward pass; `control` covers votes and membership."""
 
 
 @dataclass

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -163,24 +164,13 @@ def _join(
     if config.emulate:
         key = membership.client.fleet
         emulators = [LinkEmulator(topology, index, key=key, seed=config.seed, side=at > 0) for at in (0, 1)]
-    rails = [
-        Rail(
-            names=topology.names,
-            meter=fabric.meter,
-            timeout_s=timeout_s,
-            patience_s=patience_s,
-            emulator=emulator,
-            activity=fabric.activity,
-        )
-        # Transfers on the side rail can span several steps, so they get the longer join timeout.
-        for emulator, timeout_s, patience_s in zip(
-            emulators,
-            (config.exchange_timeout_s, config.join_timeout_s),
-            (config.quorum_timeout_s, config.join_timeout_s),
-            strict=True,
-        )
-    ]
-    fabric.attach(rails[0], membership, keep=tuple(emulators), side=rails[1] if side else None)
+    make_rail = partial(Rail, names=topology.names, meter=fabric.meter, activity=fabric.activity)
+    main_rail = make_rail(
+        timeout_s=config.exchange_timeout_s, patience_s=config.quorum_timeout_s, emulator=emulators[0]
+    )
+    # Transfers on the side rail can span several steps, so they get the longer join timeout.
+    side_rail = make_rail(timeout_s=config.join_timeout_s, emulator=emulators[1]) if side else None
+    fabric.attach(main_rail, membership, keep=tuple(emulators), side=side_rail)
 
 
 def _streams(topology: Topology, config: FabricConfig, cluster: str) -> list[int]:

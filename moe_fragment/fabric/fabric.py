@@ -103,11 +103,7 @@ class Fabric(CommitVoter):
         self._routes.rail = rail
 
     def open_route(
-        self,
-        rows: torch.Tensor | HostCopy,
-        sent_C: list[int],
-        channel: str = "dispatch",
-        where: str = "",
+        self, rows: torch.Tensor | HostCopy, sent_C: list[int], channel: str = "dispatch", where: str = ""
     ) -> Transfer[tuple[Route, torch.Tensor]]:
         """Start an all-to-all of `rows`: uint8 [sum(sent_C), b], grouped by destination cluster.
 

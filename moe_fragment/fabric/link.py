@@ -123,7 +123,7 @@ class Link:
             poll.register(stream.connection, select.POLLRDHUP)
         return not poll.poll(0)
 
-    def check(self) -> None:
+    def check_reachable(self) -> None:
         """Raise LinkError if the peer's host has stopped acknowledging TCP packets."""
         if any(is_unreachable(stream.connection, self._heartbeat_s) for stream in self._streams):
             reason = f"cluster {self.name} cannot be reached: its host does not answer"
@@ -270,7 +270,7 @@ def move(
         if time.monotonic() - checked_at_s >= _CHECK_INTERVAL_S:
             checked_at_s = time.monotonic()
             for link in (unsent | awaited) - {waiting[fd] for fd, _ in ready}:
-                link.check()
+                link.check_reachable()
         if not ready and activity.remaining_s(moved_at_s, timeout_s) <= 0:
             names = " and ".join(sorted({link.name for link in awaited or unsent}))
             raise LinkError(f"cluster {names} {'sent' if awaited else 'read'} nothing for {timeout_s:g} s")

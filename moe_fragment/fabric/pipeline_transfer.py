@@ -68,13 +68,8 @@ class _PipelineTransfer(ABC):
         gateways, rank = self._fabric.gateways, self._fabric.local_rank
         ranks = dict(enumerate(pairwise([0, *accumulate(self._rows_MR[index])])))
         total = sum(self._rows_MR[index])
-        rails = dict(
-            zip(
-                gateways,
-                pairwise(total * key // len(gateways) for key in range(len(gateways) + 1)),
-                strict=True,
-            )
-        )
+        bounds = (total * rail // len(gateways) for rail in range(len(gateways) + 1))
+        rails = dict(zip(gateways, pairwise(bounds), strict=True))
         return _overlaps(ranks[rank], rails), _overlaps(rails.get(rank, (0, 0)), ranks)
 
     def _redistribute(self, rows: torch.Tensor, to: dict[int, int], source: dict[int, int]) -> torch.Tensor:

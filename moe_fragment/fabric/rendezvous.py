@@ -315,8 +315,7 @@ class RendezvousClient(ClusterGroup):
 
         Args:
             key: a unique name for this exchange.
-            kept: keep the result, so that late or restarted clusters receive the original values, including their
-                own.
+            kept: keep the result, so that late or restarted clusters receive the values originally submitted.
             among: the clusters whose ranks all call this, in the order of the result. Defaults to the quorum.
 
         Raises:

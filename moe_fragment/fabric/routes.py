@@ -105,7 +105,7 @@ class RouteTable:
         if self.rail is not None:
             send_C = group_by_cluster(members, route.lane_sent_LC, self._clusters)
             posted = self._post(route, "dispatch", send_C, channel)
-        yield self._sender(route, posted)
+        yield None if posted is None else partial(self._send, route, posted)
         arrived = None if posted is None else self._arrived(route, posted, row_bytes, opening=opening)
         if opening:
             self._announce(route, ok=arrived is not None)
@@ -133,19 +133,12 @@ class RouteTable:
             self._on_failure(route.with_label(error))
             return None
 
-    def _sender(self, route: Route, posted: PostedExchange | None) -> Callable[[], None] | None:
-        if posted is None:
-            return None
+    def _send(self, route: Route, posted: PostedExchange) -> None:
         assert self.rail is not None
-        send_all = partial(self.rail.send, posted)
-
-        def send() -> None:
-            try:
-                send_all()
-            except ExchangeError as error:
-                self._on_failure(route.with_label(error))
-
-        return send
+        try:
+            self.rail.send(posted)
+        except ExchangeError as error:
+            self._on_failure(route.with_label(error))
 
     def _collect(
         self, route: Route, posted: PostedExchange, expect_C: list[int] | None
@@ -204,7 +197,7 @@ class RouteTable:
         if self.rail is not None and not route.failed:
             send_C = [part.reshape(-1) for part in torch.split(join(members), route.gateway_arrived_C)]
             posted = self._post(route, "combine", send_C, channel)
-        yield self._sender(route, posted)
+        yield None if posted is None else partial(self._send, route, posted)
         answers: list[torch.Tensor] | None = None
         if posted is not None:
             totals = [sum(column) for column in zip(*route.lane_sent_LC, strict=True)]

@@ -71,11 +71,5 @@ class Threshold(Sparsifier, ThresholdOptions):
             return self.absolute
         largest_B1 = absmax(magnitude_BW)  # normalize so that squares cannot overflow
         torch.mul(magnitude_BW, inverse(largest_B1), out=work_BW)
-        return (
-            work_BW.square_()
-            .mean(1, keepdim=True)
-            .sqrt_()
-            .mul_(self.rms)
-            .mul_(largest_B1)
-            .clamp_(min=_SMALLEST)
-        )
+        rms_B1 = work_BW.square_().mean(1, keepdim=True).sqrt_()
+        return rms_B1.mul_(self.rms).mul_(largest_B1).clamp_(min=_SMALLEST)

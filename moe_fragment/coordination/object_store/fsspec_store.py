@@ -11,11 +11,7 @@ from moe_fragment.coordination.object_store.store import StoreError
 
 
 class FsspecStore:
-    """A `Store` at an fsspec URL, configured through fsspec's own settings.
-
-    Raises:
-        StoreError: fsspec does not support the URL, or its file system lacks atomic create-if-absent.
-    """
+    """A `Store` at an fsspec URL. Raises StoreError if the URL is unsupported or lacks atomic create-if-absent."""
 
     def __init__(self, address: str) -> None:
         import fsspec
