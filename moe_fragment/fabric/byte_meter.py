@@ -1,8 +1,8 @@
 """Counts the bytes transferred between clusters, by peer and channel.
 
 Payload (tokens, expert ids, routing weights, gradients) is counted separately from framing, so that it can be
-compared exactly with the predicted traffic. TCP/IP overhead is not counted. The channels are `dispatch` and `combine` (both
-including the backward pass), `trunk`, `control` (votes and membership) and `heal` (recovery and backups).
+compared exactly with the predicted traffic. TCP/IP overhead is not counted. The channels are `dispatch` and `combine`
+(both including the backward pass), `trunk`, `control` (votes and membership) and `heal` (recovery and backups).
 """
 
 from __future__ import annotations
