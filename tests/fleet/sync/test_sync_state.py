@@ -12,7 +12,7 @@ import torch
 from moe_fragment.checkpoint.format import CheckpointError
 from moe_fragment.export import open_checkpoints, whole_state
 from moe_fragment.observe import RunLog
-from moe_fragment.run_directory import is_merged
+from moe_fragment.run_directory import is_final_checkpoint
 from tests.fleet.harness import Fleets
 from tests.fleet.recovery.test_resume import assert_same_bits, cut, worst
 from tests.fleet.training import Scenario, train_on_links
@@ -191,7 +191,7 @@ def test_copies_that_were_refused_are_not_exported(fleets: Fleets, tmp_path: Pat
     fleets(2, 1).run(train, recipe)
     events = RunLog(tmp_path / "apart").events
     assert "sync_refused" in set(events["kind"])
-    with pytest.raises(CheckpointError, match="too far apart to be merged"):
+    with pytest.raises(CheckpointError, match="diverged too far to be averaged"):
         whole_state(open_checkpoints(tmp_path / "apart"))
     near = {**recipe, "sync": {"strategy": "teleport", "every": 3}, "train": {**recipe["train"], "steps": 6}}
     fleets(2, 1).run(train, near)
@@ -209,9 +209,9 @@ def test_a_last_merge_that_failed_is_made_up_for(fleets: Fleets, tmp_path: Path)
     assert all(
         "the final outer step failed 4 times" in said for said in fleets(2, 1).run(train_unmerged, recipe)[0]
     )
-    assert not is_merged(tmp_path / "unmerged" / "ada", 5)
+    assert not is_final_checkpoint(tmp_path / "unmerged" / "ada", 5)
     fleets(2, 1).run(train, recipe)
-    assert is_merged(tmp_path / "unmerged" / "ada", 5)
+    assert is_final_checkpoint(tmp_path / "unmerged" / "ada", 5)
     state = state_of(tmp_path, recipe, 5)
     assert torch.equal(state["ada weight model.norm.weight"], state["bob weight model.norm.weight"])
 
