@@ -12,12 +12,13 @@ INSTALLER ?= uv
 PIECES ?= $(shell $(PYTHON) -m tests.pieces)
 # Further arguments for pytest.
 ARGS ?=
+DOCS_PORT ?= 8000
 
 READY := $(VENV)/.ready
 WHOLE := $(VENV)/.ready-dev
 REFERENCE := $(VENV)/.ready-reference
 CONSTRAINTS := $(addprefix -c ,$(LOCKED))
-# Compiling everything that is installed takes longer than the demo; what is imported compiles itself.
+# Byte-compiling all packages takes longer than the demo; Python compiles modules on first import.
 PIP := DS_BUILD_OPS=0 $(VENV)/bin/python -m pip install --quiet --no-compile $(CONSTRAINTS)
 UV := index=$${PIP_INDEX_URL:-$$($(VENV)/bin/python -m pip config get global.index-url 2>/dev/null)}; \
 	DS_BUILD_OPS=0 $(VENV)/bin/uv pip install --quiet --python $(VENV)/bin/python $(CONSTRAINTS) \
@@ -26,15 +27,16 @@ INSTALL := $(if $(filter uv,$(INSTALLER)),$(UV),$(PIP))
 # Fleets spend much of their time waiting, so two workers keep two cores busy. tests/conftest.py groups the tests.
 PYTEST := $(VENV)/bin/python -m pytest --dist loadgroup --no-loadscope-reorder --durations=20
 WORKERS ?= 2
-# What a killed pip had copied but not finished would count as installed, without its commands.
+BUILD_DOCS := zensical build --clean --strict
+# An interrupted pip leaves packages that count as installed but lack their commands.
 FORGET_UNFINISHED := @for each in $(VENV)/lib/python3*/site-packages/*.dist-info; do \
 	[ -e "$$each/INSTALLER" ] || rm -rf "$$each"; done
 # Tests and the launcher look for commands of the environment on PATH.
 export PATH := $(abspath $(VENV))/bin:$(PATH)
-# Containers like to set it. Every process would compile the package again.
+# Containers often set this variable, which makes every process recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo notebooks test test-all check pytest format lock clean
+.PHONY: help setup demo notebooks docs docs-serve test test-all check pytest format lock clean
 .DEFAULT_GOAL := help
 
 help:
@@ -43,8 +45,10 @@ help:
 	@echo "make test-all   run the checks and every test; PIECES='...' selects from: $(PIECES)"
 	@echo "make setup      create $(VENV) with everything that development needs in it"
 	@echo "make notebooks  set up, then open JupyterLab on the notebooks"
-	@echo "make check      ruff, mypy, import-linter, codespell"
-	@echo "make format     let ruff rewrite what it can"
+	@echo "make check      ruff, mypy, import-linter, codespell, and a strict build of the manual"
+	@echo "make docs       regenerate the reference pages and build the manual into site/"
+	@echo "make docs-serve build the manual and serve it, with search, on localhost:$(DOCS_PORT)"
+	@echo "make format     apply ruff's fixes and formatting"
 	@echo "make lock       move constraints.txt to the newest versions that pyproject.toml allows; then run the tests"
 	@echo "make clean      remove $(VENV) and the caches"
 
@@ -70,9 +74,9 @@ $(REFERENCE): $(WHOLE)
 	$(PIP) 'lm-eval==0.4.13'
 	touch $@
 
-# It ends with make, even with one that was killed: who starts it anew finds nobody at work there.
+# The demo exits with make, even if make is killed, so that it cannot block the next run.
 demo: $(READY)
-	moe-fragment demo --end-with $$PPID
+	moe-fragment demo --parent-pid $$PPID
 
 notebooks: $(WHOLE)
 	cd notebooks && jupyter lab $(if $(filter 0,$(shell id -u)),--allow-root) 1-first-training.ipynb
@@ -109,6 +113,15 @@ check: $(WHOLE)
 	mypy
 	lint-imports
 	codespell
+	$(BUILD_DOCS)
+
+docs: $(WHOLE)
+	python -m docs.generate
+	$(BUILD_DOCS)
+
+# Browsers do not run the search worker on file:// pages.
+docs-serve: docs
+	python -m http.server --bind 127.0.0.1 --directory site $(DOCS_PORT)
 
 pytest: piece-default
 
@@ -116,7 +129,7 @@ format: $(WHOLE)
 	ruff check --fix .
 	ruff format .
 
-# torch and what it brings are left out: they differ between its builds, and TORCH above says which one.
+# torch and its GPU libraries are not pinned, because they depend on the build that TORCH selects.
 lock: $(WHOLE)
 	echo '$(TORCH)' | uv pip compile pyproject.toml --quiet --upgrade --universal --python-version 3.11 --all-extras \
 		--constraints - --no-emit-index-url --no-annotate --no-header | \
@@ -124,4 +137,4 @@ lock: $(WHOLE)
 	mv constraints.new constraints.txt
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) build dist site .cache *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis

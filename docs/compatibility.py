@@ -1,12 +1,8 @@
-"""Generate the table of compatible options by validating a recipe for every pair of options.
-
-`page()` returns Markdown; `python docs/compatibility.py` prints it.
-"""
+"""Generate the table of compatible options by validating a recipe for every pair of options."""
 
 from __future__ import annotations
 
 import copy
-import sys
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
@@ -102,7 +98,3 @@ def page() -> str:
         in_script = "no" if prerequisites(option, script=True) is None else "yes"
         rows.append(f"| {option} | `{override}` | {needs} | {', '.join(conflicts(option))} | {in_script} |\n")
     return HEAD + "".join(rows)
-
-
-if __name__ == "__main__":
-    sys.stdout.write(page())

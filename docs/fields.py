@@ -1,15 +1,10 @@
-"""Generate the recipe reference from the settings classes.
-
-`page()` returns Markdown; `python docs/fields.py` writes it to docs/recipe-fields.md.
-"""
+"""Generate the recipe reference from the settings classes."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-import sys
 from itertools import pairwise
-from pathlib import Path
 from typing import Any, get_args, get_origin
 
 import yaml
@@ -23,7 +18,6 @@ from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.units import exact_duration
 
-PAGE = Path(__file__).with_name("recipe-fields.md")
 HEAD = """# Recipe reference
 
 Every field with its default. Durations and sizes need a unit (`60 s`, `16 MiB`). Old names remain valid as aliases, but
@@ -134,8 +128,3 @@ def _docs(section: type[BaseModel]) -> dict[str, str]:
         and isinstance(text, ast.Expr)
         and isinstance(text.value, ast.Constant)
     }
-
-
-if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
-    sys.stdout.write(f"wrote {PAGE}\n")

@@ -1,0 +1,37 @@
+"""Generate the API pages. mkdocstrings expands their `:::` lines when the site is built."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import moe_fragment
+
+PACKAGE = Path(moe_fragment.__file__).parent
+_FIRST = ("FleetManager", "Step", "Callback", "Evaluator", "FleetTrainerMixin")
+_HINT = "`make docs` renders the entries below from their docstrings."
+
+
+def top_level_page() -> str:
+    """Return the reference of all top-level names, starting with the training API."""
+    entries = [f"::: moe_fragment.{name}\n" for name in dict.fromkeys([*_FIRST, *moe_fragment.__all__])]
+    return "\n".join([f"# Python API\n\nImport these names from `moe_fragment`. {_HINT}\n", *entries])
+
+
+def cost_model_page() -> str:
+    """Return the reference of every module of the planner's cost model."""
+    modules = sorted((PACKAGE / "planning" / "cost_model").glob("[!_]*.py"))
+    entries = [f"::: moe_fragment.planning.cost_model.{module.stem}\n" for module in modules]
+    head = f"# Cost model API\n\nThese are the formulas in `moe_fragment.planning.cost_model`. {_HINT}\n"
+    return "\n".join([head, *entries])
+
+
+def exports_page() -> str:
+    """Return the `__all__` of every package. The source is parsed, because importing it would load torch."""
+    sections = ["# Names by package\n"]
+    for package in sorted(path.parent for path in PACKAGE.rglob("__init__.py")):
+        for node in ast.parse((package / "__init__.py").read_text(encoding="utf-8")).body:
+            if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
+                names = ", ".join(f"`{name}`" for name in ast.literal_eval(node.value))
+                sections.append(f"## `{'.'.join(package.relative_to(PACKAGE.parent).parts)}`\n\n{names}\n")
+    return "\n".join(sections)
