@@ -9,6 +9,16 @@ import moe_fragment
 
 PACKAGE = Path(moe_fragment.__file__).parent
 _FIRST = ("FleetManager", "Step", "Callback", "Evaluator", "FleetTrainerMixin")
+_PLANNER_MODULES = (
+    "sites",
+    "layout",
+    "search.loss_penalty",
+    "simulator.sync",
+    "simulator.delayed_wgrad",
+    "simulator.forward_backward_overlap",
+    "simulator.overlapped_reduce",
+)
+"""Modules outside `cost_model` whose docstrings also document formulas."""
 _HINT = "`make docs` renders the entries below from their docstrings."
 
 
@@ -21,8 +31,9 @@ def top_level_page() -> str:
 def cost_model_page() -> str:
     """Return the reference of every module of the planner's cost model."""
     modules = sorted((PACKAGE / "planning" / "cost_model").glob("[!_]*.py"))
-    entries = [f"::: moe_fragment.planning.cost_model.{module.stem}\n" for module in modules]
-    head = f"# Cost model API\n\nThese are the formulas in `moe_fragment.planning.cost_model`. {_HINT}\n"
+    names = [*(f"cost_model.{module.stem}" for module in modules), *_PLANNER_MODULES]
+    entries = [f"::: moe_fragment.planning.{name}\n    options: {{show_source: true}}\n" for name in names]
+    head = f"# Cost model API\n\nThese are the formulas and constants of `moe_fragment.planning`. {_HINT}\n"
     return "\n".join([head, *entries])
 
 

@@ -1,4 +1,4 @@
-"""CONTRIBUTING.md shows the layers that import-linter holds."""
+"""The tree in CONTRIBUTING.md agrees with the import contract."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 
 
-def test_the_layers_are_those_of_the_contract() -> None:
+def test_tree_lists_the_layers_in_order() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    held = [re.findall(r"\w+", layer) for layer in contracts[0]["layers"]]
-    table = (ROOT / "CONTRIBUTING.md").read_text().split("## Layers")[1].split("\n### ")[0]
-    rows = re.findall(r"^\| (`.*?) \|", table, flags=re.MULTILINE)
-    assert [re.findall(r"\w+", row) for row in rows] == held
+    layers = re.findall(r"\w+", " ".join(contracts[0]["layers"]))
+    tree = (ROOT / "CONTRIBUTING.md").read_text().split("## Layout")[1].split("\n## ")[0]
+    assert re.findall(r"^  (\w+)", tree, flags=re.MULTILINE) == layers
