@@ -11,7 +11,6 @@ PACKAGE = Path(moe_fragment.__file__).parent
 _FIRST = ("FleetManager", "Step", "Callback", "Evaluator", "FleetTrainerMixin")
 _PLANNER_MODULES = (
     "sites",
-    "layout",
     "search.loss_penalty",
     "simulator.sync",
     "simulator.delayed_wgrad",
@@ -38,9 +37,9 @@ def cost_model_page() -> str:
 
 
 def exports_page() -> str:
-    """Return the `__all__` of every package. The source is parsed, because importing it would load torch."""
+    """Return the `__all__` of every subpackage. The source is parsed, because importing it would load torch."""
     sections = ["# Names by package\n"]
-    for package in sorted(path.parent for path in PACKAGE.rglob("__init__.py")):
+    for package in sorted(path.parent for path in PACKAGE.glob("*/**/__init__.py")):
         for node in ast.parse((package / "__init__.py").read_text(encoding="utf-8")).body:
             if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
                 names = ", ".join(f"`{name}`" for name in ast.literal_eval(node.value))
