@@ -10,6 +10,7 @@ exclude_docs: |
 theme:
   font: false # web fonts would need the internet
   features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
+extra_css: [style.css]
 
 validation:
   links: {not_found: warn, anchors: warn}
@@ -28,7 +29,7 @@ plugins:
           paths: [.]
           options:
             allow_inspection: false # reads the source without importing torch
-            docstring_options: {warn_missing_types: false}
+            docstring_options: {warn_missing_types: false, warn_unknown_params: false}
             docstring_section_style: list
             filters: ["!^_"]
             members_order: source

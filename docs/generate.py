@@ -1,6 +1,6 @@
 """Write the reference pages in docs/reference/generated: `python -m docs.generate`.
 
-The pages are committed, so that they can be read in the repository. The table of model families takes minutes to
+The pages are committed, so that they can be read in the repository. The table of model families is slow to
 compute, and is only rewritten with `--families`.
 """
 
