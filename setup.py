@@ -1,7 +1,7 @@
-"""Puts recipes, DeepSpeed configurations and notebooks into wheels, as `moe_fragment/shipped`.
+"""Adds recipes, DeepSpeed configurations and notebooks to wheels as `moe_fragment/shipped`.
 
-They stay where people look for them in a checkout, and an editable installation finds them there. Everything else about
-the package is in pyproject.toml.
+An editable installation reads these files from the top of the checkout. All other packaging settings are in
+pyproject.toml.
 """
 
 from pathlib import Path
@@ -21,12 +21,12 @@ SHIPPED = (
 
 
 def shipped() -> list[Path]:
-    """The files, as paths in the checkout."""
+    """List the data files to ship, as paths in the checkout."""
     return sorted(path for pattern in SHIPPED for path in Path().glob(pattern) if path.is_file())
 
 
 class BuildWithShipped(build_py):
-    """Copies them beside the modules that it builds."""
+    """A `build_py` command that also copies the data files into the built package."""
 
     def run(self) -> None:
         super().run()
@@ -38,7 +38,7 @@ class BuildWithShipped(build_py):
             self.copy_file(str(path), str(target))
 
     def get_source_files(self) -> list[str]:
-        """What a source distribution has to have."""
+        """List the files for a source distribution, including the data files."""
         return [*super().get_source_files(), *map(str, shipped())]
 
 

@@ -1,5 +1,4 @@
-"""Side by side with peers; never part of the test run. `docs/experiments/benchmarks.md` has the tables.
+"""Benchmarks against other libraries. They are not part of the test suite.
 
-Each is run from the repository root: `python -m benchmarks.train.throughput --help`, and likewise `expert_path`,
-`codecs` and `strategies`.
+Run each from the repository root, for example `python -m benchmarks.train.throughput --help`.
 """

@@ -1,7 +1,8 @@
-"""Whether recipes that use no new option still train to the same bits as at an earlier commit.
+"""Check that existing recipes train bit-identically to an earlier commit.
 
-That commit is unpacked beside this checkout. Both launch its recipes for a few steps, with the packages that are
-installed now, and every loss and every tensor of the last checkpoints is compared. Needs the history of a git checkout.
+The commit is unpacked into a separate directory. Both versions run its recipes for a few steps with the
+installed dependencies, and every loss and final checkpoint tensor is compared. Requires a git checkout with
+history.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ CASES = {
     "pipelines, recomputed": ("pipeline", "data.sequence_length=32"),
     "experts spread over ranks": ("expert-parallel", "data.sequence_length=32"),
 }
-"""A shipped recipe, and what is set in it."""
+"""Maps a label to a shipped recipe and its overrides."""
 SHORT = (f"train.steps={STEPS}", "train.warmup_steps=2", "fabric.emulate=false", "data.eval_sequences=8")
 
 
 def trained(source: Path, recipe: Path, settings: list[str], out: Path) -> dict[str, torch.Tensor]:
-    """The losses and the last checkpoints of a launch by the package in `source`."""
+    """Train with the package in `source`, and return the losses and the final checkpoints."""
     command = [sys.executable, "-m", "moe_fragment.cli", "launch", recipe, "--quiet"]
     command += [*settings, *SHORT, f"out={out}", "name=run"]
     environment = {**os.environ, "PYTHONPATH": str(source), "DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
@@ -53,7 +54,7 @@ def trained(source: Path, recipe: Path, settings: list[str], out: Path) -> dict[
 
 
 def compared(before: Path, case: str, home: Path) -> dict[str, Any]:
-    """A row of the table."""
+    """Train one case with both versions and return its row of the table."""
     name, *settings = CASES[case]
     old, new = (
         trained(source, before / "recipes" / f"{name}.yaml", settings, Path(tempfile.mkdtemp(dir=home)))
@@ -65,7 +66,6 @@ def compared(before: Path, case: str, home: Path) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line("unchanged", __doc__)
     parser.add_argument("commit", help="to compare with")
     parser.add_argument("--only", default="", metavar="TEXT", help="cases with this in their name")

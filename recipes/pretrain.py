@@ -1,4 +1,4 @@
-"""The script the deepspeed launcher starts: `deepspeed recipes/pretrain.py --recipe recipes/demo.yaml`."""
+"""Entry point for the DeepSpeed launcher: `deepspeed recipes/pretrain.py --recipe recipes/demo.yaml`."""
 
 from moe_fragment.import_speedup import heavy_imports
 

@@ -77,7 +77,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Each test's time limit is for the machine as it is when the test begins."""
+    """Scale each test's timeout by the machine's load when the test starts."""
     asked_s = item.config.getoption("timeout")
     marker = item.get_closest_marker("timeout")
     limit_s = (
@@ -96,7 +96,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 @pytest.fixture(scope="session")
 def fleets() -> Iterator[Fleets]:
-    """`fleets(2, 1)`: a running fleet of a cluster of two ranks and one of one."""
+    """Provide running fleets: `fleets(2, 1)` has one cluster of two ranks and one of one rank."""
     running = Fleets()
     try:
         yield running
@@ -106,7 +106,7 @@ def fleets() -> Iterator[Fleets]:
 
 @pytest.fixture
 def warm_starts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever launches a test starts, at any remove, begin at once; see `tests.warm`."""
+    """Fork the test's subprocesses and their descendants from the `tests.warm` server, which skips imports."""
     for name, value in warm().items():
         monkeypatch.setenv(name, value)
 
@@ -133,11 +133,10 @@ def _select_piece(config: pytest.Config, items: list[pytest.Item]) -> None:
 
 
 def _share_out(items: list[pytest.Item]) -> None:
-    """Groups and order for two workers (`-n 2 --dist loadgroup --no-loadscope-reorder`).
+    """Group and order tests for two xdist workers (`-n 2 --dist loadgroup --no-loadscope-reorder`).
 
-    What tests share is started once. The fleets' tests are the longest group by far, so one worker begins with them and
-    the other with the modules that take longest, if their time limits are a guide; short ones are left for the end, at
-    which both arrive together.
+    Grouping starts each shared fixture only once. The fleet tests take longest and go first. The other groups
+    follow by descending timeout, so that both workers finish at about the same time.
     """
     groups = {item: _group(item) for item in items}
     limits: dict[str, float] = {}
@@ -149,12 +148,12 @@ def _share_out(items: list[pytest.Item]) -> None:
 
 
 def _group(item: pytest.Item) -> str:
-    """The session's fixture that a test shares with others, or else its module."""
+    """Return a test's xdist group: the session fixture that it shares, or else its module."""
     shared = [name for name in ("fleets", "lab") if name in getattr(item, "fixturenames", ())]
     return shared[0] if shared else item.nodeid.partition("::")[0]
 
 
 def _has_accelerator() -> bool:
-    import torch  # only where a test asks for one
+    import torch  # imported only if a GPU test was collected
 
     return torch.accelerator.is_available()

@@ -1,4 +1,4 @@
-"""What can become of a file that a fleet reads: `damage(path, how)` for every `how` in `DAMAGES`."""
+"""File corruption for tests: call `damage(path, how)` with any key of `DAMAGES`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _RAN = "something-ran"
 
 
 class _Trap:
-    """Unpickling it makes a file."""
+    """Creates a marker file when unpickled."""
 
     def __init__(self, mark: Path) -> None:
         self._mark = mark
@@ -23,7 +23,7 @@ class _Trap:
 
 
 def _huge(path: Path, data: bytes) -> bytes:
-    """The same format, with numbers that no memory has room for."""
+    """Return data in the same format that declares sizes too large to allocate."""
     if path.suffix == ".safetensors":
         return (2**62).to_bytes(8, "little") + data[8:]
     if path.suffix == ".npy":
@@ -36,7 +36,7 @@ DAMAGES = {
     "cut off": lambda path, data: data[: len(data) // 2],
     "empty": lambda path, data: b"",
     "noise": lambda path, data: random.Random(7).randbytes(len(data)),
-    "zeros": lambda path, data: bytes(len(data)),  # what a power cut leaves
+    "zeros": lambda path, data: bytes(len(data)),  # typical after a power failure
     "another shape": lambda path, data: b'{"version": 1, "step": [{}], "files": 3, "records": [0]}\n',
     "a list": lambda path, data: b"[[1], null]\n",
     "nested": lambda path, data: b"[" * 100_000 + b"\n",
@@ -47,7 +47,7 @@ DAMAGES = {
 
 
 def damage(path: Path, how: str) -> None:
-    """Do that to a file."""
+    """Corrupt a file in the way that `DAMAGES[how]` defines."""
     data, change = path.read_bytes(), DAMAGES[how]
     path.unlink()
     if change is None:
@@ -57,5 +57,5 @@ def damage(path: Path, how: str) -> None:
 
 
 def ran(home: Path) -> list[Path]:
-    """Where a pickle below `home` was opened."""
+    """Return the marker files under `home`, which show that a corrupt file was unpickled."""
     return list(home.rglob(_RAN))

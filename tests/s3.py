@@ -1,7 +1,7 @@
-"""A server that speaks S3, in this process and on loopback: moto's, with bad days on request.
+"""An in-process S3 server (moto) on loopback, with fault injection.
 
-It can refuse everything for a while, take its time for each request, and show new objects late, which S3 itself does
-not do but other stores do. `AWS_ENDPOINT_URL` leads every client of this process, and of those that it starts, to it.
+It can simulate outages, latency and the delayed visibility of eventually consistent stores.
+`AWS_ENDPOINT_URL` directs all clients in this process and its subprocesses to it.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ class S3:
         self._app: Callable[..., Any] = DomainDispatcherApplication(create_backend_app)
         self._written_s: dict[str, float] = {}
         self.refuses_until_s = 0.0
-        """On the monotonic clock."""
+        """The `time.monotonic()` value until which all requests are refused."""
         self.slow_s = 0.0
-        """That each request takes at least."""
+        """The minimum latency of a request."""
         self.late_s = 0.0
-        """After which an object that was written is seen."""
+        """The delay before a new object becomes visible."""
         self.refused = 0
-        """Requests that were."""
+        """The number of refused requests."""
         self.requests: Counter[str] = Counter()
-        """By kind, as a bill has them."""
+        """Request counts by billing category."""
         self.sent_bytes = self.received_bytes = 0
-        """Of objects."""
+        """The bytes of object data transferred."""
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
         self._server = make_server("127.0.0.1", 0, self, threaded=True, request_handler=MotoRequestHandler)
         self.url = f"http://127.0.0.1:{self._server.server_port}"
@@ -52,7 +52,7 @@ class S3:
         self._thread.start()
 
     def __call__(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-        """One request (WSGI)."""
+        """Handle one WSGI request."""
         time.sleep(self.slow_s)
         if time.monotonic() < self.refuses_until_s:
             self.refused += 1
@@ -88,7 +88,7 @@ class S3:
         return time.monotonic() - self._written_s.get(path, 0.0) < self.late_s
 
     def close(self) -> None:
-        """End it."""
+        """Stop the server."""
         self._server.shutdown()
         self._thread.join()
         self._server.server_close()
@@ -96,7 +96,7 @@ class S3:
 
 @contextmanager
 def s3(set_variable: Callable[[str, str], None]) -> Iterator[S3]:
-    """A server with a bucket; `set_variable` puts what clients need into the environment."""
+    """Run a server with one bucket, and configure clients through `set_variable(name, value)`."""
     import boto3
 
     server = S3()

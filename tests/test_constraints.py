@@ -1,4 +1,4 @@
-"""The versions that CI installs are ones that pyproject.toml allows, and there is one for everything it names."""
+"""constraints.txt pins every dependency to a version that pyproject.toml allows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from packaging.utils import canonicalize_name
 ROOT = Path(__file__).parents[1]
 
 
-def test_everything_is_locked_within_its_range() -> None:
+def test_every_dependency_is_pinned_within_its_range() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     named = [
         *project["dependencies"],
@@ -20,6 +20,6 @@ def test_everything_is_locked_within_its_range() -> None:
     lines = [Requirement(line) for line in (ROOT / "constraints.txt").read_text().splitlines()]
     locked = {canonicalize_name(line.name): next(iter(line.specifier)).version for line in lines}
     for requirement in map(Requirement, named):
-        if requirement.name in ("torch", "moe_fragment"):  # the Makefile says which torch
+        if requirement.name in ("torch", "moe_fragment"):  # the Makefile pins torch
             continue
         assert locked[canonicalize_name(requirement.name)] in requirement.specifier, requirement.name

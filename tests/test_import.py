@@ -1,4 +1,4 @@
-"""`import moe_fragment` is quick, starts nothing, and makes the package known to transformers whoever comes first."""
+"""`import moe_fragment` is fast, starts nothing, and registers with transformers in either import order."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def start(code: str) -> subprocess.Popen[str]:
 
 
 def outputs(codes: Sequence[str]) -> list[str]:
-    """What these programs print; they run side by side."""
+    """Run the programs concurrently and return their outputs."""
     found = []
     for process in [start(code) for code in codes]:
         out, err = process.communicate(timeout=patient(100))
@@ -82,21 +82,21 @@ def test_import_is_light() -> None:
 
 
 def test_reading_recipes_is_light() -> None:
-    """Links, placements and codecs are checked without what they are made of later."""
+    """Validating links, placements and codecs does not import their implementations."""
     recipes = str(Path(__file__).parent.parent / "recipes")
     assert outputs([RECIPE.format(heavy=(*HEAVY, "numpy", "yaml"), recipes=recipes)]) == ["True ['yaml']"]
 
 
-def test_what_watches_a_run_for_days_is_light() -> None:
+def test_long_running_supervisors_are_light() -> None:
     assert outputs([LAUNCH.format(heavy=(*HEAVY, "numpy", "pyarrow", "yaml"))]) == ["['yaml']"]
 
 
 @pytest.mark.timeout(120)
-def test_auto_classes_know_the_model_whichever_is_imported_first() -> None:
+def test_auto_classes_find_the_model_in_either_import_order() -> None:
     expected = "FragmentMoeConfig FragmentMoeForCausalLM FragmentMoeModel True"
     before = "import moe_fragment\n" + NAMES + KNOWN
     after = NAMES + "import moe_fragment\n" + KNOWN
-    # The Auto classes are imported on the way to this one, whose module ours needs.
+    # This import loads the Auto classes indirectly, while a module that the model needs is still loading.
     between = "import moe_fragment\nfrom transformers import Qwen3MoeForCausalLM\n" + NAMES + KNOWN
     assert outputs([before, after, between]) == [expected] * 3
 

@@ -1,4 +1,4 @@
-"""A wheel has everything that a user needs in an empty directory: run from one, with the checkout out of sight."""
+"""An installed wheel works from an empty directory without access to the checkout."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ print(moe_fragment.__file__, home())
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the wheel's files are, built as `pip install` builds it."""
+    """Build the wheel as `pip install` does, and return the directory of its files."""
     home = tmp_path_factory.mktemp("wheel")
     source = home / "source"  # setuptools leaves folders behind where it builds
     source.mkdir()
@@ -68,7 +68,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run(installed: Path, where: Path, *words: str) -> str:
-    """What a command of the installation prints."""
+    """Run a command from the installed wheel and return its output."""
     done = subprocess.run(
         [sys.executable, *words],
         capture_output=True,
@@ -80,7 +80,7 @@ def run(installed: Path, where: Path, *words: str) -> str:
     return done.stdout
 
 
-def test_it_has_what_checkouts_have(installed: Path, tmp_path: Path) -> None:
+def test_wheel_contains_the_shipped_files(installed: Path, tmp_path: Path) -> None:
     run(installed, tmp_path, "-m", "moe_fragment.cli", "init", "own")
     assert run(installed, tmp_path, "-c", SHIPPED).split() == [
         str(installed / "moe_fragment" / "__init__.py"),
@@ -107,7 +107,7 @@ print(written.shape[1] - len(tokenizer("The ").input_ids))
 
 
 @pytest.mark.timeout(300)
-def test_the_demo_is_trained_and_opens_in_plain_transformers(installed: Path, tmp_path: Path) -> None:
+def test_demo_trains_and_loads_in_plain_transformers(installed: Path, tmp_path: Path) -> None:
     command = ("-m", "moe_fragment.cli")
     words = ("demo", "train.steps=2", "fabric.emulate=false", "--json", "--quiet")
     outcome: dict[str, Any] = json.loads(run(installed, tmp_path, *command, *words))

@@ -130,7 +130,10 @@ def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
 
 
 def train_trl(recipe: Recipe) -> dict[str, Any]:
-    """The same for TRL, which needs prompt/completion rows to mask the prompt under this chat template."""
+    """Train with TRL and return the same measurements as `train_cluster`.
+
+    TRL needs prompt/completion rows to mask the prompt under this chat template.
+    """
     from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
 
     clock_s = []

@@ -1,9 +1,9 @@
-"""Two clusters of which one is really slow: what they train together, over what each trains alone.
+"""Throughput of a fast and a slow cluster together, relative to the sum of their standalone throughputs.
 
-The slow one's processes get a share of a core from the kernel (cgroup v1, needs root). Each trains by itself first,
-both at the same time, as two cores may slow each other down. Then they train together, with shares by ranks and with
-`train.shares: auto`, under an all-reduce in every step and under DiLoCo. Half-way the slow one gets twice as much, and
-steps are counted until shares rest again.
+A cgroup throttles the slow cluster (cgroup v1, needs root). The standalone runs are concurrent, because two
+cores may slow each other down. The clusters then train together with fixed and automatic batch shares, under
+all-reduce and DiLoCo. Halfway through, the slow cluster's CPU quota doubles, and the benchmark counts the
+steps until the shares settle.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from moe_fragment.observe import RunLog
 
 CPU = Path("/sys/fs/cgroup/cpu")
 PERIOD_US = 10_000
-"""Short, so that a slow process does not stand still for long."""
+"""The cgroup scheduling period. It is short so that a throttled process never stalls for long."""
 SETTLED = 30
-"""Steps that shares may take to follow."""
+"""Steps allowed for the batch shares to adapt."""
 MEASURED = 15
-"""Steps at the end of each phase that count."""
+"""Steps measured at the end of each phase."""
 BATCH = 128
-"""Sequences, so that a step takes more than a second, beside which its fixed costs count for little."""
+"""Sequences per step: enough for a step to take over a second, which makes fixed costs negligible."""
 SYNCS: dict[str, dict[str, Any]] = {
     "all-reduce": {"strategy": "allreduce"},
     "DiLoCo, every 5 steps": {"strategy": "diloco", "every": 5},
@@ -43,7 +43,7 @@ SYNCS: dict[str, dict[str, Any]] = {
 
 @contextlib.contextmanager
 def groups() -> Iterator[dict[str, Path]]:
-    """One for the processes of each cluster; other jobs of this machine get what these leave."""
+    """Create one cgroup per cluster, with priority over the machine's other jobs."""
     found = {name: CPU / f"moe-fragment-{os.getpid()}-{name}" for name in ("new", "old")}
     for group in found.values():
         group.mkdir()
@@ -53,18 +53,18 @@ def groups() -> Iterator[dict[str, Path]]:
         yield found
     finally:
         for group in found.values():
-            while (group / "tasks").read_text():  # the last one has not gone yet
+            while (group / "tasks").read_text():  # wait for the last process to exit
                 time.sleep(0.1)
             group.rmdir()
 
 
 def give(group: Path, share: float) -> None:
-    """Let the group have such a part of a core together."""
+    """Limit a cgroup to the fraction `share` of one core."""
     (group / "cpu.cfs_quota_us").write_text(str(round(PERIOD_US * share)))
 
 
 def recipe(home: Path, name: str, clusters: Sequence[str], sync: dict[str, Any], shares: Any) -> Path:
-    """The demo's model."""
+    """Write a recipe that trains the demo model."""
     form = yaml.safe_load((ROOT / "recipes" / "demo.yaml").read_text())
     form["data"]["mixture"] = {}
     links = [{"between": [*clusters], "bandwidth": "10 Gbit/s", "rtt": "0.1 ms"}] if clusters[1:] else []
@@ -88,7 +88,7 @@ def recipe(home: Path, name: str, clusters: Sequence[str], sync: dict[str, Any],
 
 @contextlib.contextmanager
 def training(path: Path, groups: Mapping[str, Path]) -> Iterator[Path]:
-    """Run a recipe, the ranks of each cluster in its group; gives the run directory."""
+    """Run a recipe with each cluster's ranks in its cgroup, and yield the run directory."""
     run = path.with_suffix("")
     with subprocess.Popen(
         [sys.executable, "-m", "moe_fragment.cli", "launch", str(path), "--quiet"],
@@ -112,13 +112,13 @@ def training(path: Path, groups: Mapping[str, Path]) -> Iterator[Path]:
 
 
 def steps(run: Path) -> int:
-    """How many all of its clusters have taken."""
+    """Return the number of steps that every cluster has completed."""
     found = [len(path.read_bytes().splitlines()) for path in run.glob("*/metrics.jsonl")]
     return min(found, default=0)
 
 
 def wait(run: Path, count: int) -> int:
-    """Until so many more steps are done; returns how many are."""
+    """Wait for `count` more steps and return the total completed."""
     last = steps(run) + count
     while steps(run) < last:
         time.sleep(0.2)
@@ -126,17 +126,17 @@ def wait(run: Path, count: int) -> int:
 
 
 def tokens_per_s(run: Path) -> float:
-    """Over the last steps."""
+    """Return the throughput over the last `MEASURED` steps."""
     rows = RunLog(run).steps
     last = rows.groupby("cluster")["step"].max().min()
-    # By the clock: where clusters train apart they wait for each other at merges only.
+    # Use wall time, because DiLoCo clusters wait for each other only at outer steps.
     ends_s = rows.groupby("step")["time"].max()
     counted = rows[(rows["step"] > last - MEASURED) & (rows["step"] <= last)]
     return float(counted["tokens"].sum() / (ends_s[last] - ends_s[last - MEASURED]))
 
 
 def separately(home: Path, groups: Mapping[str, Path]) -> dict[str, float]:
-    """What each cluster trains that knows of no other, in tokens per second."""
+    """Return each cluster's standalone throughput in tokens per second."""
     with (
         training(recipe(home, "new", ["new"], {}, None), groups) as new,
         training(recipe(home, "old", ["old"], {}, None), groups) as old,
@@ -146,7 +146,6 @@ def separately(home: Path, groups: Mapping[str, Path]) -> dict[str, float]:
 
 
 def main(words: Sequence[str] | None = None) -> None:
-    """Print a table."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -1,12 +1,13 @@
-"""Fragmented training against plain DeepSpeed data parallel: same ranks, batch, stock model, optimizer and loss.
+"""Throughput of this package against DeepSpeed data parallelism, with the same ranks, batch and model.
 
-Plain data parallel is stock `deepspeed.initialize` over all ranks, every expert on every rank, transformers' grouped
-matmul. Fragmented is this package with even placement, links as fast as the machine (nothing emulated). The two sides
-are separate groups of processes that take turns of a few steps; figures are medians over turns. The first turn is
-dropped. Both sides see the same batches from the same weights, and the largest difference of their losses is printed:
-they do the same training.
+The baseline is `deepspeed.initialize` over all ranks, with every expert on every rank and transformers'
+grouped matmul. The fragmented side uses even placement and no link emulation. The two sides are separate
+process groups that alternate in rounds of a few steps. Results are medians over the rounds after the first.
+Both sides start from the same weights and read the same batches; their largest loss difference is printed as
+a check.
 
-CPU only: all ranks share this machine's cores, so a ratio compares work per step, not what a cluster would do.
+On CPU all ranks share this machine's cores, so a ratio compares work per step and does not predict a real
+cluster.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Case:
     sequences: int = 2
     dtype: str = "fp32"
     balanced: bool = False
-    """Whether experts are about equally busy, as after training; an untrained router has favourites."""
+    """Whether expert load is roughly balanced, as after training. An untrained router is skewed."""
 
     @property
     def ranks(self) -> int:
@@ -53,11 +54,11 @@ class Case:
 
 FLEETS = {"2x1": (1, 1), "2x2": (2, 2)}
 MODELS = {"64/8": (64, 8, 2), "64/32": (64, 32, 8), "256/8": (256, 8, 2), "256/32": (256, 32, 8)}
-"""Hidden size / experts to hidden size, experts, experts per token."""
+"""Maps a label to (hidden size, experts, experts per token)."""
 
 
 def cases(fleets: list[str], stages: list[int], models: list[str]) -> list[Case]:
-    """All combinations, without ZeRO-3 where a cluster has one rank (nothing to partition)."""
+    """Return all combinations, except ZeRO-3 on single-rank clusters, which have nothing to partition."""
     return [
         Case(sizes=FLEETS[name], stage=stage, hidden=hidden, experts=experts, top_k=top_k)
         for name in fleets
@@ -67,11 +68,8 @@ def cases(fleets: list[str], stages: list[int], models: list[str]) -> list[Case]
     ]
 
 
-# -- what runs on the ranks ------------------------------------------------------------------------------------------
-
-
 def stock_model(case: Case) -> Any:
-    """A stock Qwen3-MoE with all its experts, the same on every rank."""
+    """Build a complete transformers Qwen3-MoE, identical on every rank."""
     import torch
     from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
 
@@ -92,13 +90,13 @@ def stock_model(case: Case) -> Any:
     )
     config._experts_implementation = "grouped_mm"
     model = Qwen3MoeForCausalLM(config)
-    if case.balanced:  # routers then see a token's own vector, and not what attention adds to all alike
+    if case.balanced:  # route by the token's embedding, without attention's common component
         torch.nn.init.normal_(model.model.embed_tokens.weight, std=10.0)
     return model
 
 
 def batch_of(case: Case, step: int, place: int) -> Any:
-    """Random tokens of rank `place` (among all ranks of the fleet) in `step`."""
+    """Return the random tokens of global rank `place` at `step`."""
     import torch
 
     from moe_fragment.models.loss import Batch
@@ -187,7 +185,7 @@ def build_fragmented(
 
 
 def batches_of(rank: Rank, case: Case, step: int) -> list[Any]:
-    """Micro-batches of a rank: its own sequences, or all of the cluster's, which a pipeline's stages run together."""
+    """Return a rank's micro-batches. In a pipeline, every stage gets all of the cluster's sequences."""
     import torch
 
     from moe_fragment.models.loss import Batch
@@ -206,7 +204,7 @@ def batches_of(rank: Rank, case: Case, step: int) -> list[Any]:
 
 
 def plain_optimizer(model: Any) -> Any:
-    """AdamW as `build_fragmented` has it."""
+    """Build AdamW with the same settings as `build_fragmented`."""
     import torch
 
     named = sorted(model.named_parameters())
@@ -218,7 +216,7 @@ def plain_optimizer(model: Any) -> Any:
 
 
 def build_plain(rank: Rank, case: Case) -> int:
-    """Stock DeepSpeed data parallel over all ranks; returns the parameters of the model."""
+    """Set up DeepSpeed data parallelism over all ranks and return the parameter count."""
     import deepspeed
 
     from moe_fragment.settings.deepspeed import load_deepspeed_config
@@ -241,7 +239,7 @@ def build_plain(rank: Rank, case: Case) -> int:
 
 
 def turn_fragmented(rank: Rank, case: Case, first: int, steps: int) -> dict[str, Any]:
-    """Run some steps of this package."""
+    """Run and time one round of fragmented training."""
     from moe_fragment.fabric import OK
 
     rank.fabric.meter.drain()
@@ -266,7 +264,7 @@ def turn_fragmented(rank: Rank, case: Case, first: int, steps: int) -> dict[str,
 
 
 def turn_plain(rank: Rank, case: Case, first: int, steps: int, *, auxiliary: bool = True) -> dict[str, Any]:
-    """Run some steps of plain data parallel; `auxiliary` is whether with the router's losses."""
+    """Run and time one round of data-parallel training. `auxiliary` adds the router losses."""
     import torch.distributed as dist
 
     from moe_fragment.models.loss import micro_batch_losses
@@ -297,7 +295,7 @@ class Clock:
         self.wall_s, self.cpu_s = time.perf_counter(), time.process_time()
 
     def read(self, steps: int) -> dict[str, float]:
-        """Seconds per step."""
+        """Return the wall and CPU seconds per step."""
         fleet.settle()
         return {
             "wall_s": (time.perf_counter() - self.wall_s) / steps,
@@ -305,11 +303,8 @@ class Clock:
         }
 
 
-# -- driving and reporting -------------------------------------------------------------------------------------------
-
-
 def measure(case: Case, turns: int, steps: int, *, device: str = "cpu") -> dict[str, Any]:
-    """One row: start both sides, let them take turns, compare."""
+    """Run both sides in alternating rounds and return one row of the table."""
     wirings = (
         Wiring(sizes=case.sizes, device=device),
         Wiring(sizes=(case.ranks,), fabric=False, device=device),
@@ -352,12 +347,12 @@ def measure(case: Case, turns: int, steps: int, *, device: str = "cpu") -> dict[
 
 
 def sides(ours: list[Any], theirs: list[Any]) -> list[tuple[str, list[Any]]]:
-    """The two sides of the comparison by name."""
+    """Label the two sides of the comparison."""
     return [("fragmented", ours), ("plain", theirs)]
 
 
 def wan_bytes(case: Case, turns: list[list[dict[str, Any]]]) -> dict[str, float]:
-    """Bytes per step by channel that leave the cluster which sends most: measured, frames and counts included."""
+    """Return the busiest cluster's measured outgoing bytes per step by channel, including framing."""
     clusters = [c for c, size in enumerate(case.sizes) for _ in range(size)]
     per_cluster: list[dict[str, float]] = [{} for _ in case.sizes]
     for turn in turns:
@@ -369,10 +364,10 @@ def wan_bytes(case: Case, turns: list[list[dict[str, Any]]]) -> dict[str, float]
 
 
 def plain_bytes(case: Case, parameters: int) -> float:
-    """Bytes per step that must leave each cluster under plain data parallel, at best (hierarchical collectives).
+    """Return a lower bound on each cluster's outgoing bytes per step under data parallelism.
 
-    ZeRO-1 reduce-scatters fp32 gradients and all-gathers parameters, ZeRO-3 gathers parameters twice. Each of these
-    sends (C - 1) / C of the model out of a cluster.
+    ZeRO-1 reduce-scatters fp32 gradients and all-gathers parameters; ZeRO-3 gathers parameters twice. With
+    hierarchical collectives, each operation sends (C - 1) / C of the model out of a cluster.
     """
     collectives = 3 if case.stage == 3 else 2
     return collectives * (len(case.sizes) - 1) / len(case.sizes) * parameters * 4
@@ -396,7 +391,7 @@ COLUMNS = {
 
 
 def render(rows: list[dict[str, Any]]) -> str:
-    """The table for people; pairs are fragmented / plain."""
+    """Format the results as a table. Pairs of values are fragmented / plain."""
     scaled = [
         row
         | {f"{side}_mb": row[f"{side}_peak_bytes"] / 1e6 for side in ("fragmented", "plain")}
@@ -407,7 +402,6 @@ def render(rows: list[dict[str, Any]]) -> str:
 
 
 def main() -> None:
-    """Command line."""
     parser = fleet.command_line(
         "training",
         __doc__,

@@ -1,4 +1,4 @@
-"""Commands as a person types them, in sessions of their own, and the processes they leave in a directory."""
+"""Helpers that run command-line programs and check that they leave no processes behind."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from tests.warm import warm
 BIN = Path(sys.executable).parent
 PRETRAIN = ROOT / "recipes" / "pretrain.py"
 RUN_S = 240.0
-"""Far more than any run needs."""
+"""Default timeout of a command, far longer than any run needs."""
 
 
 class Command:
-    """A command in a session of its own, its output in files; it starts warm (see `tests.warm`) unless `cold`."""
+    """A subprocess in its own session, with output in files. Unless `cold`, it is forked by `tests.warm`."""
 
     running: ClassVar[list[Command]] = []
 
@@ -53,23 +53,23 @@ class Command:
         Command.running.append(self)
 
     def ends(self, within_s: float = RUN_S) -> int:
-        """Its exit code."""
+        """Wait for the command to exit and return its exit code."""
         return self.process.wait(patient(within_s))
 
     @property
     def said(self) -> str:
-        """Everything it wrote."""
+        """The standard output so far, followed by the standard error."""
         return self.out.read_text(errors="replace") + self.err.read_text(errors="replace")
 
     @property
     def json(self) -> Any:
-        """What it wrote to standard output."""
+        """The standard output, parsed as JSON."""
         return json.loads(self.out.read_text())
 
 
 @contextlib.contextmanager
 def nobody_outlives(home: Path) -> Iterator[None]:
-    """After the block no process works in `home`: one that has been told to end gets a moment, others are a failure."""
+    """Fail if a process still runs in `home` shortly after the block, and kill any that do."""
     try:
         yield
         until(lambda: not belonging_to(home), 5.0, lambda: f"still there: {belonging_to(home)}")
@@ -83,9 +83,9 @@ def nobody_outlives(home: Path) -> Iterator[None]:
 
 
 def belonging_to(home: Path) -> list[psutil.Process]:
-    """Processes that work in `home`; `info` has their name and command line, also once they have ended."""
+    """Return the processes whose working directory is `home`. `info` caches their name and command line."""
     found = []
-    psutil.process_iter.cache_clear()  # numbers are given again
+    psutil.process_iter.cache_clear()  # process IDs are reused
     for process in psutil.process_iter(["name", "cmdline"], ad_value=""):
         with contextlib.suppress(psutil.Error, OSError):
             if process.status() != psutil.STATUS_ZOMBIE and Path(process.cwd()) == home:
@@ -94,7 +94,7 @@ def belonging_to(home: Path) -> list[psutil.Process]:
 
 
 def until(ready: Callable[[], Any], within_s: float, story: Callable[[], str]) -> Any:
-    """Poll until `ready()` is true; returns what it returned."""
+    """Poll until `ready()` returns a true value, and return that value."""
     deadline = time.monotonic() + patient(within_s)
     while not (found := ready()):
         assert time.monotonic() < deadline, story()
@@ -103,14 +103,14 @@ def until(ready: Callable[[], Any], within_s: float, story: Callable[[], str]) -
 
 
 def address_of(coordinator: Command) -> str:
-    """Where a coordinator listens, once it does."""
+    """Wait for a coordinator to listen and return its address."""
     until(lambda: coordinator.out.read_text().endswith("}\n"), 60.0, lambda: coordinator.said)
     address: str = coordinator.json["address"]
     return address
 
 
 def one_cluster(home: Path, recipe: Path, name: str, ranks: int, address: str, *more: object) -> Command:
-    """One cluster of a fleet under a launcher of its own."""
+    """Start one cluster under its own DeepSpeed launcher."""
     return Command(
         home,
         "deepspeed",
@@ -120,7 +120,7 @@ def one_cluster(home: Path, recipe: Path, name: str, ranks: int, address: str, *
 
 
 def one_rank(home: Path, recipe: Path, name: str, address: str, *more: object) -> Command:
-    """A cluster of one rank as `torchrun` starts it: without a launcher, which would import torch and DeepSpeed too."""
+    """Start a single-rank cluster with torchrun's environment, avoiding the import time of a launcher."""
     master = {"MASTER_ADDR": "localhost", "MASTER_PORT": str(free_port())}
     words = (
         "-m",
@@ -137,6 +137,6 @@ def one_rank(home: Path, recipe: Path, name: str, address: str, *more: object) -
 
 
 def rank_of(home: Path, name: str) -> int:
-    """Process id of a rank that a launcher started: `ada0`, or `0` if it has all clusters."""
+    """Return the PID of the rank named like `ada0`, or like `0` if one launcher runs all clusters."""
     (found,) = [process.pid for process in belonging_to(home) if process.info["name"] == name]
     return found

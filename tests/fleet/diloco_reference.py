@@ -1,4 +1,4 @@
-"""Clusters that train apart, in one process: a model per cluster, plain torch, `torch.optim.SGD` as the outer step."""
+"""Single-process DiLoCo reference: one PyTorch model per cluster and `torch.optim.SGD` as outer optimizer."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from tests.fleet.training import ADAM, LAYOUTS, History, Pieces, Scenario
 
 
 def train_apart(scenario: Scenario, dtype: torch.dtype = torch.float32) -> tuple[History, list[Pieces]]:
-    """The run of a parameter strategy without fragments and overlap; also each cluster's weights at the end.
+    """Train without streaming or overlap, and return the history and each cluster's final weights.
 
-    With `exchange: tokens` the clusters' models share their experts; with `local` each has its own, all of them, and
-    they are merged like the trunk. In `dtype`, fp64 for a yardstick of rounding, from the fp32 weights.
+    With `exchange: tokens` the models share their experts. With `local` each has a replica of all experts,
+    synchronized like the trunk. The fp32 initial weights are cast to `dtype`; use fp64 to measure rounding
+    error.
     """
     from moe_fragment.models.loss import micro_batch_losses
 
@@ -81,7 +82,7 @@ def _is_expert(name: str) -> bool:
 def _scale_and_clip(
     scenario: Scenario, cluster: int, names: dict[str, torch.nn.Parameter], tokens: list[int]
 ) -> None:
-    """Mean gradients, clipped by the norm of what the cluster holds."""
+    """Average the gradients over tokens and clip them by the norm of the cluster's own parameters."""
     together = scenario.exchange == "tokens"
     held = LAYOUTS[scenario.layout][cluster]
     parts = []
@@ -108,7 +109,7 @@ def _merge(
     sgd: torch.optim.SGD | None,
     trained: list[int],
 ) -> None:
-    """An outer step; of a round that the end of the run cuts short, an average."""
+    """Apply an outer step, or a plain average if the run ends before the round is complete."""
     for name, weights in outer.items():
         weights.grad = torch.zeros_like(weights)
         for names, tokens in zip(named, trained, strict=True):

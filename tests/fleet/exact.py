@@ -1,4 +1,4 @@
-"""Cases that look closer than a training run: fp64 without DeepSpeed, and ZeRO's gradients against its own access."""
+"""Per-rank functions for exact checks: fp64 training without DeepSpeed, and ZeRO gradient access."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.fleet.training import ADAM, LAYOUTS, Pieces, Scenario, canonical, sta
 
 
 def logits_before_and_after(rank: Rank, scenario: Scenario) -> tuple[torch.Tensor, torch.Tensor]:
-    """Case: logits of the same batch from the whole model and from its fragments; ranks have unequal batches."""
+    """Return one batch's logits before and after fragmenting the model. Batch sizes differ between ranks."""
     from moe_fragment.models.fragment import fragment
 
     model = scenario.model_of().eval()
@@ -27,7 +27,7 @@ def logits_before_and_after(rank: Rank, scenario: Scenario) -> tuple[torch.Tenso
 
 
 def train_in_fp64(rank: Rank, scenario: Scenario) -> tuple[list[float], list[Pieces]]:
-    """Case: plain torch in double precision; losses, and this cluster's gradients, whole, by step."""
+    """Train in fp64 with plain PyTorch, and return the losses and this cluster's full gradients by step."""
     from moe_fragment.models.fragment import fragment
     from moe_fragment.models.loss import micro_batch_losses
     from moe_fragment.sync import CanonicalVector, GradientSync, RailVector, Run
@@ -80,7 +80,7 @@ def train_in_fp64(rank: Rank, scenario: Scenario) -> tuple[list[float], list[Pie
 
 
 def reference_in_fp64(scenario: Scenario) -> tuple[list[float], list[Pieces]]:
-    """The same in one process; gradients by parameter name."""
+    """Train in fp64 in one process, and return the losses and the gradients by parameter name."""
     from tests.fleet.single_process import gradients_of
 
     model = scenario.model_of(torch.float64)
@@ -98,7 +98,7 @@ def reference_in_fp64(scenario: Scenario) -> tuple[list[float], list[Pieces]]:
 
 
 def worst_zero_gradient(rank: Rank, scenario: Scenario) -> tuple[float, int]:
-    """Case: largest relative difference between our flat gradients and DeepSpeed's, and how many were compared."""
+    """Return the largest relative difference of the flat gradients from DeepSpeed's, and the number compared."""
     from deepspeed.utils import safe_get_full_grad
 
     stepper = start(rank, scenario)
@@ -152,7 +152,7 @@ def _by_expert(model: Any) -> Pieces:
 
 
 def _finish(rank: Rank) -> None:
-    """Close the step as the product does."""
+    """Finish the step as the trainer does."""
     from moe_fragment.fabric import OK
 
     assert rank.fabric.vote(OK, []).outcome == OK, rank.fabric.failure
@@ -160,5 +160,5 @@ def _finish(rank: Rank) -> None:
 
 
 def whole(pieces: Pieces, like: Pieces) -> Pieces:
-    """Canonical pieces under the names of `like`."""
+    """Assemble canonical tensors into the parameters named in `like`."""
     return {name: join(name, pieces).view(tensor.shape) for name, tensor in like.items()}

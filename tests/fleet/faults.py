@@ -1,4 +1,4 @@
-"""Steps that go wrong on purpose, and what the fleet makes of them."""
+"""Fault injection for single training steps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.fleet.training import Scenario, canonical, cluster_bias, digest, star
 
 @dataclass(frozen=True)
 class Drop:
-    """The connections of one gateway close just before exchange `index` (from 0) of the step, on one of its rails."""
+    """Closes one rail of a gateway just before the step's exchange number `index` (from 0)."""
 
     index: int
     cluster: int = 0
@@ -25,7 +25,7 @@ class Drop:
 
 @dataclass(frozen=True)
 class Unheard:
-    """The gateways of one cluster hear the others' verdict, and their connections close before anybody hears theirs."""
+    """Lets one cluster receive its peers' commit votes, then disconnects it without sending its own."""
 
     cluster: int = 0
 
@@ -40,27 +40,27 @@ class Poison:
 
 @dataclass(frozen=True)
 class Silence:
-    """No token of the fleet bears a loss."""
+    """Masks every label in the fleet, so that no token contributes to the loss."""
 
 
 Event = Drop | Unheard | Poison | Silence
 Script = tuple[tuple[int, Event | None], ...]
-"""Data step and what happens in it, in order."""
+"""A sequence of (data step, fault to inject)."""
 
 
 @dataclass
 class Trail:
-    """What every attempt of a run came to: outcomes, reasons, losses; and hashes of all state after it."""
+    """The outcome, failure reason, loss and resulting state hash of every attempted step."""
 
     outcomes: list[int] = field(default_factory=list)
     reasons: list[str] = field(default_factory=list)
     losses: list[float] = field(default_factory=list)
     states: list[str] = field(default_factory=list)
     kinds: list[str] = field(default_factory=list)
-    """Of the exchanges of the last attempt, on a gateway."""
+    """The kind of each exchange in the last attempted step. Only gateways record it."""
 
     def committed(self) -> list[tuple[float, str]]:
-        """Loss and state of the committed steps."""
+        """Return the loss and state hash of each committed step."""
         from moe_fragment.fabric import OK
 
         rows = zip(self.outcomes, self.losses, self.states, strict=True)
@@ -68,7 +68,7 @@ class Trail:
 
 
 def run_script(rank: Rank, scenario: Scenario, script: Script) -> Trail:
-    """Case: run the script's steps; a failed one is tried again without its event, as a run would."""
+    """Run the script on this rank, retrying a failed step once without its fault."""
     from moe_fragment.fabric import FAILED
 
     stepper = start(rank, scenario)
@@ -91,7 +91,7 @@ def run_script(rank: Rank, scenario: Scenario, script: Script) -> Trail:
 
 
 def _state_digest(rank: Rank, stepper: Any) -> str:
-    """Hash of this cluster's weights, Adam moments and router biases."""
+    """Hash this cluster's weights, Adam moments and router biases."""
     shards = stepper.shards
     state = canonical(rank, stepper, shards.masters())
     for moment in ("exp_avg", "exp_avg_sq"):

@@ -24,7 +24,7 @@ def save_base(path, **config):
 
 
 def finetune_recipe(home, base, model=LORA, **options):
-    """See `recipe_for`. The large epsilon keeps Adam from amplifying the rounding of gradients near zero."""
+    """Return a fine-tuning recipe. Its large epsilon keeps Adam from amplifying rounding in tiny gradients."""
     recipe = recipe_for(home, **{"steps": 4, "eps": 1e-5, "weight_decay": 0.0, **options})
     recipe["model"] = {"pretrained": str(base), **model}
     recipe["data"]["tokenizer"] = str(base)

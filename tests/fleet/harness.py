@@ -1,14 +1,12 @@
-"""Real fleets for tests: one process a rank, its own DeepSpeed world per cluster, the fabric between
-clusters.
+"""Multi-process test fleets: one process per rank, one DeepSpeed world per cluster, and a real fabric.
 
-Starting one takes seconds, so a fleet stays up and is sent *cases*: module-level functions `case(rank,
-*args)` that all ranks run together. How a test ends, whatever happens: every rank answered; or some rank
-raised, then the test fails with its traceback; or nobody answers within the time-out, then the test fails
-with the Python stacks of every silent rank. In the last two cases the fleet is killed, and the next test that
-asks for it gets a new one.
+A fleet takes seconds to start, so tests reuse it and send it *cases*: module-level functions `case(rank,
+*args)` that all ranks run together. If a rank raises, the test fails with its traceback. On a timeout, the
+test fails with the Python stack of every unresponsive rank. Either failure kills the fleet, and the next test
+gets a new one.
 
-Ranks are forked from a server process that has imported the heavy packages once. They die with the test
-process: the server ends when the test process does, and the kernel kills the ranks when the server ends.
+Ranks are forked from a server that has imported the heavy packages. They cannot outlive the tests: the server
+exits with the test process, and the kernel then kills the ranks.
 """
 
 from __future__ import annotations
@@ -45,19 +43,19 @@ NAMES = ("ada", "bob", "cyd", "dan")
 START_TIMEOUT_S = 180.0
 CASE_TIMEOUT_S = 180.0
 GRACE_S = patient(8.0)
-"""How long the other ranks may go on after one has raised; usually they wait for it in vain."""
+"""Time for the other ranks to finish after one has raised. They are usually blocked on the failed rank."""
 LOG_LINES = 60
 MAX_RANKS = 18
-"""Of all fleets that are up at once."""
+"""Limit on the total ranks of all running fleets."""
 
 _PR_SET_PDEATHSIG = 1
 _STILL_S = 86400.0
-"""How long ranks may stand still between two cases."""
+"""The coordinator's heartbeat timeout, which must cover the time that ranks are suspended between cases."""
 
 
 @dataclass(frozen=True)
 class Place:
-    """Where one process stands in the fleet."""
+    """The cluster index and rank of one process in a fleet."""
 
     sizes: tuple[int, ...]
     cluster: int
@@ -65,7 +63,7 @@ class Place:
 
     @property
     def size(self) -> int:
-        """Ranks of the cluster."""
+        """The number of ranks in this cluster."""
         return self.sizes[self.cluster]
 
     def __str__(self) -> str:
@@ -74,7 +72,7 @@ class Place:
 
 @dataclass
 class Rank:
-    """What a case gets: this process's place, the fleet and the fabric; lives as long as the process."""
+    """The per-process context that is passed to every case."""
 
     place: Place
     topology: Topology
@@ -86,7 +84,7 @@ class Rank:
     _step: int = -1
 
     def next_step(self) -> int:
-        """A step number that no case has used on this fabric, the same on every rank."""
+        """Return a step number that is unused on this fabric and equal on every rank."""
         self._step += 1
         return self._step
 
@@ -98,7 +96,7 @@ class FleetFailure(AssertionError):
 def topology_of(
     sizes: tuple[int, ...], *, bandwidth: str = "1 Gbit/s", rtt: str = "20 ms", jitter: str = "0 ms"
 ) -> Topology:
-    """Clusters ada, bob, cyd, dan of these sizes on this machine, every pair linked alike."""
+    """Return a local topology of clusters with these sizes and identical links between all pairs."""
     from moe_fragment.topology import Topology
 
     names = NAMES[: len(sizes)]
@@ -115,7 +113,7 @@ def topology_of(
 
 
 class Fleet:
-    """A running fleet of `sizes` ranks per cluster, in `stages`; use through the `fleets` fixture."""
+    """A running fleet with `sizes` ranks per cluster and `stages` pipeline stages. Use the `fleets` fixture."""
 
     def __init__(self, sizes: tuple[int, ...], stages: int = 1) -> None:
         from moe_fragment.fabric import Coordinator
@@ -180,15 +178,16 @@ class Fleet:
         return [[next(results) for _ in range(size)] for size in self.sizes]
 
     def _signal(self, number: signal.Signals) -> None:
-        """Let all ranks stand still between cases, or go on: threads of an idle rank wake a hundred times a second, and
-        dozens of them in every fleet that is up take a third of a core from the tests beside them.
+        """Signal all ranks, to suspend them between cases or to resume them.
+
+        An idle rank's threads wake 100 times a second, so idle fleets would otherwise use a third of a core.
         """
         for process in self._processes:
             if process.pid is not None:
                 os.kill(process.pid, number)
 
     def _collect(self, what: str, timeout_s: float) -> list[Any]:
-        """Every rank's answer, in order of places."""
+        """Wait for every rank's result and return the results in the order of `places`."""
         waiting = dict(enumerate(self._pipes))
         answers: dict[int, Any] = {}
         errors: dict[int, str] = {}
@@ -238,7 +237,7 @@ class Fleet:
         return ""
 
     def kill(self) -> None:
-        """End every process of the fleet, those they started as well."""
+        """Kill every rank and its child processes."""
         if not self.alive:
             return
         self.alive = False
@@ -246,7 +245,7 @@ class Fleet:
             if process.pid is not None and process.is_alive():
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(process.pid, signal.SIGKILL)
-                process.kill()  # in case it had not yet made itself the leader of its group
+                process.kill()  # it may not lead a process group yet
         for process in self._processes:
             process.join(patient(5.0))
         for pipe in self._pipes:
@@ -256,14 +255,13 @@ class Fleet:
 
 
 class Fleets:
-    """Hands out running fleets by their sizes and stages, and ends them all; the longest unused are ended when
-    there are too many ranks, whose threads slow the others down and whose memory is scarce."""
+    """A cache of running fleets. Above `MAX_RANKS`, it kills the least recently used to free CPU and memory."""
 
     def __init__(self) -> None:
-        self._running: dict[tuple[tuple[int, ...], int], Fleet] = {}  # the longest unused first
+        self._running: dict[tuple[tuple[int, ...], int], Fleet] = {}  # least recently used first
 
     def __call__(self, *sizes: int, stages: int = 1) -> Fleet:
-        """The fleet with clusters of these sizes, each a pipeline of so many stages, started if there is none."""
+        """Return a fleet with these cluster sizes and pipeline stages, starting it if necessary."""
         fleet = self._running.pop((sizes, stages), None)
         if fleet is None or not fleet.alive:
             while self._running and sum(sum(up) for up, _ in self._running) + sum(sizes) > MAX_RANKS:
@@ -273,7 +271,7 @@ class Fleets:
         return fleet
 
     def close(self) -> None:
-        """End all fleets."""
+        """Kill all fleets and the fork server."""
         for fleet in self._running.values():
             fleet.kill()
         _stop_server()
@@ -287,7 +285,7 @@ def _start_server() -> None:
 
 
 def _stop_server() -> None:
-    """End the process that ranks are forked from now; by itself it takes seconds to unload what it imported."""
+    """Kill the fork server, whose normal exit takes seconds to unload its imports."""
     from multiprocessing.forkserver import _forkserver  # type: ignore[attr-defined]
 
     pid = getattr(_forkserver, "_forkserver_pid", None)
@@ -298,20 +296,19 @@ def _stop_server() -> None:
 
 
 def _serve(place: Place, coordinator: str, master_port: int, stages: int, log: str, pipe: Connection) -> None:
-    """Life of one rank: join, then run the cases that come through the pipe until it closes."""
+    """Run one rank: join the fleet, then execute cases from the pipe until it closes."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.setsid()
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
-    # The server's streams may be wherever its first user had them; a rank's go to its log.
+    # The inherited streams may still be redirected by the test that started the fork server.
     sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, closefd=False)
     faulthandler.enable(file=output)
     faulthandler.register(signal.SIGUSR1, file=output, all_threads=True)
     os.environ["TORCH_EXTENSIONS_DIR"] = str(Path(log).parent / "compiled")
-    # What the server imported is no garbage: collections, one after every case at least, need not walk through it and
-    # so copy all of its pages.
+    # Exclude the inherited objects from garbage collection, which would touch and thus copy all their pages.
     gc.freeze()
     rank = _answer(pipe, _join, place, coordinator, master_port, stages, keep_result=True)
     gc.freeze()
@@ -329,8 +326,9 @@ def _serve(place: Place, coordinator: str, master_port: int, stages: int, log: s
 
 
 def _end_groups_of_last_case(rank: Rank) -> None:
-    """Destroy the process groups that engines of an earlier case made: each has a thread that wakes a hundred
-    times a second, and an engine of a pipeline makes a dozen. Every rank has answered by now, so nobody uses them.
+    """Destroy the process groups of the previous case, which every rank has finished by now.
+
+    Each group has a thread that wakes 100 times a second, and a pipeline engine creates a dozen groups.
     """
     import torch.distributed as dist
 

@@ -1,4 +1,4 @@
-"""Tiny models, the same in every process that builds them."""
+"""Tiny deterministic models for parity tests."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ HIDDEN = 32
 LAYERS = 2
 EXPERTS = 8
 EMBEDDING_SCALE, QUERY_KEY_SCALE, TIED_SCALE = 10.0, 0.3, 0.2
-"""Embeddings of about unit size and soft attention: without them the gradients of the norms of queries and keys cancel
-so far that one process's own fp32 is 1e-6 off. A head tied to such an embedding gets smaller vectors, for a loss of the
-usual size."""
+"""Scales that give unit-size embeddings and soft attention. Without them, cancellation in the gradients of
+the query and key norms causes an fp32 error of 1e-6 even in one process. A tied head gets smaller inputs to
+keep the loss in its usual range.
+"""
 SIGNPOST = 8
-"""Tokens below this number carry a mark by which `steer` recognises them."""
+"""`steer` marks the token IDs below this value."""
 
 
 def build(kind: str, *, dtype: torch.dtype = torch.float32, **options: Any) -> Any:
@@ -114,7 +115,7 @@ def steer(model: Any, *, away_from: tuple[int, ...] = (), marked_to: int | None 
     """
     embedding = model.get_input_embeddings().weight
     embedding[:, :2] = 0.0
-    # Three times the other channels: enough to steer by, and attention stays well conditioned.
+    # Three times the other channels is enough to control routing and keeps attention well conditioned.
     embedding[:, 0] = embedding[:SIGNPOST, 1] = 0.3 * EMBEDDING_SCALE
     for name, parameter in model.named_parameters():
         if name.endswith("post_attention_layernorm.weight"):
@@ -129,12 +130,12 @@ def steer(model: Any, *, away_from: tuple[int, ...] = (), marked_to: int | None 
 
 
 def whole_state(pieces: dict[str, torch.Tensor], model: Any) -> dict[str, torch.Tensor]:
-    """A whole model's parameters from canonical ones (`name` or `name#expert`)."""
+    """Assemble a full model's parameters from canonical tensors (`name` or `name#expert`)."""
     return {name: join(name, pieces) for name, _ in model.named_parameters()}
 
 
 def join(name: str, pieces: dict[str, torch.Tensor]) -> torch.Tensor:
-    """One parameter from canonical pieces, experts stacked in the order of their global ids."""
+    """Assemble one parameter from canonical tensors, stacking experts by global ID."""
     if name in pieces:
         return pieces[name]
     prefix = f"{name}#"

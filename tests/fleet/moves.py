@@ -1,4 +1,4 @@
-"""A run that moves: every part of it by other ranks, from the checkpoint that the part before has left."""
+"""Checks that a run can resume under a sequence of different parallel layouts."""
 
 from __future__ import annotations
 
@@ -14,32 +14,32 @@ from tests.fleet.single_process import losses_alone
 from tests.train.runs import losses_of, recipe_for, state_of, train_to
 
 COMPARED, STEPS = 6, 8
-"""Steps after which states are compared, and all."""
+"""The step at which states are compared, and the total number of steps."""
 TOLERANCE = 1e-5
 
 
 @dataclass(frozen=True)
 class Layout:
-    """How clusters ada and bob hold the model."""
+    """The rank counts and parallelism of the two test clusters."""
 
     sizes: tuple[int, ...]
     zero: str
-    """DeepSpeed configuration."""
+    """The name of a DeepSpeed configuration."""
     spread: Any = False
-    """`experts.local_parallel`."""
+    """The recipe's expert parallelism setting."""
 
     @property
     def stages(self) -> int:
-        """Of the pipelines; 1 for none."""
+        """The number of pipeline stages per cluster; 1 without a pipeline."""
         return 2 if self.zero.startswith("pipeline") else 1
 
 
 def check_moves(fleets: Fleets, home: Path, layouts: Sequence[Layout], **changes: Any) -> None:
-    """Train in the first layout; take up its step 1 in the second, that one's step 2 in the third, and so on.
+    """Train in the first layout, resume its step 1 in the second, that run's step 2 in the third, and so on.
 
-    Each of them comes to the weights, moments, router biases and data position that the first comes to, and the last
-    goes on to the end: the run in which every layout had a part has the losses of one process. That the first layout
-    itself resumes to the bit is checked on the way.
+    Every layout must reach the weights, moments, router biases and data position of the first. The last
+    layout finishes the run, whose losses must match a single process. The first layout must also resume
+    bit-identically.
     """
 
     def recipe(name: str, layout: Layout) -> dict[str, Any]:

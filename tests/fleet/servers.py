@@ -1,4 +1,4 @@
-"""An ssh server and a Slurm scheduler of our own, on this machine only."""
+"""Fixtures that run a private SSH server and Slurm scheduler on this machine."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from tests.warm.server import SETTLED
 
 SSHD, SLURMD = "/usr/sbin/sshd", "/usr/sbin/slurmd"
 NODES = {"node1": "10.99.0.1", "node2": "10.99.0.2"}
-"""Addresses of the scheduler's nodes, in a network of their own; Slurm wants none of 127.*."""
+"""Addresses of the Slurm nodes in a private network namespace. Slurm does not accept 127.* addresses."""
 
 
 def setup() -> str:
-    """Shell commands that let what is started there begin like everything else that tests start."""
+    """Return shell commands that give remote processes the same environment as local test processes."""
     settled = {name: value for name, value in os.environ.items() if name.startswith(SETTLED)}
     variables = {**settled, **warm(), "DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
     return "; ".join(f"export {name}={shlex.quote(value)}" for name, value in variables.items())
 
 
 class SshServer:
-    """Takes any host name. `path` has the `ssh` that calls it."""
+    """A local SSH server that stands in for any host name. `path` contains an `ssh` that connects to it."""
 
     def __init__(self, home: Path) -> None:
         home.mkdir()
@@ -66,7 +66,7 @@ class SshServer:
 
 @pytest.fixture(scope="module")
 def ssh_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshServer]:
-    """Started once for the tests of a module."""
+    """Start one SSH server per test module."""
     if not os.access(SSHD, os.X_OK):
         pytest.skip("no ssh server on this machine (Debian's openssh-server has one)")
     server = SshServer(tmp_path_factory.mktemp("ssh") / "home")
@@ -80,7 +80,7 @@ def ssh_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshServer]:
 def slurm(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[str, ...]]:
-    """What stands before a command that is to find a scheduler with two nodes, which are both this machine.
+    """Start Slurm with two local nodes, and yield the command prefix that gives access to it.
 
     The second node has its own PID namespace, so that it cannot see the first node's processes.
     """
@@ -91,7 +91,7 @@ def slurm(
     isolated = ("unshare", "--pid", "--kill-child", "--mount-proc")
     if subprocess.run([*isolated, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this machine does not allow PID namespaces")
-    # Short: its jobs have sockets in there, whose paths may have 107 characters.
+    # Keep the path short: jobs create sockets in it, and socket paths are limited to 107 characters.
     home = tmp_path_factory.mktemp("s")
     network, host = f"moe-slurm-{os.getpid()}", socket.gethostname()
     for directory in ("state", "spool"):

@@ -1,4 +1,4 @@
-"""The training of a fleet by one process in plain torch."""
+"""Single-process PyTorch reference for fleet training."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from tests.train.runs import load
 
 @contextmanager
 def staying(model: Any, held: Sequence[int] | None) -> Iterator[None]:
-    """Inside, tokens use these experts only, as those of a cluster do that stay there; None for all.
+    """Restrict routing to the experts in `held` within the block. None allows all experts.
 
-    FragmentMoe's routers choose among them. Of a stock router's choice the others are dropped, and the weights of the
-    rest raised to the same sum.
+    FragmentMoe routers select among these experts. For transformers routers, other selections are dropped and
+    the remaining weights are rescaled to the same sum.
     """
     from moe_fragment.models.fragment import expert_layers
     from moe_fragment.models.router import routers
@@ -52,13 +52,13 @@ def staying(model: Any, held: Sequence[int] | None) -> Iterator[None]:
 
 
 def gradients_of(model: Any, scenario: Scenario, step: int) -> tuple[float, int]:
-    """Run a step's micro-batches of the whole fleet; leaves the mean's gradients, returns (loss, tokens)."""
+    """Accumulate the mean-loss gradients over all of a step's micro-batches, and return (loss, tokens)."""
     from moe_fragment.models.loss import micro_batch_losses
 
     total, tokens, held = 0.0, 0, scenario.stay_at(step)
     for place in scenario.places():
         for batch in scenario.batches(step, place):
-            if batch.filler:  # one process has no rank without a sequence
+            if batch.filler:  # filler batches only keep idle ranks in step
                 continue
             with staying(model, held and held[place.cluster]):
                 losses = micro_batch_losses(model, batch)
@@ -73,11 +73,11 @@ def gradients_of(model: Any, scenario: Scenario, step: int) -> tuple[float, int]
 
 
 Parameters = dict[str, torch.nn.Parameter]
-"""By name."""
+"""Parameters by name."""
 
 
 def adamw(named: Parameters, *, weight_decay: float, **options: Any) -> torch.optim.AdamW:
-    """AdamW over a whole model, vectors not decayed."""
+    """Build AdamW for a full model, without weight decay on vectors."""
     parameters = [parameter for _, parameter in sorted(named.items())]
     groups = [
         {"params": [p for p in parameters if p.ndim > 1], "weight_decay": weight_decay},
@@ -118,7 +118,7 @@ class PlainMuon:
 
 
 def _matrices(name: str, whole: torch.Tensor) -> list[torch.Tensor]:
-    """Each expert's own, gate and up projection apart."""
+    """Split a parameter into per-expert matrices, separating the gate and up projections."""
     experts = list(whole) if whole.ndim == 3 else [whole]
     return [half for one in experts for half in (one.chunk(2) if "gate_up" in name else [one])]
 
@@ -134,9 +134,9 @@ OPTIMIZERS: dict[str, Callable[..., Any]] = {"adamw": adamw, "muon": PlainMuon}
 
 
 def reference(scenario: Scenario) -> History:
-    """The run in one process: its optimizer on the whole model, the same micro-batches one after the other.
+    """Train the scenario in one process, running the fleet's micro-batches sequentially.
 
-    It is run once for all scenarios that differ in nothing but how ranks hold the model.
+    The result is cached across scenarios that differ only in their parallel layout.
     """
     stages = (1,) * len(scenario.partition)
     alike = replace(scenario, zero="", parallel=(), partition=stages, sync={}, exchange="")
@@ -169,14 +169,14 @@ def _reference(scenario: Scenario) -> History:
 
 
 def losses_alone(recipe: dict[str, Any]) -> dict[tuple[str, int], float]:
-    """What `losses_of` finds of a run with the exact trunk sync, computed in one process: loss by cluster and step."""
+    """Return single-process reference losses by cluster and step, for a recipe with exact trunk sync."""
     return run_alone(recipe)[0]
 
 
 def run_alone(
     recipe: dict[str, Any], prepare: Callable[[Any], None] = lambda _: None
 ) -> tuple[dict[tuple[str, int], float], Any, Pieces]:
-    """The same of a model that `prepare` has changed; the model at the end, and the clipped gradients of step 1."""
+    """Apply `prepare` to the model and train it. Return the losses, the model and step 1's clipped gradients."""
     from moe_fragment.data.mixture import ClusterData
     from moe_fragment.models.loss import Batch, micro_batch_losses
     from moe_fragment.optim.lr_schedule import learning_rate
@@ -213,9 +213,9 @@ def run_alone(
 
 
 def balancer(model: Any) -> Callable[[list[list[int]] | None], None]:
-    """What to call after each step: it moves the selection biases, if there are any, by the load since then.
+    """Return a function to call after each step, which updates any router biases from the expert load.
 
-    It takes the groups of experts whose loads are compared; None for all.
+    Its argument lists the groups of experts within which load is balanced; None means all experts.
     """
     from moe_fragment.models.fragment import expert_layers
     from moe_fragment.models.router import reset_router_load, router_load, routers, update_router_bias
@@ -260,7 +260,7 @@ def gradients_at(
     step: int,
     dtype: torch.dtype = torch.float32,
 ) -> Pieces:
-    """One process's gradients of step `step` at a fleet's canonical weights and biases, by parameter name."""
+    """Return the reference gradients of `step` at a fleet's weights and biases, by parameter name."""
     model = scenario.model_of(dtype)
     if dtype == torch.float64:
         model.set_experts_implementation("batched_mm")  # torch's grouped matmul has no fp64
@@ -276,7 +276,7 @@ def gradients_at(
 
 
 def by_expert(whole: Pieces, like: Pieces) -> Pieces:
-    """One process's tensors under the canonical names of `like`: of stacked experts those in it, one by one."""
+    """Split stacked expert tensors to match the canonical names in `like`."""
     pieces = {}
     for tensor in like:
         name, _, expert = tensor.partition("#")

@@ -1,4 +1,4 @@
-"""The harness itself: a failing rank and a hanging one are reported, nothing survives; and nothing is compiled."""
+"""The harness reports failing and hanging ranks, leaks no processes and compiles no extensions."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def compiled(_rank: Rank) -> bool:
 
 
 def test_nothing_is_compiled(fleets: Fleets) -> None:
-    """DeepSpeed would, for its inference: minutes on a busy machine, a lock for all starts after a killed one."""
+    """Compiling DeepSpeed's inference extension takes minutes, and a killed build leaves a lock behind."""
     assert fleets(2, 1).run(compiled) == [[False, False], [False]]
 
 

@@ -1,4 +1,4 @@
-"""A training by a fleet, through the product; `alone.py` does the same in one process."""
+"""Training scenarios and the per-rank code that runs them. `single_process.py` is the reference."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ EXPECTED_TOKENS = 100
 
 @dataclass(frozen=True)
 class Scenario:
-    """One training run; everything that both sides need to know."""
+    """The settings of one training run, shared by the fleet and the single-process reference."""
 
     sizes: tuple[int, ...] = (1, 1)
     model: str = "qwen3"
@@ -47,7 +47,7 @@ class Scenario:
     accumulation: int = 1
     checkpointing: bool = False
     padding: str = ""
-    """`left`, `right` or none."""
+    """The padding side: `left`, `right` or none."""
     share: str = "unequal"
     """Sequences per rank: `equal`, `unequal`, `idle` (the last rank has none) or `one` (a single token)."""
     steered: str = ""
@@ -65,21 +65,21 @@ class Scenario:
     defer: int = 0
     rows: str = "exact"
     parallel: tuple[tuple[float, ...], ...] = ()
-    """Of each cluster's ranks, their shares of its experts; none where each rank holds them all."""
+    """Each rank's share of its cluster's experts, by cluster. Unset without expert parallelism."""
     partition: tuple[int, ...] = ()
-    """Of each stage of a pipeline, how many layers it has (embedding, decoder layers, norm, head)."""
+    """The number of layers in each pipeline stage, counting the embedding, norm and head."""
 
     @property
     def stages(self) -> int:
-        """Of each cluster's pipeline; 1 for none."""
+        """The number of pipeline stages per cluster; 1 without a pipeline."""
         return max(1, len(self.partition))
 
     def stay_at(self, step: int) -> list[list[int]] | None:
-        """Experts by cluster, where each one's tokens use its own only in this step; None where they travel."""
+        """Return each cluster's experts if `step` routes locally, or None if it dispatches across clusters."""
         return LAYOUTS[self.layout] if step % self.exchange_every else None
 
     def model_of(self, dtype: torch.dtype = torch.float32) -> Any:
-        """The whole model at the start."""
+        """Build the full model with its initial weights."""
         from moe_fragment.models.activation_checkpointing import recompute_layers
 
         model = build(self.model, dtype=dtype, **self.options)
@@ -92,17 +92,17 @@ class Scenario:
         return model
 
     def places(self) -> list[Place]:
-        """All ranks of the fleet that read data of their own: of a pipeline, one for all stages."""
+        """The data-parallel ranks of the fleet. All stages of a pipeline count as one."""
         widths = tuple(size // self.stages for size in self.sizes)
         return [Place(widths, c, r) for c, size in enumerate(widths) for r in range(size)]
 
     def reader(self, place: Place) -> Place:
-        """The one of `places` that a rank belongs to."""
+        """Return the entry of `places` whose data this rank reads."""
         width = place.size // self.stages
         return next(p for p in self.places() if (p.cluster, p.rank) == (place.cluster, place.rank % width))
 
     def sequences(self, place: Place, micro: int) -> int:
-        """How many sequences rank `place` has in micro-batch `micro`."""
+        """Return the number of sequences of rank `place` in micro-batch `micro`."""
         if self.share == "equal":
             return 2
         if self.share == "one":
@@ -112,7 +112,7 @@ class Scenario:
         return 1 + 2 * place.cluster + place.rank + micro % 2
 
     def batch(self, step: int, place: Place, micro: int) -> Batch:
-        """The micro-batch of a rank; made from its numbers alone."""
+        """Generate a rank's micro-batch deterministically from the arguments."""
         from moe_fragment.models.loss import IGNORED, Batch
         from tests.fleet.models import SIGNPOST, VOCABULARY
 
@@ -138,7 +138,7 @@ class Scenario:
         return Batch(batch.input_ids, labels, mask)
 
     def batches(self, step: int, place: Place) -> list[Batch]:
-        """All micro-batches of a step of one of `places`."""
+        """Return one data-parallel rank's micro-batches for a step."""
         return [self.batch(step, place, micro) for micro in range(self.accumulation)]
 
 
@@ -148,29 +148,26 @@ Pieces = dict[str, torch.Tensor]
 
 @dataclass
 class History:
-    """What a run went through. `weights` (before) and `gradients` (before clipping) are by step, where kept."""
+    """The recorded results of a run. `weights` (before the update) and unclipped `gradients` are keyed by step."""
 
     losses: list[float] = field(default_factory=list)
     norms: list[float] = field(default_factory=list)
     outcomes: list[int] = field(default_factory=list)
     reasons: list[str] = field(default_factory=list)
     trunk_hashes: list[str] = field(default_factory=list)
-    """Of the trunk's master weights after each step."""
+    """Hashes of the trunk's master weights after each step."""
     weights: dict[int, Pieces] = field(default_factory=dict)
     gradients: dict[int, Pieces] = field(default_factory=dict)
     syncs: list[tuple[int, int, str]] = field(default_factory=list)
-    """(step, fragment, outcome) of each."""
+    """The (step, fragment, outcome) of each outer step."""
     final: Pieces = field(default_factory=dict)
     """Weights at the end."""
     biases: dict[int, torch.Tensor | None] = field(default_factory=dict)
-    """Of all routers, before each kept step and (under the number of steps) at the end."""
-
-
-# -- the fleet's side --------------------------------------------------------------------------------------------
+    """All router biases before each recorded step, and the final ones under the total step count."""
 
 
 def engine_of(rank: Rank, scenario: Scenario, **deepspeed: Any) -> ClusterEngine:
-    """A fresh fragmented model in its DeepSpeed engine on this rank."""
+    """Build a new fragmented model and its DeepSpeed engine on this rank."""
     from moe_fragment.backends.deepspeed.builder import build_engine
     from moe_fragment.placement import Placement
     from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
@@ -206,7 +203,7 @@ def engine_of(rank: Rank, scenario: Scenario, **deepspeed: Any) -> ClusterEngine
 
 
 def start(rank: Rank, scenario: Scenario) -> StepExecutor:
-    """The same with its stepper."""
+    """Build the scenario's model and engine, and return the object that runs their training steps."""
     from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.sync import SyncConfig
 
@@ -223,9 +220,9 @@ def start(rank: Rank, scenario: Scenario) -> StepExecutor:
 
 
 def canonical(rank: Rank, stepper: StepExecutor, flats: list[torch.Tensor]) -> Pieces:
-    """The tensors that this cluster's ranks hold together in such flat buffers, whole, on every rank of it.
+    """Gather the cluster's sharded flat buffers into full tensors on every rank.
 
-    Second copies, such as a tied embedding's on the last stage, must be the same to the bit.
+    Duplicates, such as the tied embedding on the last stage, must be bit-identical.
     """
     sizes = stepper.shards.canonical_sizes
     whole = torch.zeros(sum(sizes.values()), dtype=torch.float32)
@@ -238,11 +235,11 @@ def canonical(rank: Rank, stepper: StepExecutor, flats: list[torch.Tensor]) -> P
     for shard in stepper.shards.mirrors:
         piece = flats[shard.flat].detach()[shard.position : shard.position + shard.size]
         assert torch.equal(piece + 0.0, found[shard.name][shard.offset : shard.offset + shard.size])
-    return {name: tensor.clone() for name, tensor in found.items()}  # a view would be sent with all of it
+    return {name: tensor.clone() for name, tensor in found.items()}  # a view would pickle its whole storage
 
 
 def digest(pieces: Pieces) -> str:
-    """Hash of tensors, names included."""
+    """Hash tensors together with their names."""
     found = hashlib.sha256()
     for name, tensor in sorted(pieces.items()):
         found.update(name.encode())
@@ -251,7 +248,7 @@ def digest(pieces: Pieces) -> str:
 
 
 def trunk_digest(rank: Rank, stepper: StepExecutor) -> str:
-    """Hash of this cluster's copy of the trunk's master weights."""
+    """Hash this cluster's replica of the trunk's master weights."""
     from moe_fragment.sync.sharded_state import is_expert
 
     pieces = canonical(rank, stepper, stepper.shards.masters())
@@ -259,7 +256,7 @@ def trunk_digest(rank: Rank, stepper: StepExecutor) -> str:
 
 
 def train(rank: Rank, scenario: Scenario, keep: tuple[int, ...] = ()) -> History:
-    """Case: train, and keep weights and gradients of the steps in `keep`."""
+    """Train, and keep weights and gradients of the steps in `keep`."""
     stepper = start(rank, scenario)
     history = History()
     watched: list[list[torch.Tensor]] = []
@@ -278,7 +275,7 @@ def train(rank: Rank, scenario: Scenario, keep: tuple[int, ...] = ()) -> History
         report = stepper.step(
             rank.next_step()
             if scenario.exchange_every == 1
-            else step,  # whose number says whether tokens travel
+            else step,  # the step number decides between dispatch and local routing
             scenario.batches(step, scenario.reader(rank.place)),
             learning_rate=scenario.learning_rate,
         )
@@ -299,7 +296,7 @@ def train(rank: Rank, scenario: Scenario, keep: tuple[int, ...] = ()) -> History
 
 
 def train_on_links(rank: Rank, scenario: Scenario, links: dict[str, str], key: str) -> History:
-    """Case: train over emulated links between all clusters, on both rails of a gateway."""
+    """Train over emulated links between all clusters, on both rails of a gateway."""
     from moe_fragment.fabric.emulation import LinkEmulator
     from tests.fleet.harness import topology_of
 
@@ -316,7 +313,7 @@ def train_on_links(rank: Rank, scenario: Scenario, links: dict[str, str], key: s
 
 
 def record(history: History, report: Any) -> None:
-    """Add a step's report."""
+    """Append a step's report to the history."""
     history.losses.append(report.loss)
     history.norms.append(report.grad_norm)
     history.outcomes.append(report.outcome)
@@ -324,18 +321,18 @@ def record(history: History, report: Any) -> None:
 
 
 def router_bias(model: Any) -> torch.Tensor | None:
-    """Selection biases of all routers, [L, E]; None for a model without."""
+    """Return all router biases as [L, E], or None if the model has none."""
     found = bias_buffers(model)
     return torch.stack([bias.clone() for bias in found]) if found else None
 
 
 def bias_buffers(model: Any) -> list[torch.Tensor]:
-    """The selection biases themselves, in the order of layers."""
+    """Return the router bias tensors in layer order, without copying them."""
     return [buffer for name, buffer in model.named_buffers() if name.endswith("e_score_correction_bias")]
 
 
 def cluster_bias(rank: Rank, stepper: StepExecutor) -> torch.Tensor | None:
-    """`router_bias` of the whole model, whose stages have their own."""
+    """Gather the router biases from all pipeline stages."""
     own = router_bias(stepper.engine.module)
     fragmented = stepper.engine.fragmented
     found = {}

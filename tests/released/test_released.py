@@ -1,4 +1,4 @@
-"""What a release has written stays usable: today's package goes on with it, exports it, reports and draws it."""
+"""Runs written by a released version can still be resumed, exported, reported and plotted."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SAVED, STEPS = 4, 6
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The working directory of whoever trained them, at the moment both were killed."""
+    """Unpack the working directory of the released runs, as it was when both were killed."""
     shutil.copytree(HERE / "fleet", tmp_path, dirs_exist_ok=True)
     with tarfile.open(HERE / "runs.tar.xz") as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
@@ -42,7 +42,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def losses(run: Path) -> pd.Series:
-    """By cluster and step, and of each evaluation."""
+    """Return the training losses by cluster and step, and the evaluation losses."""
     log = RunLog(run)
     rows = log.steps.set_index(["cluster", "step"])["loss"]
     evaluated = log.evaluations.assign(cluster="fleet").drop_duplicates("step")
@@ -50,8 +50,8 @@ def losses(run: Path) -> pd.Series:
 
 
 @pytest.mark.timeout(300)
-def test_interrupted_runs_go_on(home: Path) -> None:
-    """The steps that are repeated have the losses that the release found, and so has the table of the sweep."""
+def test_interrupted_runs_resume(home: Path) -> None:
+    """The repeated steps and the sweep's table reproduce the released version's losses."""
     expected = {name: losses(home / "runs" / "released" / name) for name in RUNS}
     table = pd.read_csv(home / "runs" / "released" / "table.csv")
     sweep = Sweep.load("sweep.yaml")
@@ -75,7 +75,7 @@ def test_interrupted_runs_go_on(home: Path) -> None:
 
 
 def test_exported_model_has_the_loss_of_the_evaluation(home: Path) -> None:
-    """Opened by the stock class; copies that trained apart are exported as the one they agree on."""
+    """The export loads in the transformers class. A DiLoCo run exports its global weights."""
     for job in Sweep.load("sweep.yaml").jobs:
         run = home / "runs" / "released" / job.label
         exported = export(run, home / job.label)
@@ -89,7 +89,7 @@ def test_exported_model_has_the_loss_of_the_evaluation(home: Path) -> None:
         assert loss == pytest.approx(measured, rel=1e-5 if job.name == "together" else 0.05)
 
 
-def test_reports_and_pictures(home: Path) -> None:
+def test_reports_and_figures(home: Path) -> None:
     runs = [home / "runs" / "released" / name for name in RUNS]
     for run in runs:
         assert report(run)["steps"] == STEPS
@@ -106,7 +106,7 @@ def test_reports_and_pictures(home: Path) -> None:
 
 
 def test_files_of_a_later_version_are_refused(home: Path) -> None:
-    """Each kind of file says its version; what a later package wrote, this one does not guess at."""
+    """Every file format records its version, and readers reject newer versions."""
     cluster = home / "runs" / "released" / RUNS[0] / "alpha"
     checkpoint = checkpoint_path(cluster, SAVED)
     sentence = "version 2, but this package reads version 1"

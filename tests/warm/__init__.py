@@ -1,11 +1,12 @@
-"""Commands that start at once: forked from a process that has imported torch and the like already.
+"""Warm starts: test commands are forked from a server that has already imported torch.
 
-A launch starts many processes that import the same for seconds each. With the variables of `warm()`, Python leaves
-commands of this package and of DeepSpeed, and notebooks' kernels, to a server (`site/sitecustomize.py`), which forks
-them. They have the arguments, directory, environment, streams and network of the process that was started. That one
-passes signals on, ends with their exit code, and takes them along when it is killed; its process id and command line
-are not theirs. The tests of the demo and of the wheel start everything the usual way, and so does one launch of the
-script.
+A launch starts many processes that each spend seconds on the same imports. With the environment from
+`warm()`, `site/sitecustomize.py` hands this package's commands, DeepSpeed's commands and notebook kernels to
+the fork server. The fork inherits the arguments, directory, environment, streams and network namespace of the
+original process, which remains as a proxy: it forwards signals, returns the exit code, and takes the fork
+down if it is killed. The two have different PIDs and command lines.
+
+The demo tests, the wheel tests and one launch of the training script use normal (cold) starts.
 """
 
 from __future__ import annotations
@@ -22,10 +23,8 @@ from pathlib import Path
 
 @functools.cache
 def warm() -> dict[str, str]:
-    """Variables for whoever starts such processes, at any remove. The server ends with this process."""
-    address = (
-        f"{tempfile.mkdtemp(prefix='warm-')}/server"  # a file is found from all networks of this machine
-    )
+    """Return the environment variables that enable warm starts. The server exits with this process."""
+    address = f"{tempfile.mkdtemp(prefix='warm-')}/server"  # reachable from every network namespace
     server = subprocess.Popen(
         [sys.executable, "-m", "tests.warm.server", address],
         cwd=Path(__file__).parents[2],

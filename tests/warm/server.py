@@ -1,4 +1,4 @@
-"""The server of `tests.warm`: `python -m tests.warm.server ADDRESS`. It ends when its standard input does."""
+"""The fork server for warm starts: `python -m tests.warm.server ADDRESS`. It exits when stdin closes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from moe_fragment.import_speedup import heavy_imports
 
 PRELOAD = ("moe_fragment.viz", "tests.warm.preload")
 _NETWORK = 0x40000000
-"""`CLONE_NEWNET`: the kind of namespace."""
+"""The `CLONE_NEWNET` flag of `setns`."""
 SETTLED = ("DS_", "HF_", "OMP_", "TORCH", "TRANSFORMERS_")
-"""Variables that libraries read when they are imported: processes that want others have to import by themselves."""
+"""Variables that libraries read on import. A process with different values must start cold."""
 
 
 def main(address: str) -> None:
-    """Import, then fork whatever is asked for."""
-    settled = _settled(os.environ)  # importing adds to them
+    """Preload the libraries, then fork a process for each request."""
+    settled = _settled(os.environ)  # the imports set more variables
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(address)
     listener.listen(64)
@@ -38,7 +38,7 @@ def main(address: str) -> None:
     with heavy_imports():
         for name in PRELOAD:
             importlib.import_module(name)
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for keepers
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the supervisors automatically
     while True:
         ready, _, _ = select.select([listener, sys.stdin], [], [])
         if sys.stdin in ready:
@@ -56,7 +56,7 @@ def _settled(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def _keep(asking: socket.socket, settled: Mapping[str, str]) -> None:
-    """Life of a keeper: it forks the process that was asked for, says how that ended, and ends it with who asked."""
+    """Fork the requested process, report its exit code, and kill it if the client disconnects."""
     head, (*streams, network), _, _ = socket.recv_fds(asking, 8, 4)
     request = json.loads(asking.makefile("rb").read(int.from_bytes(head, "big")))
     if _settled(request["environment"]) != settled:
@@ -66,7 +66,7 @@ def _keep(asking: socket.socket, settled: Mapping[str, str]) -> None:
     if pid == 0:
         asking.close()
         os.setsid()
-        ctypes.CDLL(None).setns(network, _NETWORK)  # only root can be in another one
+        ctypes.CDLL(None).setns(network, _NETWORK)  # only root can be in another namespace
         os.close(network)
         for number, stream in enumerate(streams):
             os.dup2(stream, number)
@@ -89,7 +89,7 @@ def _keep(asking: socket.socket, settled: Mapping[str, str]) -> None:
 
 
 def _become(words: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Run a command in this process, which ends with it."""
+    """Run a command in this process and then exit."""
     os.environ.clear()
     os.environ.update(environment)
     sys.stdin = os.fdopen(0, closefd=False)
@@ -118,20 +118,20 @@ def _become(words: Sequence[str], environment: Mapping[str, str]) -> None:
 
 
 class _Rank:
-    """`subprocess.Popen` of the deepspeed launcher: ranks are its children, as they should be, and forked as well."""
+    """Replaces `subprocess.Popen` in the DeepSpeed launcher, to fork the ranks as its children."""
 
     def __init__(self, command: Sequence[str], env: Mapping[str, str]) -> None:
         self.returncode: int | None = None
         self.pid = os.fork()
         if self.pid == 0:
-            # What `ps` calls it: `ada0`, or `0` under a launcher of all clusters.
+            # Set the process name: `ada0`, or `0` if one launcher runs all clusters.
             cluster = command[command.index("--cluster") + 1] if "--cluster" in command else ""
             (rank,) = (word.partition("=")[2] for word in command if word.startswith("--local_rank="))
             Path("/proc/self/comm").write_text(f"{cluster}{rank}")
             _become([word for word in command[1:] if word != "-u"], env)
 
     def poll(self) -> int | None:
-        """The exit code once there is one."""
+        """Return the exit code, or None while the rank is running."""
         if self.returncode is None:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             self.returncode = os.waitstatus_to_exitcode(status) if pid else None

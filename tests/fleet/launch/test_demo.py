@@ -1,4 +1,4 @@
-"""The demo, whole: what `make demo` runs, and what a person does with its result."""
+"""End-to-end tests of the demo, its export and the documented launch commands."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PROMPTS = ("The ", "If the ", "An object ", "This method ")
 
 
 def run(*arguments: str) -> Any:
-    """A `moe-fragment` command's JSON."""
+    """Run a `moe-fragment` command and return its JSON output."""
     done = subprocess.run(
         [*COMMAND, *arguments, "--json"], capture_output=True, text=True, cwd=ROOT, check=False
     )
@@ -29,14 +29,13 @@ def run(*arguments: str) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_demo_learns_its_text_and_its_export_writes_words(tmp_path: Path) -> None:
+def test_demo_learns_and_its_export_generates_words(tmp_path: Path) -> None:
     """Evaluation loss is close to a trigram model's; most words that plain transformers generates are real ones.
 
-    The held-out text differs between Python versions, and both losses follow it: 1.86 and 1.85 on 3.11.7, 1.96 and 1.97
-    on 3.11.2. The unigram entropy is about 3.2 on both.
+    The held-out text differs between Python versions, and both losses follow it: 1.86 and 1.85 on 3.11.7,
+    1.96 and 1.97 on 3.11.2. The unigram entropy is about 3.2 on both.
 
-    Links change no bit of it (`test_sync_state.py`) and most of its time: the short launches below emulate them, this
-    one does not.
+    Links are not emulated here: they dominate the run time without affecting results (`test_sync_state.py`).
     """
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -89,10 +88,8 @@ LAUNCHES = re.findall(r"^moe-fragment launch (recipes/[^#\n]*)", PAGE, flags=re.
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("warm_starts")
 @pytest.mark.parametrize("command", LAUNCHES)
-def test_launches_of_the_manual(tmp_path: Path, command: str) -> None:
-    """As written, but for a few small steps only; the one with less traffic has none for tokens, and a trunk codec at
-    work; the pipeline has stages.
-    """
+def test_documented_launch_command(tmp_path: Path, command: str) -> None:
+    """Run the command for a few small steps, and check that its traffic or pipeline options take effect."""
     small = ("train.steps=6", "train.accumulation=2", "data.sequence_length=64", "data.eval_sequences=8")
     outcome = run("launch", *command.split(), *small, f"out={tmp_path}", "--quiet")
     assert outcome["steps"] == 6
@@ -111,5 +108,5 @@ def test_launches_of_the_manual(tmp_path: Path, command: str) -> None:
         assert [len(values["stages"]) for values in clusters] == [2, 2]
 
 
-def test_the_manual_has_launches() -> None:
+def test_manual_contains_launch_commands() -> None:
     assert len(LAUNCHES) == 4

@@ -1,4 +1,4 @@
-"""A launch that goes on without its terminal."""
+"""Launches that detach from their terminal."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(180)
-def test_it_is_looked_at_and_ended_from_elsewhere(home: Path) -> None:
+def test_detached_run_can_be_inspected_and_stopped(home: Path) -> None:
     recipe = write(home, "long", sizes=(1, 1), steps=100_000, checkpoint_every=0, eval_every=0)
 
     def launch(*words: object) -> Command:
@@ -55,7 +55,7 @@ def test_it_is_looked_at_and_ended_from_elsewhere(home: Path) -> None:
 
 
 @pytest.mark.timeout(60)
-def test_what_ends_at_once_says_why(home: Path) -> None:
+def test_immediate_failure_is_reported(home: Path) -> None:
     recipe = write(home, "wrong", sizes=(1, 1))
     begun = Command(home, "moe-fragment", "launch", recipe, "--detach", "model.architecture=none")
     assert begun.ends() == 1

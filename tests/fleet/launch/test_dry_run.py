@@ -1,4 +1,4 @@
-"""A plan is written as a recipe, and the recipe is launched: it trains, and sends what was planned."""
+"""A recipe written by the planner trains and sends the predicted traffic."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FLEET["clusters"][2]["measured"]["matmul_tflops"] = 1e-5  # type: ignore[index]
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
-    """The directory of a recipe that a plan wrote as `planned.yaml`, and the plan."""
+    """Write a plan as `planned.yaml`, and return its directory and the plan."""
     home = tmp_path_factory.mktemp("planned")
     recipe = recipe_for(
         home, model="qwen3", sections={"model": {"activation_checkpointing": True}}, steps=16, batch=6
@@ -51,7 +51,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, A
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_recipe_says_what_the_plan_says(written: tuple[Path, dict[str, Any]]) -> None:
+def test_recipe_matches_the_plan(written: tuple[Path, dict[str, Any]]) -> None:
     home, plan = written
     recipe, best = yaml.safe_load((home / "planned.yaml").read_text()), plan["launch"]
     assert recipe["name"] == "run-planned"
@@ -66,7 +66,7 @@ def test_recipe_says_what_the_plan_says(written: tuple[Path, dict[str, Any]]) ->
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
-def test_recipe_trains_and_sends_what_was_planned(written: tuple[Path, dict[str, Any]]) -> None:
+def test_recipe_trains_with_the_planned_traffic(written: tuple[Path, dict[str, Any]]) -> None:
     home, _ = written
     again = Command(
         home,
@@ -86,7 +86,7 @@ def test_recipe_trains_and_sends_what_was_planned(written: tuple[Path, dict[str,
     assert 16 * best["wan_bytes_per_step"] == pytest.approx(trunk, rel=0.05)
 
 
-def test_what_exists_is_not_overwritten(written: tuple[Path, dict[str, Any]]) -> None:
+def test_existing_files_are_not_overwritten(written: tuple[Path, dict[str, Any]]) -> None:
     home, _ = written
     before = (home / "planned.yaml").read_text()
     again = Command(

@@ -1,4 +1,4 @@
-"""Rows of a plan train as they are written, the short form of `benchmarks.planning.generated_recipes`; a chain sends what is predicted."""
+"""The planner's recipes train unmodified. This is a short form of `benchmarks.planning.generated_recipes`."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ def rows() -> list[Row]:
     return list(rows_of("two-local", "demo"))
 
 
-def test_a_row_of_each_strategy_trains(rows: list[Row], fleets: Fleets, tmp_path: Path) -> None:
-    """The best of each."""
+def test_best_plan_of_each_strategy_trains(rows: list[Row], fleets: Fleets, tmp_path: Path) -> None:
     of_two = [row for row in rows if "sync" in row.recipe and len(row.recipe["train"]["shares"]) == 2]
     best = {row.recipe["sync"]["strategy"]: row for row in reversed(of_two)}
     assert len(best) > 4
@@ -34,14 +33,16 @@ def test_a_row_of_each_strategy_trains(rows: list[Row], fleets: Fleets, tmp_path
 
 
 @pytest.mark.slow
-def test_the_chain_is_launched(rows: list[Row], fleets: Fleets, tmp_path: Path) -> None:
+def test_cross_cluster_pipeline_launches(rows: list[Row], fleets: Fleets, tmp_path: Path) -> None:
     (row,) = [row for row in rows if "chain" in row.recipe]
     trained(replace(row, is_launched=True), fleets, tmp_path)
 
 
 @pytest.mark.parametrize(("rows", "dtype"), [("exact", "fp32"), ("exact", "bf16"), ("deep", "bf16")])
-def test_a_chain_sends_what_is_predicted(fleets: Fleets, tmp_path: Path, rows: str, dtype: str) -> None:
-    """To the byte, on every link: rows between neighbours, a tied embedding between the ends. Logs count no frames."""
+def test_cross_cluster_pipeline_traffic_matches_prediction(
+    fleets: Fleets, tmp_path: Path, rows: str, dtype: str
+) -> None:
+    """Payload bytes match exactly: activations between neighbours, and a tied embedding between the ends."""
     case = Case((1, 1, 1), (1, 2, 1), ("zero1", "zero3", "zero2"), rows=rows, config=TIED)
     recipe = case.recipe(tmp_path, dtype=dtype, steps=1)
     (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(recipe))

@@ -1,7 +1,7 @@
-"""The three ways to launch a fleet, as a person types them: the same training, clear endings, nothing left behind.
+"""The three launch methods train identically, report failures clearly and leave no processes behind.
 
-The fleet is 2 + 1 ranks. Everything that has to run to its end is started at once in one fixture, which is itself the
-test that runs on one machine do not collide (pytorch#126510).
+The fleet has 2 + 1 ranks. One fixture starts all complete runs concurrently, which also checks that runs on
+one machine do not collide (pytorch#126510).
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from tests.train.runs import DEEPSPEED, EVERYWHERE, recipe_for
 
 STEPS = 6
 LIMIT_S = 300.0
-"""Far more than any test needs."""
+"""A timeout far longer than any test needs."""
 
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Directory of all recipes and runs here; no process that names it may outlive the tests."""
+    """Provide the working directory of this module's runs, and check it for leaked processes at the end."""
     home = tmp_path_factory.mktemp("launch")
     with nobody_outlives(home):
         yield home
@@ -53,7 +53,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(autouse=True)
 def nothing_left(home: Path) -> Iterator[None]:
-    """After every test, no process and no shared memory; a process that has been told to end gets a moment."""
+    """Check after every test that no process or shared memory has leaked."""
     yield
     until(lambda: not belonging_to(home), 5.0, lambda: f"still there: {belonging_to(home)}")
     logs = [*home.glob("*.out"), *home.glob("*/*/launcher.log")]
@@ -72,7 +72,7 @@ def write(
     sections: dict[str, Any] | None = None,
     **train: Any,
 ) -> Path:
-    """A recipe file in `home`."""
+    """Write a recipe file in `home`."""
     fields = {"steps": STEPS, "checkpoint_every": 2, "eval_every": 3, **train}
     sections = {"fabric": fabric or {}, **(sections or {})}
     recipe = recipe_for(home, name=name, sizes=sizes, sections=sections, **fields)
@@ -82,7 +82,7 @@ def write(
 
 
 def losses(home: Path, name: str) -> dict[str, list[float]]:
-    """Loss of every step by cluster; a step in the making does not count."""
+    """Return the losses of the completed steps by cluster."""
     found: dict[str, list[float]] = {}
     for path in sorted((home / name).glob("*/metrics.jsonl")):
         lines = path.read_text().splitlines(keepends=True)
@@ -93,7 +93,7 @@ def losses(home: Path, name: str) -> dict[str, list[float]]:
 
 @pytest.fixture(scope="module")
 def complete(home: Path) -> dict[str, list[Command]]:
-    """The same recipe under its three ways of launching, all at once, after they have ended."""
+    """Run one recipe to completion with all three launch methods concurrently."""
     one, two, three = (write(home, name) for name in ("launched", "together", "apart"))
     launched = Command(home, "moe-fragment", "launch", one, "--json")
     port = free_port()
@@ -112,9 +112,7 @@ def complete(home: Path) -> dict[str, list[Command]]:
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_a_run_directory_says_which_cluster_holds_which_expert(
-    complete: dict[str, list[Command]], home: Path
-) -> None:
+def test_run_directory_records_expert_placement(complete: dict[str, list[Command]], home: Path) -> None:
     for name in ("ada", "bob"):
         found = Placement.from_dict(json.loads((home / "launched" / name / "placement.json").read_text()))
         assert found.clusters == ("ada", "bob")
@@ -123,7 +121,7 @@ def test_a_run_directory_says_which_cluster_holds_which_expert(
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_three_ways_of_launching_do_the_same_training(complete: dict[str, list[Command]], home: Path) -> None:
+def test_launch_methods_train_identically(complete: dict[str, list[Command]], home: Path) -> None:
     expected = losses(home, "launched")
     assert {name: len(values) for name, values in expected.items()} == {"ada": STEPS, "bob": STEPS}
     for name in ("together", "apart"):
@@ -135,7 +133,7 @@ def test_three_ways_of_launching_do_the_same_training(complete: dict[str, list[C
         assert difference <= 1e-6
 
 
-def test_launch_says_what_happened(complete: dict[str, list[Command]], home: Path) -> None:
+def test_launch_prints_a_summary(complete: dict[str, list[Command]], home: Path) -> None:
     found = complete["launched"][0].json
     last = [losses(home, "launched")[name][-1] for name in ("ada", "bob")]
     assert Path(found["run_dir"]) == home / "launched"
@@ -149,7 +147,7 @@ def test_launch_says_what_happened(complete: dict[str, list[Command]], home: Pat
 
 
 @pytest.mark.timeout(60)
-def test_report_has_the_promised_numbers(complete: dict[str, list[Command]], home: Path) -> None:
+def test_report_contains_the_documented_metrics(complete: dict[str, list[Command]], home: Path) -> None:
     report = Command(home, "moe-fragment", "report", home / "together", "--json")
     assert report.ends(30.0) == 0, report.said
     found = report.json
@@ -170,7 +168,7 @@ def test_report_has_the_promised_numbers(complete: dict[str, list[Command]], hom
 
 
 @pytest.mark.timeout(60)
-def test_launch_of_a_complete_run_has_nothing_to_do(complete: dict[str, list[Command]], home: Path) -> None:
+def test_relaunching_a_complete_run_does_nothing(complete: dict[str, list[Command]], home: Path) -> None:
     started = time.monotonic()
     again = Command(home, "moe-fragment", "launch", home / "launched.yaml", "--json")
     assert again.ends(45.0) == 0, again.said
@@ -179,11 +177,8 @@ def test_launch_of_a_complete_run_has_nothing_to_do(complete: dict[str, list[Com
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_interrupted_launch_leaves_nothing_and_goes_on(home: Path) -> None:
-    """SIGTERM, Ctrl-C in the life that goes on, then `kill -9`: no process is left, and the next life goes on.
-
-    The first two save the step that they come in.
-    """
+def test_interrupted_launch_cleans_up_and_resumes(home: Path) -> None:
+    """Interrupt successive attempts with SIGTERM, Ctrl-C and SIGKILL. The first two save the current step."""
     recipe = write(home, "interrupted", sizes=(1, 1), steps=4000, checkpoint_every=5)
     checkpoints = home / "interrupted" / "bob" / "checkpoints"
     last, saved = 0, [0]
@@ -195,7 +190,7 @@ def test_interrupted_launch_leaves_nothing_and_goes_on(home: Path) -> None:
         assert command.ends(20.0) == (-number if killed else 130)
         said = "moe-fragment: interrupted; rerun the command to resume from the last checkpoint, if there is one\n"
         assert command.said == ("" if killed else said), number
-        limit_s = 20.0 if killed else 2.0  # ranks look every 2 s whether their launch is there
+        limit_s = 20.0 if killed else 2.0  # ranks poll for their launcher every 2 s
         until(lambda: not belonging_to(home), limit_s, lambda: f"still there: {belonging_to(home)}")
         last = max(set(steps_in(checkpoints)) & set(steps_in(home / "interrupted" / "ada" / "checkpoints")))
         saved.append(last)
@@ -208,7 +203,7 @@ def test_interrupted_launch_leaves_nothing_and_goes_on(home: Path) -> None:
 
 
 def steps_in(checkpoints: Path) -> list[int]:
-    """Steps of the finished checkpoints there, and 0."""
+    """Return the steps of the complete checkpoints, plus step 0."""
     names = [path.name for path in checkpoints.glob("step-*")]
     return [0, *(int(name[5:]) for name in names if name[5:].isdigit())]
 
@@ -216,8 +211,9 @@ def steps_in(checkpoints: Path) -> list[int]:
 @pytest.mark.timeout(LIMIT_S)
 @pytest.mark.parametrize("way", ["launch", "one launcher", "pipeline"])
 def test_killed_rank_ends_the_launch_and_is_named(home: Path, way: str) -> None:
-    """Where the others may not go on. Within seconds, with a code that is not 0, by name; also a rank that has nobody
-    beside it in its cluster, and a stage of a pipeline, whose neighbour waits for it.
+    """If the survivors may not continue, the launch fails within seconds and names the rank.
+
+    This includes a cluster's only rank, and a pipeline stage whose neighbour is blocked on it.
     """
     name = f"killed-{way.split()[0]}"
     all_of_them = {"min_clusters": 2}
@@ -247,7 +243,7 @@ def test_killed_rank_ends_the_launch_and_is_named(home: Path, way: str) -> None:
 
 @pytest.mark.timeout(LIMIT_S)
 def test_lost_cluster_costs_no_step(home: Path) -> None:
-    """The other cluster saves where it stands before it gives up, and says who is missing."""
+    """The survivor saves its current step before it exits, and names the missing cluster."""
     quick = {**limits(exchange=4, quorum=6, heartbeat=2), "max_retries": 0, "min_clusters": 2}
     recipe = write(home, "lost", sizes=(1, 1), steps=4000, checkpoint_every=0, fabric=quick)
     words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", quick["heartbeat_timeout"], "--json")
@@ -267,8 +263,8 @@ def test_lost_cluster_costs_no_step(home: Path) -> None:
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_cluster_lost_while_a_fragment_is_under_way_gets_its_state_back(home: Path) -> None:
-    """The merge fails, the other cluster saves what it has, and gives it in the next life to the one without."""
+def test_cluster_lost_with_a_fragment_in_flight_is_restored(home: Path) -> None:
+    """The outer step fails. The survivor saves its state and sends it to the lost cluster in the next attempt."""
     link = {"between": ["ada", "bob"], "bandwidth": "2 Mbit/s", "rtt": "5 ms"}
     sections = {
         **EVERYWHERE,
@@ -295,7 +291,7 @@ def test_cluster_lost_while_a_fragment_is_under_way_gets_its_state_back(home: Pa
     coordinators = [Command(home, "moe-fragment", *words) for _ in range(2)]
     try:
         ada, bob = clusters(address_of(coordinators[0]))
-        # It flies from step 28 to step 48.
+        # The fragment is in flight from step 28 to step 48.
         until(lambda: len(losses(home, "unfinished").get("ada", [])) > 30, RUN_S, lambda: ada.said)
         os.killpg(bob.process.pid, signal.SIGKILL)
         assert ada.ends(90.0) == 1, ada.said
@@ -319,8 +315,8 @@ def test_cluster_lost_while_a_fragment_is_under_way_gets_its_state_back(home: Pa
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_clusters_that_cannot_meet_say_so(home: Path) -> None:
-    """All at once: a cluster that never comes, two that were given different recipes, a port that is taken."""
+def test_rendezvous_failures_are_reported(home: Path) -> None:
+    """Covers a missing cluster, mismatched recipes and a port in use."""
     slow = limits(exchange=6, quorum=7, join=8)
     recipe = write(home, "unmet", sizes=(1, 1), fabric=slow)
     coordinators = [Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json") for _ in range(2)]

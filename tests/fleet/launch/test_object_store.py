@@ -1,4 +1,4 @@
-"""Fleets whose clusters talk through a store: the same losses as over rails, also on the store's bad days."""
+"""The object-store transport gives the same losses as direct links, even with an unreliable store."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LIMIT_S = 300.0
 STEPS = 12
 DILOCO = {"strategy": "diloco", "every": 5}
 DECOUPLED = {"strategy": "decoupled", "every": 30, "fragments": 1}
-"""A merge takes a second through a store, and steps here take a moment."""
+"""An outer step takes about a second through a store, far longer than a training step here."""
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def recipe(
     timeouts_s: dict[str, float] = SOON,
     **fields: Any,
 ) -> Path:
-    """Clusters of one rank and two that train apart; no `timeouts_s` for the default ones."""
+    """Write a recipe for clusters of one and two ranks. Without `timeouts_s`, it uses the default timeouts."""
     slow = limits(**timeouts_s)
     return write(
         home,
@@ -66,17 +66,17 @@ def recipe(
 
 
 def evaluated(home: Path, name: str) -> dict[int, float]:
-    """Loss of evaluations by step."""
+    """Return the evaluation losses by step."""
     found = RunLog(home / name).evaluations.groupby("step")["loss"].mean()
     return {int(step): float(loss) for step, loss in found.items()}
 
 
 @pytest.mark.timeout(LIMIT_S)
 @pytest.mark.parametrize(("sync", "steps"), [(DILOCO, STEPS), (DECOUPLED, 90)], ids=["diloco", "decoupled"])
-def test_a_directory_and_a_bucket_give_the_losses_of_rails(
+def test_directory_and_bucket_match_direct_links(
     home: Path, server: S3, sync: dict[str, Any], steps: int
 ) -> None:
-    """DiLoCo to the bit. When decoupled clusters merge is a matter of timing: those end alike. Nothing stays there."""
+    """DiLoCo matches exactly, and timing-dependent decoupled DiLoCo approximately. The store ends up empty."""
     places = {"rails": None, "directory": str(home / "shared"), "bucket": f"s3://{BUCKET}/some/prefix"}
     length = {"steps": steps, "eval_every": steps // 2}
     running = [
@@ -98,8 +98,8 @@ def test_a_directory_and_a_bucket_give_the_losses_of_rails(
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_one_launcher_starts_a_fleet_that_talks_through_a_store(home: Path) -> None:
-    """Twice, each time with another secret."""
+def test_single_launcher_uses_the_object_store(home: Path) -> None:
+    """The fleet starts twice, with different secrets."""
     through = str(home / "shared")
     for steps in (6, 8):
         path = recipe(home, "together", through, DILOCO, steps=steps)
@@ -111,8 +111,8 @@ def test_one_launcher_starts_a_fleet_that_talks_through_a_store(home: Path) -> N
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_clusters_join_without_a_coordinator_whatever_day_the_store_has(home: Path, server: S3) -> None:
-    """It is slow, shows what is new late, and refuses everything for a minute: the losses are the same."""
+def test_clusters_join_through_an_unreliable_store(home: Path, server: S3) -> None:
+    """Latency, delayed visibility and a one-minute outage do not change the losses."""
     server.slow_s, server.late_s = 0.02, 0.3
     rails = Command(home, "moe-fragment", "launch", recipe(home, "rails", None, DILOCO, {}), "--quiet")
     joined = recipe(home, "joined", f"s3://{BUCKET}", DILOCO, {})
@@ -129,8 +129,8 @@ def test_clusters_join_without_a_coordinator_whatever_day_the_store_has(home: Pa
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_a_cluster_that_leads_and_dies_is_followed_and_comes_back(home: Path) -> None:
-    """It just stops writing. The other one notices, takes the lead, goes on, and lets it in again."""
+def test_dead_leader_is_replaced_and_rejoins(home: Path) -> None:
+    """The leader stops writing. Its peer becomes the leader, continues training and later readmits it."""
     fabric = {**limits(heartbeat=2, exchange=20, quorum=30, join=60), "through": str(home / "shared")}
     path = write(
         home,

@@ -1,4 +1,4 @@
-"""`moe-fragment profile` measures a fleet and writes it into its topology, remarks and all."""
+"""`moe-fragment profile` writes measurements into the topology file and preserves its comments."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(180)
-def test_what_is_measured_is_what_is_there(home: Path) -> None:
+def test_measurements_match_the_emulated_fleet(home: Path) -> None:
     recipe = write(home, "fleet", fabric={"emulate": True})
     (home / "topology.yaml").write_text(FLEET)
     words = (recipe, "topology=topology.yaml")
@@ -54,7 +54,7 @@ def test_what_is_measured_is_what_is_there(home: Path) -> None:
     for link in found.links:
         assert link.bandwidth_bytes_per_s == 25e6
         assert link.measured is not None
-        # Emulated links are never quicker than they say; a busy machine is slower.
+        # An emulated link never exceeds its configured speed, but may be slower on a busy machine.
         assert 0.03 <= (link.measured.rtt_s or 0) < 0.3
         large = link.measured.bandwidth[-1]
         assert (large.size_bytes, large.streams) == (1 << 24, 1)

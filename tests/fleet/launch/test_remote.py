@@ -20,12 +20,12 @@ from tests.fleet.servers import SshServer, setup, slurm, ssh_server  # noqa: F40
 
 STEPS = 6
 THERE = "127.0.0.7"
-"""Address of a host elsewhere."""
+"""The address of the simulated remote host."""
 
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Where launches run; clusters elsewhere work in `there`, and share nothing with it."""
+    """Provide the launch directory. Remote clusters work in the separate directory `there`."""
     home = tmp_path_factory.mktemp("across")
     (home / "there").mkdir()
     with nobody_outlives(home), nobody_outlives(home / "there"):
@@ -34,14 +34,14 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def local(home: Path) -> dict[str, list[float]]:
-    """Losses of a fleet that is all on this machine."""
+    """Return the reference losses of an entirely local fleet."""
     command = Command(home, "moe-fragment", "launch", recipe(home, "local", None), "--json")
     assert command.ends() == 0, command.said
     return losses(home, "local")
 
 
 def recipe(home: Path, name: str, elsewhere: dict[str, Any] | None, **train: Any) -> Path:
-    """A fleet of `ada` here and `bob`, of which `elsewhere` says where it is."""
+    """Write a recipe with a local cluster `ada` and a cluster `bob` whose host settings are `elsewhere`."""
     path = write(home, name, sizes=(1, 1), **{"steps": STEPS, "checkpoint_every": 0, **train})
     form = yaml.safe_load(path.read_text())
     form["out"] = "."
@@ -59,7 +59,7 @@ def by_ssh(home: Path) -> dict[str, Any]:
 
 
 @pytest.mark.timeout(180)
-def test_by_ssh_a_cluster_trains_as_here_and_its_results_are_collected(
+def test_ssh_cluster_matches_local_and_results_are_collected(
     home: Path,
     local: dict[str, list[float]],
     ssh_server: SshServer,  # noqa: F811
@@ -85,8 +85,8 @@ def test_by_ssh_a_cluster_trains_as_here_and_its_results_are_collected(
 
 
 @pytest.mark.timeout(180)
-def test_a_connection_that_breaks_is_a_lost_cluster(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
-    """The other goes on, and it comes back, also with the coordinator there; Ctrl-C has both save the same step."""
+def test_broken_ssh_connection_counts_as_cluster_loss(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
+    """The cluster rejoins, even if it hosts the coordinator. Ctrl-C then saves the same step on both clusters."""
     file = recipe(home, "dropped", {**by_ssh(home), "address": THERE}, steps=100_000, eval_every=0)
     form = yaml.safe_load(file.read_text())
     form["topology"]["coordinator"] = f"{THERE}:{free_port()}"
@@ -101,18 +101,18 @@ def test_a_connection_that_breaks_is_a_lost_cluster(home: Path, ssh_server: SshS
     assert command.ends() == 130, command.said
     assert "cluster bob restarts in 1 s: the connection to oregon is gone" in command.said
     assert "the coordinator ended with code 1: the connection to oregon is gone" in command.said
-    last = saved_steps(home / "dropped" / "ada")[-1]  # one before it, if bob had not saved when it came back
+    last = saved_steps(home / "dropped" / "ada")[-1]  # one earlier if bob rejoined without having saved
     assert saved_steps(home / "there" / "dropped" / "bob")[-1] == last
     assert not belonging_to(home / "there")
 
 
 @pytest.mark.timeout(180)
-def test_by_ssh_a_cluster_of_two_hosts_trains_as_one_of_two_ranks_here(
+def test_two_ssh_hosts_match_two_local_ranks(
     home: Path,
     local: dict[str, list[float]],
     ssh_server: SshServer,  # noqa: F811
 ) -> None:
-    """Its first host starts the ranks on both."""
+    """The cluster's first host starts the ranks on both hosts."""
     bob = by_ssh(home)
     bob["hosts"] = [{"host": name, "slots": 1} for name in ("oregon-1", "oregon-2")]
     bob["start"]["setup"] += f"; export PATH={ssh_server.path}"
@@ -145,7 +145,9 @@ def test_slurm_resubmits_a_preempted_cluster(home: Path, slurm: tuple[str, ...])
     start = {"slurm": {}, "setup": setup()}
     file = recipe(home, "again", {"processes": 1, "start": start}, steps=100_000, eval_every=0)
     command = Command(home, *slurm, "moe-fragment", "launch", file)
-    wait_for(command, lambda: len(losses(home, "again").get("bob", [])) > 50)  # whoever runs it has seen that
+    wait_for(
+        command, lambda: len(losses(home, "again").get("bob", [])) > 50
+    )  # its supervisor has seen progress
     away = Command(home, *slurm, "scancel", "--batch", "--signal=TERM", "--name=again-bob")
     assert away.ends() == 0, away.said
     wait_for(command, lambda: events(home, "again", "joined"))

@@ -1,4 +1,4 @@
-"""Exactness below what fp32 can show, and ZeRO's gradients against DeepSpeed's own access to them."""
+"""Parity in fp64, and ZeRO's flat gradients against DeepSpeed's gradient API."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.fleet.training import Pieces, Scenario
 @pytest.mark.parametrize(
     ("sizes", "model"), [((1, 1), "qwen3"), ((2, 1), "mixtral"), ((2, 1), "fragment")], ids=str
 )
-def test_logits_stay_when_a_model_is_fragmented(fleets: Fleets, sizes: tuple[int, ...], model: str) -> None:
-    """To 1e-6, whatever each rank's batch is."""
+def test_fragmenting_preserves_logits(fleets: Fleets, sizes: tuple[int, ...], model: str) -> None:
+    """Logits match to 1e-6 with unequal batches across ranks."""
     for ranks in fleets(*sizes).run(logits_before_and_after, Scenario(sizes=sizes, model=model)):
         for before, after in ranks:
             assert float((before - after).abs().max()) <= 1e-6
 
 
-def test_fp64_outside_zero(fleets: Fleets) -> None:
+def test_fp64_parity_without_deepspeed(fleets: Fleets) -> None:
     """Five steps of plain torch in double precision: losses and every gradient to 1e-10.
 
     Router arithmetic is fp32 at least, so that an fp64 model routes in fp64.
@@ -62,8 +62,8 @@ def test_fp64_outside_zero(fleets: Fleets) -> None:
     "zero", ["zero1-fp32", "zero1-bf16", "zero2-fp32", "zero2-bf16", "zero3-fp32", "zero3-bf16"]
 )
 @pytest.mark.parametrize("accumulation", [1, 3])
-def test_flat_gradients_are_deepspeeds(fleets: Fleets, zero: str, accumulation: int) -> None:
-    """`ZeroShards.gradients` needs no collective; `safe_get_full_grad` needs one per parameter and says the same."""
+def test_flat_gradients_match_deepspeed(fleets: Fleets, zero: str, accumulation: int) -> None:
+    """`ZeroShards.gradients` matches `safe_get_full_grad` without its collective per parameter."""
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment", accumulation=accumulation)
     for ranks in fleets(2, 1).run(worst_zero_gradient, scenario):
         for worst, compared in ranks:

@@ -1,4 +1,4 @@
-"""Tokens that travel in every k-th step only, and use the experts of their own cluster in the others."""
+"""Cross-cluster dispatch on every k-th step, with local routing on the other steps."""
 
 from __future__ import annotations
 
@@ -28,15 +28,13 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
-    """The first step exchanges, the last does not: gradients of both, norms, losses, and loads that are compared among
-    the experts of a cluster where tokens stay.
-    """
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
+    """The first step dispatches and the last routes locally, where load is balanced within each cluster."""
     check_same_as_one_process(fleets, CASES[name], f"exchange every {name}")
 
 
-def test_a_run_goes_on_and_sends_what_was_predicted(fleets: Fleets, tmp_path: Path) -> None:
-    """Interrupted in the middle of a period. Every token chooses an expert on each cluster, so that bytes are exact."""
+def test_run_resumes_and_traffic_matches_prediction(fleets: Fleets, tmp_path: Path) -> None:
+    """The run stops mid-period. Every token selects an expert on each cluster, so byte counts are exact."""
     recipe = recipe_for(
         tmp_path,
         sizes=(1, 1),

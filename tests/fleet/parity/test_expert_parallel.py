@@ -1,4 +1,4 @@
-"""A cluster whose experts are spread over its ranks computes what one process does, and saves what any other does."""
+"""Expert parallelism within a cluster matches a single process and writes layout-independent checkpoints."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ CASES = {
         sizes=(2, 2),
         zero="zero2-fp32",
         model="mixtral",
-        layout="uneven",  # the second cluster has one expert, so its second rank none
+        layout="uneven",  # the second cluster has one expert for two ranks
         checkpointing=True,
         padding="left",
         share="idle",
@@ -80,7 +80,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
     """DeepSpeed#2870 (expert parallelism under ZeRO-3 is refused there), #5066 (ranks without a token), #5794 (the last
     layer is MoE, under ZeRO-2 with recomputation); ColossalAI#2192, Megatron-LM#5916 (one clip norm on all ranks, the
     same however experts are spread).
@@ -101,8 +101,8 @@ def test_bf16_trains_like_fp32(fleets: Fleets, zero: str) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path) -> None:
-    """Spread evenly, spread otherwise, not at all, on one rank; under ZeRO-1, 2 and 3."""
+def test_resume_across_layouts(fleets: Fleets, tmp_path: Path) -> None:
+    """Covers even, uneven and no expert parallelism, and a single rank, under ZeRO-1, 2 and 3."""
     shares = {"ada": [1, 5], "bob": [2, 1]}
     layouts = (
         Layout((2, 2), "zero1-fp32", spread=True),
@@ -115,10 +115,8 @@ def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero3-bf16"])
-def test_clusters_that_train_apart_keep_their_experts_together(
-    fleets: Fleets, tmp_path: Path, zero: str
-) -> None:
-    """DiLoCo over replicated experts, spread on one cluster only: copies are equal to the bit after every merge."""
+def test_diloco_keeps_expert_replicas_identical(fleets: Fleets, tmp_path: Path, zero: str) -> None:
+    """Only one cluster uses expert parallelism. Replicas are bit-identical after every outer step."""
     sections: dict[str, Any] = {
         "placement": {"policy": "replicated", "table": None},
         "experts": {"exchange": "local", "local_parallel": {"ada": [1, 2]}},
@@ -149,7 +147,7 @@ REFUSALS: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize("name", REFUSALS)
-def test_refused(tmp_path: Path, name: str) -> None:
+def test_unsupported_configuration_is_rejected(tmp_path: Path, name: str) -> None:
     spread, sentence = REFUSALS[name]
     with pytest.raises(ConfigError, match=re.escape(sentence)):
         load(recipe_for(tmp_path, sections={"experts": {"local_parallel": spread}}))

@@ -1,4 +1,4 @@
-"""What fills waits: parts of a micro-batch, forwards beside backwards, gradients of weights that are put off."""
+"""Overlap options: micro-batch interleaving, forward/backward overlap and delayed weight gradients."""
 
 from __future__ import annotations
 
@@ -67,12 +67,12 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
     check_same_as_one_process(fleets, CASES[name], f"interleave {name}")
 
 
 def unpartitioned(rank: Rank, scenario: Scenario) -> tuple[float, Pieces]:
-    """Case: this rank's tokens, and its part of their summed loss's gradients, as DeepSpeed has them at stage 0."""
+    """Return this rank's token count and its share of the summed-loss gradients under ZeRO stage 0."""
     engine = engine_of(rank, scenario, zero_optimization={"stage": 0})
     with rank.fabric.commit_scope(rank.next_step()) as scope:
         tokens, _ = engine.run(scenario.batches(0, rank.place), EXPECTED_TOKENS)
@@ -83,8 +83,8 @@ def unpartitioned(rank: Rank, scenario: Scenario) -> tuple[float, Pieces]:
 
 
 @pytest.mark.parametrize("ahead", [False, True])
-def test_at_stage_0_too(fleets: Fleets, ahead: bool) -> None:
-    """In a loop of one's own: `launch` needs every parameter to be one rank's."""
+def test_zero_stage_0(fleets: Fleets, ahead: bool) -> None:
+    """Uses a custom loop, because `launch` requires each parameter to have one owning rank."""
     scenario = Scenario(sizes=(2, 1), accumulation=3, interleave=2, ahead=ahead)
     clusters = fleets(2, 1).run(unpartitioned, scenario)
     tokens = sum(own for ranks in clusters for own, _ in ranks)
@@ -106,7 +106,7 @@ def test_at_stage_0_too(fleets: Fleets, ahead: bool) -> None:
     ],
 )
 @pytest.mark.parametrize(("field", "value"), [("overlap_forward_backward", True), ("delay_wgrad", 2)])
-def test_where_the_order_of_work_is_not_ours(
+def test_overlap_is_rejected_when_deepspeed_controls_the_schedule(
     tmp_path: Path, zero: str, exchange: str, said: str, field: str, value: int
 ) -> None:
     experts = {"exchange": exchange, field: value}
@@ -116,8 +116,8 @@ def test_where_the_order_of_work_is_not_ours(
         Recipe.load(tmp_path / "recipe.yaml")
 
 
-def test_ahead_changes_no_bit(fleets: Fleets, tmp_path: Path) -> None:
-    """Of a whole run in bf16, with a budget, rounded rows, recomputed layers and steps in which tokens stay."""
+def test_forward_backward_overlap_is_bit_identical(fleets: Fleets, tmp_path: Path) -> None:
+    """Uses bf16, a traffic budget, dispatch quantization, activation checkpointing and local-routing steps."""
     states = []
     for ahead in (False, True):
         experts = {"ahead": ahead, "rows": "half", "link_bytes": "4 kB", "exchange_every": 2}
@@ -136,8 +136,8 @@ def test_ahead_changes_no_bit(fleets: Fleets, tmp_path: Path) -> None:
     assert_same_bits(*states)
 
 
-def test_no_bit_depends_on_when_deferred_gradients_are_computed(fleets: Fleets, tmp_path: Path) -> None:
-    """Of a launched step in bf16 with an encoded trunk; the moments are those of one that puts off nothing."""
+def test_delayed_wgrad_is_bit_identical(fleets: Fleets, tmp_path: Path) -> None:
+    """With bf16 and a trunk codec, the optimizer moments match those of a step without delayed gradients."""
     states = []
     for defer in (0, 1, 9):
         sections = {"experts": {"defer": defer, "ahead": True}, "sync": {"codec": "int8"}}

@@ -1,4 +1,4 @@
-"""Muon trains as one process does that has every matrix whole, however ranks hold them."""
+"""Distributed Muon matches single-process Muon under every sharding."""
 
 from __future__ import annotations
 
@@ -51,17 +51,17 @@ APART = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
     check_same_as_one_process(fleets, replace(CASES[name], optimizer="muon"), f"muon {name}")
 
 
 @pytest.mark.parametrize("name", APART)
-def test_clusters_that_train_apart(fleets: Fleets, name: str) -> None:
+def test_diloco_matches_single_process(fleets: Fleets, name: str) -> None:
     test_apart.check_same_as_one_process(fleets, replace(APART[name], optimizer="muon"), f"muon {name}")
 
 
 def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
-    """Case: how far steps at stage 0 leave each matrix's master from where plain Muon does, of the way it goes."""
+    """Return each master matrix's error against reference Muon at ZeRO stage 0, relative to its update."""
     engine = engine_of(rank, scenario, zero_optimization={"stage": 0}, data_types={})
     named = dict(engine.module.named_parameters())
     inner = engine.deepspeed.optimizer
@@ -88,8 +88,8 @@ def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero1-bf16"], ids=["fp32", "bf16"])
-def test_at_stage_0_too(fleets: Fleets, zero: str) -> None:
-    """DeepSpeed#8438: its own Muon is silently not used there."""
+def test_zero_stage_0(fleets: Fleets, zero: str) -> None:
+    """DeepSpeed#8438: DeepSpeed silently ignores its own Muon at stage 0."""
     scenario = Scenario(sizes=(2, 1), zero=zero, optimizer="muon", steps=3)
     for ranks in fleets(2, 1).run(errors_without_zero, scenario):
         for errors in ranks:
@@ -98,14 +98,14 @@ def test_at_stage_0_too(fleets: Fleets, zero: str) -> None:
 
 
 def train_in_rounds(rank: Rank, scenario: Scenario, elements: int) -> History:
-    """Case: train where a rank turns so many numbers at once."""
+    """Train while orthogonalizing at most `elements` values per rank at a time."""
     with mock.patch.object(turning, "ROUND_ELEMENTS", elements):
         return train(rank, scenario)
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero3-fp32"])
-def test_no_layout_and_no_round_changes_a_bit_of_the_trunk(fleets: Fleets, zero: str) -> None:
-    """So that clusters of unequal hardware keep equal copies, as under AdamW."""
+def test_trunk_is_bit_identical_across_layouts_and_chunk_sizes(fleets: Fleets, zero: str) -> None:
+    """Heterogeneous clusters must keep identical replicas, as they do under AdamW."""
     scenario = Scenario(sizes=(2, 1), zero=zero, optimizer="muon", steps=3)
     first, *others = (fleets(2, 1).run(train_in_rounds, scenario, elements) for elements in (2**24, 3000, 1))
     hashes = first[0][0].trunk_hashes
@@ -124,8 +124,8 @@ def test_bf16_trains_like_fp32(fleets: Fleets, zero: str) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path) -> None:
-    """And a run goes on to the bit where it was."""
+def test_resume_across_layouts(fleets: Fleets, tmp_path: Path) -> None:
+    """Resuming in the same layout is also bit-identical."""
     layouts = (
         Layout((2, 1), "zero1-fp32"),
         Layout((2, 2), "zero3-fp32", spread={"ada": [1, 5], "bob": [2, 1]}),
@@ -136,8 +136,10 @@ def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("before", "after"), [("adamw", "muon"), ("muon", "adamw")])
-def test_another_optimizer_begins_anew(fleets: Fleets, tmp_path: Path, before: str, after: str) -> None:
-    """With the weights that there are, and a word about it."""
+def test_changing_the_optimizer_resets_its_state(
+    fleets: Fleets, tmp_path: Path, before: str, after: str
+) -> None:
+    """The weights are kept, and the reset is reported."""
     recipe = recipe_for(tmp_path, sizes=(2, 1), steps=3, optimizer=before)
     fleets(2, 1).run(train_run, recipe)
     recipe["train"] = {**recipe["train"], "steps": 5, "optimizer": after}

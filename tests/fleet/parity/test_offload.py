@@ -1,4 +1,4 @@
-"""An optimizer in host memory trains as one beside the model does. On a CPU both memories are one."""
+"""Optimizer offload does not change training. On CPU, host and device memory are the same."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OFFLOADED = Scenario(sizes=(2, 1), zero="zero3-offload-fp32", accumulation=2, st
     [replace(OFFLOADED, checkpointing=True, steered="starved"), replace(OFFLOADED, optimizer="muon")],
     ids=["recomputed", "muon"],
 )
-def test_same_as_one_process(fleets: Fleets, scenario: Scenario) -> None:
+def test_matches_single_process(fleets: Fleets, scenario: Scenario) -> None:
     check_same_as_one_process(fleets, scenario, "offloaded")
 
 
@@ -117,7 +117,7 @@ def test_resumed_diloco_run_matches_one_without_offload(fleets: Fleets, tmp_path
     assert all(torch.equal(found[name], expected[name]) for name in expected)
 
 
-def test_spread_experts_are_refused_beside_it(tmp_path: Path) -> None:
+def test_offload_with_expert_parallelism_is_rejected(tmp_path: Path) -> None:
     recipe = recipe_for(
         tmp_path, sizes=(2, 2), zero="zero3-offload-fp32", sections={"experts": {"local_parallel": True}}
     )

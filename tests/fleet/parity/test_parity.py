@@ -1,15 +1,15 @@
-"""A fleet computes what one process computes: losses, gradients of trunk and experts, norms, router bias.
+"""A fleet matches a single process in losses, gradients, gradient norms and router biases.
 
-The table below covers every pair of values of its nine columns (`test_table_is_a_pairwise_cover`), not their
-product. Its last rows are combinations that deserve a run of their own.
+The table covers every pair of values in its nine columns. Its last rows add combinations of special interest.
 
-The rule for gradients: of each tensor (an expert counts by itself), the L2 distance to one process's is at most 1e-6
-of its norm, at the first and at the last step. On a processor whose kernels round worse than that, the bound is what
-the two runs may lose to rounding, each as much as one process does against fp64, and never more than 3e-6. A tensor
-that is zero (an expert without a token) must be zero, whatever it is in fp64, where a tie may go to another expert.
-One that would be, were it not for rounding (its norm in fp64 is a millionth of that in fp32), may be at most a
-millionth of the whole gradient. One process is evaluated at the fleet's own weights, so that the last step does not
-measure how far Adam lets two runs drift; that drift is what the losses of all steps measure.
+Gradient tolerance: at the first and last step, each tensor (each expert separately) has a relative L2 error
+of at most 1e-6. On processors with larger rounding error, each of the two runs may deviate as much as a
+single fp32 process does from fp64, up to 3e-6 in total. A zero gradient (an expert without tokens) must be
+exactly zero, even if fp64 breaks a routing tie differently. A gradient that is only rounding noise (its fp64
+norm is a millionth of its fp32 norm) may be at most a millionth of the whole gradient.
+
+Reference gradients are computed at the fleet's weights, which excludes the drift between two Adam runs.
+Comparing the losses of all steps covers that drift.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ ROUNDING_CAP = 3e-6
 ROUNDING_FACTOR = 2.0
 NO_GRADIENT = 1e-6
 SCORING = re.compile(r"\.self_attn\.[qk]_")
-"""Queries and keys: where a token attends to itself alone, their gradients are rounding, which may be 0 by chance."""
+"""Query and key parameters. If a token attends only to itself, their gradients are noise and may be zero."""
 
 Row = tuple[tuple[int, ...], str, str, int, bool, str, str, str, str]
 COLUMNS = ("sizes", "zero", "layout", "accumulation", "checkpointing", "padding", "share", "steered", "model")
@@ -63,7 +63,7 @@ TABLE: list[Row] = [
     ((2, 1), "zero3", "scattered", 2, True, "right", "unequal", "", "fragment"),
     ((1, 1, 1), "zero1", "thirds", 1, True, "", "unequal", "", "qwen3"),
     ((2, 1), "zero1", "none", 1, True, "", "unequal", "", "mixtral"),
-    # Selection biases of a stock family.
+    # Router biases of a transformers model.
     ((2, 1), "zero3", "uneven", 2, True, "", "unequal", "", "glm4"),
     # ZeRO-2, which reduces every micro-batch.
     ((2, 1), "zero2", "scattered", 2, True, "right", "unequal", "", "fragment"),
@@ -81,7 +81,7 @@ COVERED: dict[str, list[object]] = {
     "model": ["qwen3", "mixtral", "fragment"],
 }
 IMPOSSIBLE = {("padding", "left", "share", "one"), ("padding", "right", "share", "one")}
-"""A single token cannot be padded, nor crowd an expert."""
+"""Pairs that cannot occur: a single token cannot be padded or overload an expert."""
 IMPOSSIBLE |= {("share", "one", "steered", "crowded")}
 
 
@@ -123,7 +123,7 @@ def test_table_is_a_pairwise_cover() -> None:
 
 @dataclass(frozen=True, order=True)
 class Error:
-    """Of one tensor's gradient: its share of what is allowed, then the relative error, and where."""
+    """One tensor's gradient error: the fraction of the tolerance used, the relative error and the location."""
 
     of_allowed: float
     relative: float
@@ -155,7 +155,7 @@ def worst_gradient(found: Pieces, alone: Pieces, exact: Pieces, *, experts: bool
 
 
 def merged(histories: list[list[History]], step: int, what: str) -> Pieces:
-    """Weights or gradients of the whole model: the trunk of the first cluster, the experts of all."""
+    """Combine the first cluster's trunk and all clusters' experts into full-model weights or gradients."""
     pieces: Pieces = {}
     for ranks in reversed(histories):
         pieces.update(getattr(ranks[0], what)[step])
@@ -163,7 +163,7 @@ def merged(histories: list[list[History]], step: int, what: str) -> Pieces:
 
 
 def check_agreement(histories: list[list[History]], steps: int) -> History:
-    """What must be equal on all ranks, whatever the numbers are; returns the first rank's history."""
+    """Assert that all ranks agree with each other, and return the first rank's history."""
     first = histories[0][0]
     assert first.outcomes == [OK] * steps, first.reasons
     for ranks in histories:
@@ -177,7 +177,7 @@ def check_agreement(histories: list[list[History]], steps: int) -> History:
 
 
 @pytest.mark.parametrize("row", TABLE, ids=name_of)
-def test_same_as_one_process(fleets: Fleets, row: Row) -> None:
+def test_matches_single_process(fleets: Fleets, row: Row) -> None:
     """Covers DeepSpeed#4808 and #5066 (experts without tokens under ZeRO-3), #5794 (the last layer is MoE, with
     recomputation), #5259 and #6546 (scale of expert gradients), #8475 and #8613 (norm with experts), transformers#35203
     (accumulation), #37474 and pytorch#36516 (unequal shares and cluster sizes), sglang#38773 (no token at all).
@@ -187,7 +187,7 @@ def test_same_as_one_process(fleets: Fleets, row: Row) -> None:
 
 
 def check_same_as_one_process(fleets: Fleets, scenario: Scenario, name: str) -> None:
-    """Losses, gradients, norms, router bias, by the module's rule."""
+    """Compare losses, gradients, norms and router biases using the tolerances in the module docstring."""
     last = scenario.steps - 1
     histories = fleets(*scenario.sizes, stages=scenario.stages).run(train, scenario, (0, last))
     fleet = check_agreement(histories, scenario.steps)
@@ -231,7 +231,7 @@ def test_clip_norm_counts_each_expert_once(fleets: Fleets) -> None:
 
 @pytest.mark.parametrize("zero", ["zero1-bf16", "zero2-bf16", "zero3-bf16"])
 def test_bf16_trains_like_fp32(fleets: Fleets, zero: str) -> None:
-    """pytorch#111131 (bf16 over gloo): bf16 travels as bytes; trunk copies stay equal to the bit."""
+    """pytorch#111131: bf16 is sent over gloo as bytes, and trunk replicas stay bit-identical."""
     scenario = Scenario(
         sizes=(2, 1), zero=zero, model="fragment", accumulation=3, checkpointing=True, steps=4
     )

@@ -1,4 +1,4 @@
-"""Clusters that run a pipeline compute what one process does, and save what any other does."""
+"""Pipeline parallelism within a cluster matches a single process and writes layout-independent checkpoints."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
     """DeepSpeed#1522 (a stage with nothing but the embedding), #1942 (expert groups within a stage), first dense layers
     that fill a stage (Megatron-LM v0.11.0), no token on most ranks, tied embeddings.
     """
@@ -91,7 +91,7 @@ def test_same_as_one_process(fleets: Fleets, name: str) -> None:
 
 
 def weights_at_the_ends(rank: Rank, scenario: Scenario) -> dict[str, torch.Tensor]:
-    """Case: train; of the first stage the embedding, of the last the head."""
+    """Train, then return the embedding on the first stage and the head on the last."""
     stepper = start(rank, scenario)
     for step in range(scenario.steps):
         batches = scenario.batches(step, scenario.reader(rank.place))
@@ -107,8 +107,8 @@ def weights_at_the_ends(rank: Rank, scenario: Scenario) -> dict[str, torch.Tenso
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero1-bf16"])
-def test_a_tied_embedding_is_one_weight(fleets: Fleets, zero: str) -> None:
-    """piper#13: after 10 steps, embedding and head are equal to the bit on all stages of all clusters."""
+def test_tied_embedding_stays_identical_across_stages(fleets: Fleets, zero: str) -> None:
+    """piper#13: after 10 steps, embedding and head are bit-identical on all stages of all clusters."""
     scenario = Scenario(
         sizes=(2, 2), zero=zero, options=TIED, accumulation=4, partition=(2, 3), steps=10, model="fragment"
     )
@@ -144,8 +144,8 @@ def test_bf16_trains_like_fp32(fleets: Fleets, partition: tuple[int, ...]) -> No
 
 @pytest.mark.timeout(360)
 @pytest.mark.parametrize("tied", [False, True], ids=["untied", "tied"])
-def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path, tied: bool) -> None:
-    """Pipelines of different width, one process a cluster, experts spread over the ranks of a stage, of a cluster."""
+def test_resume_across_layouts(fleets: Fleets, tmp_path: Path, tied: bool) -> None:
+    """Covers pipelines of different widths, single ranks, and expert parallelism within a stage or a cluster."""
     layouts = (
         Layout((2, 2), "pipeline2-zero1-fp32"),
         Layout((1, 1), "zero3-fp32"),
@@ -157,10 +157,11 @@ def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path, tied: bool)
 
 
 @pytest.mark.timeout(240)
-def test_measured_cut_and_evaluation(fleets: Fleets, tmp_path: Path) -> None:
-    """Clusters agree on it; where the cut is changes nothing, and evaluations are those of plain ranks too.
+def test_profiled_partition_and_evaluation(fleets: Fleets, tmp_path: Path) -> None:
+    """Clusters agree on the partition, which affects neither training nor evaluation.
 
-    DeepSpeed#1522: by hand, a stage has nothing but the embedding, and DeepSpeed is to compute gradient norms.
+    DeepSpeed#1522: a manual partition leaves one stage only the embedding while DeepSpeed computes gradient
+    norms.
     """
     logs = {}
     for name, method in (("measured", "measured"), ("by-hand", [1, 4]), ("plain", None)):
@@ -192,7 +193,7 @@ def test_measured_cut_and_evaluation(fleets: Fleets, tmp_path: Path) -> None:
 
 
 def bubbles(rank: Rank, scenario: Scenario) -> list[float]:
-    """Case: what is logged as a pipeline's bubble, step by step, if every stage takes its time."""
+    """Return the logged pipeline bubble of each step, with a fixed delay in every stage."""
     from benchmarks.backends.pipeline_bubble import slow_down
     from moe_fragment.callbacks.metrics import measure
 
@@ -211,7 +212,7 @@ def bubbles(rank: Rank, scenario: Scenario) -> list[float]:
 
 
 def test_bubble_of_equal_stages(fleets: Fleets) -> None:
-    """(p - 1) / (m + p - 1) to 10 %, on stages whose time is known; `benchmarks.backends.pipeline_bubble` has more of them."""
+    """The bubble is within 10 % of (p - 1) / (m + p - 1) for p stages and m micro-batches."""
     scenario = Scenario(sizes=(2, 2), accumulation=2, partition=(2, 3), steps=3)
     for ranks in fleets(2, 2, stages=2).run(bubbles, scenario):
         print("BUBBLE", [round(bubble, 3) for bubble in ranks[0]])

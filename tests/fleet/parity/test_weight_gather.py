@@ -1,4 +1,4 @@
-"""Experts' weights that travel instead of tokens."""
+"""Gathering remote expert weights instead of dispatching tokens."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
     check_same_as_one_process(fleets, CASES[name], f"weights {name}")
 
 
 @pytest.mark.parametrize(("zero", "error"), [("zero1-fp32", 1e-5), ("zero2-bf16", 2e-2)])
-def test_a_run_trains_as_with_tokens_and_sends_what_was_predicted(
+def test_run_matches_token_dispatch_and_predicted_traffic(
     fleets: Fleets, tmp_path: Path, zero: str, error: float
 ) -> None:
-    """Once for a cluster of two ranks, and not again for a recompute."""
+    """Weights are sent once per cluster, regardless of its rank count and of activation checkpointing."""
     losses = []
     for exchange in ("tokens", "weights"):
         sections = {"experts": {"exchange": exchange}, "sync": {"strategy": "local_sgd", "every": 2}}

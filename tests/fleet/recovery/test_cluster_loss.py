@@ -1,4 +1,4 @@
-"""A cluster is lost while a fleet trains: the others go on, and it comes back while they do."""
+"""Cluster loss during training: the survivors continue, and the lost cluster rejoins."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 def events(home: Path, name: str, kind: str) -> list[dict[str, Any]]:
-    """Events of a kind in the logs of all clusters."""
+    """Return the events of one kind from all clusters' logs."""
     lines = [line for path in (home / name).glob("*/events.jsonl") for line in path.read_text().splitlines()]
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
 def wait_for(command: Command, ready: Callable[[], Any]) -> None:
-    """Until it is so, while the command runs."""
+    """Wait until `ready()` is true, and fail if the command exits first."""
     until(lambda: command.process.poll() is not None or ready(), RUN_S, lambda: command.said)
     assert command.process.poll() is None, command.said
 
@@ -79,19 +79,20 @@ def strike(home: Path, cluster: str, how: signal.Signals) -> None:
         "killed, where each follows its own load with its selection biases",
     ],
 )
-def test_the_others_go_on_and_it_comes_back(
+def test_survivors_continue_and_lost_cluster_rejoins(
     home: Path, sizes: tuple[int, ...], lost: str, how: signal.Signals, sync: dict[str, Any], keeper: str
 ) -> None:
-    """Nothing that was committed is lost, trunks are equal to the bit again, and everybody knows who has read what.
+    """No committed step is lost, trunks become bit-identical again, and all clusters agree on data positions.
 
-    With a `keeper` the lost cluster has no checkpoints any more, and gets its experts from a copy; other files of its
-    directory are damaged. Without one it has them from the checkpoint before the last, which is damaged; and where
-    trunks are always equal, the other one reads its share of the data too until it has the whole trunk. torchft#206:
-    all merge the same fragments, whenever one comes back.
+    With a `keeper`, the lost cluster's checkpoints are deleted and its other files corrupted, so it restores
+    its experts from a backup. Otherwise its latest checkpoint is corrupt and it uses the previous one. Under
+    per-step sync, the survivor also reads the lost cluster's data until catch-up completes.
+
+    torchft#206: all clusters sync the same fragments regardless of when one rejoins.
     """
     keeps = not keeper and not sync
     stay = sync.get("strategy") == "diloco"
-    biased = stay and len(sizes) == 2  # a third has no experts, which only a stock router does without
+    biased = stay and len(sizes) == 2  # a third cluster has no experts and needs a transformers router
     experts = {"exchange": "local"} if stay else {"exchange_every": 3} if keeps else {}
     recipe = write(
         home,
@@ -108,7 +109,7 @@ def test_the_others_go_on_and_it_comes_back(
         sections={"sync": sync or {"early": keeps}, "experts": experts},
         **({"model": "qwen3"} if stay and not biased else {}),
     )
-    # A launch sees whether its processes stand still, and warm ones are not quite its own.
+    # The launcher detects suspended children, but warm-started processes are not its children.
     command = Command(home, "moe-fragment", "launch", recipe, "--quiet", cold=how == signal.SIGSTOP)
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "lost").get(lost, [])) > 12)
@@ -133,7 +134,7 @@ def test_the_others_go_on_and_it_comes_back(
     command.process.send_signal(signal.SIGTERM)
     assert command.ends(30.0) == 130
 
-    # Of clusters that train apart and are told to end, one may have left before the others look for it.
+    # When DiLoCo clusters are stopped, one may exit before its peers' next rendezvous.
     others = [
         event
         for event in events(home, "lost", "gone")
@@ -157,7 +158,7 @@ def test_the_others_go_on_and_it_comes_back(
         usual = rows[0]["tokens"]
         alone = {row["tokens"] for row in rows if row.get("absent")}
         assert (alone, rows[-1]["tokens"]) == ({3 * usual}, usual)
-    if biased:  # the checkpoint of the stop may lie between two merges
+    if biased:  # the final checkpoint may fall between outer steps
         step = max(step for step in common() if step > back and step % sync["every"] == 0)
         merged = [Checkpoint(checkpoint_path(path, step)) for path in directories]
         biases = [[each.extra(f"buffer|{name}|0") for name in each.names("buffer")] for each in merged]
@@ -186,12 +187,10 @@ def test_the_others_go_on_and_it_comes_back(
     ],
     ids=["syncer killed", "another with experts of its own frozen"],
 )
-def test_asynchronous_clusters_go_on_and_it_comes_back(
+def test_asynchronous_survivors_continue_and_lost_cluster_rejoins(
     home: Path, lost: str, how: signal.Signals, sync: dict[str, Any]
 ) -> None:
-    """Whichever it is; it reads its data from where the others have learnt of it. All are equal at the end of the run,
-    which is stopped and started again before.
-    """
+    """The cluster resumes at the data position that its peers last saw. Replicas end equal despite a restart."""
     recipe = write(
         home,
         "lost",
@@ -243,8 +242,8 @@ def test_asynchronous_clusters_go_on_and_it_comes_back(
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_the_others_take_over_its_experts(home: Path) -> None:
-    """It does not come back in time: they start again without waiting for it, and hold what it alone had."""
+def test_experts_fail_over_to_survivors(home: Path) -> None:
+    """The cluster misses the rejoin deadline, so the survivors restart without it and host its experts."""
     recipe = write(
         home,
         "lost",
@@ -256,7 +255,7 @@ def test_the_others_take_over_its_experts(home: Path) -> None:
         batch=6,
         fabric={**limits(heartbeat=2), "adopt_after": "1 s"},
     )
-    command = Command(home, "moe-fragment", "launch", recipe, cold=True)  # a warm one would be back at once
+    command = Command(home, "moe-fragment", "launch", recipe, cold=True)  # a warm start would rejoin in time
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "lost").get("bob", [])) > 12)
     strike(home, "bob", signal.SIGKILL)
@@ -278,8 +277,8 @@ def test_the_others_take_over_its_experts(home: Path) -> None:
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_all_go_back_for_experts_that_are_too_old(home: Path) -> None:
-    """If the recipe says how old they may be."""
+def test_stale_experts_roll_back_the_fleet(home: Path) -> None:
+    """The rollback happens when the recipe limits the age of restored experts."""
     recipe = write(
         home,
         "lost",

@@ -1,4 +1,4 @@
-"""Files of a run are damaged between two of its lives: it goes on from what is whole, and all else is as before."""
+"""A run whose files are corrupted between attempts resumes from the intact ones with unchanged results."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ FILES = (
     "ada/placement.json",
 )
 SHIFTS = (0, 4, 7)
-"""Between the damage of one file and that of the next; each file by itself has every kind in tests of its reader."""
+"""Offsets between the corruption kinds of successive files. Each reader's own tests cover every kind."""
 
 
 @pytest.mark.timeout(240)
-def test_whatever_becomes_of_the_files_of_a_run(fleets: Fleets, tmp_path: Path) -> None:
+def test_run_resumes_despite_corrupt_files(fleets: Fleets, tmp_path: Path) -> None:
     recipe = recipe_for(tmp_path, name="whole", steps=4, checkpoint_every=1, keep_checkpoints=4)
     fleet = fleets(2, 1)
     fleet.run(train, recipe)

@@ -1,4 +1,4 @@
-"""Refused starts, time-based checkpoints, failing merges and lost disks must not lose work silently."""
+"""Refused starts, time-based checkpoints, failing outer steps and lost disks must not lose work silently."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None
 
 
 def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:
-    """Case: a step takes 20 s by the first cluster's clock, and 8 s by the second's."""
+    """Train with steps that take 20 s on the first cluster's clock and 8 s on the second's."""
     from moe_fragment.checkpoint.schedule import CheckpointSchedule
 
     with run_on(rank, recipe) as run:
@@ -163,7 +163,7 @@ def test_frozen_experts_cause_no_warning_and_no_rollback(fleets: Fleets, tmp_pat
 
 
 def train_with_failing_merges(rank: Rank, recipe: dict[str, Any]) -> str:
-    """Case: no pseudo-gradient arrives."""
+    """Train while dropping every pseudo-gradient."""
     send = rank.fabric.collective
 
     def lose(*arguments: Any, **options: Any) -> Any:
@@ -174,7 +174,7 @@ def train_with_failing_merges(rank: Rank, recipe: dict[str, Any]) -> str:
         return refused(rank, recipe)
 
 
-def test_a_run_saves_and_stops_when_merges_keep_failing(fleets: Fleets, tmp_path: Path) -> None:
+def test_run_saves_and_stops_when_outer_steps_keep_failing(fleets: Fleets, tmp_path: Path) -> None:
     recipe = recipe_for(tmp_path, sizes=(1, 1), model="qwen3", sections=DILOCO, steps=7)
     for (error,) in fleets(1, 1).run(train_with_failing_merges, recipe):
         assert "a merge failed 4 times in a row (fabric.max_retries), last after step 5" in error

@@ -1,6 +1,6 @@
-"""Things happen to a fleet at moments that a seed draws, and nothing that counted is lost.
+"""Faults at seeded random times lose no committed work.
 
-The short version of `python -m benchmarks.fault_tolerance.faults`, which has more kinds of faults, and more fleets.
+This is a short form of `python -m benchmarks.fault_tolerance.faults`, which covers more faults and fleets.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ KINDS = ("a rank killed", "a cluster killed, its disk lost", "a rank frozen", "a
 FLEET, SEED, FAULTS = "2 + 1 ranks, DiLoCo", 1, 3
 
 
-def test_what_counts_of_a_cluster_that_was_lost() -> None:
-    """Merges come after steps 5, 10 and 15; bob is lost after 7 and back from 13 on, and the merge after 15 fails."""
+def test_committed_steps_of_a_lost_cluster() -> None:
+    """Outer steps follow steps 5, 10 and 15, and the last fails. Bob is lost after step 7 and rejoins at 13."""
     logs: dict[tuple[str, str], list[dict[str, Any]]] = {
         ("ada", "metrics"): [
             {"step": step, "absent": ["bob"] if 7 < step < 13 else []} for step in range(1, 18)
@@ -43,7 +43,7 @@ def test_what_counts_of_a_cluster_that_was_lost() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_nothing_that_counted_is_lost() -> None:
+def test_no_committed_work_is_lost() -> None:
     setting = replace(SETTINGS[FLEET], disks=False, heartbeat_s=patient(3.0), patience_s=patient(60.0))
     rows, wrong = put_to_the_test(setting, FAULTS, 1.0, str(SEED), KINDS)
     struck = "; ".join(f"{row['fault']} ({row['cluster']}, {row['moment'] or 'at any time'})" for row in rows)

@@ -1,4 +1,4 @@
-"""A step that goes wrong is discarded on every rank of every cluster, and the run goes on as if it had not been."""
+"""A failed step is discarded on every rank and has no effect on the rest of the run."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ LAYERS = 2
 
 
 def kinds_of(accumulation: int) -> list[str]:
-    """Exchanges of a step of a stock model without recomputation, in order."""
+    """List one step's exchanges in order, for a transformers model without activation checkpointing."""
     forward = ["dispatch", "combine"] * LAYERS
     backward = ["dispatch", "combine"] * LAYERS
     return (forward + backward) * accumulation + ["trunk", "trunk", "verdict"]
 
 
 def positions(accumulation: int) -> Sequence[int]:
-    """Which exchange to break: every one of a short step; of a long one some of the tokens' and the last two."""
+    """Choose the exchanges to break: all in a short step, or some token exchanges and the last two in a long one."""
     count = len(kinds_of(accumulation))
     if accumulation == 1:
         return range(count)
@@ -31,7 +31,7 @@ def positions(accumulation: int) -> Sequence[int]:
 
 
 def trails_of(fleets: Fleets, scenario: Scenario, script: Script) -> Trail:
-    """Run the script; all ranks must tell the same story."""
+    """Run the fault script and assert that all ranks report the same results."""
     by_cluster = fleets(*scenario.sizes, stages=scenario.stages).run(run_script, scenario, script)
     first = by_cluster[0][0]
     for ranks in by_cluster:
@@ -45,9 +45,7 @@ def trails_of(fleets: Fleets, scenario: Scenario, script: Script) -> Trail:
 def check_as_if_not(
     fleets: Fleets, scenario: Scenario, events: Sequence[Event], *, harmless: int = 0
 ) -> Trail:
-    """Every event but the last `harmless` ones fails its step, and losses and state are those of a run without events,
-    to the bit.
-    """
+    """Assert that all but the last `harmless` faults fail their step, and that results match a fault-free run."""
     steps = range(len(events) + 1)
     broken = trails_of(fleets, scenario, tuple(zip(steps, [*events, None], strict=True)))
     clean = trails_of(fleets, scenario, tuple((step, None) for step in steps))
@@ -72,7 +70,7 @@ def check_as_if_not(
 def test_any_broken_exchange_discards_the_step(
     fleets: Fleets, sizes: tuple[int, ...], zero: str, accumulation: int
 ) -> None:
-    """In forward, in backward, in the trunk's all-reduce and in the verdict; no exception leaves autograd."""
+    """Covers forward, backward, the trunk all-reduce and the commit vote. No exception escapes autograd."""
     scenario = Scenario(sizes=sizes, zero=zero, accumulation=accumulation)
     events = [Drop(index, cluster=index % 2) for index in positions(accumulation)]
     trail = check_as_if_not(fleets, scenario, events)
@@ -83,8 +81,8 @@ def test_any_broken_exchange_discards_the_step(
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero3-fp32"])
-def test_experts_spread_over_ranks(fleets: Fleets, zero: str) -> None:
-    """Ranks of a cluster go on exchanging tokens among themselves; first and last micro-batch."""
+def test_broken_exchange_with_expert_parallelism(fleets: Fleets, zero: str) -> None:
+    """The all-to-all within the cluster continues. Covers the first and the last micro-batch."""
     parallel = ((1.0, 1.0), (2.0, 1.0))
     scenario = Scenario(sizes=(2, 2), zero=zero, accumulation=3, parallel=parallel)
     events = [Drop(index, cluster=index % 2, rank=index // 2 % 2) for index in (3, 21)]
@@ -92,20 +90,20 @@ def test_experts_spread_over_ranks(fleets: Fleets, zero: str) -> None:
 
 
 def test_one_broken_rail_of_two(fleets: Fleets) -> None:
-    """The other rail's gateways go through all their exchanges; the step is lost for them as well."""
+    """The intact rail completes its exchanges, but its ranks also discard the step."""
     scenario = Scenario(sizes=(2, 2), zero="zero3-fp32")
     check_as_if_not(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (1, 5, 8)])
 
 
-def test_weights_that_come_to_one_rank_of_two(fleets: Fleets) -> None:
-    """Ranks go on handing each other what they have of them; in forward, and between two recomputes."""
+def test_broken_weight_gather_with_two_ranks(fleets: Fleets) -> None:
+    """Ranks keep sharing the weights that they received, both in forward and between two recomputations."""
     scenario = Scenario(sizes=(2, 2), exchange="weights", checkpointing=True)
     check_as_if_not(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (0, 2)])
 
 
 @pytest.mark.parametrize(("defer", "parts"), [(0, 1), (2, 2)])
-def test_a_forward_and_a_backward_under_way_together(fleets: Fleets, defer: int, parts: int) -> None:
-    """An exchange of either fails; both are run to their end, and what was put off goes with the step."""
+def test_broken_exchange_during_forward_backward_overlap(fleets: Fleets, defer: int, parts: int) -> None:
+    """Both passes run to completion, and the delayed weight gradients are discarded with the step."""
     scenario = Scenario(
         sizes=(2, 1), zero="zero2-fp32", accumulation=2, ahead=True, defer=defer, interleave=parts
     )
@@ -115,10 +113,10 @@ def test_a_forward_and_a_backward_under_way_together(fleets: Fleets, defer: int,
 
 
 @pytest.mark.parametrize(("sizes", "layout"), [((2, 1), {}), ((2, 2), {}), ((1, 1, 1), {"layout": "thirds"})])
-def test_a_verdict_that_one_has_heard_holds_for_all(
+def test_commit_vote_received_by_one_cluster_binds_all(
     fleets: Fleets, sizes: tuple[int, ...], layout: dict
 ) -> None:
-    """That one is a step ahead when it notices. All give up that next step, and take it again."""
+    """That cluster is one step ahead when it detects the failure. All clusters discard and retry that step."""
     scenario = Scenario(sizes=sizes, **layout)
     broken = trails_of(fleets, scenario, ((0, Unheard(cluster=1)), (1, None), (2, None)))
     assert broken.outcomes == [OK, FAILED, OK, OK]
@@ -126,16 +124,16 @@ def test_a_verdict_that_one_has_heard_holds_for_all(
 
 
 def test_three_clusters(fleets: Fleets) -> None:
-    """The two clusters that still hear each other discard the step with the third."""
+    """The two clusters that remain connected also discard the step."""
     scenario = Scenario(sizes=(1, 1, 1), layout="thirds")
     check_as_if_not(fleets, scenario, [Drop(index, cluster=2) for index in (0, 6, 9, 10)])
 
 
 @pytest.mark.parametrize("zero", ["zero1-bf16", "zero2-bf16", "zero3-bf16"])
 def test_bf16_with_router_bias_and_recomputation(fleets: Fleets, zero: str) -> None:
-    """What a step has counted and accumulated beside gradients is forgotten with it."""
+    """Discarding a step also resets its counters and other accumulated state."""
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment", accumulation=3, checkpointing=True)
-    # The first breaks when a layer is about to be run again, the second when loads are summed.
+    # The first fault precedes a layer's recomputation; the second hits the all-reduce of expert loads.
     check_as_if_not(fleets, scenario, [Drop(4, cluster=1), Drop(26)])
 
 
@@ -150,7 +148,7 @@ def test_bf16_with_router_bias_and_recomputation(fleets: Fleets, zero: str) -> N
     ],
 )
 def test_nan_on_one_rank_changes_nothing_anywhere(fleets: Fleets, zero: str, place: tuple[int, int]) -> None:
-    """The fleet, not DeepSpeed's check per cluster, decides; the step is given up, the next one is as always."""
+    """The whole fleet skips the step, overriding DeepSpeed's per-cluster check. The next step is unaffected."""
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment", accumulation=2)
     poisoned = trails_of(fleets, scenario, ((0, None), (1, Poison(*place)), (2, None), (3, None)))
     clean = trails_of(fleets, scenario, ((0, None), (2, None), (3, None)))
@@ -162,7 +160,7 @@ def test_nan_on_one_rank_changes_nothing_anywhere(fleets: Fleets, zero: str, pla
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero3-fp32"])
 def test_a_step_without_loss_bearing_tokens_is_skipped(fleets: Fleets, zero: str) -> None:
-    """Weights, moments and router biases stay as they are; it is not tried again."""
+    """Weights, moments and router biases are unchanged, and the step is not retried."""
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment")
     silent = trails_of(fleets, scenario, ((0, None), (1, Silence()), (2, None)))
     clean = trails_of(fleets, scenario, ((0, None), (2, None)))
@@ -176,13 +174,14 @@ PIPED = {
     0: ["F0", "F1", "B0", "F2", "B1", "F3", "B2", "B3"],
     1: ["F0", "B0", "F1", "B1", "F2", "B2", "F3", "B3"],
 }
-"""What each of two stages does with four micro-batches, two exchanges each (1F1B)."""
+"""The 1F1B schedules of two stages with four micro-batches. Each pass has two exchanges."""
 
 
 @pytest.mark.parametrize("stage", [0, 1])
-def test_any_micro_batch_of_a_pipeline(fleets: Fleets, stage: int) -> None:
-    """First, middle and last, forward and backward, and at the trunk; the error says where it was. A verdict that one
-    rail cannot carry is heard on the other.
+def test_broken_exchange_in_any_pipeline_micro_batch(fleets: Fleets, stage: int) -> None:
+    """The error locates the failure: the micro-batch and pass, or the trunk sync.
+
+    A commit vote that fails on one rail still arrives on the other.
     """
     scenario = Scenario(sizes=(2, 2), model="fragment", accumulation=4, partition=(2, 3))
     events, places = [], []
@@ -190,7 +189,7 @@ def test_any_micro_batch_of_a_pipeline(fleets: Fleets, stage: int) -> None:
         if work in ("F0", "B0", "F2", "B3"):
             events.append(Drop(2 * number + number % 2, cluster=number % 2, rank=stage))
             places.append(f"stage {stage}, layer {stage}, micro-batch {work[1]}: ")
-    # The first stage's rail also sums the load of experts, in two exchanges before the verdict.
+    # The first stage's rail also sums the load of experts, in two exchanges before the commit vote.
     events += [Drop(16, rank=stage), Drop(20 - 2 * stage, cluster=1, rank=stage)]
     trail = check_as_if_not(fleets, scenario, events, harmless=1)
     reasons = [
@@ -200,8 +199,8 @@ def test_any_micro_batch_of_a_pipeline(fleets: Fleets, stage: int) -> None:
         assert reason.startswith(place), reason
 
 
-def test_recomputed_layers_of_a_pipeline(fleets: Fleets) -> None:
-    """In bf16, when a layer is about to be run again, and when it is not."""
+def test_broken_exchange_in_pipeline_with_activation_checkpointing(fleets: Fleets) -> None:
+    """Uses bf16, with faults both just before a recomputation and elsewhere."""
     scenario = Scenario(
         sizes=(2, 2),
         zero="zero1-bf16",
@@ -215,7 +214,7 @@ def test_recomputed_layers_of_a_pipeline(fleets: Fleets) -> None:
 
 
 def test_nan_on_one_stage(fleets: Fleets) -> None:
-    """Only the last stage has a loss, and other stages' gradients are poisoned with it; nothing of it stays."""
+    """The last stage's NaN loss propagates to the other stages' gradients, and all of them are discarded."""
     scenario = Scenario(sizes=(2, 2), model="fragment", accumulation=2, partition=(2, 3))
     poisoned = trails_of(fleets, scenario, ((0, None), (1, Poison(0, 1)), (2, None)))
     clean = trails_of(fleets, scenario, ((0, None), (2, None)))

@@ -1,4 +1,4 @@
-"""Clusters that are started apart by `moe-fragment join`: one leaves when it is told to, and comes back."""
+"""Preemption, rejoin and failover of clusters started separately with `moe-fragment join`."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 def join(home: Path, recipe: Path, name: str, address: str, *changes: object) -> Command:
-    """A cluster that has all the time it needs when it is told to leave."""
+    """Start a cluster with a generous preemption grace period."""
     words = ("--coordinator", address, "--notice", "10 min", "--json")
     return Command(home, "moe-fragment", "join", recipe, name, *words, *changes)
 
 
 def wait(ready: Callable[[], Any], *running: Command) -> None:
-    """Until it is so, while these go on."""
+    """Wait until `ready()` is true, and fail if one of the commands exits first."""
 
     def ended() -> bool:
         return any(command.process.poll() is not None for command in running)
@@ -45,13 +45,13 @@ def wait(ready: Callable[[], Any], *running: Command) -> None:
 
 
 def ranks(home: Path) -> set[str]:
-    """Names of what works there."""
+    """Return the names of the processes that run in `home`."""
     return {process.info["name"] for process in belonging_to(home)}
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_a_cluster_leaves_when_told_and_comes_back(home: Path) -> None:
-    """It saves the step that SIGTERM comes in, and the other loses none. In the end both have seen the end."""
+def test_preempted_cluster_leaves_and_rejoins(home: Path) -> None:
+    """The cluster saves the step in which SIGTERM arrives, its peer loses no step, and both finish the run."""
     recipe = write(
         home, "joined", sizes=(1, 2), steps=100_000, checkpoint_every=0, eval_every=0, shares=None, batch=6
     )
@@ -98,10 +98,8 @@ def test_a_cluster_leaves_when_told_and_comes_back(home: Path) -> None:
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_a_lost_cluster_is_started_without(home: Path) -> None:
-    """Its machine is gone, disk and all: the other starts again by itself with its experts, from the copy that it has.
-    Another machine that comes later gets all that it needs.
-    """
+def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
+    """The survivor restores the lost experts from its backup. A replacement machine later joins with no state."""
     slow = limits(heartbeat=2, exchange=3, quorum=4, join=5)
     recipe = write(
         home,

@@ -1,4 +1,4 @@
-"""What a fleet on one machine listens on: loopback only, and whoever calls there disturbs nobody."""
+"""A local fleet listens only on loopback and ignores unrelated connections."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ from tests.train.runs import losses_of, recipe_for
 
 STEPS = 40
 STRANGERS = (b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", random.Random(7).randbytes(4096), b"", b"")
-"""What they say at every door; they stay until the run is complete."""
+"""Payloads that unrelated clients send to every listener. They stay connected until the run completes."""
 
 
 def write(home: Path, name: str) -> dict[str, Any]:
-    """A recipe in a directory of its own."""
+    """Write a recipe in its own directory."""
     (home / name).mkdir()
-    slow = limits(heartbeat=60, exchange=80, quorum=100, join=120)  # ranks are held for a while
+    slow = limits(heartbeat=60, exchange=80, quorum=100, join=120)  # ranks get suspended
     recipe = recipe_for(home / name, sections={"fabric": slow}, steps=STEPS, checkpoint_every=0, eval_every=0)
     (home / name / "recipe.yaml").write_text(yaml.safe_dump(recipe))
     return recipe
 
 
 def hold(home: Path, command: Command, rank: str) -> psutil.Process:
-    """Stop a rank in the middle of the training, so that nobody gets further."""
+    """Suspend a rank during training, which blocks the whole fleet."""
     log = home / "run" / "bob" / "metrics.jsonl"
     until(lambda: log.exists() and log.read_text().count("\n") > 1, RUN_S, lambda: command.said)
     held = psutil.Process(rank_of(home, rank))
@@ -53,7 +53,7 @@ def hold(home: Path, command: Command, rank: str) -> psutil.Process:
 
 
 def doors(home: Path) -> dict[tuple[str, int], psutil.Process]:
-    """Where processes of a fleet listen, and which does; all on loopback."""
+    """Return the fleet's listening sockets and their processes, asserting that all are on loopback."""
     found = {
         (connection.laddr.ip, connection.laddr.port): process
         for process in belonging_to(home)
@@ -65,7 +65,7 @@ def doors(home: Path) -> dict[tuple[str, int], psutil.Process]:
 
 
 def another_interface() -> str:
-    """A network interface that is not loopback; empty if this machine has none."""
+    """Return the name of a non-loopback network interface, or an empty string."""
     for name, addresses in psutil.net_if_addrs().items():
         if any(one.family == socket.AF_INET and not one.address.startswith("127.") for one in addresses):
             return name
@@ -73,10 +73,8 @@ def another_interface() -> str:
 
 
 @pytest.mark.timeout(300)
-def test_strangers_and_a_dead_coordinator_change_no_loss(tmp_path: Path) -> None:
-    """Under `launch`; the same training under one launcher is left alone. An interface that the environment names for
-    fleets of several machines changes nothing here.
-    """
+def test_stray_connections_and_a_dead_coordinator_do_not_change_losses(tmp_path: Path) -> None:
+    """The reference is an undisturbed run. A local fleet ignores the network interface set in the environment."""
     recipes = {name: write(tmp_path, name) for name in ("together", "launched")}
     together, launched = (tmp_path / name for name in recipes)
     interface = {"GLOO_SOCKET_IFNAME": another_interface()}
@@ -95,7 +93,7 @@ def test_strangers_and_a_dead_coordinator_change_no_loss(tmp_path: Path) -> None
         for door in found:
             for said in STRANGERS:
                 stranger = strangers.enter_context(socket.create_connection(door))
-                with contextlib.suppress(ConnectionError):  # some hang up at once
+                with contextlib.suppress(ConnectionError):  # some listeners disconnect immediately
                     stranger.sendall(said)
         (coordinator,) = [process for (_, number), process in found.items() if number == int(port)]
         os.kill(coordinator.pid, signal.SIGKILL)

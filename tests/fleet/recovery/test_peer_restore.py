@@ -1,4 +1,4 @@
-"""A cluster that lost its disk takes the others' state, and the run goes on as if nothing had happened."""
+"""A cluster that lost its disk restores its state from peers, and training continues unchanged."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ STEPS = 6
 
 
 def without(home: Path, recipe: dict[str, Any], step: int, cluster: str) -> dict[str, Any]:
-    """A life that begins at `step`, in which `cluster` has nothing."""
+    """Prepare an attempt that resumes at `step` after `cluster` has lost its files."""
     life = cut(home, recipe, step, f"{recipe['name']}-without-{cluster}-{step}")
     shutil.rmtree(home / life["name"] / cluster)
     return life
@@ -46,10 +46,10 @@ def without(home: Path, recipe: dict[str, Any], step: int, cluster: str) -> dict
 @pytest.mark.parametrize(
     ("zero", "lost", "optimizer"), [("zero1-fp32", "bob", "adamw"), ("zero3-fp32", "ada", "muon")]
 )
-def test_healed_run_is_the_one_that_lost_nothing(
+def test_restored_run_matches_uninterrupted_run(
     fleets: Fleets, tmp_path: Path, zero: str, lost: str, optimizer: str
 ) -> None:
-    """Exact sync, all experts everywhere: from two ranks to one and the other way, moments, biases, data and all."""
+    """With all-reduce and replicated experts, all state transfers from two ranks to one and the reverse."""
     recipe = recipe_for(
         tmp_path,
         name="whole",
@@ -81,8 +81,8 @@ def test_healed_run_is_the_one_that_lost_nothing(
 
 
 @pytest.mark.timeout(240)
-def test_outer_state_is_received_and_nobody_elses_debt(fleets: Fleets, tmp_path: Path) -> None:
-    """While a fragment is under way: global copy, momentum and mean are the giver's; a codec's error is not."""
+def test_outer_state_is_restored_without_the_donors_residual(fleets: Fleets, tmp_path: Path) -> None:
+    """With a fragment in flight, the donor sends its global weights, momentum and mean, but no error feedback."""
     sections = {**EVERYWHERE, "sync": {**STREAMING, "codec": "int4", "error_feedback": 0.9}}
     recipe = recipe_for(
         tmp_path,
@@ -120,11 +120,8 @@ def test_outer_state_is_received_and_nobody_elses_debt(fleets: Fleets, tmp_path:
 
 
 @pytest.mark.timeout(240)
-def test_what_nobody_else_has_is_named(fleets: Fleets, tmp_path: Path) -> None:
-    """Pinned experts, a damaged checkpoint: one sentence everywhere, and nothing is written.
-
-    Unless another cluster has kept a copy of the experts.
-    """
+def test_unrecoverable_state_is_reported(fleets: Fleets, tmp_path: Path) -> None:
+    """Pinned experts without a backup, or a corrupt checkpoint, give one error on all ranks and write nothing."""
     fleet = fleets(2, 1)
     pinned = recipe_for(tmp_path, name="pinned", steps=2)
     fleet.run(train, pinned)
@@ -158,8 +155,8 @@ def test_what_nobody_else_has_is_named(fleets: Fleets, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_experts_are_placed_anew(fleets: Fleets, tmp_path: Path) -> None:
-    """Another placement between two lives: the training is the same, and nobody has to have kept its disk."""
+def test_placement_changes_between_attempts(fleets: Fleets, tmp_path: Path) -> None:
+    """A new placement does not change training, even if a cluster has lost its disk."""
     recipe = recipe_for(tmp_path, name="placed", steps=STEPS, checkpoint_every=1, keep_checkpoints=STEPS)
     fleet = fleets(2, 1)
     fleet.run(train, recipe)
@@ -180,14 +177,14 @@ def test_experts_are_placed_anew(fleets: Fleets, tmp_path: Path) -> None:
 
 
 def by_expert(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Weights, moments and step counts of all experts, wherever they live."""
+    """Return the weights, moments and step counts of all experts, regardless of their cluster."""
     return {f"any {name.partition(' ')[2]}": tensor for name, tensor in state.items() if "#" in name}
 
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
-def test_a_run_goes_on_with_experts_that_have_moved(fleets: Fleets, tmp_path: Path, optimizer: str) -> None:
-    """With weights and moments; and if it is broken off on their way, from the old placement or to a third one."""
+def test_run_resumes_after_expert_migration(fleets: Fleets, tmp_path: Path, optimizer: str) -> None:
+    """Weights and moments migrate. An interrupted migration can resume with the old placement or a third one."""
     recipe = recipe_for(
         tmp_path,
         name="stays",
@@ -232,8 +229,8 @@ def test_a_run_goes_on_with_experts_that_have_moved(fleets: Fleets, tmp_path: Pa
 
 
 @pytest.mark.timeout(240)
-def test_a_heal_that_fails_leaves_nothing_and_names_the_cause(fleets: Fleets, tmp_path: Path) -> None:
-    """A full disk, and a recipe of another model than the donor's."""
+def test_failed_restore_cleans_up_and_reports_the_cause(fleets: Fleets, tmp_path: Path) -> None:
+    """Covers a full disk, and a model that differs from the donor's."""
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="full", sections=EVERYWHERE, steps=2)
     fleet.run(train_to, recipe, 1)
@@ -252,7 +249,9 @@ def test_a_heal_that_fails_leaves_nothing_and_names_the_cause(fleets: Fleets, tm
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("lost", ["ada", "bob"])
-def test_asynchronous_cluster_takes_the_others_base(fleets: Fleets, tmp_path: Path, lost: str) -> None:
+def test_asynchronous_cluster_restores_base_weights_from_a_peer(
+    fleets: Fleets, tmp_path: Path, lost: str
+) -> None:
     """Any cluster may lose its disk, the one that hosts the syncer too."""
     sections = {**EVERYWHERE, "sync": {"strategy": "decoupled", "every": 2, "fragments": 2}}
     recipe = recipe_for(
@@ -276,8 +275,8 @@ def test_asynchronous_cluster_takes_the_others_base(fleets: Fleets, tmp_path: Pa
 
 
 @pytest.mark.timeout(240)
-def test_clusters_that_were_stopped_each_at_a_step_of_its_own(fleets: Fleets, tmp_path: Path) -> None:
-    """Where they train apart, and before any step that all had to save: all go on from the newest."""
+def test_clusters_stopped_at_different_steps(fleets: Fleets, tmp_path: Path) -> None:
+    """DiLoCo clusters that stop before their first common checkpoint all resume from the newest one."""
     sections = {**EVERYWHERE, "sync": {"strategy": "diloco", "every": 5}}
     recipe = recipe_for(
         tmp_path,
@@ -297,7 +296,7 @@ def test_clusters_that_were_stopped_each_at_a_step_of_its_own(fleets: Fleets, tm
     assert fleets(2, 1).run(train, life) == [[4, 4], [4]]
 
 
-def test_who_gives_what() -> None:
+def test_donor_selection() -> None:
     holds = {0: ["a", "x"], 1: ["a", "y"], 2: ["a", "x", "y"], 3: ["a", "y"]}
 
     def planned(receivers: list[int], **known: dict[int, Any]) -> list[tuple[Any, ...]]:

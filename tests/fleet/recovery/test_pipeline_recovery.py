@@ -1,4 +1,4 @@
-"""A cluster of a chain is lost: the others wait for it and go back with it, or share out its layers."""
+"""Cluster loss in a cross-cluster pipeline: the survivors wait and roll back, or take over its layers."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def written(home: Path, case: Case = CASE, every: int = 5, **fabric: Any) -> tup
 
 
 def assert_losses_of_one_process(home: Path, recipe: dict[str, Any], steps: int) -> None:
-    """No step is missing or there twice, and each had its own sequences. Copies have moments in bf16."""
+    """Assert that every step ran once, on the right data. Backups store optimizer moments in bf16."""
     short = {**recipe, "train": {**recipe["train"], "steps": steps}}
     found = fleet_losses(losses_of(home, recipe), short)
     assert found == pytest.approx(fleet_losses(losses_alone(short), short), abs=5e-3)
@@ -60,8 +60,8 @@ def newest(home: Path, cluster: str) -> int:
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_the_others_wait_and_go_back_with_it(home: Path) -> None:
-    """First to its own checkpoint; then, when it has lost its disk too, to the copy that another one keeps."""
+def test_survivors_wait_and_roll_back(home: Path) -> None:
+    """The fleet rolls back to the lost cluster's checkpoint, and after a disk loss to a peer's backup."""
     recipe, path = written(home)
     command = Command(home, "moe-fragment", "launch", path)
     wait = partial(wait_for, command)
@@ -87,7 +87,7 @@ def test_the_others_wait_and_go_back_with_it(home: Path) -> None:
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None:
+def test_layers_fail_over_until_the_cluster_rejoins(home: Path) -> None:
     recipe, path = written(home, adopt_after="1 s")
     coordinator = coordinator_for(home, recipe)
     address = address_of(coordinator)
@@ -125,8 +125,8 @@ def test_the_others_take_over_its_layers_until_it_comes_back(home: Path) -> None
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_one_that_is_told_to_leave_costs_no_step_and_one_that_never_saved_all(home: Path) -> None:
-    """Before the first checkpoint that is due they go back to the beginning, moments too."""
+def test_preemption_loses_no_step_and_an_unsaved_crash_loses_all(home: Path) -> None:
+    """A crash before the first checkpoint restarts from step 0 and resets the optimizer moments."""
     recipe, path = written(home, Case((1, 1), (1, 1), ("zero1",) * 2, accumulation=2), every=0, copy_share=0)
     coordinator = coordinator_for(home, recipe)
     join = partial(Command, home, "moe-fragment", "join", "--coordinator", address_of(coordinator), path)

@@ -1,7 +1,7 @@
-"""A run that is interrupted and resumed is the run that was not: states, losses and data, in any layout.
+"""A resumed run matches an uninterrupted one in state, losses and data, under any parallel layout.
 
-One run saves every step; other lives begin from copies of its directory with the later checkpoints taken away, as after
-a kill at that step (the log may know more steps than the checkpoints).
+One run saves every step. Further attempts start from copies of its directory without the later checkpoints,
+as after a kill at that step. The log may therefore be ahead of the checkpoints.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ KINDS = {
 
 
 def cut(home: Path, recipe: dict[str, Any], step: int, name: str) -> dict[str, Any]:
-    """The recipe of a new life: a copy of a run's directory in which no checkpoint is newer than `step`."""
+    """Copy a run without its checkpoints after `step`, and return the recipe that resumes the copy."""
     shutil.copytree(home / recipe["name"], home / name)
     for path in (home / name).glob("*/checkpoints/step-*"):
         if int(path.name.removeprefix("step-")) > step:
@@ -54,7 +54,7 @@ def cut(home: Path, recipe: dict[str, Any], step: int, name: str) -> dict[str, A
 
 
 def worst(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor], skip: str = " random ") -> float:
-    """Largest L2 distance of two tensors relative to the larger of its norm and 1e-3 of its kind's."""
+    """Return the largest relative L2 error of any tensor, flooring its norm at 1e-3 of the norm of its kind."""
     assert {name for name in one if skip not in name} == {name for name in other if skip not in name}
     norms: dict[str, float] = {}
     for name, tensor in other.items():
@@ -75,7 +75,7 @@ def assert_same_bits(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("zero", KINDS)
-def test_resumed_run_is_the_uninterrupted_one_to_the_bit(fleets: Fleets, tmp_path: Path, zero: str) -> None:
+def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, zero: str) -> None:
     """Megatron-LM#761 (resume equals uninterrupted), #6858 (each rank its own random state: dropout is on),
     radixark/Megatron-LM#66 (large experts beside tiny norms).
     """
@@ -109,10 +109,10 @@ def test_resumed_run_is_the_uninterrupted_one_to_the_bit(fleets: Fleets, tmp_pat
 
 
 @pytest.mark.timeout(180)
-def test_resumed_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
-    """Other rank counts and ZeRO stages: moments and step counts included, experts by global id (KempnerForge#202).
+def test_resume_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
+    """Moments and step counts survive new rank counts and ZeRO stages; experts go by ID (KempnerForge#202).
 
-    With a balance loss: it is each sequence's own, so other micro-batches change nothing.
+    The load-balancing loss is per sequence, so it does not depend on the split into micro-batches.
     """
     common: dict[str, Any] = {
         "steps": STEPS,
@@ -151,7 +151,7 @@ def test_resumed_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
 
 
 def damage(path: Path, how: str) -> None:
-    """Do something to a checkpoint of one cluster."""
+    """Corrupt one cluster's checkpoint."""
     part, manifest = path / "rank-00000.safetensors", path / "manifest.json"
     if how == "truncated":
         part.write_bytes(part.read_bytes()[:-100])
@@ -186,7 +186,7 @@ UNUSABLE = {
 
 @pytest.mark.timeout(180)
 def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Path) -> None:
-    """One rank of one cluster has trouble; every rank of every cluster ends at once, with the sentence."""
+    """When one rank cannot load its checkpoint, every rank in the fleet fails promptly with that error."""
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="whole", steps=2)
     fleet.run(train, recipe)
@@ -222,8 +222,8 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
 
 
 @pytest.mark.timeout(180)
-def test_checkpoints_left_by_interrupted_lives(fleets: Fleets, tmp_path: Path) -> None:
-    """Clusters with different newest checkpoints go on from the newest common one; half-written ones are not there."""
+def test_checkpoints_of_interrupted_attempts(fleets: Fleets, tmp_path: Path) -> None:
+    """Clusters resume from their latest common checkpoint and ignore partially written ones."""
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="whole", steps=4, checkpoint_every=1, keep_checkpoints=4)
     fleet.run(train, recipe)
@@ -239,7 +239,7 @@ def test_checkpoints_left_by_interrupted_lives(fleets: Fleets, tmp_path: Path) -
         [
             "step-00000003",
             "step-00000004",
-        ]  # the step before stays: this cluster cannot know that all have step 4
+        ]  # the previous step is kept: this cluster cannot know that all have saved step 4
     ] * 2
 
     life = cut(tmp_path, recipe, 4, "apart-2")
@@ -253,8 +253,8 @@ def test_checkpoints_left_by_interrupted_lives(fleets: Fleets, tmp_path: Path) -
 
 
 @pytest.mark.timeout(180)
-def test_damaged_checkpoints_are_passed_over(fleets: Fleets, tmp_path: Path) -> None:
-    """All clusters go back to the newest step that is whole everywhere, say so, and repeat what came after it."""
+def test_corrupt_checkpoints_are_skipped(fleets: Fleets, tmp_path: Path) -> None:
+    """All clusters roll back to the latest step that is intact everywhere, log it, and repeat the later steps."""
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="whole", steps=4, checkpoint_every=1, keep_checkpoints=4)
     fleet.run(train, recipe)
@@ -275,8 +275,8 @@ def test_damaged_checkpoints_are_passed_over(fleets: Fleets, tmp_path: Path) -> 
 
 
 @pytest.mark.timeout(180)
-def test_step_saved_after_going_back_is_kept(fleets: Fleets, tmp_path: Path) -> None:
-    """A checkpoint that another cluster did not have is not among those to keep: it would push out the new one."""
+def test_checkpoint_saved_after_rollback_is_kept(fleets: Fleets, tmp_path: Path) -> None:
+    """Retention ignores a checkpoint that another cluster lacks, which would otherwise evict the new one."""
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="whole", steps=6, checkpoint_every=2, keep_checkpoints=2)
     fleet.run(train, recipe)
@@ -292,7 +292,7 @@ def test_step_saved_after_going_back_is_kept(fleets: Fleets, tmp_path: Path) -> 
 
 @pytest.mark.timeout(180)
 def test_disk_errors_leave_earlier_checkpoints(fleets: Fleets, tmp_path: Path) -> None:
-    """Every rank of the cluster learns that one could not write, and the checkpoint before is whole."""
+    """A write error on one rank reaches the whole cluster, and the previous checkpoint stays intact."""
     fleet = fleets(2, 1)
     sentence = "step-00000003: cannot be written .*No space left.*; earlier checkpoints are untouched"
     for full in (0, 1):
@@ -305,7 +305,7 @@ def test_disk_errors_leave_earlier_checkpoints(fleets: Fleets, tmp_path: Path) -
 
 
 @pytest.mark.timeout(120)
-def test_weights_alone_never_open_moments(fleets: Fleets, tmp_path: Path) -> None:
+def test_weights_only_restore_does_not_read_moments(fleets: Fleets, tmp_path: Path) -> None:
     """DeepSpeed#2737: `restore(..., moments=False)` takes weights only and leaves the optimizer new."""
     recipe = recipe_for(tmp_path, name="whole", steps=2)
     fleet = fleets(2, 1)
@@ -317,8 +317,8 @@ def test_weights_alone_never_open_moments(fleets: Fleets, tmp_path: Path) -> Non
 
 
 @pytest.mark.timeout(180)
-def test_poisoned_gradients_are_skipped_and_then_stop_the_run(fleets: Fleets, tmp_path: Path) -> None:
-    """One rank's NaN skips the step everywhere; too many in a row stop the run, with a checkpoint to go on from."""
+def test_nan_gradients_are_skipped_and_then_stop_the_run(fleets: Fleets, tmp_path: Path) -> None:
+    """A NaN on one rank skips the step everywhere. After too many in a row, the run saves and stops."""
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="poisoned", steps=9, max_skipped_steps=3)
     poisoned = (1, 4, 5, 6)
@@ -342,8 +342,8 @@ def test_poisoned_gradients_are_skipped_and_then_stop_the_run(fleets: Fleets, tm
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero3-fp32"])
-def test_no_sequence_is_repeated_or_left_out(fleets: Fleets, tmp_path: Path, zero: str) -> None:
-    """torchft#58, and pytorch#28257, DeepSpeed#2223: clusters with other numbers of sequences end together."""
+def test_no_sequence_is_repeated_or_skipped(fleets: Fleets, tmp_path: Path, zero: str) -> None:
+    """torchft#58, pytorch#28257, DeepSpeed#2223: clusters with different sequence counts finish together."""
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="whole", zero=zero, steps=4, batch=4, shares={"ada": 1, "bob": 3})
     first = fleet.run(sequences_read, recipe, 2)
@@ -354,10 +354,10 @@ def test_no_sequence_is_repeated_or_left_out(fleets: Fleets, tmp_path: Path, zer
 
 
 @pytest.mark.timeout(180)
-def test_another_model_of_the_same_sizes_a_held_directory_and_fewer_steps_are_refused(
+def test_different_model_locked_directory_and_fewer_steps_are_rejected(
     fleets: Fleets, tmp_path: Path
 ) -> None:
-    """What fits by size alone is not the same model; a directory has one writer; a run does not go back."""
+    """A different model is rejected even if all its tensor shapes match."""
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="whole", steps=2, checkpoint_every=1, keep_checkpoints=2)
     fleet.run(train, recipe)

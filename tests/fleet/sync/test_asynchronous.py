@@ -51,7 +51,7 @@ PLACEMENTS: dict[str, dict[str, Any]] = {
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("kind", KINDS)
 def test_trains_resumes_and_exports(fleets: Fleets, tmp_path: Path, kind: str) -> None:
-    """All copies are equal to the bit at the end, the loss falls, and a life that was cut short goes on to the end."""
+    """The loss falls, replicas end bit-identical, and an interrupted run resumes to completion."""
     sync, zero = KINDS[kind]
     recipe = recipe_for(
         tmp_path,
@@ -68,7 +68,7 @@ def test_trains_resumes_and_exports(fleets: Fleets, tmp_path: Path, kind: str) -
     fleet = fleets(2, 2, stages=2) if kind == "pipeline" else fleets(2, 1)
     answers = fleet.run(train_unevenly, recipe, [0.0, 5.0])
     fast, slow = answers[0][0][1], answers[1][0][1]
-    middle = STEPS // 2 - 2  # clusters meet for the evaluation after step 12
+    middle = STEPS // 2 - 2  # clusters synchronize for the evaluation after step 12
     if kind != "parameter_server":
         assert slow[middle] > fast[middle + 1], "nobody waited for the slower cluster"
     check_end(tmp_path, recipe)
@@ -83,13 +83,13 @@ def test_trains_resumes_and_exports(fleets: Fleets, tmp_path: Path, kind: str) -
     assert {began for ranks in fleet.run(train, life) for began in ranks} == {16}
     check_end(tmp_path, life)
     resumed = RunLog(tmp_path / "resumed").evaluations.groupby("step")["loss"].mean()
-    # When clusters push and merge is a matter of timing, which differs between the two.
+    # Pushes and outer steps depend on timing, which differs between the two runs.
     assert resumed[STEPS] < losses[12]
     assert resumed[STEPS] == pytest.approx(losses[STEPS], abs=0.2)
 
 
 def check_end(home: Path, recipe: dict[str, Any]) -> None:
-    """Both clusters hold the same trunk, and an export takes it."""
+    """Assert that both clusters and the export have the same trunk."""
     state = state_of(home, recipe, STEPS)
     shared = [name.removeprefix("ada weight ") for name in state if name.startswith("ada weight ")]
     shared = [name for name in shared if f"bob weight {name}" in state]

@@ -1,4 +1,4 @@
-"""`train.shares: auto` in real fleets: all ranks come to the same shares, and every sequence is read once."""
+"""Automatic batch balancing: all ranks agree on the shares, and every sequence is read once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ APART = {"sync": {"strategy": "diloco", "every": 4}, **EVERYWHERE}
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("sections", [{}, APART], ids=["all-reduce", "diloco"])
-def test_shares_follow_the_pace_and_outlast_a_life(
+def test_shares_follow_throughput_and_survive_a_restart(
     fleets: Fleets, tmp_path: Path, sections: dict[str, Any]
 ) -> None:
     fleet = fleets(2, 1)

@@ -38,21 +38,21 @@ TOP_K = 2
 
 @dataclass
 class Record:
-    """Of one rank and one step: the routing of every layer's forward, and what the meter counted."""
+    """One rank's routing decisions and measured traffic for one step."""
 
     ids: list[torch.Tensor] = field(default_factory=list)
-    """Per layer and micro-batch, [T, K]."""
+    """The selected expert IDs, [T, K], per layer and micro-batch."""
     sent: dict[tuple[int, str], int] = field(default_factory=dict)
     framing: dict[tuple[int, str], int] = field(default_factory=dict)
     rows: int = 0
-    """Of the expert statistics."""
+    """The token counts from the expert statistics."""
     trunk_elements: int = 0
     inside: int = 0
-    """Bytes sent to ranks of the same cluster, this one included, for experts that are spread over them."""
+    """Expert-parallel bytes sent within the cluster, including to this rank itself."""
 
 
 def measure(rank: Rank, scenario: Scenario) -> Record:
-    """Case: one step under the meter."""
+    """Run one step and record its routing and traffic."""
     from moe_fragment.experts import expert_parallel as parallel
     from moe_fragment.experts.interface import ATTRIBUTE
     from moe_fragment.experts.statistics import in_recompute
@@ -86,7 +86,7 @@ def measure(rank: Rank, scenario: Scenario) -> Record:
 
 
 def rows_between(records: list[list[Record]], layout: list[list[int]], source: int, target: int) -> int:
-    """Tokens of `source` with at least one expert on `target`, over its ranks, layers and micro-batches."""
+    """Count the tokens of `source` with an expert on `target`, over all ranks, layers and micro-batches."""
     there = torch.tensor(layout[target], dtype=torch.int64)
     return sum(
         int(torch.isin(ids_TK, there).any(dim=1).sum()) for record in records[source] for ids_TK in record.ids
@@ -94,7 +94,7 @@ def rows_between(records: list[list[Record]], layout: list[list[int]], source: i
 
 
 def rows_inside(records: list[list[Record]], held: list[int], shares: tuple[float, ...]) -> int:
-    """Tokens of all clusters and ranks of one, counted where the rank holds an expert that the token chose."""
+    """Count the (token, rank) pairs in which a rank of one cluster holds an expert that the token selected."""
     from moe_fragment.experts import ExpertParallel
 
     owned = [torch.tensor(ExpertParallel(rank, shares).own(held)) for rank in range(len(shares))]
@@ -103,7 +103,7 @@ def rows_inside(records: list[list[Record]], held: list[int], shares: tuple[floa
 
 
 def counted(records: list[list[Record]], source: int, target: int, channel: str, what: str = "sent") -> int:
-    """Bytes from one cluster to another, over all its gateways."""
+    """Return the bytes sent from one cluster to another, summed over its gateways."""
     return sum(getattr(record, what).get((target, channel), 0) for record in records[source])
 
 
@@ -124,8 +124,10 @@ def counted(records: list[list[Record]], source: int, target: int, channel: str,
     ],
     ids=str,
 )
-def test_payload_is_the_closed_form(fleets: Fleets, sizes: tuple[int, ...], options: dict[str, Any]) -> None:
-    """Several experts on one remote cluster cost one row; the meter and the statistics count the same rows."""
+def test_payload_matches_the_closed_form(
+    fleets: Fleets, sizes: tuple[int, ...], options: dict[str, Any]
+) -> None:
+    """A token is sent once per remote cluster, and the traffic meter agrees with the expert statistics."""
     scenario = Scenario(sizes=sizes, **options)
     records = fleets(*sizes, stages=scenario.stages).run(measure, scenario)
     layout, clusters = LAYOUTS[scenario.layout], len(sizes)
@@ -166,7 +168,9 @@ def test_payload_is_the_closed_form(fleets: Fleets, sizes: tuple[int, ...], opti
         ((1, 1, 1), "thirds", "zero1-bf16"),
     ],
 )
-def test_trunk_sends_its_share(fleets: Fleets, sizes: tuple[int, ...], layout: str, zero: str) -> None:
+def test_trunk_traffic_matches_the_closed_form(
+    fleets: Fleets, sizes: tuple[int, ...], layout: str, zero: str
+) -> None:
     """2 (C - 1) / C of the fp32 gradient per cluster, up to one element per piece, whatever the number of ranks."""
     scenario = Scenario(sizes=sizes, layout=layout, zero=zero)
     records = fleets(*sizes).run(measure, scenario)
@@ -180,7 +184,7 @@ def test_trunk_sends_its_share(fleets: Fleets, sizes: tuple[int, ...], layout: s
 
 
 def test_framing_is_small_and_counted(fleets: Fleets) -> None:
-    """One frame a message; on a batch of a few hundred tokens at most 2 % of dispatch and combine."""
+    """Each message has one frame. With a few hundred tokens, framing is at most 2 % of dispatch and combine."""
     scenario = Scenario(layout="even", share="equal", length=128, options={"max_position_embeddings": 256})
     records = fleets(1, 1).run(measure, scenario)
     for one, other in ((0, 1), (1, 0)):
@@ -191,7 +195,7 @@ def test_framing_is_small_and_counted(fleets: Fleets) -> None:
         assert framing <= 0.02 * payload
 
 
-def test_layouts_are_whole() -> None:
+def test_layouts_cover_every_expert() -> None:
     """The closed form relies on these layouts giving every expert one owner, as all but two do."""
     owned = {
         name: sorted(functools.reduce(operator.iadd, layout, [])) == list(range(8))

@@ -1,5 +1,4 @@
-"""Fleets whose clusters train apart and merge: against one process, to the bit among themselves, whatever the
-layout."""
+"""DiLoCo and related strategies match a single-process reference and keep identical replicas in any layout."""
 
 from __future__ import annotations
 
@@ -63,17 +62,18 @@ SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
     """torchft#171 (clusters of several ranks), accelerate#2790 (accumulation: a sync is no optimizer step).
 
     Losses to 1e-5, final weights to 1e-5 relative per tensor, on clusters of two ranks and one, with unequal
-    batches. Adam divides gradients that are nothing but rounding by their size: where a processor's kernels round
-    worse, the bound of a tensor is twice what one process itself is from fp64, and never more than 3e-5."""
+    batches. Adam amplifies gradients that are only rounding noise. On processors with larger rounding error,
+    a tensor's tolerance is twice the reference's own error against fp64, up to 3e-5.
+    """
     check_same_as_one_process(fleets, SCENARIOS[name], name)
 
 
 def check_same_as_one_process(fleets: Fleets, scenario: Scenario, name: str) -> None:
-    """Losses, weights, and trunks among themselves."""
+    """Compare losses and weights with the reference, and the trunk replicas with each other."""
     histories = fleets(*scenario.sizes, stages=scenario.stages).run(train, scenario)
     first = histories[0][0]
     assert first.outcomes == [OK] * scenario.steps, first.reasons
@@ -94,7 +94,7 @@ def check_same_as_one_process(fleets: Fleets, scenario: Scenario, name: str) -> 
 
 
 def distances(found: list[Pieces], alone: list[Pieces]) -> dict[tuple[int, str], float]:
-    """Of each cluster's tensors from one process's, relative."""
+    """Return the relative error of each cluster's tensors against the reference."""
     return {
         (cluster, tensor): float((values - expected[tensor]).norm() / expected[tensor].norm())
         for cluster, (pieces, expected) in enumerate(zip(found, alone, strict=True))
@@ -103,7 +103,7 @@ def distances(found: list[Pieces], alone: list[Pieces]) -> dict[tuple[int, str],
 
 
 def check_equal_trunks(histories: list[list[History]], scenario: Scenario) -> None:
-    """All clusters hold the same trunk at the end, to the bit, and different ones in between."""
+    """Assert that trunk replicas diverge between outer steps and end bit-identical."""
     ends = {history.trunk_hashes[-1] for ranks in histories for history in ranks}
     assert len(ends) == 1
     apart = {ranks[0].trunk_hashes[0] for ranks in histories}
@@ -172,7 +172,7 @@ VARIANTS: dict[str, tuple[tuple[int, ...], str, dict[str, Any], str, str]] = {
 
 
 @pytest.mark.parametrize("name", VARIANTS)
-def test_copies_are_equal_to_the_bit_at_the_end(fleets: Fleets, name: str) -> None:
+def test_replicas_end_bit_identical(fleets: Fleets, name: str) -> None:
     sizes, zero, sync, exchange, layout = VARIANTS[name]
     scenario = Scenario(sizes=sizes, zero=zero, sync=sync, exchange=exchange, layout=layout, steps=13)
     if zero.startswith("pipeline"):
@@ -189,8 +189,8 @@ def test_copies_are_equal_to_the_bit_at_the_end(fleets: Fleets, name: str) -> No
             assert torch.equal(histories[0][0].final[tensor], histories[1][0].final[tensor]), tensor
 
 
-def test_gradients_of_a_pipeline(fleets: Fleets) -> None:
-    """Encoded, and by butterfly: the copies, the last stage's of the tied embedding too, stay equal to the bit."""
+def test_gradient_sync_with_a_pipeline(fleets: Fleets) -> None:
+    """With a codec or butterfly all-reduce, replicas stay bit-identical, including the tied embedding."""
     scenario = Scenario(
         sizes=(2, 2), options={"tie_word_embeddings": True}, accumulation=4, partition=(2, 3), steps=8
     )
@@ -205,7 +205,7 @@ def test_gradients_of_a_pipeline(fleets: Fleets) -> None:
 
 @pytest.mark.parametrize("codec", ["int8", [{"topk": {"k": 256, "block": 1024}}, "int8"]])
 def test_gradient_codec_trains_like_the_exact_sum(fleets: Fleets, codec: Any) -> None:
-    """Trunk copies stay equal to the bit in every step, and the losses near those of the exact all-reduce."""
+    """Trunk replicas are bit-identical at every step, and losses stay close to those of the exact all-reduce."""
     scenario = Scenario(sizes=(2, 1), layout="scattered", steps=15)
     exact = fleets(2, 1).run(train, scenario)[0][0]
     histories = fleets(2, 1).run(train, replace(scenario, sync={"codec": codec, "error_feedback": 1.0}))
@@ -225,7 +225,7 @@ def test_butterfly_gradients_equal_the_all_reduce(fleets: Fleets) -> None:
 
 @pytest.mark.parametrize("defer", [0, 2])
 def test_replicated_experts_under_a_gradient_strategy(fleets: Fleets, defer: int) -> None:
-    """Experts 1 and 6 on both clusters: gradients are summed over the copies, and the run is one process's."""
+    """Experts 1 and 6 are on both clusters. Summing their gradients over replicas matches a single process."""
     scenario = Scenario(sizes=(2, 1), layout="hot", steps=12, defer=defer)
     histories = fleets(2, 1).run(train, scenario)
     alone = reference(scenario)
@@ -238,9 +238,7 @@ def test_replicated_experts_under_a_gradient_strategy(fleets: Fleets, defer: int
 
 
 def test_one_cluster_is_plain_data_parallel(fleets: Fleets) -> None:
-    """pytorch#74157: with nobody to average with, local SGD of every period is the cluster's own training;
-    hivemind#440: a lone cluster waits for nobody.
-    """
+    """With one cluster, local SGD equals ordinary training (pytorch#74157) and never waits (hivemind#440)."""
     scenario = Scenario(sizes=(2,), layout="alone", steps=8)
     plain = fleets(2).run(train, scenario)[0]
     local = fleets(2).run(train, replace(scenario, sync={"strategy": "local_sgd", "every": 4}))[0]

@@ -1,4 +1,4 @@
-"""`sync.early`: the upper layers' gradients leave during the last backward, and the step is the same."""
+"""Overlapping the gradient all-reduce with the last backward pass does not change the step."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
     check_same_as_one_process(fleets, CASES[name], f"early: {name}")
 
 
 def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]], Pieces]:
-    """Case: what a step with small parts does in which order, the parameters of each part, and Adam's first moments."""
+    """Run a step with small buckets. Return the event order, each bucket's parameters and Adam's first moments."""
     with mock.patch("moe_fragment.sync.sharded_state.MIN_BUCKET_ELEMENTS", 1):
         stepper = start(rank, scenario)
     order: list[str] = []
@@ -85,7 +85,7 @@ def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]]
     ],
     ids=lambda scenario: scenario.exchange,
 )
-def test_parts_leave_after_the_last_rows_and_before_the_backward_ends(
+def test_buckets_are_sent_between_the_last_dispatch_and_the_end_of_backward(
     fleets: Fleets, scenario: Scenario
 ) -> None:
     (order, parts, moments), *_ = fleets(1, 1).run(order_of, replace(scenario, sync=EARLY))[0]
@@ -102,8 +102,8 @@ def test_parts_leave_after_the_last_rows_and_before_the_backward_ends(
 
 
 @pytest.mark.parametrize("exchange", ["tokens", "local"])
-def test_either_rail_that_breaks_discards_the_step(fleets: Fleets, exchange: str) -> None:
-    """In both exchanges of the early sum, and before and beside it; nobody waits for a time-out."""
+def test_failure_of_either_rail_discards_the_step(fleets: Fleets, exchange: str) -> None:
+    """Faults before, during and alongside the overlapped all-reduce are detected without a timeout."""
     scenario = Scenario(sizes=(2, 1), zero="zero2-fp32", exchange=exchange, sync=EARLY)
     beside = [Drop(0, side=True), Drop(1, cluster=1, side=True)]
     trail = check_as_if_not(
@@ -112,15 +112,15 @@ def test_either_rail_that_breaks_discards_the_step(fleets: Fleets, exchange: str
     assert all("exchange" in reason for reason in trail.reasons[:8:2]), trail.reasons
 
 
-def test_a_verdict_that_one_has_heard_and_a_gradient_that_is_no_number(fleets: Fleets) -> None:
-    """Who has heard it begins the next step's sum alone; and nothing of a step that was given up stays in the sums."""
+def test_partial_commit_vote_and_nan_gradient(fleets: Fleets) -> None:
+    """The cluster that got the votes starts the next all-reduce alone. Discarded steps leave no partial sums."""
     scenario = Scenario(sizes=(2, 1), exchange="local", sync=EARLY)
     broken = trails_of(fleets, scenario, ((0, Unheard(cluster=1)), (1, None), (2, Poison()), (3, None)))
     assert broken.committed() == trails_of(fleets, scenario, ((0, None), (1, None), (3, None))).committed()
     assert len(broken.outcomes) == 5
 
 
-def test_resumes_to_the_bit_with_what_a_codec_owes(fleets: Fleets, tmp_path: Path) -> None:
+def test_resume_with_error_feedback_is_bit_identical(fleets: Fleets, tmp_path: Path) -> None:
     sections = {"sync": {**EARLY, "codec": "int4", "error_feedback": 0.9}}
     recipe = recipe_for(tmp_path, zero="zero1-bf16", sections=sections, steps=3, checkpoint_every=2)
     fleets(2, 1).run(train, recipe)
@@ -140,7 +140,7 @@ def test_resumes_to_the_bit_with_what_a_codec_owes(fleets: Fleets, tmp_path: Pat
         ("zero1-fp32", {"strategy": "butterfly", "every": 4}, "no effect without a gradient all-reduce"),
     ],
 )
-def test_refused(tmp_path: Path, zero: str, sync: dict, said: str) -> None:
+def test_unsupported_configuration_is_rejected(tmp_path: Path, zero: str, sync: dict, said: str) -> None:
     recipe = recipe_for(tmp_path, sizes=(2, 2), zero=zero, sections={"sync": EARLY | sync}, accumulation=2)
     (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
     with pytest.raises(ConfigError, match=f"sync.overlap_grad_reduce: .*{said}"):

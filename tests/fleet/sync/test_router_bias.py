@@ -1,4 +1,4 @@
-"""Selection biases of clusters that train apart: each follows its own load, and they are merged with the trunk."""
+"""Under DiLoCo, router biases follow each cluster's own load and are averaged at outer steps."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def apart(home: Path, sync: dict[str, Any], **more: Any) -> dict[str, Any]:
 
 
 def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any]:
-    """Case: the first step's load, and the biases after it and around each merge, of which the first `fails` fail."""
+    """Record step 1's load and biases, and the biases around each outer step. The first `fails` outer steps fail."""
     seen: dict[str, Any] = {"merges": []}
     with run_on(rank, recipe) as run:
         stepper = run.fleet._loop.executor
@@ -65,7 +65,7 @@ def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any
 
 @pytest.mark.parametrize("stock", [False, True], ids=["FragmentMoe", "stock"])
 @pytest.mark.parametrize("table", [None, SOME_EVERYWHERE], ids=["replicated", "some pinned"])
-def test_each_follows_its_load_and_holders_are_averaged(
+def test_biases_follow_local_load_and_are_averaged_over_replicas(
     fleets: Fleets, tmp_path: Path, stock: bool, table: dict[str, list[int]] | None
 ) -> None:
     recipe = apart(tmp_path, DILOCO, steps=7)
@@ -92,9 +92,7 @@ def test_each_follows_its_load_and_holders_are_averaged(
         assert torch.equal(one[2], other[2])
 
 
-def test_a_merge_that_fails_changes_nothing_and_the_last_is_tried_again(
-    fleets: Fleets, tmp_path: Path
-) -> None:
+def test_failed_outer_step_changes_nothing_and_the_last_is_retried(fleets: Fleets, tmp_path: Path) -> None:
     (ada, _), (bob,) = fleets(2, 1).run(watched, apart(tmp_path, DILOCO, steps=4), 2)
     for seen in (ada, bob):
         changed = [(step, not torch.equal(before, after)) for step, before, after in seen["merges"]]
@@ -111,10 +109,10 @@ def test_a_merge_that_fails_changes_nothing_and_the_last_is_tried_again(
     ids=lambda sync: sync["strategy"],
 )
 @pytest.mark.parametrize("zero", ["zero1-fp32", "pipeline2-zero1-fp32"])
-def test_all_save_the_same_biases_at_the_end(
+def test_clusters_save_identical_final_biases(
     fleets: Fleets, tmp_path: Path, sync: dict[str, Any], zero: str
 ) -> None:
-    """An export takes those of the first cluster."""
+    """The export uses the first cluster's biases."""
     stages = 2 if "pipeline" in zero else 1
     recipe = apart(tmp_path, sync, sizes=(2, stages), zero=zero, eval_every=3)
     fleets(2, stages, stages=stages).run(train, recipe)
@@ -126,7 +124,7 @@ def test_all_save_the_same_biases_at_the_end(
         assert torch.equal(state[f"ada {name}"], state[f"bob {name}"])
 
 
-def test_a_run_goes_on_between_two_merges(fleets: Fleets, tmp_path: Path) -> None:
+def test_resume_between_outer_steps(fleets: Fleets, tmp_path: Path) -> None:
     recipe = apart(tmp_path, DILOCO, checkpoint_every=2, keep_checkpoints=3)
     fleets(2, 1).run(train, recipe)
     life = cut(tmp_path, recipe, 4, "resumed")

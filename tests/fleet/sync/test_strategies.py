@@ -1,4 +1,4 @@
-"""Every trunk sync strategy, whatever way a cluster's ranks hold the model: copies end equal, and it learns."""
+"""Every sync strategy reduces the loss and ends with equal replicas under every parallel layout."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
 
 
 SPREAD = ("allreduce", "butterfly, parameters", "pursuit", "streaming_diloco", "decoupled")
-"""One of each kind: what a strategy sees of the experts' layout is the same for all that send as it does."""
+"""One strategy per communication pattern, which determines how it interacts with expert parallelism."""
 
 
 @pytest.mark.parametrize(
@@ -67,6 +67,6 @@ def test_strategy(fleets: Fleets, tmp_path: Path, strategy: str, layout: str) ->
     shared = {name: tensor for name, tensor in ours.items() if f"bob {name}" in state}
     assert "weight model.norm.weight" in shared
     assert any("#" in name for name in shared) == apart
-    if strategy != "mixing":  # whose copies stay a little apart
+    if strategy != "mixing":  # mixing leaves the replicas slightly different
         differ = [name for name, tensor in shared.items() if not torch.equal(state[f"bob {name}"], tensor)]
         assert differ == []

@@ -1,4 +1,4 @@
-"""Sync state in checkpoints, and what links cannot change: resumes to the bit, other layouts, any speed and jitter."""
+"""Sync state resumes exactly and across layouts, and results do not depend on link speed or jitter."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ LIVES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
 
 
 def life_of(home: Path, name: str, **train_fields: Any) -> dict[str, Any]:
-    """A recipe that saves every step."""
+    """Return a recipe that saves every step."""
     sections, zero, _ = LIVES[name]
     return recipe_for(
         home,
@@ -72,8 +72,8 @@ def life_of(home: Path, name: str, **train_fields: Any) -> dict[str, Any]:
 
 
 @pytest.mark.timeout(240)
-def test_what_waits_for_a_merge_is_known_after_a_restart(fleets: Fleets, tmp_path: Path) -> None:
-    """Else a cluster that is lost before that merge would not read it again."""
+def test_unsynced_data_position_survives_a_restart(fleets: Fleets, tmp_path: Path) -> None:
+    """Otherwise a cluster that is lost before the next outer step would not reread that data."""
     recipe = recipe_for(
         tmp_path,
         sections={"sync": {"strategy": "diloco", "every": 3}},
@@ -88,10 +88,11 @@ def test_what_waits_for_a_merge_is_known_after_a_restart(fleets: Fleets, tmp_pat
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("name", LIVES)
-def test_resumes_to_the_bit(fleets: Fleets, tmp_path: Path, name: str) -> None:
+def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, name: str) -> None:
     """pytorch#75666 (error feedback is saved), pytorch#51427 (compression from the first step).
 
-    Between merges, while a fragment is under way, and with what codecs still owe."""
+    Resumes between outer steps, with a fragment in flight, and with error-feedback residuals.
+    """
     recipe = life_of(tmp_path, name)
     fleets(2, 1).run(train, recipe)
     expected, losses = state_of(tmp_path, recipe, STEPS), losses_of(tmp_path, recipe)
@@ -106,7 +107,7 @@ def test_resumes_to_the_bit(fleets: Fleets, tmp_path: Path, name: str) -> None:
 
 
 def check_export(home: Path, recipe: dict[str, Any], last: dict[str, torch.Tensor], name: str) -> None:
-    """Of copies that are apart, an export takes the global one, or their mean if they are only mixed."""
+    """Assert that exporting diverged replicas gives the global weights, or their mean under mixing."""
     middle = whole_state(open_checkpoints(home / recipe["name"], STEPS - 2))["model.norm.weight"]
     state = state_of(home, recipe, STEPS - 2)
     copies = [state[f"{cluster} weight model.norm.weight"] for cluster in ("ada", "bob")]
@@ -125,7 +126,7 @@ def check_export(home: Path, recipe: dict[str, Any], last: dict[str, torch.Tenso
 
 @pytest.mark.timeout(240)
 def test_resumes_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
-    """Outer weights, momentum and a fragment under way go from two ranks and ZeRO-1 to one and ZeRO-3."""
+    """Outer weights, momentum and an in-flight fragment move from two ZeRO-1 ranks to one ZeRO-3 rank."""
     common: dict[str, Any] = {
         "sections": {"sync": STREAMING},
         "steps": STEPS,
@@ -148,9 +149,8 @@ def test_resumes_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_what_a_codec_owes_follows_the_parameter(fleets: Fleets, tmp_path: Path) -> None:
-    """pytorch#49418 (not the bucket), DeepSpeed's 1-bit Adam (not the rank count): two rails of two ranks to one of
-    one."""
+def test_error_feedback_is_stored_per_parameter(fleets: Fleets, tmp_path: Path) -> None:
+    """Residuals depend on neither buckets (pytorch#49418) nor the rank count (unlike DeepSpeed's 1-bit Adam)."""
     sync = {**STREAMING, "codec": "int4", "error_feedback": 0.9}
     common: dict[str, Any] = {"sections": {"sync": sync}, "checkpoint_every": 1, "keep_checkpoints": STEPS}
     wide = recipe_for(tmp_path, name="owes", sizes=(2, 2), zero="zero3-fp32", steps=STEPS, **common)
@@ -169,7 +169,7 @@ def test_what_a_codec_owes_follows_the_parameter(fleets: Fleets, tmp_path: Path)
     )
 
 
-def test_another_strategy_is_refused(fleets: Fleets, tmp_path: Path) -> None:
+def test_changing_the_strategy_is_rejected(fleets: Fleets, tmp_path: Path) -> None:
     recipe = life_of(tmp_path, "sparseloco")
     fleets(2, 1).run(train, {**recipe, "train": {**recipe["train"], "steps": 2}})
     for sync, sentence in (
@@ -184,8 +184,8 @@ def test_another_strategy_is_refused(fleets: Fleets, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_copies_that_were_refused_are_not_exported(fleets: Fleets, tmp_path: Path) -> None:
-    """Too far apart at the end: the run says so, keeps each cluster's own, and goes on under another bound and H."""
+def test_diverged_replicas_are_not_exported(fleets: Fleets, tmp_path: Path) -> None:
+    """The run reports the divergence, keeps each replica, and resumes with another bound and sync interval."""
     far: dict[str, Any] = {"strategy": "teleport", "every": 4, "guard": {"warn": 1e-9, "refuse": 1e-8}}
     recipe = recipe_for(tmp_path, name="apart", sections={"sync": far}, steps=4, checkpoint_every=2)
     fleets(2, 1).run(train, recipe)
@@ -202,8 +202,8 @@ def test_copies_that_were_refused_are_not_exported(fleets: Fleets, tmp_path: Pat
 
 
 @pytest.mark.timeout(240)
-def test_a_last_merge_that_failed_is_made_up_for(fleets: Fleets, tmp_path: Path) -> None:
-    """The last checkpoint is there, but the run is not complete: the next life merges, evaluates and saves it again."""
+def test_failed_final_outer_step_is_retried_on_resume(fleets: Fleets, tmp_path: Path) -> None:
+    """The final checkpoint exists but the run is incomplete, so the next attempt syncs, evaluates and saves."""
     sync = {"strategy": "local_sgd", "every": 3}
     recipe = recipe_for(tmp_path, name="unmerged", sections={"sync": sync}, steps=5, checkpoint_every=1)
     assert all(
@@ -231,10 +231,8 @@ SPEEDS: dict[str, Scenario] = {
 
 
 @pytest.mark.parametrize("name", SPEEDS)
-def test_links_change_no_bit(fleets: Fleets, tmp_path: Path, name: str) -> None:
-    """Losses and trunks after every step are the same whatever bandwidth, latency and jitter, so whatever the order in
-    which transfers end.
-    """
+def test_results_do_not_depend_on_links(fleets: Fleets, tmp_path: Path, name: str) -> None:
+    """Bandwidth, latency and jitter reorder transfers, but change no step's loss or trunk."""
     scenario = replace(SPEEDS[name], steps=8)
     fleet = fleets(*scenario.sizes)
     found = [
@@ -248,10 +246,8 @@ def test_links_change_no_bit(fleets: Fleets, tmp_path: Path, name: str) -> None:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("sync", [{}, STREAMING], ids=["every step", "streaming"])
-def test_a_cluster_three_times_slower_changes_nothing(
-    fleets: Fleets, tmp_path: Path, sync: dict[str, Any]
-) -> None:
-    """hivemind#676: the others wait for it, and nobody leaves out what it has to give."""
+def test_straggler_does_not_change_results(fleets: Fleets, tmp_path: Path, sync: dict[str, Any]) -> None:
+    """hivemind#676: peers wait for a cluster that is three times slower and include its contribution."""
     recipe = recipe_for(tmp_path, name="even", sections={"sync": sync}, steps=STEPS)
     slowed = {**recipe, "name": "uneven"}
     fleets(2, 1).run(train, recipe)

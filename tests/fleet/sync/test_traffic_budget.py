@@ -1,4 +1,4 @@
-"""Tokens that take no more of a link than a recipe lets them."""
+"""Token dispatch stays within the recipe's traffic budget."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ CONFIG = {"num_experts": 6, "num_experts_per_tok": 3}
 
 
 def most_sent(log: RunLog) -> np.ndarray:
-    """Payload of tokens by step, on the way that carries more."""
+    """Return each step's token payload in the busier direction."""
     channels = [log.channels.index(name) for name in ("dispatch", "combine")]
     return log.wan_bytes()[..., 0][..., channels].sum(axis=(2, 3)).max(axis=1)
 
 
 def imbalance(log: RunLog) -> float:
-    """Of the busiest expert, over the mean, since the prices have settled."""
+    """Return the ratio of maximum to mean expert load after the link prices have settled."""
     load_LE = log.load(steps=slice(FROM, None)).sum(axis=(0, 1))
     return float((load_LE.max(axis=1) / load_LE.mean(axis=1)).max())
 
 
 @pytest.mark.timeout(300)
-def test_three_budgets_are_held(fleets: Fleets, tmp_path: Path) -> None:
-    """Over the first 50 steps, within 5 %; experts are used as evenly as without one."""
+def test_three_budgets_are_met(fleets: Fleets, tmp_path: Path) -> None:
+    """Traffic is within 5 % of the budget over the first 50 steps, and load balance does not suffer."""
 
     def run(name: str, **experts: Any) -> RunLog:
         recipe = recipe_for(
@@ -57,8 +57,8 @@ def test_three_budgets_are_held(fleets: Fleets, tmp_path: Path) -> None:
     assert most_sent(run("preferring", home_bias=1.0))[FROM:].mean() < 0.9 * asked
 
 
-def test_a_share_that_is_plenty_leaves_out_no_trip(fleets: Fleets, tmp_path: Path) -> None:
-    """Not after the first step either, before which nobody has timed one."""
+def test_generous_budget_drops_no_tokens(fleets: Fleets, tmp_path: Path) -> None:
+    """This includes the start of the run, when no step time has been measured yet."""
     sent = []
     for name, experts in (("free", {}), ("shared", {"link_share": 0.9})):
         recipe = recipe_for(

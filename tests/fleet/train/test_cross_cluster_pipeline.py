@@ -1,4 +1,4 @@
-"""A pipeline across clusters computes what one process computes, goes on from any checkpoint, and is exported whole."""
+"""A cross-cluster pipeline matches a single process, resumes from any checkpoint and exports a full model."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def rounded(vectors_BSD: torch.Tensor, form: RowFormat) -> torch.Tensor:
 
 
 def crossing(case: Case, tokens: int) -> Callable[[Any], None]:
-    """Has one process round hidden vectors, and their gradients as a step of so many tokens has them."""
+    """Return a function that makes the reference quantize activations and gradients at cluster boundaries."""
     formats = ROW_LEVELS[case.rows]  # type: ignore[index]
 
     class Crosses(torch.autograd.Function):
@@ -129,7 +129,7 @@ def crossing(case: Case, tokens: int) -> Callable[[Any], None]:
 
 
 def first_gradients(run: Path) -> dict[str, torch.Tensor]:
-    """Of step 1, from what the first moments have kept of them."""
+    """Recover the gradients of step 1 from Adam's first moments."""
     found = {}
     for checkpoint in open_checkpoints(run, 1).values():
         manifest = checkpoint.manifest
@@ -140,7 +140,7 @@ def first_gradients(run: Path) -> dict[str, torch.Tensor]:
 
 
 def farthest(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> float:
-    """Largest distance of a tensor, relative to its norm."""
+    """Return the largest relative error of any tensor."""
     distances = []
     for name, tensor in found.items():
         parameter, _, expert = name.partition("#")
@@ -162,8 +162,8 @@ def fleet_losses(by_cluster: dict[tuple[str, int], float], recipe: dict[str, Any
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, tmp_path: Path, name: str) -> None:
-    """Every gradient, every loss, the evaluation and the exported model; with rounding, of one that rounds alike."""
+def test_matches_single_process(fleets: Fleets, tmp_path: Path, name: str) -> None:
+    """Compares gradients, losses, evaluation and export. The reference applies the same quantization."""
     case = CASES[name]
     recipe = case.recipe(tmp_path)
     fleets(*case.sizes).run(train, recipe)
@@ -174,7 +174,7 @@ def test_same_as_one_process(fleets: Fleets, tmp_path: Path, name: str) -> None:
     if case.rows == "exact":
         assert farthest(found, gradients) < 1e-5
         assert own == pytest.approx(fleet_losses(losses, recipe), abs=1e-5)
-    else:  # a last bit may round a value the other way
+    else:  # a last-bit difference may change a quantized value
         assert farthest(found, gradients) < 0.05 * farthest(found, run_alone(recipe)[2])
         assert own[0] == pytest.approx(fleet_losses(losses, recipe)[0], abs=1e-5)
     log = RunLog(tmp_path / "run")
@@ -190,8 +190,8 @@ def test_same_as_one_process(fleets: Fleets, tmp_path: Path, name: str) -> None:
             assert not key.endswith("correction_bias") or torch.allclose(state[key], bias)
 
 
-def test_only_hidden_vectors_and_their_gradients_cross(fleets: Fleets, tmp_path: Path) -> None:
-    """Between neighbours, in bf16 here; the ends of the chain have nothing to say to each other."""
+def test_only_activations_and_their_gradients_are_sent(fleets: Fleets, tmp_path: Path) -> None:
+    """Neighbours exchange bf16 tensors, and the first and last cluster exchange none."""
     case = Case((1, 1, 1), (1, 1, 1), ("zero1",) * 3)
     fleets(1, 1, 1).run(train, case.recipe(tmp_path, dtype="bf16", steps=1))
     sent_CC = RunLog(tmp_path / "run").wan_bytes()[0, ..., 0].sum(axis=-1)
@@ -200,7 +200,7 @@ def test_only_hidden_vectors_and_their_gradients_cross(fleets: Fleets, tmp_path:
 
 
 def train_with_a_cut(rank: Rank, recipe: dict[str, Any], cluster: int, message: int) -> None:
-    """Case: a cluster's links close just before it hands on its `message`-th message."""
+    """Train, closing the links of `cluster` just before it sends message number `message`."""
     rail: Any = rank.fabric._rail
     hand, count = rail.send_to, iter(range(10**6))
 
@@ -218,10 +218,10 @@ def train_with_a_cut(rank: Rank, recipe: dict[str, Any], cluster: int, message: 
     ("name", "cluster", "message"),
     [("three, deep", 1, 11), ("a pipeline last", 0, 6), ("a pipeline last", 0, 12)],
 )
-def test_a_link_that_breaks_costs_nothing_but_time(
+def test_broken_link_does_not_change_results(
     fleets: Fleets, tmp_path: Path, name: str, cluster: int, message: int
 ) -> None:
-    """In a step, or in the evaluation."""
+    """The link breaks during a step or during evaluation."""
     case = CASES[name]
     whole, broken = case.recipe(tmp_path), case.recipe(tmp_path, "broken")
     fleets(*case.sizes).run(train, whole)
@@ -232,7 +232,7 @@ def test_a_link_that_breaks_costs_nothing_but_time(
     assert ("step_discarded" in {*logs[1].events["kind"]}) is (message < 12)
 
 
-def test_it_goes_on_as_it_was_cut_otherwise_and_without_a_chain(fleets: Fleets, tmp_path: Path) -> None:
+def test_resume_with_the_same_another_or_no_partition(fleets: Fleets, tmp_path: Path) -> None:
     """Weights, moments and router biases move with their layers, and every sequence is read once."""
     case = Case((2, 1), (1, 3), ("zero1", "zero1"), config=TIED)
     recipe = case.recipe(tmp_path, steps=4)
@@ -257,7 +257,7 @@ def test_it_goes_on_as_it_was_cut_otherwise_and_without_a_chain(fleets: Fleets, 
     assert all(torch.allclose(one[key], two[key]) for key in one if key.endswith("correction_bias"))
 
 
-def test_a_lost_disk_without_a_copy_is_said(fleets: Fleets, tmp_path: Path) -> None:
+def test_lost_disk_without_a_backup_is_reported(fleets: Fleets, tmp_path: Path) -> None:
     recipe = CASES["two"].recipe(tmp_path, steps=1)
     fleets(1, 1).run(train, recipe)
     shutil.rmtree(tmp_path / "run" / "bob")
@@ -267,8 +267,10 @@ def test_a_lost_disk_without_a_copy_is_said(fleets: Fleets, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("others_have_its_step", [True, False])
-def test_layers_come_back_from_the_copy(fleets: Fleets, tmp_path: Path, others_have_its_step: bool) -> None:
-    """All go back to its step if they can; else its layers are older, and nothing is read twice."""
+def test_layers_are_restored_from_the_backup(
+    fleets: Fleets, tmp_path: Path, others_have_its_step: bool
+) -> None:
+    """The fleet rolls back to the backup's step if it can. Otherwise it uses stale layers and rereads no data."""
     recipe = CASES["two"].recipe(tmp_path)
     fleets(1, 1).run(train, recipe)
     life, run = cut(tmp_path, recipe, 2, "lost"), tmp_path / "lost"
@@ -291,14 +293,14 @@ def test_layers_come_back_from_the_copy(fleets: Fleets, tmp_path: Path, others_h
 
 
 @pytest.mark.parametrize("name", ["a pipeline first", "wider first, ZeRO-3"])
-def test_in_bf16(fleets: Fleets, tmp_path: Path, name: str) -> None:
+def test_bf16(fleets: Fleets, tmp_path: Path, name: str) -> None:
     recipe = CASES[name].recipe(tmp_path, dtype="bf16")
     fleets(2, 1).run(train, recipe)
     expected = fleet_losses(run_alone(recipe)[0], recipe)
     assert fleet_losses(losses_of(tmp_path, recipe), recipe) == pytest.approx(expected, abs=0.02)
 
 
-def test_a_healthy_chain_has_no_finding_and_takes_a_step_again(fleets: Fleets, tmp_path: Path) -> None:
+def test_healthy_run_has_no_findings_and_replays_a_step(fleets: Fleets, tmp_path: Path) -> None:
     case = Case((1, 1), (1, 1), ("zero1", "zero1"), rows="deep", accumulation=2)
     fleets(1, 1).run(train, case.recipe(tmp_path, steps=24, checkpoint_every=8, eval_every=8))
     assert not of_numbers(tmp_path / "run")

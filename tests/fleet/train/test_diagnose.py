@@ -1,7 +1,7 @@
-"""Causes planted in real runs are named first, and a step can be taken again; `benchmarks/diagnose.py` has more.
+"""Diagnosis ranks injected faults first in real runs, and steps can be replayed.
 
-How long anything took decides nothing here: findings about time are left out, and tested on written logs instead
-(`tests/diagnosis`).
+Findings about timing are excluded here; `tests/diagnosis` covers them with synthetic logs.
+`benchmarks/diagnose.py` covers more faults.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.text import write_fixed_domains
 from tests.train.runs import losses_of
 
 SEED = 4
-"""Of a fleet of 2 + 1 ranks."""
+"""A seed that selects a fleet of 2 + 1 ranks."""
 SHORT = {"train": {"steps": 40, "checkpoint_every": 0}}
 
 
@@ -50,12 +50,12 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 def of_numbers(run: Path) -> list[Finding]:
-    """The findings that are not about time."""
+    """Return the findings that do not depend on timing."""
     return [each for each in diagnose(run).findings if {one.kind for one in each.anomalies} != {"slow"}]
 
 
 @pytest.mark.parametrize("cause", [name for name, plant in SCENARIOS.items() if not plant.timed])
-def test_a_planted_cause_is_named_first(
+def test_injected_fault_is_ranked_first(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any], cause: str
 ) -> None:
     found = of_numbers(
@@ -65,7 +65,7 @@ def test_a_planted_cause_is_named_first(
     assert is_correct(found[0], cause, SEED), found
 
 
-def test_shuffled_text_is_named_although_a_young_model_hardly_minds(
+def test_shuffled_text_is_detected_early_in_training(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any]
 ) -> None:
     (found,) = of_numbers(run_with_fault(fleets, tmp_path, "bad_data", 12, text, SHORT))
@@ -74,7 +74,7 @@ def test_shuffled_text_is_named_although_a_young_model_hardly_minds(
 
 
 def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
-    """Case: train without looking at weights or text, and without recomputing anything."""
+    """Train without the integrity checks on weights and data, and without recomputation checks."""
     from moe_fragment.callbacks import integrity as witness
 
     with (
@@ -85,7 +85,7 @@ def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
         train_with(rank, recipe)
 
 
-def test_a_healthy_run_is_silent_and_evidence_changes_no_loss(
+def test_healthy_run_has_no_findings_and_checks_do_not_change_losses(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any]
 ) -> None:
     changes = {"train": {"steps": 24, "eval_every": 8}, "model": {"config": {"attention_dropout": 0.1}}}
@@ -99,8 +99,8 @@ def test_a_healthy_run_is_silent_and_evidence_changes_no_loss(
     assert not diagnose(tmp_path / "a").unseen
 
 
-def test_delays_leave_their_evidence(fleets: Fleets, tmp_path: Path) -> None:
-    """At least as many seconds as were planted; a busy machine only adds to them."""
+def test_delays_are_recorded(fleets: Fleets, tmp_path: Path) -> None:
+    """The recorded delay is at least the injected one; a busy machine can only increase it."""
     blows = (("slow_disk", FaultTarget(1, 0, 3, 0)), ("slow_link", FaultTarget(1, 0, 2, 0)))
     fleets(2, 1).run(train_with, recipe_of(tmp_path, "late", (2, 1), SEED, {"train": {"steps": 3}}), blows)
     evidence = Evidence(RunLog(tmp_path / "late"))
@@ -110,8 +110,8 @@ def test_delays_leave_their_evidence(fleets: Fleets, tmp_path: Path) -> None:
     assert all(event.fields["took_s"] > 0 for event in evidence.events("checkpoint"))
 
 
-def test_a_push_says_how_many_merges_it_missed(fleets: Fleets, tmp_path: Path) -> None:
-    """Each merge that a cluster does not hear of has a push of the other in it."""
+def test_push_records_its_staleness(fleets: Fleets, tmp_path: Path) -> None:
+    """Every outer step that a cluster misses contains a push from its peer."""
     recipe = recipe_of(tmp_path, "apart", (2, 1), SEED, TRAINING_MODES["decoupled"], {"train": {"steps": 16}})
     fleets(2, 1).run(train_with, recipe)
     behind = Evidence(RunLog(tmp_path / "apart")).table("trunk_behind")
@@ -120,7 +120,7 @@ def test_a_push_says_how_many_merges_it_missed(fleets: Fleets, tmp_path: Path) -
 
 
 def replayed(home: Path, *words: object) -> dict[str, Any]:
-    """What a replay of `home/run` says."""
+    """Replay a step of `home/run` and return the report."""
     command = Command(home, "moe-fragment", "diagnose", "run", "--replay", *words, "--json", "--quiet")
     assert command.ends() == 0, command.said
     found: dict[str, Any] = command.json
@@ -131,8 +131,8 @@ def differing(found: dict[str, Any]) -> set[tuple[int, str, str]]:
     return {(each["step"], each["what"], each["cluster"]) for each in found["numbers"] if each["differs"]}
 
 
-def test_a_step_is_taken_again(fleets: Fleets, home: Path) -> None:
-    """Bob computes wrongly from step 8 on, which no replay does."""
+def test_step_replay(fleets: Fleets, home: Path) -> None:
+    """Bob's computation is corrupted from step 8 on, but the replay's is not."""
     changes = {"train": {"steps": 9, "checkpoint_every": 3, "keep_checkpoints": 3}, "sync": {"codec": "int4"}}
     recipe = recipe_of(home, "run", (1, 1), SEED, changes)
     fleets(1, 1).run(train_with, recipe, (("wrong_arithmetic", FaultTarget(1, 0, 8, 0)),))

@@ -60,6 +60,6 @@ def test_site_local_data_under_diloco_with_replicated_experts(fleets, tmp_path):
     assert not {channel for channel, size in summary["wan_bytes"].items() if size} & {"dispatch", "combine"}
 
     resumed = recipe | {"name": "resumed"}
-    fleet.run(train_at_site, resumed, 3)  # between two merges
+    fleet.run(train_at_site, resumed, 3)  # between outer steps
     assert fleet.run(train_at_site, resumed) == [[3], [3]]
     assert_same_bits(state_of(tmp_path, resumed, 4), state)

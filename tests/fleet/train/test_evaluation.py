@@ -15,7 +15,7 @@ SEQUENCES = torch.randint(0, 60, (19, 13), generator=torch.Generator().manual_se
 
 
 def evaluate_on(rank: Rank, scenario: Scenario, drop: Drop | None) -> tuple[float, int, int]:
-    """Case: (loss, tokens, rows counted as training traffic)."""
+    """Evaluate, and return the loss, the token count and the tokens counted as training traffic."""
     from moe_fragment.train.evaluation import evaluate
 
     stepper = start(rank, scenario)
@@ -31,7 +31,7 @@ def evaluate_on(rank: Rank, scenario: Scenario, drop: Drop | None) -> tuple[floa
             filler=0,
             retries=3,
         )
-    # The fleet goes on training after it.
+    # Training must still work after the evaluation.
     batches = scenario.batches(0, reader)
     report = stepper.step(rank.next_step(), batches, learning_rate=1e-3)
     assert report.outcome == 2, report.reason
@@ -61,8 +61,8 @@ def test_evaluation_equals_one_process_and_survives_a_broken_connection(
                 assert tokens == SEQUENCES.shape[0] * (SEQUENCES.shape[1] - 1)
 
 
-def test_an_idle_rank_counts_in_no_statistics(fleets: Fleets) -> None:
-    """Its one token without loss is nobody's."""
+def test_idle_rank_is_excluded_from_statistics(fleets: Fleets) -> None:
+    """The idle rank's filler token is not counted."""
     idle = Scenario(sizes=(2, 1), share="idle")
     busy = replace(idle, share="unequal")
     (*_, (idle_rows,)) = [

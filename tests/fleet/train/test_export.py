@@ -1,4 +1,4 @@
-"""From the checkpoints of a fleet to a directory that plain `transformers` opens, without moe_fragment anywhere."""
+"""Exported checkpoints load in plain `transformers` without moe_fragment."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CHAT = {
     "top_p": 0.95,
     "our_own_field": "kept",
 }
-"""How a chat model generates. `do_sample` is missing, for which transformers would not save it."""
+"""A chat model's generation config. It lacks `do_sample`, so transformers would refuse to save it."""
 PROMPT = "the expert tokens wander"
 KINDS: dict[str, tuple[str, dict[str, Any], str]] = {
     "qwen3": ("qwen3", {}, "Qwen3MoeForCausalLM"),
@@ -53,7 +53,7 @@ KINDS: dict[str, tuple[str, dict[str, Any], str]] = {
     "ernie-pretrained": ("qwen3", {}, "Ernie4_5_MoeForCausalLM"),
     "fragment-own": ("fragment", {"scoring": "softmax", "router_bias": True}, "FragmentMoeForCausalLM"),
 }
-"""Model of `tests.train.runs`, changes to its configuration, and the class that opens it."""
+"""Each entry has a model of `tests.train.runs`, its config overrides and the class that loads its export."""
 
 ALONE = """
 import json, sys
@@ -79,7 +79,7 @@ print(json.dumps(texts))
 
 @pytest.fixture(scope="module")
 def runs(fleets: Fleets, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Runs of three steps, one of each kind, below one directory."""
+    """Train each kind of model for three steps under one directory."""
     home = tmp_path_factory.mktemp("export")
     for name, (model, config, _) in KINDS.items():
         changes: dict[str, Any] = {"steps": 3, "checkpoint_every": 2, "learning_rate": 0.05}
@@ -98,7 +98,7 @@ def runs(fleets: Fleets, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def save_chat_model(path: Path) -> str:
-    """Weights to begin with, whose routers have selection biases that are no buffers, and which ends its turn twice."""
+    """Save a base model with two end-of-turn tokens and router biases that are not buffers."""
     torch.manual_seed(0)
     tokenizer = byte_tokenizer()
     config = Ernie4_5_MoeConfig(
@@ -121,7 +121,7 @@ def save_chat_model(path: Path) -> str:
 
 
 def in_process(run: Path, dtype: torch.dtype) -> Any:
-    """The whole model of a run's newest checkpoint, of the class it was trained as."""
+    """Load a run's latest checkpoint into the model class that it was trained with."""
     checkpoints = open_checkpoints(run)
     config = AutoConfig.for_model(**next(iter(checkpoints.values())).manifest.model)
     model = AutoModelForCausalLM.from_config(config, dtype=torch.float32)
@@ -132,7 +132,7 @@ def in_process(run: Path, dtype: torch.dtype) -> Any:
 
 @torch.no_grad()
 def answer(model: Any, tokenizer: Any) -> tuple[torch.Tensor, str]:
-    """Logits of the prompt and the text that follows it."""
+    """Return the prompt's logits and the generated continuation."""
     ids = tokenizer(PROMPT, return_tensors="pt").input_ids
     text = model.generate(ids, max_new_tokens=12, do_sample=False, pad_token_id=tokenizer.pad_token_id)
     return model(input_ids=ids).logits.float(), tokenizer.decode(text[0])
@@ -167,8 +167,8 @@ def test_plain_transformers_gives_the_same_logits_and_text(runs: Path, tmp_path:
         assert logits.std() > 0.1, "three steps have taught it something"
 
 
-def test_what_came_with_a_model_goes_with_it(runs: Path, tmp_path: Path) -> None:
-    """How it generates, word for word, and its routers' selection biases, moved by the fleet's load."""
+def test_export_keeps_generation_config_and_router_biases(runs: Path, tmp_path: Path) -> None:
+    """The generation config is unchanged, and the router biases include the updates from training."""
     exported = export(runs / "ernie-pretrained", tmp_path / "out")
     assert json.loads((exported.path / GENERATION).read_text()) == CHAT
     state = AutoModelForCausalLM.from_pretrained(exported.path).state_dict()
@@ -177,7 +177,7 @@ def test_what_came_with_a_model_goes_with_it(runs: Path, tmp_path: Path) -> None
     assert all(0.001 < bias.abs().max() < 0.07 and abs(bias.mean()) < 1e-6 for bias in biases)
 
 
-def test_own_class_makes_the_round_trip(runs: Path, tmp_path: Path) -> None:
+def test_fragment_moe_round_trip(runs: Path, tmp_path: Path) -> None:
     export(runs / "fragment-own", tmp_path / "out")
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "out").eval()
@@ -189,7 +189,7 @@ def test_own_class_makes_the_round_trip(runs: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["qwen3-tied", "fragment"])
 def test_bf16(runs: Path, tmp_path: Path, name: str) -> None:
-    """Weights are rounded once; the router's, where the stock class keeps them in fp32, not at all."""
+    """Weights are rounded once. Router weights stay in fp32 if the transformers class keeps them so."""
     export(runs / name, tmp_path / "half", dtype=torch.bfloat16)
     export(runs / name, tmp_path / "full")
     half, full = (
@@ -210,7 +210,7 @@ def test_earlier_step(runs: Path, tmp_path: Path) -> None:
         export(runs / "mixtral", tmp_path / "other", step=1)
 
 
-def test_what_cannot_be_exported(runs: Path, tmp_path: Path) -> None:
+def test_invalid_exports_are_rejected(runs: Path, tmp_path: Path) -> None:
     def refuse(sentence: str, out: str = "out", run: Path = tmp_path / "run") -> None:
         with pytest.raises(CheckpointError, match=sentence):
             export(run, tmp_path / out)
@@ -231,7 +231,7 @@ def test_what_cannot_be_exported(runs: Path, tmp_path: Path) -> None:
 
 
 def train_and_predict(rank: Rank, recipe: dict[str, Any]) -> torch.Tensor:
-    """Case: train, and return the logits of the distributed model."""
+    """Train, and return the logits of the distributed model."""
     with run_on(rank, recipe) as run:
         run.train()
         engine = run.fleet.backend

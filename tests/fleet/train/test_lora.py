@@ -75,7 +75,7 @@ def test_losses_match_peft_in_one_process(fleets, tmp_path, base, layout):
 
 
 @pytest.mark.slow
-def test_chain_matches_peft_in_one_process(fleets, tmp_path, base):
+def test_cross_cluster_pipeline_matches_peft_in_one_process(fleets, tmp_path, base):
     recipe = finetune_recipe(tmp_path, base, sections={"chain": {}})
     del recipe["placement"]
     fleets(2, 1).run(train, recipe)

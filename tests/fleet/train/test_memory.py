@@ -1,6 +1,6 @@
-"""No rank ever needs room for the whole model: not to begin, to train, to save, to go on, nor to export it.
+"""No rank needs memory for the full model to initialize, train, save, resume or export.
 
-Measured is how far a process's resident memory rises above what it was before, at its highest, as the kernel counts it.
+The tests measure the peak increase of each process's resident memory, as reported by the kernel.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ ZERO3 = {
         "sub_group_size": 1e6,
     }
 }
-"""DeepSpeed's buffers are made for models of billions; with the defaults this one would fit into each of them."""
+"""Small buffers, because this whole model would fit into each of DeepSpeed's default ones."""
 ZERO1 = {"zero_optimization": {"stage": 1}, "bf16": {"enabled": True}}
 LIMIT_BYTES = 200_000_000
 """Less than the model's weights in fp32, of which a rank trains an eighth, at 16 to 20 bytes per parameter."""
@@ -44,37 +44,37 @@ _MMAP_THRESHOLD = -3
 
 
 def peak_of(act: Callable[..., Any], *arguments: Any) -> int:
-    """Bytes by which this process grows meanwhile."""
+    """Call `act` and return the peak increase of resident memory in bytes."""
 
     def resident(what: str) -> int:
         lines = Path("/proc/self/status").read_text().splitlines()
         return 1024 * int(next(line for line in lines if line.startswith(what)).split()[1])
 
-    # Tensors of this model are to be given back when they are freed, as those of a large one are.
+    # Make malloc return freed tensors to the system, as it does for a large model's tensors.
     libc = ctypes.CDLL(None)
     libc.mallopt(_MMAP_THRESHOLD, 2**18)
     libc.malloc_trim(0)
-    Path("/proc/self/clear_refs").write_text("5")  # the highest is what it is now
+    Path("/proc/self/clear_refs").write_text("5")  # reset the recorded peak
     before = resident("VmRSS")
     act(*arguments)
     return resident("VmHWM") - before
 
 
 def train_measured(rank: Rank, recipe: dict[str, Any]) -> int:
-    """Case: a run's peak on this rank."""
+    """Train and return this rank's peak memory increase."""
     return peak_of(train, rank, recipe)
 
 
 def export_measured(rank: Rank, run: Path, out: Path) -> int:
-    """Case: the peak of an export, by the first rank."""
+    """Export on the first rank and return its peak memory increase."""
     from moe_fragment.export import export
 
     return peak_of(export, run, out) if (rank.place.cluster, rank.place.rank) == (0, 0) else 0
 
 
 @pytest.mark.timeout(900)
-def test_a_model_that_no_rank_has_room_for(fleets: Fleets, tmp_path: Path) -> None:
-    """A new one under ZeRO-3, its export, and a run that begins with that, with experts spread over the ranks."""
+def test_model_larger_than_any_ranks_memory(fleets: Fleets, tmp_path: Path) -> None:
+    """Train from scratch under ZeRO-3, export, then train from the export with expert parallelism."""
     fleet, peaks = fleets(*SIZES), {}
     changes: dict[str, Any] = {"model": "qwen3", "sizes": SIZES, "batch": 8, "shares": {"ada": 4, "bob": 4}}
     sections = {"placement": PLACEMENT, "deepspeed": {"config": ZERO3}}

@@ -77,7 +77,7 @@ def train_at_site(rank: Rank, recipe: dict[str, Any], until: int | None = None) 
 
 def assert_matches_one_process(home: Path, recipe: dict[str, Any]) -> None:
     expected, model, _ = run_alone(recipe)
-    if "chain" not in recipe:  # a chain logs one loss for all clusters
+    if "chain" not in recipe:  # a cross-cluster pipeline logs one loss for all clusters
         assert losses_of(home, recipe) == pytest.approx(expected, abs=2e-5)
     everything = load(recipe).data.model_copy(update={"mixture": {}})
     held_out = Batch.of(ClusterData(everything, ["one"], 0).evaluation(), 0)
@@ -112,7 +112,9 @@ def train_with_layout(rank: Rank, recipe: dict[str, Any], layout: str) -> None:
     ("inside", "layout"),
     [("zero1", "padded"), (PIPELINE, "flat"), pytest.param("zero3", "flat", marks=SLOW)],
 )
-def test_packing_in_a_chain(fleets: Fleets, tmp_path: Path, inside: str, layout: str) -> None:
+def test_packing_in_a_cross_cluster_pipeline(
+    fleets: Fleets, tmp_path: Path, inside: str, layout: str
+) -> None:
     case = Case((2, 1), (2, 1), (inside, "zero1"), model="qwen3", accumulation=2)
     recipe = with_chats(case.recipe(tmp_path), tmp_path, private=True, packing=True)
     fleets(2, 1).run(train_with_layout, recipe, layout)
@@ -129,7 +131,7 @@ def first_tokens(rank: Rank, recipe: dict[str, Any], add_bos: bool) -> list[int]
 
 
 def test_a_run_that_began_without_bos_keeps_its_tokens(fleets: Fleets, tmp_path: Path) -> None:
-    """That includes a cluster that has lost the checkpoints which say so."""
+    """This also holds for a cluster that has lost the checkpoints that record the setting."""
     make_tokenizer(bos=True).save_pretrained(tmp_path / "tokenizer")
     sections = {**EVERYWHERE, "data": {"tokenizer": str(tmp_path / "tokenizer")}}
 

@@ -1,4 +1,4 @@
-"""A DeepSpeed file that was written for the transformers Trainer trains here as it is."""
+"""A DeepSpeed configuration written for the transformers Trainer works unmodified."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.train.runs import losses_of, recipe_for, train
 
 
 @pytest.mark.timeout(120)
-def test_auto_everywhere_trains_as_the_recipe_says(fleets: Fleets, tmp_path: Path) -> None:
+def test_auto_values_are_filled_from_the_recipe(fleets: Fleets, tmp_path: Path) -> None:
     plain = recipe_for(tmp_path, name="plain", zero="zero3-bf16", steps=2)
     given = {**recipe_for(tmp_path, name="given", steps=2), "deepspeed": {"config": TRAINER}}
     for recipe in (plain, given):

@@ -1,11 +1,11 @@
-"""Python imports this when it starts. Commands that the server of `tests.warm` has are left to it; see there."""
+"""Runs at Python startup and hands supported commands to the fork server of `tests.warm`."""
 
 import os
 import sys
 
 
 def _command() -> list[str]:
-    """`-m module arguments` or `script arguments` without Python's own options; nothing if the server lacks it."""
+    """Return the command line without interpreter options, or nothing if the server does not support it."""
     words = sys.orig_argv[1:]
     while words and words[0] in ("-u", "-B"):
         del words[0]
@@ -17,7 +17,7 @@ def _command() -> list[str]:
 
 
 def _stand_for(words: list[str]) -> None:
-    """End this process like the one that the server makes of it; return if the server does not."""
+    """Run the command on the fork server and exit with its status. Return if the server declines it."""
     import json
     import signal
     import socket
@@ -30,7 +30,7 @@ def _stand_for(words: list[str]) -> None:
         socket.send_fds(server, [len(request).to_bytes(8, "big")], [0, 1, 2, network.fileno()])
         server.sendall(request)
         answers = server.makefile()
-        pid = int(answers.readline() or os._exit(1))  # without the server there is nobody to stand for
+        pid = int(answers.readline() or os._exit(1))  # the server has exited
         if not pid:
             return
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
