@@ -30,7 +30,7 @@ from moe_fragment.checkpoint.retention import keep_only, promote_checkpoint
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
-from moe_fragment.models.fragment import layer_index
+from moe_fragment.models.moe_layers import layer_index
 from moe_fragment.run_directory import checkpoint_path, partial_path, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import is_expert
@@ -189,8 +189,8 @@ class ExpertBackup:
         except ExchangeError:
             pass
         except (ConfigError, OSError, ValueError, KeyError, SafetensorError) as error:
-            log.warning("the experts of cluster %s are not copied here: %s", name, error)
-            mailbox.hang_up(partner, f"its copy could not be kept: {error}")
+            log.warning("could not store the expert backup of cluster %s: %s", name, error)
+            mailbox.hang_up(partner, f"the expert backup could not be stored: {error}")
         shutil.rmtree(incoming, ignore_errors=True)
 
 

@@ -17,6 +17,7 @@ import pandas as pd
 
 from moe_fragment.observe.layout import METRICS_FILE, SCHEMA_FILE, RunLogError
 from moe_fragment.observe.reader import ClusterLog
+from moe_fragment.observe.summary import summarise
 
 StepSelection = slice | Sequence[int] | npt.NDArray[np.int64] | None
 
@@ -164,12 +165,11 @@ class RunLog:
 
     def refresh(self) -> bool:
         """Read newly appended log data and return whether there was any."""
-        found = self._discover()
+        discovered = self._discover()
         changed = [log.refresh() for log in self._logs.values()]
-        if found or any(changed):
+        if updated := discovered or any(changed):
             self._cache.clear()
-            return True
-        return False
+        return updated
 
     @property
     def attempts(self) -> int:
@@ -192,20 +192,18 @@ class RunLog:
 
     def summary(self) -> dict[str, Any]:
         """Return the summary that `moe-fragment report` prints; `observe.summary.summarise` documents the keys."""
-        from moe_fragment.observe.summary import summarise
-
         return summarise(self)
 
     def _discover(self) -> bool:
         """Open cluster directories that have appeared since the last call, and return whether there were any."""
-        found = False
+        discovered = False
         opened = {log.directory for log in self._logs.values()}
         for path in self.paths:
             for directory in _cluster_directories(path):
                 if directory not in opened:
                     self._add(ClusterLog(directory))
-                    found = True
-        return found
+                    discovered = True
+        return discovered
 
     def _add(self, log: ClusterLog) -> None:
         name = log.schema.cluster

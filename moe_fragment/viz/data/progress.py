@@ -61,8 +61,7 @@ class Progress:
 
     def metric(self, name: str) -> Floats:
         """Return the [bins, clusters] sums of one metric, with 0 where it was not measured."""
-        values: Floats = self.sums[..., _NAMES.index(name)]
-        return values
+        return self.sums[..., _NAMES.index(name)]
 
     def __len__(self) -> int:
         return len(self.steps)
@@ -196,7 +195,7 @@ class RunTracker:
         self.complete = 0
         """The last step that all participating clusters have recorded."""
         self.width = 1
-        """Steps in a bin of `all`."""
+        """Number of steps per bin in `self.all`."""
         self._state: object = None
         """The log's attempts and clusters at the last full read. None forces a full reload."""
 

@@ -145,7 +145,7 @@ def test_survivors_continue_and_lost_cluster_rejoins(
     assert healed["fields"]["experts_step"] % 5 == 0 < healed["fields"]["experts_step"]
     log = (home / "lost" / lost / "launcher.log").read_text()
     assert keeper or f"{newest}/rank-00000.safetensors: damaged" in log
-    assert (f"of which cluster {keeper} had a copy" in healed["message"]) == bool(keeper)
+    assert (f"(backup on cluster {keeper})" in healed["message"]) == bool(keeper)
     saved = [Checkpoint(checkpoint_path(path, common()[-1])) for path in directories]
     read = [checkpoint.manifest.consumed_by for checkpoint in saved]
     assert all(one == read[0] for one in read)
@@ -295,7 +295,7 @@ def test_stale_experts_roll_back_the_fleet(home: Path) -> None:
     wait(lambda: events(home, "lost", "went_back"))
     wait(lambda: "restarting all clusters" in command.said)
     back = events(home, "lost", "went_back")[0]
-    assert "the experts that cluster bob alone has are" in back["message"]
+    assert "the unreplicated experts of cluster bob are" in back["message"]
     runs = home / "lost"
     wait(lambda: set(saved_steps(runs / "ada")) & set(saved_steps(runs / "bob")) - {back["step"]})
     command.process.send_signal(signal.SIGTERM)

@@ -129,7 +129,7 @@ def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
     assert set(copy.manifest.sizes) < set(held.sizes)
     assert held.absent == ["bob"]
     (healed,) = events(home, "without", "healed")
-    assert f"those of bob are of step {copy.manifest.step}" in healed["message"]
+    assert f"the experts of bob are from step {copy.manifest.step}" in healed["message"]
 
     bob = join(home, recipe, "bob", address, patiently)
     wait(lambda: events(home, "without", "joined"), ada, bob)
