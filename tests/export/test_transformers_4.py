@@ -1,4 +1,4 @@
-"""Exports give the same logits in transformers 4.57. docs/export.md shows how to install it for this test."""
+"""Exports give the same logits in transformers 4.57. `make piece-unit` installs that version for this test."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 def test_multi_host_topology_loads(tmp_path: Path) -> None:
     path = tmp_path / "fleet.yaml"
-    path.write_text(next(block for block in _blocks("running.md", "yaml") if "slurm:" in block))
+    path.write_text(next(block for block in _blocks("how-to/launch.md", "yaml") if "slurm:" in block))
     oregon, frankfurt = Topology.load(path).clusters
     assert (oregon.size, oregon.ranks_per_host) == (frankfurt.size, frankfurt.ranks_per_host) == (16, 8)
 
@@ -40,7 +40,7 @@ def _blocks(page: str, language: str) -> list[str]:
 
 def test_the_example_topology_is_read_and_planned(tmp_path: Path) -> None:
     path = tmp_path / "topology.yaml"
-    path.write_text(_blocks("topologies.md", "yaml")[0])
+    path.write_text(_blocks("reference/topology.md", "yaml")[0])
     topology = Topology.load(path)
     assert Topology.from_dict(topology.to_dict()) == topology
     fleet, notes = fleet_of(topology, dtype="bf16", streams=2)
@@ -50,7 +50,7 @@ def test_the_example_topology_is_read_and_planned(tmp_path: Path) -> None:
 
 def test_stale_measurements_are_reported(tmp_path: Path) -> None:
     path = tmp_path / "topology.yaml"
-    path.write_text(_blocks("topologies.md", "yaml")[0])
+    path.write_text(_blocks("reference/topology.md", "yaml")[0])
     topology = Topology.load(path)
     assert list(stale_measurement_notes(topology, date(2027, 5, 1))) == []
     sentences = [
@@ -61,7 +61,7 @@ def test_stale_measurements_are_reported(tmp_path: Path) -> None:
 
 
 def test_catalogue_links_example(capsys: pytest.CaptureFixture[str]) -> None:
-    exec(_blocks("topologies.md", "python")[0], {})
+    exec(_blocks("reference/topology.md", "python")[0], {})
     printed = yaml.safe_load(capsys.readouterr().out)
     regions = {"virginia": "aws:us-east-1", "tokyo": "aws:ap-northeast-1"}
     assert printed == {"links": topology_links(regions)}

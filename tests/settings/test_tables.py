@@ -13,17 +13,19 @@ from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, desc
 from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY, SEARCH_GRIDS
 from moe_fragment.settings.codec_stages import STAGES, BlockScaledOptions, FloatOptions
 from moe_fragment.settings.codecs import read_codec
+from moe_fragment.settings.spelling import standard_value
 from moe_fragment.settings.strategies import PRESETS, STRATEGIES, StrategyName
 from moe_fragment.settings.sync import SyncConfig
 
-TRUNK_SYNC = Path(__file__).parents[2] / "docs" / "trunk-sync.md"
+TRUNK_SYNC = Path(__file__).parents[2] / "docs" / "concepts" / "sync.md"
 
 
 def test_every_strategy_has_a_row() -> None:
     assert get_args(StrategyName) == tuple(STRATEGIES)
     assert len({known.label for known in STRATEGIES.values()}) == len(STRATEGIES)
     page = TRUNK_SYNC.read_text(encoding="utf-8")
-    assert [name for name in STRATEGIES if f"| `{name}` |" not in page] == []
+    names = [standard_value("sync.strategy", name) for name in STRATEGIES]
+    assert [name for name in names if f"| `{name}` |" not in page] == []
 
 
 @pytest.mark.parametrize("name", STRATEGIES)

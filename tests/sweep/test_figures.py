@@ -37,7 +37,7 @@ def test_recorded_table_matches_the_bundled_sweep() -> None:
 
 def test_figures_are_drawn_and_shown(script: Any, tmp_path: Path) -> None:
     drawn = script.draw(RECORDED, tmp_path)
-    text = (DOCS / "experiments" / "compression.md").read_text(encoding="utf-8")
+    text = (DOCS / "benchmarks" / "sync.md").read_text(encoding="utf-8")
     for path in drawn:
         assert path.stat().st_size > 10_000
         assert (DOCS / "figures" / path.name).is_file()

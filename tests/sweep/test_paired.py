@@ -60,4 +60,4 @@ def test_documented_100x_compression_matches_the_data(name: str) -> None:
     sent = table.groupby("run")["trunk_bytes"].mean()
     assert sent["exact"] >= 100 * sent["pursuit"]
     for found in paired(table).values():
-        assert str(found) in (DOCS / "experiments" / "compression.md").read_text()
+        assert str(found) in (DOCS / "benchmarks" / "sync.md").read_text()

@@ -80,7 +80,7 @@ def test_demo_learns_and_its_export_generates_words(tmp_path: Path) -> None:
     assert share > 0.6, (share, words)
 
 
-PAGE = (ROOT / "docs" / "running.md").read_text()
+PAGE = (ROOT / "docs" / "how-to" / "launch.md").read_text()
 LAUNCHES = re.findall(r"^moe-fragment launch (recipes/[^#\n]*)", PAGE, flags=re.MULTILINE)
 
 

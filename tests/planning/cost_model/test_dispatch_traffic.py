@@ -84,5 +84,5 @@ def test_two_site_estimates_match_the_manual() -> None:
     assert times["every-10-deep-budget-60"][3] <= 2
     assert (
         dispatch_cost.render(rows)
-        in (dispatch_cost.fleet.ROOT / "docs" / "experiments" / "travel.md").read_text()
+        in (dispatch_cost.fleet.ROOT / "docs" / "benchmarks" / "dispatch.md").read_text()
     )
