@@ -21,10 +21,10 @@ import numpy.typing as npt
 import torch
 from transformers import PreTrainedTokenizerBase
 
-from moe_fragment.data.batch import TOKEN_BITS, Batch, Layout
+from moe_fragment.data.batch import Batch, Layout
 from moe_fragment.data.chat import default_template
 from moe_fragment.data.corpus import stable_hash
-from moe_fragment.data.domains import ExampleDomain, TextDomain, open_domain, permutation
+from moe_fragment.data.domains import ExampleDomain, open_domain, permutation
 from moe_fragment.data.tokenizer import bos_prefix, run_tokenizer, tokenizer_fingerprint
 from moe_fragment.settings.data import DataConfig, DomainRecord
 
@@ -46,7 +46,6 @@ class ClusterData:
 
     Args:
         clusters: names of all clusters, in topology order.
-        cluster_index: index of this cluster in `clusters`.
         tokenizer: the run's tokenizer, if it is already loaded.
         readers: the clusters that open each domain; default `config.readers`.
         rates: sequences per step by domain and cluster. Each domain is divided in proportion, so that all clusters
@@ -197,27 +196,6 @@ class ClusterData:
             self.opened[name].evaluation(self.config.eval_sequences) for name in names if name in self.opened
         ]
         return torch.from_numpy(np.concatenate([empty, *parts]))
-
-    def unigram_entropy(self) -> float:
-        """Return the evaluation loss, in nats per token, of a model that knows only token frequencies.
-
-        Frequencies are those of the training text, the domains mixed as the fleet's average mixture, with one
-        added to each count so that no token is impossible.
-        """
-        vocabulary = len(self.tokenizer)
-        frequencies = np.zeros(vocabulary)
-        for name, packed in self.opened.items():
-            if not isinstance(packed, TextDomain):
-                raise ValueError(f"the unigram entropy is defined for plain text, but {name!r} has examples")
-            shares = [
-                weights[name] / sum(weights.values())
-                for weights in self._mixtures.values()
-                if any(weights.values())
-            ]
-            counts = np.bincount(packed.rows[: packed.train].reshape(-1), minlength=vocabulary) + 1.0
-            frequencies += sum(shares) / len(shares) * counts / counts.sum()
-        targets = self.evaluation()[:, 1:].numpy()
-        return float(-np.log(frequencies[targets[targets >= 0] & TOKEN_BITS]).mean())
 
 
 def mixture_schedule(

@@ -41,9 +41,9 @@ def detail_rows(finding: Finding) -> list[tuple[str, str]]:
     ]
 
 
-def print_diagnosis(diagnosis: Diagnosis, console: Console | None = None) -> None:
+def print_diagnosis(diagnosis: Diagnosis) -> None:
     """Print the findings, most severe first, or a single line for a healthy run."""
-    console = console or Console()
+    console = Console()
     count = len(diagnosis.findings)
     outcome = {0: "no anomalies", 1: "1 finding"}.get(count, f"{count} findings, most severe first")
     links = ", over emulated links" * diagnosis.emulated
@@ -60,9 +60,9 @@ def print_diagnosis(diagnosis: Diagnosis, console: Console | None = None) -> Non
         console.print(Text("\n" * bool(count) + _sanitize(" ".join(diagnosis.unseen))))
 
 
-def print_replay(replayed: ReplayResult, console: Console | None = None) -> None:
+def print_replay(replayed: ReplayResult) -> None:
     """Print the original and replayed metrics side by side, followed by the conclusion."""
-    console = console or Console()
+    console = Console()
     start = f"the checkpoint of step {replayed.from_step}" if replayed.from_step else "the beginning"
     console.print(Text(f"Replay of step {replayed.step} ({replayed.how}), from {start}:"))
     table = Table("step", "metric", "cluster", "run", "replay", "", box=box.SIMPLE_HEAD)

@@ -146,7 +146,6 @@ def before_start(
     """Run the quick checks before starting clusters on this host, without importing torch.
 
     Args:
-        recipe: the recipe or fleet config to be started.
         cluster: the cluster to check; None checks all local clusters.
         hosts: replaces the cluster's hosts in the topology; empty means this machine only.
         say: receives warnings; None discards them.

@@ -59,12 +59,10 @@ def join(
 
     Args:
         recipe_path: the recipe or fleet config, which must be the same on all clusters.
-        cluster: name of the cluster to run.
         overrides: config changes of the form `section.field=value`.
         coordinator: `host:port` of the coordinator; defaults to the one in the topology.
         hostfile: the cluster's hosts; defaults to those in the topology.
         notice_s: grace period between a termination signal and the exit of all processes.
-        quiet: whether to hide progress output.
 
     Returns:
         `run_dir`, `cluster`, `step` (of the latest checkpoint) and `complete`.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -205,12 +205,3 @@ class Fragmented:
                 held = None if absent_E is None else tuple((~absent_E).nonzero().flatten().tolist())
                 held = held if held and len(held) >= router.top_k else None
             router.restrict(held)
-
-
-def local_state(state: Mapping[str, torch.Tensor], fragmented: Fragmented) -> dict[str, torch.Tensor]:
-    """Return an unsharded model's state dict with the stacked parameters sliced to this rank's experts."""
-    local = {}
-    for name, tensor in state.items():
-        ids = fragmented.expert_ids(name)
-        local[name] = tensor if ids is None else tensor[list(ids)]
-    return local

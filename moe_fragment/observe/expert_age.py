@@ -23,7 +23,6 @@ def stale_expert_warnings(run: Path, step: int) -> list[str]:
 
     Args:
         run: the run directory, which contains one directory per cluster.
-        step: the step of the checkpoint in question.
     """
     paths = sorted(run.glob(f"*/{EVENTS_FILE}"))
     return [text for path in paths if (text := cluster_warning(path.parent.name, _read_events(path), step))]

@@ -147,25 +147,15 @@ def test_fingerprint_changes_with_data_and_settings(corpus: Path, tmp_path: Path
     assert ClusterData(moved, CLUSTERS, 0).fingerprint == prints[0], "the cache location must not matter"
 
 
-def test_unigram_entropy_matches_reference_formula(corpus: Path) -> None:
-    data = ClusterData(make_config(corpus, mixture={"pune": {"up": 1}}), CLUSTERS, 0)
-    frequencies = np.zeros(259)
-    for name, share in (("up", (0.5 + 0.5 + 1) / 3), ("down", (0.5 + 0.5) / 3)):
-        packed = data.opened[name]
-        counts = Counter(packed.rows[: packed.train].reshape(-1).tolist())
-        total = sum(counts.values()) + 259
-        frequencies += [share * (counts[token] + 1) / total for token in range(259)]
-    losses = [-np.log(frequencies[t]) for row in data.evaluation().tolist() for t in row[1:]]
-    assert data.unigram_entropy() == pytest.approx(np.mean(losses))
-
-
 def test_the_builtin_corpus(tmp_path: Path) -> None:
     """The default configuration works as it is, and the second start reads what the first one cached."""
     config = DataConfig(cache_dir=str(tmp_path))
     data = ClusterData(config, ["a", "b"], 0)
     cached = {path: path.stat().st_mtime_ns for path in tmp_path.glob("*.npy")}
     assert len(cached) == 2
-    assert 2.5 < data.unigram_entropy() < 4
+    _, counts = np.unique(data.evaluation().numpy(), return_counts=True)
+    frequencies = counts / counts.sum()
+    assert 2.5 < -(frequencies * np.log(frequencies)).sum() < 4, "the byte entropy of prose and code"
     again = ClusterData(config, ["a", "b"], 1, tokenizer=data.tokenizer)
     assert again.fingerprint == data.fingerprint
     assert {path: path.stat().st_mtime_ns for path in tmp_path.glob("*.npy")} == cached

@@ -12,7 +12,6 @@ from transformers import ErgoConfig, ErgoForCausalLM
 from moe_fragment.experts import IMPLEMENTATION
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fragment import fragment
-from moe_fragment.models.fragmented import local_state
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import Placement
 from tests.fabric.pair import fabrics
@@ -43,8 +42,9 @@ def test_keeps_this_clusters_experts_in_packed_order(kind: str, fabric: Fabric) 
     assert fragment(model, placed(), fabric) is model
     state = model.state_dict()
     assert state.keys() == whole.keys()
-    for name, tensor in local_state(whole, model.fragmented).items():
-        assert torch.equal(state[name], tensor), name
+    for name, tensor in whole.items():
+        ids = model.fragmented.expert_ids(name)
+        assert torch.equal(state[name], tensor if ids is None else tensor[list(ids)]), name
     stacked = [name for name in whole if model.fragmented.expert_ids(name) is not None]
     assert len(stacked) == 2 * LAYERS
     for name in stacked:

@@ -102,3 +102,9 @@ class AgentConnection:
         while self._process.poll() is None:
             time.sleep(_HEARTBEAT_S)
             self.send(b"\n")
+
+
+def forward_output(data: bytes) -> None:
+    """Copy an agent's output to standard output. Errors are ignored, as a full disk may have space again later."""
+    with contextlib.suppress(OSError):
+        os.write(1, data)

@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import world_info
 from moe_fragment.launch.remote.agent import END, RANKS
-from moe_fragment.launch.remote.connection import AgentConnection
+from moe_fragment.launch.remote.connection import AgentConnection, forward_output
 from moe_fragment.launch.remote.ssh import resolve_ssh_alias
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.remote_launch import Start
@@ -38,7 +38,7 @@ def run_on_hosts(cluster: Cluster, arguments: Sequence[str]) -> int:
     def connect(number: int) -> AgentConnection:
         host = cluster.hosts[number]
         single_host = Cluster(name=cluster.name, hosts=(host,), start=_start_settings(cluster))
-        return AgentConnection(single_host, {**request, "host": number}, _print)
+        return AgentConnection(single_host, {**request, "host": number}, forward_output)
 
     with ThreadPoolExecutor(len(cluster.hosts)) as pool, contextlib.ExitStack() as stack:
         hosts = [stack.enter_context(host) for host in pool.map(connect, range(len(cluster.hosts)))]
@@ -62,17 +62,12 @@ def _start_settings(cluster: Cluster) -> Start:
     return Start(directory=os.getcwd(), python=sys.executable, setup="\n".join(setup))
 
 
-def _print(line: bytes) -> None:
-    with contextlib.suppress(OSError):  # the disk of the log is full
-        os.write(1, line)
-
-
 def main() -> int:
     """Run the cluster given on the command line and return the exit code."""
     try:
         return run_on_hosts(Cluster.read(json.loads(sys.argv[1])), sys.argv[2:])
     except LaunchError as error:
-        _print(f"moe-fragment: {error}\n".encode())
+        forward_output(f"moe-fragment: {error}\n".encode())
         return 1
     except KeyboardInterrupt:
         return 130

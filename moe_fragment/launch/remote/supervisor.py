@@ -6,7 +6,6 @@ remote log on stdout. On SIGINT the cluster checkpoints and leaves; on SIGTERM i
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import sys
@@ -17,7 +16,7 @@ from moe_fragment.coordination import fleet_secret
 from moe_fragment.launch.parent_watch import LAUNCH_PID, exit_with_parent
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote.agent import END, LEAVE, LOG, RUN
-from moe_fragment.launch.remote.connection import AgentConnection
+from moe_fragment.launch.remote.connection import AgentConnection, forward_output
 from moe_fragment.launch.remote.file_sync import inventory, log_files, receive, write, write_token
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -41,21 +40,16 @@ def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
         "notice_s": _NOTICE_S,
         "held": inventory(directory, log_files),
     }
-    with AgentConnection(topology.clusters[topology.index(cluster)], request, _print) as connection:
+    with AgentConnection(topology.clusters[topology.index(cluster)], request, forward_output) as connection:
         signal.signal(signal.SIGINT, lambda *_: connection.send(LEAVE))
         signal.signal(signal.SIGTERM, lambda *_: connection.send(END))
         while (received := receive(connection.stdout)) is not None:
             chunk, data = received
             if chunk.file == LOG:
-                _print(data)
+                forward_output(data)
             else:
                 write(directory, chunk, data)
         return connection.wait()
-
-
-def _print(data: bytes) -> None:
-    with contextlib.suppress(OSError):  # a full disk may have space again later
-        os.write(1, data)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -66,7 +60,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         return supervise(load_config(Path(config), overrides), cluster, coordinator)
     except (LaunchError, ConfigError) as error:
-        _print(f"moe-fragment: {error}\n".encode())
+        forward_output(f"moe-fragment: {error}\n".encode())
         return 1
 
 

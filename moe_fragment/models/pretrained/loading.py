@@ -190,17 +190,6 @@ def _shapes(config: Any) -> dict[str, list[int]]:
     return {name: list(tensor.shape) for name, tensor in model.state_dict().items()}
 
 
-def load_configuration(pretrained: str) -> Any:
-    """Return the transformers configuration of the text model in a directory or hub repository."""
-    return Pretrained(pretrained).config
-
-
-def open_weights(pretrained: str, *, attention: str) -> tuple[Any, StoredWeights]:
-    """Return a pretrained model on the meta device and the reader of its weights."""
-    weights = Pretrained(pretrained).open_weights(attention)
-    return weights.model, weights
-
-
 def load_weights(pretrained: str, *, attention: str, overrides: Mapping[str, Any] | None = None) -> Any:
     """Load a complete pretrained model in fp32 on the CPU."""
     weights = Pretrained(pretrained, overrides).open_weights(attention)

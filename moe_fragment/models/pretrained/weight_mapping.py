@@ -69,8 +69,6 @@ class StoredWeights:
 
     Args:
         tensors: the checkpoint's tensors by key.
-        configuration: the model's transformers configuration.
-        attention: the attention implementation.
         multimodal: whether the model is the text model of a multimodal checkpoint.
         tie_copies: keep weights tied if the files have equal copies under both names.
 

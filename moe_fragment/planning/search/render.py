@@ -124,13 +124,12 @@ def print_plan(
     shown: int = SHOWN,
     verbose: bool = False,
     explain: bool = False,
-    console: Console | None = None,
 ) -> None:
     """Print the recommended plan, one line per alternative, the advice and a comparison of cluster subsets.
 
     `verbose` adds the details of every listed plan, and `explain` a breakdown of the best plan with its sources.
     """
-    console = console or Console(emoji=False, highlight=False)
+    console = Console(emoji=False, highlight=False)
     best, launchable, listed = plan.best, plan.best_launchable, _listed(plan, shown)
     _print_details(console, "Closest to the limits" if is_over_limit(best) else "Recommended", best)
     if launchable is not None and launchable is not best:

@@ -12,10 +12,9 @@ from safetensors.torch import load_file, save_file
 
 from moe_fragment.data.tokenizer import byte_tokenizer, load_tokenizer
 from moe_fragment.models.pretrained.loading import (
+    Pretrained,
     generation_settings,
-    load_configuration,
     load_weights,
-    open_weights,
 )
 from moe_fragment.schema import ConfigError
 from tests.damage import DAMAGES, damage, ran
@@ -23,7 +22,11 @@ from tests.fleet.models import build
 
 State = dict[str, torch.Tensor]
 EXPERT = "model.layers.1.mlp.experts.2."
-BOTH = pytest.mark.parametrize("load", [load_weights, open_weights], ids=["whole", "in parts"])
+BOTH = pytest.mark.parametrize(
+    "load",
+    [load_weights, lambda path, attention: Pretrained(path).open_weights(attention)],
+    ids=["whole", "in parts"],
+)
 """Runs a test with eager and with lazy loading."""
 
 
@@ -79,7 +82,8 @@ def test_complete_checkpoint_is_loaded(tied: bool, tmp_path: Path) -> None:
     expected = build("qwen3", tie_word_embeddings=tied).state_dict()
     for name, tensor in load_weights(path, attention="eager").state_dict().items():
         assert torch.equal(tensor, expected[name]), name
-    model, weights = open_weights(path, attention="eager")
+    weights = Pretrained(path).open_weights()
+    model = weights.model
     assert weights is not None
     assert all(tensor.is_meta for tensor in model.state_dict().values())
     for name, _ in model.named_parameters():
@@ -98,7 +102,7 @@ def test_a_file_may_have_either_of_two_tied_weights(tmp_path: Path) -> None:
 
     path = saved(tmp_path, rename, tie_word_embeddings=True)
     expected = load_weights(path, attention="eager").get_input_embeddings().weight
-    _, weights = open_weights(path, attention="eager")
+    weights = Pretrained(path).open_weights()
     assert weights is not None
     for name in ("lm_head.weight", "model.embed_tokens.weight"):
         actual = weights.read(name)
@@ -110,7 +114,7 @@ def test_shards_are_read_too(tmp_path: Path) -> None:
     whole = build("mixtral")
     whole.save_pretrained(tmp_path, max_shard_size="20kB")
     assert len(list(tmp_path.glob("*.safetensors"))) > 2
-    _, weights = open_weights(str(tmp_path), attention="eager")
+    weights = Pretrained(str(tmp_path)).open_weights()
     assert weights is not None
     for name, tensor in whole.named_parameters():
         actual = weights.read(name)
@@ -124,7 +128,8 @@ def test_pytorch_files_are_read_lazily(tmp_path: Path) -> None:
     state = load_file(tmp_path / "model.safetensors")
     (tmp_path / "model.safetensors").unlink()
     torch.save(state, tmp_path / "pytorch_model.bin")
-    model, weights = open_weights(str(tmp_path), attention="eager")
+    weights = Pretrained(str(tmp_path)).open_weights()
+    model = weights.model
     for name, tensor in whole.named_parameters():
         assert model.get_parameter(name).is_meta
         assert torch.equal(weights.read(name), tensor), name
@@ -152,7 +157,7 @@ def test_a_damaged_file_is_no_model(load: Callable[..., Any], how: str, tmp_path
     if how != "huge numbers":  # That would be a valid configuration with very many layers.
         damage(tmp_path / "config.json", how)
         with pytest.raises(ConfigError, match=f"^model.pretrained: '{tmp_path}' cannot be loaded "):
-            load_configuration(str(tmp_path))
+            Pretrained(str(tmp_path))
     assert not ran(tmp_path)
 
 

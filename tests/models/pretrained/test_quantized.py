@@ -15,7 +15,7 @@ from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
 from moe_fragment.export import export
 from moe_fragment.models.pretrained import tensors
-from moe_fragment.models.pretrained.loading import load_weights, open_weights
+from moe_fragment.models.pretrained.loading import Pretrained, load_weights
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.model_builder import check_model
 from tests.train.published import (
@@ -108,7 +108,7 @@ def test_mxfp4_matches_transformers_and_reads_only_requested_experts(tmp_path: P
     edit_config(base, quantization_config={"quant_method": "mxfp4"})
     name = "model.layers.1.mlp.experts.down_proj"
     with mock.patch.object(tensors, "_read_file", wraps=tensors._read_file) as read:
-        _, weights = open_weights(str(base), attention="eager")
+        weights = Pretrained(str(base)).open_weights()
         assert torch.equal(weights.read(name, [5, 2]), expected[name][[5, 2]].float())
     assert sum(call.args[-1] for call in read.call_args_list) == 2 * 64 * 17  # 64 blocks per expert
     finetune(tmp_path, base, freeze=["experts"])
