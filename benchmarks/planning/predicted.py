@@ -90,8 +90,8 @@ class Inputs:
         if key not in self._compute:
             self._compute[key] = predicted_runs.measure_compute(*key)
             say(f"predicted: {self._compute[key]} for {work}, {setting.exchange}")
-        (compute, during), (messages, meanwhile) = self._compute[key], self._messages[work.sizes]
-        return compute, messages, max(during, meanwhile)
+        (compute, compute_load), (messages, message_load) = self._compute[key], self._messages[work.sizes]
+        return compute, messages, max(compute_load, message_load)
 
 
 def measure(settings: Sequence[Setting], kind: str) -> list[dict[str, Any]]:

@@ -41,7 +41,7 @@ class Backend(ABC):
         width: number of data-parallel ranks over which gradients are averaged.
     """
 
-    turns = 1
+    interleave = 1
     """Number of interleaved chunks into which `run` splits each micro-batch."""
     outline: str | None = None
     """Human-readable description of which pipeline stage runs which layers; None without a pipeline."""
@@ -85,7 +85,9 @@ class Backend(ABC):
 
         def forward(index: int) -> Losses:
             with self.fragmented.micro_batch(index, counted=not batches[index].filler):
-                return micro_batch_losses(self.wrapped, batches[index].to(self.device), interleave=self.turns)
+                return micro_batch_losses(
+                    self.wrapped, batches[index].to(self.device), interleave=self.interleave
+                )
 
         def backward(index: int, losses: Losses) -> None:
             nonlocal tokens

@@ -35,7 +35,7 @@ def diagnose(
     as_json: Json = False,
     quiet: Quiet = False,
 ) -> None:
-    """Find anomalies in a training run and report their likely causes.
+    """Find a run's anomalies and report their likely causes.
 
     Detects loss and gradient norm spikes, replica drift, slow steps, starved experts and clusters that contribute
     little. Each finding gives the likely cause (data, memory, arithmetic, learning rate, codec, outer step, disk, link

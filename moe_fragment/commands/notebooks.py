@@ -22,7 +22,7 @@ def notebooks(
     ] = Path("notebooks"),
     write_only: Annotated[bool, typer.Option("--write-only", help="Do not open JupyterLab.")] = False,
 ) -> None:
-    """Copy the example notebooks to a directory and open them in JupyterLab.
+    """Copy the example notebooks and open them in JupyterLab.
 
     The eight notebooks cover a first run, routing traffic, compression, planning, comparing runs, fine-tuning, fault
     tolerance and diagnosis. Their recorded runs are copied too. Existing files are never overwritten.

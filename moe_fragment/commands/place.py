@@ -31,7 +31,7 @@ def place(
     verbose: Annotated[bool, typer.Option("--verbose", help="Also show the traffic of each layer.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Propose an expert placement with less traffic, from a run's routing statistics.
+    """Propose an expert placement from a run's routing log.
 
     Moves experts to the clusters whose tokens select them, and groups experts that are selected together, because a
     token is sent only once per cluster. Each cluster keeps its number of experts and roughly its share of the load.

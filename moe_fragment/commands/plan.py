@@ -182,10 +182,10 @@ def plan(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Recommend how to train a model on a fleet, without starting a run.
+    """Recommend how to train a model on a fleet.
 
     Searches expert placements, sync strategies and intra-cluster parallelism, and simulates the best candidates.
-    Prints the recommended plan, followed by one line per alternative.
+    Prints the recommended plan, followed by one line per alternative. Does not start a run.
 
     \b
       moe-fragment plan my-run --explain
@@ -266,7 +266,7 @@ def plan(
 
 
 def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
-    """Load the recipe, apply a pretrained `--model` to it, and complete the question from it."""
+    """Load the recipe, apply a pretrained `--model` to it, and use it to fill in the planner query."""
     from moe_fragment.settings.recipe import Recipe
     from moe_fragment.train.preflight.planner_inputs import job_of, with_pretrained
 

@@ -133,8 +133,8 @@ def hub_documents(
                 raise ConfigError(f"{where}.name: {path!r} is one saved data set, without configurations")
             saved = load_from_disk(str(folder))
             parts = saved if isinstance(saved, DatasetDict) else {_split_names(split)[0]: saved}
-            whole = _select_split(list(parts), parts.__getitem__, split, where)
-            return _select_columns(whole, text_column, f"{where}.text_column: {path!r}", row_format)
+            selected = _select_split(list(parts), parts.__getitem__, split, where)
+            return _select_columns(selected, text_column, f"{where}.text_column: {path!r}", row_format)
         if folder.is_dir() and (files := _split_files(folder.absolute(), name, options)):
 
             def read(part: str) -> Dataset:

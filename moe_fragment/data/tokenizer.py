@@ -1,7 +1,7 @@
 """The tokenizer of a run: bytes by default, or any that transformers can load.
 
 The byte tokenizer needs no download and no training: token i below 256 is byte i, then beginning of text, end
-of text, padding. It is made of stock parts, so an exported model's tokenizer opens in plain `AutoTokenizer`.
+of text, padding. It has no custom code, so an exported model's tokenizer opens in plain `AutoTokenizer`.
 """
 
 from __future__ import annotations

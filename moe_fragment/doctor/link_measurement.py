@@ -119,21 +119,21 @@ def call(address: str, cluster: str, streams: int) -> LinkMeasurement:
     with _line(_connect_with_retry(dial)) as line:
         line.send({"cluster": cluster, "streams": streams})
         peer_cluster = str(_receive(line)["cluster"])
-        trips: list[float] = []
-        while len(trips) < _PINGS and sum(trips) < _PING_S:
+        rtts_s: list[float] = []
+        while len(rtts_s) < _PINGS and sum(rtts_s) < _PING_S:
             asked_at_s = time.perf_counter()
             line.send({"ping": True})
             _receive(line)
-            trips.append(time.perf_counter() - asked_at_s)
+            rtts_s.append(time.perf_counter() - asked_at_s)
         line.send({})
         with contextlib.ExitStack() as stack:
             data_sockets = [stack.enter_context(dial()) for _ in range(streams)]
             back = _exchange(data_sockets, lambda: _receive(line))
         arrived = float(_receive(line)["arrived"])
-        line.send({"arrived": back, "rtt_s": min(trips)})
+        line.send({"arrived": back, "rtt_s": min(rtts_s)})
         return LinkMeasurement(
             cluster=peer_cluster,
-            rtt_s=min(trips),
+            rtt_s=min(rtts_s),
             there_bytes_per_s=arrived,
             back_bytes_per_s=back,
             streams=streams,

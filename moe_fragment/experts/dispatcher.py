@@ -314,8 +314,8 @@ def _renormalize(weights_TK: torch.Tensor, kept_TK: torch.Tensor) -> torch.Tenso
     """Zero the routing weights that are not kept, and rescale the rest so that each token's sum is unchanged."""
     left_TK = weights_TK * kept_TK
     total_T1, left_T1 = weights_TK.sum(dim=-1, keepdim=True), left_TK.sum(dim=-1, keepdim=True)
-    whole_T1 = kept_TK.all(dim=-1, keepdim=True)
-    return left_TK * torch.where(whole_T1, 1.0, total_T1 / torch.where(left_T1 == 0, 1.0, left_T1))
+    all_kept_T1 = kept_TK.all(dim=-1, keepdim=True)
+    return left_TK * torch.where(all_kept_T1, 1.0, total_T1 / torch.where(left_T1 == 0, 1.0, left_T1))
 
 
 def _awaits_backward(exchange: Exchange | None) -> bool:

@@ -85,8 +85,8 @@ class ExpertStatistics:
         pairs = torch.stack([here_TK.sum(), dropped, here_TK.any(dim=-1).sum()])
         parts = {"load": load_E, "pairs": pairs}
         count = min(len(self._slots), len(ids_TK))
-        is_whole = not only_here and ids_TK.shape[1] == self.chosen_LSK.shape[-1]
-        if count and is_whole and self.micro_batch == 0:
+        has_all_choices = not only_here and ids_TK.shape[1] == self.chosen_LSK.shape[-1]
+        if count and has_all_choices and self.micro_batch == 0:
             parts["chosen"] = self._sample(ids_TK, count).flatten()
         return parts
 

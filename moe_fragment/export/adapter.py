@@ -73,8 +73,8 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
 def _target_text_model(base: Pretrained, config: Any) -> str:
     """Keep a peft configuration from adapting the towers of a multimodal model; return the path of its decoder."""
     with torch.device("meta"):
-        whole = AutoModelForImageTextToText.from_config(parse_config(base.config_json))
-    modules, decoder = dict(whole.named_modules()), whole.get_decoder()
+        multimodal = AutoModelForImageTextToText.from_config(parse_config(base.config_json))
+    modules, decoder = dict(multimodal.named_modules()), multimodal.get_decoder()
     path: str = next(name for name, module in modules.items() if module is decoder)
     suffixes = tuple(f".{target}" for target in config.target_modules or ())
     config.exclude_modules = [

@@ -16,7 +16,7 @@ from moe_fragment.export.result import Exported
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.pretrained.config import remove_mtp_layers
 from moe_fragment.models.pretrained.loading import GENERATION
-from moe_fragment.models.transformers_equivalent import stock_equivalent
+from moe_fragment.models.transformers_equivalent import transformers_equivalent
 
 
 def write_standalone(
@@ -31,7 +31,7 @@ def write_standalone(
     convert: Callable[[StateDict], StateDict] = dict
     if isinstance(config, FragmentMoeConfig):
         try:
-            config, convert = stock_equivalent(config)
+            config, convert = transformers_equivalent(config)
         except ValueError as error:
             why = str(error)
     with torch.device("meta"):

@@ -13,7 +13,7 @@ import torch
 
 from moe_fragment.fabric import OK, Fabric
 from moe_fragment.models.fragmented import Fragmented
-from moe_fragment.models.loss import stock_auxiliary_weight
+from moe_fragment.models.loss import transformers_auxiliary_weight
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.router import reset_router_load, router_load, routers, update_router_bias
 from moe_fragment.models.selection_bias import selection_biases
@@ -126,7 +126,7 @@ def balancing_method(model: Any) -> str | None:
     if native_routers:
         loss, bias = model.config.router_aux_loss_coef > 0, model.config.router_bias
     else:
-        loss = stock_auxiliary_weight(model) > 0
+        loss = transformers_auxiliary_weight(model) > 0
         bias = any(selection_biases(model, layers, layers[0].module.num_experts))
     return " and ".join(["loss"] * loss + ["bias"] * bias) or None
 
@@ -134,8 +134,10 @@ def balancing_method(model: Any) -> str | None:
 def check_balance(model: Any, config: ModelConfig) -> None:
     """Raise `ConfigError` if `model.router_bias_update_rate` is set for a model to which it does not apply."""
     rate, layers, native_routers = config.router_bias_update_rate, expert_layers(model), routers(model)
-    stock = not native_routers and any(selection_biases(model, layers, layers[0].module.num_experts))
-    if rate is not None and not stock:
+    has_selection_bias = not native_routers and any(
+        selection_biases(model, layers, layers[0].module.num_experts)
+    )
+    if rate is not None and not has_selection_bias:
         raise ConfigError(
             f"model.router_bias_update_rate: {type(model).__name__} has no selection bias that this setting updates"
             + ("; set FragmentMoe's rate in model.config instead" if native_routers else "; remove it")

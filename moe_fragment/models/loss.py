@@ -104,7 +104,7 @@ def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
 
 def router_options(model: Any) -> dict[str, bool]:
     """Return the forward arguments that make a model output its router logits if needed (transformers#44242)."""
-    return {"output_router_logits": True} if stock_auxiliary_weight(model) > 0 else {}
+    return {"output_router_logits": True} if transformers_auxiliary_weight(model) > 0 else {}
 
 
 def auxiliary_loss(model: Any, outputs: Any, batch: Batch) -> torch.Tensor | None:
@@ -112,14 +112,16 @@ def auxiliary_loss(model: Any, outputs: Any, batch: Batch) -> torch.Tensor | Non
 
     The result is a sum over layers and sequences, so each pipeline stage can add its own part.
     """
-    if weight := stock_auxiliary_weight(model):
+    if weight := transformers_auxiliary_weight(model):
         logits = outputs.router_logits
-        return weight * _stock_auxiliary(model, logits, batch) if logits else None
+        return weight * _transformers_auxiliary(model, logits, batch) if logits else None
     router_loss = getattr(outputs, "aux_loss", None)
     return None if router_loss is None else batch.tokens * router_loss
 
 
-def _stock_auxiliary(model: Any, router_logits: tuple[torch.Tensor, ...], batch: Batch) -> torch.Tensor:
+def _transformers_auxiliary(
+    model: Any, router_logits: tuple[torch.Tensor, ...], batch: Batch
+) -> torch.Tensor:
     """Sum a transformers model's load-balancing loss over sequences, weighted by tokens, and average over layers.
 
     The model's own `aux_loss` pools all sequences and layers, so it cannot be split over micro-batches or pipeline
@@ -142,7 +144,7 @@ def _stock_auxiliary(model: Any, router_logits: tuple[torch.Tensor, ...], batch:
     return torch.stack(terms).sum() / layers
 
 
-def stock_auxiliary_weight(model: Any) -> float:
+def transformers_auxiliary_weight(model: Any) -> float:
     """Return the coefficient to apply to a model's auxiliary loss. It is 0 for FragmentMoe, which applies its own."""
     config = getattr(model, "module", model).config
     if config.model_type == "moe_fragment":

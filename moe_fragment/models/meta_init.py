@@ -36,12 +36,12 @@ class _View:
     size: tuple[int, ...]
     stride: tuple[int, ...]
     offset: int
-    whole: bool
+    is_full: bool
 
     @staticmethod
     def of(tensor: torch.Tensor, elements: int) -> _View:
-        whole = tensor.is_contiguous() and tensor.numel() == elements
-        return _View(tuple(tensor.shape), tensor.stride(), int(tensor.storage_offset()), whole)
+        is_full = tensor.is_contiguous() and tensor.numel() == elements
+        return _View(tuple(tensor.shape), tensor.stride(), int(tensor.storage_offset()), is_full)
 
     def view(self, flat: torch.Tensor) -> torch.Tensor:
         return flat.as_strided(self.size, self.stride, self.offset)
@@ -62,7 +62,7 @@ class _Operation:
     @property
     def is_sliceable(self) -> bool:
         """Whether a slice of the result can be computed without the rest."""
-        return self.in_chunks or (self.layout.whole and self.op in _CONSTANT_FILLS)
+        return self.in_chunks or (self.layout.is_full and self.op in _CONSTANT_FILLS)
 
     def run(self, tensor: torch.Tensor, state: int = 0) -> None:
         """Replay the operation on a real tensor, from the generator state with index `state`."""
@@ -113,7 +113,11 @@ class _History:
         return self.held.numel()
 
     def add(self, operation: _Operation) -> None:
-        if operation.layout.whole and operation.op in (*_RANDOM_FILLS, *_CONSTANT_FILLS, _aten.copy_.default):
+        if operation.layout.is_full and operation.op in (
+            *_RANDOM_FILLS,
+            *_CONSTANT_FILLS,
+            _aten.copy_.default,
+        ):
             self.operations.clear()  # This operation overwrites all earlier results.
         self.operations.append(operation)
 
@@ -152,7 +156,7 @@ class DeferredInit(TorchDispatchMode):
         """Materialize a deferred tensor, or only the given rows. Every call replays the initialization."""
         history = self._histories[_storage(tensor)]
         layout = _View.of(tensor, history.elements)
-        if rows is None or not layout.whole:
+        if rows is None or not layout.is_full:
             flat = torch.empty(history.elements, dtype=tensor.dtype)
             history.fill([(0, flat)])
             return layout.view(flat) if rows is None else layout.view(flat)[list(rows)]
@@ -200,7 +204,7 @@ class DeferredInit(TorchDispatchMode):
         if torch.Tag.nondeterministic_seeded not in op.tags:
             history.add(_Operation(op, arguments, options, layout))
         elif self._draws:
-            in_chunks = layout.whole and op in _RANDOM_FILLS and tensor.dtype == torch.float32
+            in_chunks = layout.is_full and op in _RANDOM_FILLS and tensor.dtype == torch.float32
             in_chunks = in_chunks and tensor.numel() >= _BLOCK
             states = self._advance_generator(op, history.elements) if in_chunks else (torch.get_rng_state(),)
             history.add(_Operation(op, arguments, options, layout, states, in_chunks))

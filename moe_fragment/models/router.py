@@ -122,8 +122,8 @@ class FragmentMoeRouter(ExactBuffers):
         """Select the top K experts within the best groups, [T, K], from scores that are -inf for excluded experts."""
         if self._limits_groups:
             choice_TE = choice_TE.masked_fill(~self._best_groups(choice_TE), -torch.inf)
-        # The order of the K experts decides the rounding of their sum. Stock sigmoid models do not sort,
-        # stock softmax models do; following each keeps exported logits equal to the last bit.
+        # The order of the K experts decides the rounding of their sum. Transformers' sigmoid models do not sort,
+        # transformers' softmax models do; following each keeps exported logits equal to the last bit.
         return torch.topk(choice_TE, self.top_k, dim=-1, sorted=self.scoring == "softmax").indices
 
     def _best_groups(self, choice_TE: Tensor) -> Tensor:

@@ -1,14 +1,12 @@
-"""Convert a FragmentMoe model to an equivalent built-in ("stock") transformers model.
+"""Convert a FragmentMoe model to a built-in transformers model, which loads without moe_fragment installed.
 
-This lets a trained FragmentMoe load without moe_fragment installed. For every setting below, a stock
-model with the converted tensors gives logits equal to the last bit in fp32 (same experts and attention
-implementation). Settings that no stock class computes are refused by name. Training terms (balance and
-z-loss, the bias update) are not reproduced.
+For every setting below, the converted model gives bit-identical logits in fp32, with the same experts and attention
+implementations. Other settings raise an error. Training terms (balance loss, z-loss, bias update) are not reproduced.
 
-In bf16 the two may round differently: stock softmax routers compute logits in bf16 and Qwen's round the routing
-weights to it, ours are fp32 throughout. Stock sigmoid routers (Dots1, Glm4Moe) are fp32 as ours are.
+In bf16, rounding may differ. FragmentMoe's routers and the built-in sigmoid routers (Dots1, Glm4Moe) compute in fp32,
+but built-in softmax routers compute logits in bf16, and Qwen's also round the routing weights to bf16.
 
-| scoring | qk_norm | shared experts | stock class |
+| scoring | qk_norm | shared experts | built-in class |
 |---|---|---|---|
 | softmax | yes | no | Qwen3-MoE |
 | softmax | no | no, renormalised, no dense layers | Mixtral |
@@ -60,7 +58,9 @@ _SAME_NAME = (
 )
 
 
-def stock_equivalent(config: FragmentMoeConfig) -> tuple[PreTrainedConfig, Callable[[StateDict], StateDict]]:
+def transformers_equivalent(
+    config: FragmentMoeConfig,
+) -> tuple[PreTrainedConfig, Callable[[StateDict], StateDict]]:
     """Return the equivalent built-in transformers configuration and a function that converts state dicts to it.
 
     The function also accepts the state dict of a subset of the layers, and copies only the tensors that it changes.
@@ -135,12 +135,12 @@ def _sigmoid(config: FragmentMoeConfig) -> tuple[PreTrainedConfig, Callable[[Sta
         "attention_bias": config.attention_bias,
     }
     if config.qk_norm:
-        stock: PreTrainedConfig = Dots1Config(**_common(config), **sizes, sliding_window=None)
+        builtin: PreTrainedConfig = Dots1Config(**_common(config), **sizes, sliding_window=None)
     else:
-        stock = Glm4MoeConfig(**_common(config), **sizes, use_qk_norm=False, num_mtp_layers=0)
-        assert stock.rope_parameters is not None
-        stock.rope_parameters["partial_rotary_factor"] = 1.0
-    return stock, partial(_to_grouped_sigmoid, config)
+        builtin = Glm4MoeConfig(**_common(config), **sizes, use_qk_norm=False, num_mtp_layers=0)
+        assert builtin.rope_parameters is not None
+        builtin.rope_parameters["partial_rotary_factor"] = 1.0
+    return builtin, partial(_to_grouped_sigmoid, config)
 
 
 def _common(config: FragmentMoeConfig) -> dict[str, Any]:
@@ -151,7 +151,7 @@ def _common(config: FragmentMoeConfig) -> dict[str, Any]:
 
 def _refuse(unsupported: list[str]) -> None:
     if unsupported:
-        raise ValueError(f"no stock transformers class computes {'; or '.join(unsupported)}")
+        raise ValueError(f"no built-in transformers class computes {'; or '.join(unsupported)}")
 
 
 def _to_qwen2_moe(config: FragmentMoeConfig, state: StateDict) -> StateDict:

@@ -62,7 +62,7 @@ class DistributedMuon:
         reproducible: Collection[str] = (),
     ) -> None:
         self._matrices, self._group, self._dtype, self._reproducible = matrices, group, dtype, reproducible
-        self._whole = [shard for shard in shards if shard.size == matrices[shard.name].numel]
+        self._complete = [shard for shard in shards if shard.size == matrices[shard.name].numel]
         sharded = [shard for shard in shards if shard.size != matrices[shard.name].numel]
         self._sharded = {shard.name: shard for shard in sharded}
         assert len(self._sharded) == len(sharded), "a rank holds one range of a matrix"
@@ -105,7 +105,7 @@ class DistributedMuon:
         self._orthogonalize_local(
             {
                 shard.name: flats[shard.flat][shard.position : shard.position + shard.size]
-                for shard in self._whole
+                for shard in self._complete
             }
         )
 
@@ -129,25 +129,25 @@ class DistributedMuon:
         received_sizes = [sum(piece.size for _, piece in pieces) for pieces in incoming]
         received = sent.new_empty(sum(received_sizes))
         dist.all_to_all_single(received, sent, received_sizes, sent_sizes, group=self._group)
-        whole = {name: sent.new_empty(self._matrices[name].numel) for name in assigned}
+        complete = {name: sent.new_empty(self._matrices[name].numel) for name in assigned}
         targets = [
-            whole[name][piece.offset : piece.offset + piece.size]
+            complete[name][piece.offset : piece.offset + piece.size]
             for pieces in incoming
             for name, piece in pieces
         ]
         for target, part in zip(targets, received.split([len(target) for target in targets]), strict=True):
             target.copy_(part)
-        self._orthogonalize_local(whole)
+        self._orthogonalize_local(complete)
         if targets:
             torch.cat(targets, out=received)
         dist.all_to_all_single(sent, received, sent_sizes, received_sizes, group=self._group)
         for view, part in zip(views, sent.split([len(view) for view in views]), strict=True):
             view.copy_(part)
 
-    def _orthogonalize_local(self, whole: Mapping[str, torch.Tensor]) -> None:
+    def _orthogonalize_local(self, complete: Mapping[str, torch.Tensor]) -> None:
         """Orthogonalize complete matrices in place."""
         kinds: dict[tuple[MatrixLayout, bool], list[torch.Tensor]] = defaultdict(list)
-        for name, values in whole.items():
+        for name, values in complete.items():
             kinds[self._matrices[name], name in self._reproducible].append(self._matrices[name].view(values))
         for (matrices, reproducible), views in kinds.items():
             batch = max(1, ROUND_ELEMENTS // matrices.numel)

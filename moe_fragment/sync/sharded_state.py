@@ -131,7 +131,7 @@ class ShardedState(ABC):
     def set_moments(self, flat: int, moments: Mapping[str, torch.Tensor]) -> None:
         """Replace one buffer's optimizer state. An empty mapping resets the state."""
 
-    def is_turned(self, name: str) -> bool:
+    def is_orthogonalized(self, name: str) -> bool:
         """Return whether Muon orthogonalizes this parameter's update, which then depends on the whole matrix."""
         return False
 

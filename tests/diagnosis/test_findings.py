@@ -115,7 +115,7 @@ HARMLESS: dict[str, list[Change]] = {
     "a short high norm": [during(44, 46, "ada", grad_norm=12.0)],
     "a narrow codec with error feedback": [during(1, 100, codec_error=0.98, error_feedback_norm=9.0)],
     "a push misses some merges": [*outer_steps(40), during(40, 40, "ada", trunk_behind=9)],
-    "a push lies while nobody merges": outer_steps(*range(24, 60)),
+    "a push is pending while no outer step runs": outer_steps(*range(24, 60)),
     "rounding": evaluation(60, 3, 3.00001, 3),
     "a hiccup": [during(45, 45, step_s=2.0), during(45, 45, "ada", compute_s=2.0)],
     "a slow link that nobody waits for": [during(41, 60, "cyd", link_0_s=2.0)],

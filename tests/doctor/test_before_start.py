@@ -24,12 +24,12 @@ QUICK = """
 import sys, time
 from moe_fragment import Recipe
 from moe_fragment.doctor import before_start
-recipe, said = Recipe.load(sys.argv[1]), []
-before_start(recipe, say=said.append)
+recipe, messages = Recipe.load(sys.argv[1]), []
+before_start(recipe, say=messages.append)
 began = time.perf_counter()
-before_start(recipe, say=said.append)
+before_start(recipe, say=messages.append)
 heavy = [name for name in ("torch", "transformers", "deepspeed", "numpy", "pyarrow") if name in sys.modules]
-print(said, heavy, time.perf_counter() - began)
+print(messages, heavy, time.perf_counter() - began)
 """
 
 

@@ -21,75 +21,72 @@ from tests.doctor.bed import Bed
 from tests.patience import patient
 from tests.train.runs import DEEPSPEED, ROOT, load
 
-Plant = Callable[[Bed], None]
-PLANTED: dict[str, tuple[Plant, str, str, str]] = {}
+Injector = Callable[[Bed], None]
+PROBLEMS: dict[str, tuple[Injector, str, str, str]] = {}
 """Maps each problem to the function that injects it and the expected severity, message and fix."""
 HUGE = {"hidden_size": 8192, "moe_intermediate_size": 65536, "num_experts": 512}
 """Settings of a model that is too large for any test machine."""
 
 
-def planted(severity: str, message: str, fix: str) -> Callable[[Plant], Plant]:
-    def add(plant: Plant) -> Plant:
-        PLANTED[plant.__name__] = plant, severity, message, fix
-        return plant
+def detects(severity: str, message: str, fix: str) -> Callable[[Injector], Injector]:
+    def add(inject: Injector) -> Injector:
+        PROBLEMS[inject.__name__] = inject, severity, message, fix
+        return inject
 
     return add
 
 
-# -- accelerators ----------------------------------------------------------------------------------------------
-
-
-@planted("error", "torch .* is built for CPUs only, and cluster ada trains on h100", "install torch's build")
+@detects("error", "torch .* is built for CPUs only, and cluster ada trains on h100", "install torch's build")
 def torch_without_cuda(bed: Bed) -> None:
     bed.gpus()
     bed.torch(None)
 
 
-@planted("error", "driver 550.54.14 is too old for torch's CUDA 13.0, which needs 580", "install driver 580")
+@detects("error", "driver 550.54.14 is too old for torch's CUDA 13.0, which needs 580", "install driver 580")
 def old_driver(bed: Bed) -> None:
     bed.gpus(driver="550.54.14")
 
 
-@planted("error", "driver does not work: Failed to initialize NVML: Driver/library version", "restart")
+@detects("error", "driver does not work: Failed to initialize NVML: Driver/library version", "restart")
 def broken_driver(bed: Bed) -> None:
     bed.gpus()
     bed.program("nvidia-smi", "echo 'Failed to initialize NVML: Driver/library version mismatch'; exit 18")
 
 
-@planted("error", "2 ranks here need a GPU each, and this host has 1", "fewer processes")
+@detects("error", "2 ranks here need a GPU each, and this host has 1", "fewer processes")
 def too_few_gpus(bed: Bed) -> None:
     bed.gpus(1, ranks=2)
 
 
-@planted("error", "CUDA_VISIBLE_DEVICES shows 1 of this host's 2", "unset CUDA_VISIBLE_DEVICES")
+@detects("error", "CUDA_VISIBLE_DEVICES shows 1 of this host's 2", "unset CUDA_VISIBLE_DEVICES")
 def hidden_gpus(bed: Bed) -> None:
     bed.gpus(2, ranks=2)
     bed.patch.setenv("CUDA_VISIBLE_DEVICES", "1")
 
 
-@planted("warning", "GPU 0 has 85.5 GB, 73.4 GB of which other processes hold", "nvidia-smi lists them")
+@detects("warning", "GPU 0 has 85.5 GB, 73.4 GB of which other processes hold", "nvidia-smi lists them")
 def occupied_gpu(bed: Bed) -> None:
     bed.gpus(used=70000)
 
 
-@planted("error", "GPU 0 has 1.05 MB, and weights and optimizer take", "ZeRO stage")
+@detects("error", "GPU 0 has 1.05 MB, and weights and optimizer take", "ZeRO stage")
 def small_gpu(bed: Bed) -> None:
     bed.gpus(memory=1, used=0)
     bed.recipe["model"]["config"]["hidden_size"] = 512
 
 
-@planted("warning", "Tesla V100.* has no bf16 arithmetic, which the recipe asks for", "fp32")
+@detects("warning", "Tesla V100.* has no bf16 arithmetic, which the recipe asks for", "fp32")
 def no_bf16(bed: Bed) -> None:
     bed.gpus(name="Tesla V100-SXM2-16GB", accelerator="v100")
     bed.recipe["deepspeed"]["config"] = str(DEEPSPEED / "zero1-bf16.json")
 
 
-@planted("warning", "gives cluster ada h100, and this host has NVIDIA A100", "correct `accelerator`")
+@detects("warning", "gives cluster ada h100, and this host has NVIDIA A100", "correct `accelerator`")
 def another_accelerator(bed: Bed) -> None:
     bed.gpus(name="NVIDIA A100-SXM4-80GB")
 
 
-@planted("warning", "/dev/shm has 67.1 MB free, and NCCL may need", "--shm-size=1g")
+@detects("warning", "/dev/shm has 67.1 MB free, and NCCL may need", "--shm-size=1g")
 def little_shared_memory(bed: Bed) -> None:
     bed.gpus(ranks=2)
     measure = shutil.disk_usage
@@ -97,10 +94,7 @@ def little_shared_memory(bed: Bed) -> None:
     bed.patch.setattr(shutil, "disk_usage", lambda path: small if path == limits.SHARED else measure(path))
 
 
-# -- the installation ------------------------------------------------------------------------------------------
-
-
-@planted("warning", "deepspeed 0.16.0 is outside the supported range", "pip install 'deepspeed.*0.19.8")
+@detects("warning", "deepspeed 0.16.0 is outside the supported range", "pip install 'deepspeed.*0.19.8")
 def old_deepspeed(bed: Bed) -> None:
     folder = bed.home / "site" / "deepspeed-0.16.0.dist-info"
     folder.mkdir(parents=True)
@@ -108,7 +102,7 @@ def old_deepspeed(bed: Bed) -> None:
     bed.patch.syspath_prepend(str(folder.parent))
 
 
-@planted("error", "ranks cannot start: ImportError: cannot import name 'PipelineModule'", "pip check")
+@detects("error", "ranks cannot start: ImportError: cannot import name 'PipelineModule'", "pip check")
 def incompatible_deepspeed_internals(bed: Bed) -> None:
     """Shadow DeepSpeed with a package that lacks the expected names, in a fresh process."""
     package = bed.home / "site" / "deepspeed"
@@ -119,7 +113,7 @@ def incompatible_deepspeed_internals(bed: Bed) -> None:
     bed.patch.setenv("PYTHONPATH", f"{package.parent}:{ROOT}")
 
 
-@planted("error", "a process may have 1024 files and connections open here", "ulimit -n")
+@detects("error", "a process may have 1024 files and connections open here", "ulimit -n")
 def few_open_files(bed: Bed) -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, before[1]))
@@ -127,15 +121,12 @@ def few_open_files(bed: Bed) -> None:
     bed.cluster(processes=1000)
 
 
-# -- files -----------------------------------------------------------------------------------------------------
-
-
-@planted("error", "/proc/runs/run cannot be a run directory: /proc cannot be written", "set `out`")
+@detects("error", "/proc/runs/run cannot be a run directory: /proc cannot be written", "set `out`")
 def run_directory_not_writable(bed: Bed) -> None:
     bed.recipe["out"] = "/proc/runs"
 
 
-@planted("error", "cannot be a run directory: .* cannot be written .its disk is full", "make room")
+@detects("error", "cannot be a run directory: .* cannot be written .its disk is full", "make room")
 def full_disk(bed: Bed) -> None:
     def full(**_: Any) -> None:
         raise OSError(28, "No space left on device")
@@ -143,7 +134,7 @@ def full_disk(bed: Bed) -> None:
     bed.patch.setattr(files, "tempfile", SimpleNamespace(NamedTemporaryFile=full))
 
 
-@planted(
+@detects(
     "error",
     "the disk of .* has .* free, and the checkpoints that are kept take",
     "keep_checkpoints",
@@ -153,17 +144,17 @@ def disk_too_small(bed: Bed) -> None:
     bed.recipe["placement"] = {"policy": "even"}
 
 
-@planted("error", "this host has .* of memory, and 2 ranks take .* for the model alone", "fewer ranks")
+@detects("error", "this host has .* of memory, and 2 ranks take .* for the model alone", "fewer ranks")
 def host_memory_too_small(bed: Bed) -> None:
     disk_too_small(bed)
 
 
-@planted("error", "run/ada: another run is writing there .process", "wait for it")
+@detects("error", "run/ada: another run is writing there .process", "wait for it")
 def running_already(bed: Bed) -> None:
     bed.stack.callback(RunLock(bed.home / "run" / "ada").release)
 
 
-@planted(
+@detects(
     "error",
     "run/ada: its newest checkpoint belongs to a different model: hidden_size is 64 in the checkpoint, 32 in this run",
     "`name`",
@@ -177,17 +168,17 @@ def checkpoint_of_another_run(bed: Bed) -> None:
     write_manifest(path, {"cluster": "ada", "model": {**model, "hidden_size": 64}})
 
 
-@planted("error", "data.domains.text.files: there is no file .*none.txt", "copy the text here")
+@detects("error", "data.domains.text.files: there is no file .*none.txt", "copy the text here")
 def missing_text(bed: Bed) -> None:
     bed.recipe["data"]["domains"]["text"]["files"] = str(bed.home / "none.txt")
 
 
-@planted("error", "data.domains.text.files: .*text.txt is empty", "copy the data again")
+@detects("error", "data.domains.text.files: .*text.txt is empty", "copy the data again")
 def empty_text(bed: Bed) -> None:
     (bed.home / "text.txt").write_text("")
 
 
-@planted(
+@detects(
     "error",
     "data.domains.text.files: /proc/self/mem cannot be read",
     "make it readable for the training user",
@@ -196,32 +187,29 @@ def unreadable_text(bed: Bed) -> None:
     bed.recipe["data"]["domains"]["text"]["files"] = "/proc/self/mem"
 
 
-@planted("error", "data.tokenizer: .*none' cannot be loaded", "copy the tokenizer")
+@detects("error", "data.tokenizer: .*none' cannot be loaded", "copy the tokenizer")
 def missing_tokenizer(bed: Bed) -> None:
     bed.recipe["data"]["tokenizer"] = str(bed.home / "none")
 
 
-@planted("error", "data.tokenizer: has 259 tokens, but the model's vocabulary only 100", "one that fits")
+@detects("error", "data.tokenizer: has 259 tokens, but the model's vocabulary only 100", "one that fits")
 def tokenizer_of_another_model(bed: Bed) -> None:
     bed.recipe["model"]["config"]["vocab_size"] = 100
 
 
-@planted("error", "model.pretrained: .*none' cannot be loaded", "copy the whole checkpoint")
+@detects("error", "model.pretrained: .*none' cannot be loaded", "copy the whole checkpoint")
 def missing_pretrained_model(bed: Bed) -> None:
     bed.recipe["model"] = {"pretrained": str(bed.home / "none")}
     bed.recipe["data"]["tokenizer"] = str(bed.home / "none")
 
 
-# -- the coordinator -------------------------------------------------------------------------------------------
-
-
-@planted("warning", "no coordinator runs at 127.0.0.1:.* yet", "moe-fragment coordinator --clusters 2")
+@detects("warning", "no coordinator runs at 127.0.0.1:.* yet", "moe-fragment coordinator --clusters 2")
 def no_coordinator(bed: Bed) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         bed.options["coordinator"] = f"127.0.0.1:{free.getsockname()[1]}"
 
 
-@planted("error", "cannot be reached from this host: nothing answers", "open TCP port")
+@detects("error", "cannot be reached from this host: nothing answers", "open TCP port")
 def coordinator_behind_a_firewall(bed: Bed) -> None:
     """A socket with a full backlog drops connection attempts, as a firewall does."""
     listener = bed.stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
@@ -232,7 +220,7 @@ def coordinator_behind_a_firewall(bed: Bed) -> None:
     bed.options["coordinator"] = f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-@planted("error", "the coordinator at .* has a different secret than this host", "copy the file")
+@detects("error", "the coordinator at .* has a different secret than this host", "copy the file")
 def coordinator_with_another_secret(bed: Bed) -> None:
     bed.patch.setenv("MOE_FRAGMENT_SECRET", "theirs")
     server = Coordinator(2)
@@ -241,7 +229,7 @@ def coordinator_with_another_secret(bed: Bed) -> None:
     bed.options["coordinator"] = server.address
 
 
-@planted(
+@detects(
     "error",
     r"port \d+ of 127.0.0.1 is taken by .*process \d+.*, which is not a coordinator",
     "another --port",
@@ -252,12 +240,12 @@ def port_of_the_coordinator_taken(bed: Bed) -> None:
     bed.options["coordinator"] = bed.serve(lambda caller: (caller.recv(1024), caller.sendall(page)))
 
 
-@planted("error", "port .* is taken by .*, which is not a coordinator", "another --port")
+@detects("error", "port .* is taken by .*, which is not a coordinator", "another --port")
 def silence_at_the_coordinators_port(bed: Bed) -> None:
     bed.options["coordinator"] = bed.serve(lambda caller: caller.recv(1024) and time.sleep(patient(20.0)))
 
 
-@planted("warning", r"this host's clock is 1 min 30 s behind|this host's clock is .* behind the coord", "NTP")
+@detects("warning", r"this host's clock is 1 min 30 s behind|this host's clock is .* behind the coord", "NTP")
 def clock_skew(bed: Bed) -> None:
     bed.patch.setattr(coordinator, "time", SimpleNamespace(time=lambda: time.time() + 90.0))
     server = Coordinator(2)
@@ -265,7 +253,7 @@ def clock_skew(bed: Bed) -> None:
     bed.options["coordinator"] = server.address
 
 
-@planted(
+@detects(
     "error",
     "MOE_FRAGMENT_SECRET_FILE: cannot read a secret from .*: it is empty",
     "correct MOE_FRAGMENT_SECRET_FILE",
@@ -276,20 +264,17 @@ def empty_secret(bed: Bed) -> None:
     bed.patch.setenv("MOE_FRAGMENT_SECRET_FILE", str(bed.home / "secret"))
 
 
-# -- other hosts -----------------------------------------------------------------------------------------------
-
-
-@planted("warning", "address of cluster ada: 203.0.113.7 is not an address of this host", "use a VPN")
+@detects("warning", "address of cluster ada: 203.0.113.7 is not an address of this host", "use a VPN")
 def address_of_another_host(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", address="203.0.113.7")
 
 
-@planted("error", "address of cluster ada: .* is not a valid host name", "DNS")
+@detects("error", "address of cluster ada: .* is not a valid host name", "DNS")
 def invalid_address(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", address="x" * 64)
 
 
-@planted(
+@detects(
     "error", "inner_network of cluster ada: .* has no address in 203.0.113.0/24, only .*lo", "correct it"
 )
 def host_outside_the_inner_network(bed: Bed) -> None:
@@ -297,25 +282,25 @@ def host_outside_the_inner_network(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", "127.0.0.2", inner_network="203.0.113.0/24")
 
 
-@planted("error", "outer_network of cluster ada: .* has no interface wg7 with an IPv4 address", "its subnet")
+@detects("error", "outer_network of cluster ada: .* has no interface wg7 with an IPv4 address", "its subnet")
 def no_such_outer_network(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", outer_network="wg7")
 
 
-@planted("error", "GLOO_SOCKET_IFNAME: this host has no interface wg7", "name one of")
+@detects("error", "GLOO_SOCKET_IFNAME: this host has no interface wg7", "name one of")
 def no_such_interface(bed: Bed) -> None:
     bed.program("ssh", "exit 0")
     bed.on_hosts("127.0.0.1", "127.0.0.2")
     bed.patch.setenv("GLOO_SOCKET_IFNAME", "wg7")
 
 
-@planted("error", "NCCL_SOCKET_IFNAME: this host has no interface ib7", "name one of")
+@detects("error", "NCCL_SOCKET_IFNAME: this host has no interface ib7", "name one of")
 def no_such_interface_for_nccl(bed: Bed) -> None:
     bed.gpus()
     bed.patch.setenv("NCCL_SOCKET_IFNAME", "=ib7")
 
 
-@planted(
+@detects(
     "error", "ssh from this host to 127.0.0.2 fails: Host key verification failed", "ssh-keyscan 127.0.0.2"
 )
 def unknown_host_key(bed: Bed) -> None:
@@ -323,7 +308,7 @@ def unknown_host_key(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", "127.0.0.2")
 
 
-@planted(
+@detects(
     "error",
     "ssh is missing; it is needed to start ranks on the other hosts",
     "apt-get install openssh-client",
@@ -333,7 +318,7 @@ def no_ssh(bed: Bed) -> None:
     bed.on_hosts("127.0.0.1", "127.0.0.2")
 
 
-@planted(
+@detects(
     "unknown", "none of the topology's hosts is .*, so it is unknown which cluster runs here", "--cluster"
 )
 def a_host_of_no_cluster(bed: Bed) -> None:
@@ -342,13 +327,10 @@ def a_host_of_no_cluster(bed: Bed) -> None:
     del bed.options["cluster"]
 
 
-# --------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("problem", PLANTED)
-def test_it_is_found(bed: Bed, problem: str) -> None:
-    plant, severity, message, fix = PLANTED[problem]
-    plant(bed)
+@pytest.mark.parametrize("problem", PROBLEMS)
+def test_injected_problem_is_reported(bed: Bed, problem: str) -> None:
+    inject, severity, message, fix = PROBLEMS[problem]
+    inject(bed)
     result = bed.diagnose()
     named = [finding for finding in result.findings if re.search(message, finding.message)]
     assert named, result.findings

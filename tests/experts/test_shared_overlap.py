@@ -59,5 +59,5 @@ def test_recomputation_adds_no_traffic(kind: str) -> None:
 
 
 @pytest.mark.parametrize("family", SHARED_LAST)
-def test_stock_families_compute_what_they_did(family: str) -> None:
+def test_overlap_preserves_transformers_outputs(family: str) -> None:
     assert compare(family).equal

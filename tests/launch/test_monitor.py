@@ -20,13 +20,13 @@ class RecordingProgress(ProgressLine):
 
     def __init__(self) -> None:
         super().__init__(10, "demo")
-        self.told: list[Any] = []
+        self.updates: list[Any] = []
 
     def wait(self, what: str) -> None:
-        self.told.append(what)
+        self.updates.append(what)
 
     def show(self, step: int, **figures: Any) -> None:
-        self.told.append((step, figures["missing"]))
+        self.updates.append((step, figures["missing"]))
 
 
 def launcher(home: Path, cluster: str, phase: int) -> Launcher:
@@ -38,8 +38,8 @@ def launcher(home: Path, cluster: str, phase: int) -> Launcher:
     return Launcher(cluster, 1, process, log, 0)
 
 
-@pytest.mark.parametrize("told", [True, False])
-def test_progress_continues_during_a_restart(tmp_path: Path, told: bool) -> None:
+@pytest.mark.parametrize("absence_logged", [True, False])
+def test_progress_continues_during_a_restart(tmp_path: Path, absence_logged: bool) -> None:
     """Clusters that take local steps do not log the loss of a peer until their next outer step."""
     shown = RecordingProgress()
     launchers = [launcher(tmp_path, cluster, 1) for cluster in CLUSTERS]
@@ -48,7 +48,7 @@ def test_progress_continues_during_a_restart(tmp_path: Path, told: bool) -> None
     writers = [open_writer(tmp_path, cluster) for cluster in CLUSTERS]
 
     def train(step: int, *there: int) -> None:
-        absent = tuple(CLUSTERS[index] for index in range(3) if index not in there) if told else ()
+        absent = tuple(CLUSTERS[index] for index in range(3) if index not in there) if absence_logged else ()
         for index in there:
             write_step(writers[index], step, absent=absent)
         monitor.refresh(launchers)
@@ -61,10 +61,10 @@ def test_progress_continues_during_a_restart(tmp_path: Path, told: bool) -> None
     writers[1].close()
     writers[1] = open_writer(tmp_path, CLUSTERS[1], resume_step=3)
     launchers[1].log.write_text(f"phase: {PHASES[-1]}\n")
-    train(4, 0, 2) if told else monitor.refresh(launchers)
+    train(4, 0, 2) if absence_logged else monitor.refresh(launchers)
     train(5, 0, 1, 2)
     for writer in writers:
         writer.close()
     missing = {CLUSTERS[1]: 2}
-    steps = [(1, {}), (2, missing), (3, missing), *([(4, missing)] if told else []), (5, {})]
-    assert shown.told == [PHASES[1], *steps]
+    steps = [(1, {}), (2, missing), (3, missing), *([(4, missing)] if absence_logged else []), (5, {})]
+    assert shown.updates == [PHASES[1], *steps]

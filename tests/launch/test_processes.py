@@ -86,8 +86,8 @@ def test_failure_report(tmp_path: Path, code: str, ranks: int, story: str) -> No
 
 def test_phase_is_the_latest_announced() -> None:
     assert phase_of("") == 0
-    told = f"INFO\nphase: {PHASES[1]}\nWARNING\nphase: {PHASES[3]}\nphase: unknown\n"
-    assert phase_of(told) == 3
+    log_text = f"INFO\nphase: {PHASES[1]}\nWARNING\nphase: {PHASES[3]}\nphase: unknown\n"
+    assert phase_of(log_text) == 3
 
 
 @pytest.mark.parametrize("emptied", [True, False], ids=["emptied", "moved"])

@@ -13,7 +13,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from tests.diagnosis.synthetic_logs import write_log
 
-APART = ("experts.exchange=local", "sync.strategy=diloco")
+LOCAL_STEPS = ("experts.exchange=local", "sync.strategy=diloco")
 
 
 def run_of(home: Path, *overrides: str) -> RunLog:
@@ -29,8 +29,8 @@ def run_of(home: Path, *overrides: str) -> RunLog:
         ((), 11, "exact", "expected a step of run moved, up to 10, got 11"),
         ((), 0, "exact", "got 0"),
         ((), 5, "uncompressed", "compresses nothing"),
-        (APART, 5, "elsewhere", "do not compute the same model"),
-        ((*APART, "sync.strategy=decoupled"), 5, "exact", "cannot be reproduced"),
+        (LOCAL_STEPS, 5, "elsewhere", "do not compute the same model"),
+        ((*LOCAL_STEPS, "sync.strategy=decoupled"), 5, "exact", "cannot be reproduced"),
     ],
 )
 def test_unsupported_replay_is_rejected(

@@ -23,7 +23,7 @@ def padded_batch() -> Batch:
 @pytest.mark.parametrize("side", ["left", "right"])
 @pytest.mark.parametrize("kind", ["qwen3", "mixtral", "fragment"])
 def test_padding_changes_no_loss(kind: str, side: str) -> None:
-    """transformers#28505 and #29363, of stock balance losses too."""
+    """transformers#28505 and #29363, of transformers' balance losses too."""
     model = build(kind, router_aux_loss_coef=1.0)
     plain = Batch.of(torch.randint(0, VOCABULARY, (2, 13), generator=torch.Generator().manual_seed(0)), 0)
     where = (5, 0) if side == "left" else (0, 5)
@@ -39,7 +39,7 @@ def test_padding_changes_no_loss(kind: str, side: str) -> None:
 
 @pytest.mark.parametrize("kind", ["qwen3", "mixtral", "fragment"])
 def test_losses_add_up_over_micro_batches(kind: str) -> None:
-    """Balance losses included, stock ones and ours (a large coefficient lets them count)."""
+    """A large coefficient makes the balance losses of both model families affect the result."""
     model = build(kind, router_aux_loss_coef=1.0)
     batch = padded_batch()
     whole = micro_batch_losses(model, batch)

@@ -26,14 +26,14 @@ def qwen3_moe(**options: Any) -> Qwen3MoeForCausalLM:
 @pytest.mark.parametrize("experts", ["eager", "grouped_mm", "batched_mm"])
 @pytest.mark.parametrize("dense", [0, 1])
 def test_equals_qwen3_moe_on_shared_weights(tokens: torch.Tensor, experts: str, dense: int) -> None:
-    stock = qwen3_moe(mlp_only_layers=list(range(dense)))
+    qwen3 = qwen3_moe(mlp_only_layers=list(range(dense)))
     ours = FragmentMoeForCausalLM(FragmentMoeConfig(**TINY, first_k_dense=dense, router_aux_loss_coef=0.0))
-    ours.load_state_dict(stock.state_dict(), strict=True)
-    for model in (stock, ours):
+    ours.load_state_dict(qwen3.state_dict(), strict=True)
+    for model in (qwen3, ours):
         model.set_experts_implementation(experts)
         model(input_ids=tokens, labels=tokens).loss.backward()
-    torch.testing.assert_close(ours(tokens).logits, stock(tokens).logits, rtol=0, atol=0)
-    expected = gradients(stock)
+    torch.testing.assert_close(ours(tokens).logits, qwen3(tokens).logits, rtol=0, atol=0)
+    expected = gradients(qwen3)
     assert expected.keys() == gradients(ours).keys()
     for name, grad in gradients(ours).items():
         torch.testing.assert_close(grad, expected[name], rtol=0, atol=1e-7, msg=name)

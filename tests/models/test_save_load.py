@@ -53,12 +53,12 @@ def test_file_holds_one_tensor_for_each_expert_under_the_names_of_qwen3_moe(
     """transformers#33680: keys unchanged; plain Qwen3-MoE writes the same file."""
     model = make_model(first_k_dense=1).eval()
     model.save_pretrained(tmp_path / "ours")
-    stock = Qwen3MoeForCausalLM(
+    qwen3 = Qwen3MoeForCausalLM(
         Qwen3MoeConfig(**TINY, head_dim=8, norm_topk_prob=True, mlp_only_layers=[0])
     ).eval()
-    stock.load_state_dict(model.state_dict())
-    stock.save_pretrained(tmp_path / "stock")
-    ours, theirs = (load_file(tmp_path / name / "model.safetensors") for name in ("ours", "stock"))
+    qwen3.load_state_dict(model.state_dict())
+    qwen3.save_pretrained(tmp_path / "qwen3")
+    ours, theirs = (load_file(tmp_path / name / "model.safetensors") for name in ("ours", "qwen3"))
     assert "model.layers.1.mlp.experts.7.gate_proj.weight" in ours
     assert ours.keys() == theirs.keys()
     assert all(torch.equal(tensor, theirs[name]) for name, tensor in ours.items())

@@ -1,4 +1,4 @@
-"""stock_equivalent: a stock class gives the same bits and text, also where moe_fragment is not installed."""
+"""transformers_equivalent: a built-in class gives the same bits and text, also where moe_fragment is not installed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, PreTrainedModel
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.modeling import FragmentMoeForCausalLM
 from moe_fragment.models.router import routers
-from moe_fragment.models.transformers_equivalent import stock_equivalent
+from moe_fragment.models.transformers_equivalent import transformers_equivalent
 from tests.models.conftest import TINY, MakeModel
 from tests.patience import patient
 
@@ -74,11 +74,11 @@ def options_of(family: str) -> dict[str, Any]:
     return options
 
 
-def as_stock(model: FragmentMoeForCausalLM) -> PreTrainedModel:
-    stock_config, convert = stock_equivalent(model.config)
-    stock = AutoModelForCausalLM.from_config(stock_config).eval()
-    stock.load_state_dict(convert(model.state_dict()), strict=True)
-    return stock
+def as_builtin(model: FragmentMoeForCausalLM) -> PreTrainedModel:
+    builtin_config, convert = transformers_equivalent(model.config)
+    builtin = AutoModelForCausalLM.from_config(builtin_config).eval()
+    builtin.load_state_dict(convert(model.state_dict()), strict=True)
+    return builtin
 
 
 def with_random_bias(model: FragmentMoeForCausalLM) -> FragmentMoeForCausalLM:
@@ -90,25 +90,25 @@ def with_random_bias(model: FragmentMoeForCausalLM) -> FragmentMoeForCausalLM:
 
 @pytest.mark.parametrize("experts", ["eager", "grouped_mm", "batched_mm"])
 @pytest.mark.parametrize("family", FAMILIES)
-def test_stock_class_gives_the_same_bits(
+def test_builtin_class_is_bit_identical(
     make_model: MakeModel, tokens: Tensor, family: str, experts: str
 ) -> None:
     model = with_random_bias(make_model(**options_of(family)))
-    stock = as_stock(model)
-    assert type(stock).__name__ == FAMILIES[family][0]
-    for each in (model, stock):
+    builtin = as_builtin(model)
+    assert type(builtin).__name__ == FAMILIES[family][0]
+    for each in (model, builtin):
         each.set_experts_implementation(experts)
     with torch.no_grad():
-        assert torch.equal(model(tokens).logits, stock(tokens).logits)
+        assert torch.equal(model(tokens).logits, builtin(tokens).logits)
 
 
-def test_saved_stock_models_need_no_moe_fragment(
+def test_converted_models_load_without_moe_fragment(
     make_model: MakeModel, tokens: Tensor, tmp_path: Path
 ) -> None:
     """Every family through its file: same bits and same text in a process that cannot import this package."""
     models = {name: with_random_bias(make_model(**options_of(name))) for name in FAMILIES}
     for name, model in models.items():
-        as_stock(model).save_pretrained(tmp_path / name)
+        as_builtin(model).save_pretrained(tmp_path / name)
         torch.save(tokens, tmp_path / name / "tokens.pt")
     command = [sys.executable, "-c", PLAIN, *(str(tmp_path / name) for name in FAMILIES)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=patient(100), check=False)
@@ -139,12 +139,12 @@ REFUSED = [
 def test_options_without_equivalent_are_refused_by_name(
     config: Any, options: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(ValueError, match=f"no stock transformers class computes .*{message}"):
-        stock_equivalent(config(**options))
+    with pytest.raises(ValueError, match=f"no built-in transformers class computes .*{message}"):
+        transformers_equivalent(config(**options))
 
 
 def test_everything_is_either_refused_or_equal(tokens: Tensor) -> None:
-    """The whole grid of options: no combination slips through that a stock class computes differently."""
+    """The whole grid of options: no combination slips through that a built-in class computes differently."""
     grid = product(
         ("softmax", "sigmoid"), (False, True), (0, 1), (0, 1), (False, True), (False, True), (1.0, 2.5)
     )
@@ -160,11 +160,11 @@ def test_everything_is_either_refused_or_equal(tokens: Tensor) -> None:
         more = {"norm_topk_prob": norm, "router_bias": bias, "routed_scaling_factor": scale}
         config = FragmentMoeConfig(**TINY, **options, **more)
         try:
-            stock_equivalent(config)
+            transformers_equivalent(config)
         except ValueError:
             continue
         model = with_random_bias(FragmentMoeForCausalLM(config))
         with torch.no_grad():
-            assert torch.equal(as_stock(model)(tokens).logits, model(tokens).logits), (options, more)
+            assert torch.equal(as_builtin(model)(tokens).logits, model(tokens).logits), (options, more)
         equal += 1
     assert equal == 76

@@ -98,7 +98,7 @@ def test_spans_of_whole_rounds_add_up_to_the_prediction() -> None:
     assert [one.doing for one in timeline if one.doing != "sends"].count("computes") == 2
 
 
-def test_overlapped_transfers_go_on_while_clusters_compute() -> None:
+def test_overlapped_transfers_continue_while_clusters_compute() -> None:
     """Streaming DiLoCo keeps the link busy with little waiting."""
     candidate = METHODS["streaming DiLoCo"].at(
         30, choose_layouts(JOB, FLEET)["streaming DiLoCo"], JOB.model.num_layers

@@ -176,7 +176,7 @@ def build_engine(
             boundary = ClusterBoundary(
                 chain, fabric, part.stage, rows=rows, width=hidden_size, dtype=dtype, device=device
             )
-        stage_forward = StageForward(model, part.stage, turns=turns, boundary=boundary)
+        stage_forward = StageForward(model, part.stage, interleave=turns, boundary=boundary)
         if stages > 1:
             trained = part.pipelined(stage_forward)
         else:
@@ -204,7 +204,7 @@ def build_engine(
         )
     arguments = engine, model, local_experts, matrices
     if part is None or stage_forward is None:
-        return ClusterEngine(*arguments, turns=turns, ahead=ahead)
+        return ClusterEngine(*arguments, interleave=turns, overlap_forward=ahead)
     if chain is None:
         return PipelineClusterEngine(*arguments, part.outline)
     built = (
@@ -216,9 +216,9 @@ def build_engine(
     return built
 
 
-def _find_shared(model: Any, chain: ClusterPartition) -> Shared:
+def _find_shared(model: Any, pipeline: ClusterPartition) -> Shared:
     """Find the parameters that the first and last cluster of a cross-cluster pipeline both hold."""
-    first, last = chain.members[0], chain.members[-1]
+    first, last = pipeline.members[0], pipeline.members[-1]
     if not is_tied(model):
         return Shared(frozenset(), (first,))
     weight = model.get_input_embeddings().weight

@@ -25,7 +25,7 @@ class DelayedWgradReducer:
     def __init__(self, shards: ShardedState, clock: WaitClock, layers: int) -> None:
         self._engine = engine = require_zero_1_or_2(shards.engine, "experts.delay_wgrad")
         self._clock = clock
-        self._deferred = WgradQueue(layers * engine.turns * MATMULS_PER_LAYER, self._accumulator)
+        self._deferred = WgradQueue(layers * engine.interleave * MATMULS_PER_LAYER, self._accumulator)
         self._stacks = {
             name: (parameter, engine.fragmented.held(layer))
             for name, layer, parameter in engine.fragmented.stacked()

@@ -26,8 +26,8 @@ class ClusterEngine(Backend):
     Args:
         local_experts: this rank's experts under expert parallelism, which DeepSpeed does not manage.
         matrices: the layout of each parameter that Muon updates, by name; None for other optimizers.
-        turns: number of interleaved chunks per micro-batch (`experts.interleave`).
-        ahead: whether to run the next forward while a backward waits for other clusters.
+        interleave: number of interleaved chunks per micro-batch (`experts.interleave`).
+        overlap_forward: whether to run the next forward while a backward waits for other clusters.
     """
 
     mirrored: frozenset[str] = frozenset()
@@ -42,20 +42,20 @@ class ClusterEngine(Backend):
         local_experts: LocalExperts | None,
         matrices: Mapping[str, MatrixLayout] | None,
         *,
-        turns: int = 1,
-        ahead: bool = False,
+        interleave: int = 1,
+        overlap_forward: bool = False,
     ) -> None:
         accumulation = engine.gradient_accumulation_steps()
         super().__init__(engine, model, torch.device(engine.device), accumulation, engine.dp_world_size)
         self.deepspeed = engine
         self.local_experts = local_experts
-        self.turns = turns
-        self._ahead: ForwardBackwardOverlap[Losses] | None = None
-        if ahead:
+        self.interleave = interleave
+        self._forward_overlap: ForwardBackwardOverlap[Losses] | None = None
+        if overlap_forward:
             for layer in self.fragmented.layers:
-                getattr(layer.module, ATTRIBUTE).local_last = turns > 1
-            pauses = YIELDS_PER_LAYER * turns * len(self.fragmented.layers)
-            self._ahead = ForwardBackwardOverlap(self.device, lead=turns // 2, pauses=pauses)
+                getattr(layer.module, ATTRIBUTE).local_last = interleave > 1
+            pauses = YIELDS_PER_LAYER * interleave * len(self.fragmented.layers)
+            self._forward_overlap = ForwardBackwardOverlap(self.device, lead=interleave // 2, pauses=pauses)
         self.matrices = matrices
         self.optimizer_name = "adamw" if matrices is None else "muon"
         self.state_layouts: Sequence[StateLayout] = ()
@@ -71,8 +71,8 @@ class ClusterEngine(Backend):
         self, count: int, forward: Callable[[int], Losses], backward: Callable[..., None]
     ) -> None:
         # With local routing a forward never yields, so overlapping would only double the activation memory.
-        if self._ahead is not None and not self.fragmented.routes_locally:
-            self._ahead.run([partial(forward, index) for index in range(count)], backward)
+        if self._forward_overlap is not None and not self.fragmented.routes_locally:
+            self._forward_overlap.run([partial(forward, index) for index in range(count)], backward)
         else:
             super()._run_passes(count, forward, backward)
 
@@ -91,8 +91,8 @@ class ClusterEngine(Backend):
         self.deepspeed.step()
 
     def destroy(self) -> None:
-        if self._ahead is not None:
-            self._ahead.close()
+        if self._forward_overlap is not None:
+            self._forward_overlap.close()
         self.deepspeed.destroy()
 
 

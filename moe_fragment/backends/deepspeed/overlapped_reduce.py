@@ -60,7 +60,7 @@ class OverlappedReducer:
             total.zero_()
         self._step = step
         self._unsent = deque((index, {*part.vector.sizes}) for index, part in enumerate(self._parts))
-        self._exchanges = 0 if self._engine.fragmented.routes_locally else self._engine.turns
+        self._exchanges = 0 if self._engine.fragmented.routes_locally else self._engine.interleave
         yield
         while self._unsent:  # a parameter received no gradient
             self._send_next()

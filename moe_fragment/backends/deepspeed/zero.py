@@ -238,7 +238,7 @@ class ZeroShards(ShardedState):
         if self._local is not None:
             self._local.step()
 
-    def is_turned(self, name: str) -> bool:
+    def is_orthogonalized(self, name: str) -> bool:
         return name.partition("#")[0] in self._muon_names
 
     def _state_layout(self, flat: int) -> StateLayout:

@@ -92,10 +92,10 @@ def run_jobs(
                 continue
             if state == _HELD:
                 raise LaunchError(
-                    f"Slurm could not start {held_jobs} jobs on their nodes; slurmd.log there says why"
+                    f"Slurm could not start {held_jobs} jobs on their nodes; see slurmd.log on those nodes"
                 )
             if not state.startswith(("COMPLETED", "TIMEOUT", "PREEMPTED", "NODE_FAIL")):
-                raise LaunchError(f"Slurm job {job} ended ({state}); {directory}/slurm.log says why")
+                raise LaunchError(f"Slurm job {job} ended ({state}); see {directory}/slurm.log")
             if config.train.is_trial and state.startswith("COMPLETED"):
                 return
 

@@ -61,7 +61,7 @@ def penalty(job: Job, candidate: Candidate) -> Penalty:
     # Skipping exchanges costs far more loss than a budget does.
     if not (job.link_bytes or job.shared_bytes) or candidate.exchange_every > 1:
         return base
-    requested, kept = (each.sum() for each in dispatch_counts(job, candidate))
+    requested, kept = (counts.sum() for counts in dispatch_counts(job, candidate))
     if kept == requested:
         return base
     lost = float(np.interp(kept / requested, [*BUDGET], [*BUDGET.values()]))

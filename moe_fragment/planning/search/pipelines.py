@@ -54,8 +54,8 @@ class Partitioner:
             tokens = micro_batch_tokens(job, site, layout.of(index), index)
             times = layer_times(job, site, tokens=tokens, candidate=layout.of(index))
             dense, rows = job.model.dense_layers, tokens * job.model.top_k
-            whole_s = times.stage_s(dense=dense, sparse=self._count - dense, rows=rows, ends=False)
-            self._layer_s_C.append(whole_s / self._count)
+            all_layers_s = times.stage_s(dense=dense, sparse=self._count - dense, rows=rows, ends=False)
+            self._layer_s_C.append(all_layers_s / self._count)
         self._head_s = sum(times.ends)
         there, back = boundary_bytes(job, layout)
         pairs = [

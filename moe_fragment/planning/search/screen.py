@@ -89,16 +89,16 @@ class Screen:
         total_s = pipeline_partition.step_s(
             [(forward * seconds, (1 - forward) * seconds) for seconds in stage_s], hop_s, warmup, m
         )
-        trip_s = sum(stage_s) + sum(hop_s)
+        traversal_s = sum(stage_s) + sum(hop_s)
         for end, (forward_s, back_s) in serial_s.items():
             # No gradient returns until the downstream cluster has received all its warm-up micro-batches.
             late_s = max(0.0, min(warmup[end], m - 1) * forward_s - sum(stage_s[end:]) - sum(hop_s[end:]))
-            total_s = max(total_s, trip_s + (m - 1) * forward_s, trip_s + late_s + (m - 1) * back_s)
+            total_s = max(total_s, traversal_s + (m - 1) * forward_s, traversal_s + late_s + (m - 1) * back_s)
         for first, last in combinations_with_replacement(ends, 2):
             # Only this many micro-batches can be in flight on the round trip that spans both links.
             if (in_flight := warmup[first - 1] - warmup[last] + 1) < m:
                 round_s = sum(stage_s[first - 1 : last + 1]) + sum(hop_s[first - 1 : last])
-                total_s = max(total_s, trip_s + (m - 1) * round_s / in_flight)
+                total_s = max(total_s, traversal_s + (m - 1) * round_s / in_flight)
         return total_s
 
     def _passes_s(self, candidate: Candidate) -> float:

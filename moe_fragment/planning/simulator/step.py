@@ -264,7 +264,7 @@ class Simulator:
         """Simulate asynchronous pushes to the server on cluster 0, which replies immediately."""
         self._wait_for_due(done)
         strategy = self.candidate.strategy
-        whole = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments
+        due_next_sync = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments
         size = sum(self.traffic.domains) / self._fragments
         up, down = push_bytes(self.candidate, size, self.links.rails)
         others = len(self.now) - 1
@@ -277,7 +277,7 @@ class Simulator:
                 arrival[cluster] = self.links.send(
                     received_s, (0, cluster), down, "reply", side=True, concurrent=concurrent
                 )
-            self._add_due(done + (self.candidate.every if whole else self.candidate.overlap), arrival)
+            self._add_due(done + (self.candidate.every if due_next_sync else self.candidate.overlap), arrival)
         self._wait_for_due(done)
 
     def _record_wait(self, cause: str, before: np.ndarray) -> None:

@@ -113,7 +113,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     layers = tuple(
         (stage.dense, stage.sparse) for part in parts[: None if is_pipeline else 1] for stage in part
     )
-    whole_s = [
+    all_layers_s = [
         cost.stage_s(
             dense=sum(stage.dense for stage in part),
             sparse=sum(stage.sparse for stage in part),
@@ -122,7 +122,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         )
         for cost, rows, part in zip(times, pairs, parts, strict=True)
     ]
-    compute_s = np.array(whole_s) / candidate.stages_C
+    compute_s = np.array(all_layers_s) / candidate.stages_C
     tied = () if counts.head or len(sites) == 1 or not trained.embedding else (4.0 * trained.embedding,)
     busy_s = candidate.micro_batches * compute_s
     replicated = 4.0 * trained.experts * candidate.replicated / experts

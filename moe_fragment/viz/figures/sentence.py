@@ -130,7 +130,7 @@ def _hover_text(
     clusters: Sequence[str],
     place: tuple[int, int],
     share_K: Floats,
-    trips: int,
+    num_transfers: int,
 ) -> str:
     """Describe the experts, weights and WAN transfers of the token at `place`, which is (layer, token)."""
     layer, token = place
@@ -140,6 +140,6 @@ def _hover_text(
     chosen = ", ".join(
         f"expert {expert} in {clusters[cluster]} {share:.0%}" for expert, cluster, share in experts
     )
-    transfers = f"{trips} WAN transfers" if trips != 1 else "1 WAN transfer"
+    transfers = f"{num_transfers} WAN transfers" if num_transfers != 1 else "1 WAN transfer"
     label = token_label(routed.tokens[token])
     return f"token {token + 1} '{label}', layer {routed.layers[layer]}: {chosen}; {transfers}"

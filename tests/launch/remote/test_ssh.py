@@ -22,10 +22,10 @@ def cluster(**start: object) -> Cluster:
 def test_python_starts_in_the_configured_directory(tmp_path: Path, directory: str) -> None:
     (tmp_path / "it's here").mkdir()
     module = tmp_path / "it's here" / "where.py"
-    module.write_text("import os; print(os.getcwd(), os.environ['SAID'])")
+    module.write_text("import os; print(os.getcwd(), os.environ['FROM_SETUP'])")
     (tmp_path / "where.py").write_text(module.read_text())
     words = python_command(
-        cluster(directory=directory, python=sys.executable, setup="export SAID='a  b'"), "where"
+        cluster(directory=directory, python=sys.executable, setup="export FROM_SETUP='a  b'"), "where"
     )
     assert words[0] == "ssh"
     assert words[-2] == "me@oregon"

@@ -83,7 +83,7 @@ DEEPSEEK = {
     "moe_intermediate_size": 24,
     "intermediate_size": 96,
 }
-STOCK: dict[str, dict[str, Any]] = {
+FAMILY_FIELDS: dict[str, dict[str, Any]] = {
     "mixtral": {"model_type": "mixtral", "intermediate_size": 96, "num_local_experts": 6},
     "qwen2_moe": {
         "model_type": "qwen2_moe",
@@ -122,7 +122,7 @@ STOCK: dict[str, dict[str, Any]] = {
 
 @pytest.mark.slow
 def test_counts_match_transformers_models() -> None:
-    requested = {name: {**TINY, **fields} for name, fields in STOCK.items()}
+    requested = {name: {**TINY, **fields} for name, fields in FAMILY_FIELDS.items()}
     built = subprocess.run(
         [sys.executable, "-c", COUNT],
         input=json.dumps(requested),
@@ -186,7 +186,7 @@ def test_invalid_shapes_are_rejected(change: dict[str, Any], message: str) -> No
 )
 def test_configurations_that_cannot_be_counted(change: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
-        from_transformers({**TINY, **STOCK["mixtral"], **change})
+        from_transformers({**TINY, **FAMILY_FIELDS["mixtral"], **change})
 
 
 def test_tied_head_counts_the_embedding_and_its_bias() -> None:

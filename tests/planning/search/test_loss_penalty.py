@@ -30,8 +30,8 @@ LATER = {
 
 @pytest.mark.parametrize("size", [*LOSSES, *LATER])
 def test_replica_penalty_matches_published_losses(size: float) -> None:
-    alone, *apart = (LOSSES | LATER)[size]
-    for replicas, loss in zip((2, 4, 8), apart, strict=False):
+    alone, *diloco_losses = (LOSSES | LATER)[size]
+    for replicas, loss in zip((2, 4, 8), diloco_losses, strict=False):
         assert replicas_penalty(size, replicas) == pytest.approx(max(1.0, loss / alone), abs=0.008), replicas
 
 

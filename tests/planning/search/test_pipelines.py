@@ -146,8 +146,10 @@ def test_recipe_converts_to_and_from_a_pipeline(tmp_path: Path) -> None:
     row, other = (
         next(row for row in rows if row.candidate.strategy == name) for name in ("pipeline", "diloco")
     )
-    apart = Recipe.load(write_recipe(other, topology, tmp_path / "apart.yaml"), ["fabric.min_clusters=2"])
-    for name, before in (("new", None), ("changed", apart)):
+    data_parallel = Recipe.load(
+        write_recipe(other, topology, tmp_path / "data_parallel.yaml"), ["fabric.min_clusters=2"]
+    )
+    for name, before in (("new", None), ("changed", data_parallel)):
         written = Recipe.load(write_recipe(row, topology, tmp_path / f"{name}.yaml", before))
         assert written.chain is not None
         assert written.given_layers == dict(zip("ab", row.candidate.layers, strict=True))

@@ -84,8 +84,8 @@ def test_clusters_wait_for_messages_only(slower: float) -> None:
     sums = [TRUNK_BYTES, LAYERS * EXPERTS * EXPERT_BYTES]
     sync = sum(2 * message_s(size / 2) + size / 4 * SUM_S for size in sums)
     computed = compute_s(TOKENS // 2)
-    apart = max((1 + slower) / 2 * computed, slower * computed - ONE_WAY_S)
-    assert result.step_s == pytest.approx(apart + sync + VOTE_S)
+    inner_step_s = max((1 + slower) / 2 * computed, slower * computed - ONE_WAY_S)
+    assert result.step_s == pytest.approx(inner_step_s + sync + VOTE_S)
 
 
 @pytest.mark.parametrize(

@@ -48,13 +48,13 @@ class MicroBatches:
 class StageForward:
     """The forward function of a pipeline stage. Each call processes the next micro-batch of `work`.
 
-    `turns` is the number of interleaved chunks per micro-batch. `boundary` is set in a cross-cluster pipeline.
+    `interleave` is the number of interleaved chunks per micro-batch. `boundary` is set in a cross-cluster pipeline.
     """
 
     def __init__(
-        self, model: Any, stage: StageRange, *, turns: int = 1, boundary: ClusterBoundary | None = None
+        self, model: Any, stage: StageRange, *, interleave: int = 1, boundary: ClusterBoundary | None = None
     ) -> None:
-        self._model, self._turns = model, turns
+        self._model, self._interleave = model, interleave
         self.stage, self.boundary = stage, boundary
         self.work: MicroBatches | None = None
 
@@ -67,7 +67,7 @@ class StageForward:
         work.num_started += 1
         if boundary is not None and boundary.receives:
             inputs = boundary.receive_activations(index)
-        count = self._turns if model.training else 1
+        count = self._interleave if model.training else 1
         parts, part_inputs = batch.parts(count), batch.split(inputs, count)
         with model.fragmented.micro_batch(index, counted=not batch.filler):
             results = run_interleaved(
