@@ -180,7 +180,7 @@ class AllReduceCatchUp(CatchUp):
         """Return a window of `size` elements, extended so that it does not split a matrix that Muon updates."""
         vector, end = CanonicalVector(self._layout.groups[group].sizes), start + size
         for name, first in vector.starts.items():
-            if first < end < first + vector.sizes[name] and self._shards.is_turned(name):
+            if first < end < first + vector.sizes[name] and self._shards.is_orthogonalized(name):
                 end = first + vector.sizes[name]
         return _Window(group, start, end - start)
 

@@ -41,7 +41,7 @@ class FakeShards:
     def masters(self) -> list[torch.Tensor]:
         return [self.flat]
 
-    def is_turned(self, name: str) -> bool:
+    def is_orthogonalized(self, name: str) -> bool:
         return name in MUON_MATRICES
 
     def moment_kinds(self, flat: int) -> tuple[str, ...]:
