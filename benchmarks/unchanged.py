@@ -29,13 +29,13 @@ STOCK = (
     "num_key_value_heads: 2, head_dim: 16, num_experts: 8, num_experts_per_tok: 2}"
 )
 CASES = {
-    "tokens travel, exact sum": ("demo",),
+    "token dispatch, all-reduce": ("demo",),
     "DiLoCo in int8, two micro-batches": ("demo", RARE, "train.accumulation=2"),
-    "tokens stay": ("demo", RARE, "experts.exchange=local"),
+    "local routing": ("demo", RARE, "experts.exchange=local"),
     "bf16, ZeRO-3": ("demo", "deepspeed=zero3-bf16", "topology=two-plus-one"),
     "stock Qwen3-MoE": ("demo", "model.architecture=qwen3_moe", f"model.config={STOCK}"),
-    "pipelines, recomputed": ("pipeline", "data.sequence_length=32"),
-    "experts spread over ranks": ("expert-parallel", "data.sequence_length=32"),
+    "pipeline, activation checkpointing": ("pipeline", "data.sequence_length=32"),
+    "expert parallelism": ("expert-parallel", "data.sequence_length=32"),
 }
 """Maps a label to a shipped recipe and its overrides."""
 SHORT = (f"train.steps={STEPS}", "train.warmup_steps=2", "fabric.emulate=false", "data.eval_sequences=8")
@@ -47,10 +47,10 @@ def trained(source: Path, recipe: Path, settings: list[str], out: Path) -> dict[
     command += [*settings, *SHORT, f"out={out}", "name=run"]
     environment = {**os.environ, "PYTHONPATH": str(source), "DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
     subprocess.run(command, cwd=source, env=environment, stdout=sys.stderr, check=True)
-    found = {"losses": torch.tensor(RunLog(out / "run").steps.loss.tolist(), dtype=torch.float64)}
+    result = {"losses": torch.tensor(RunLog(out / "run").steps.loss.tolist(), dtype=torch.float64)}
     for path in out.rglob(f"step-{STEPS:08}/*.safetensors"):
-        found |= {f"{path.relative_to(out)} {key}": tensor for key, tensor in load_file(path).items()}
-    return found
+        result |= {f"{path.relative_to(out)} {key}": tensor for key, tensor in load_file(path).items()}
+    return result
 
 
 def compared(before: Path, case: str, home: Path) -> dict[str, Any]:
@@ -67,8 +67,10 @@ def compared(before: Path, case: str, home: Path) -> dict[str, Any]:
 
 def main() -> None:
     parser = fleet.command_line("unchanged", __doc__)
-    parser.add_argument("commit", help="to compare with")
-    parser.add_argument("--only", default="", metavar="TEXT", help="cases with this in their name")
+    parser.add_argument("commit", help="the commit to compare with")
+    parser.add_argument(
+        "--only", default="", metavar="TEXT", help="run only cases whose name contains this text"
+    )
     options = parser.parse_args()
     packed = subprocess.run(
         ["git", "archive", options.commit], cwd=fleet.ROOT, stdout=subprocess.PIPE, check=False

@@ -74,14 +74,14 @@ class S3:
             body = b"".join(answer)
             self.sent_bytes += len(body)
             return [body]
-        said: list[Any] = []
-        body = b"".join(self._app(environ, lambda *arguments: said.extend(arguments)))
+        output: list[Any] = []
+        body = b"".join(self._app(environ, lambda *arguments: output.extend(arguments)))
         bucket = path.strip("/")
         body = _LISTED.sub(
-            lambda found: b"" if self._is_late(f"/{bucket}/{found[1].decode()}") else found[0], body
+            lambda result: b"" if self._is_late(f"/{bucket}/{result[1].decode()}") else result[0], body
         )
-        headers = [(name, value) for name, value in said[1] if name.lower() != "content-length"]
-        start(said[0], [*headers, ("Content-Length", str(len(body)))])
+        headers = [(name, value) for name, value in output[1] if name.lower() != "content-length"]
+        start(output[0], [*headers, ("Content-Length", str(len(body)))])
         return [body]
 
     def _is_late(self, path: str) -> bool:

@@ -69,12 +69,12 @@ def start(code: str) -> subprocess.Popen[str]:
 
 def outputs(codes: Sequence[str]) -> list[str]:
     """Run the programs concurrently and return their outputs."""
-    found = []
+    actual = []
     for process in [start(code) for code in codes]:
         out, err = process.communicate(timeout=patient(100))
         assert process.returncode == 0, err
-        found.append(out.strip())
-    return found
+        actual.append(out.strip())
+    return actual
 
 
 def test_import_is_light() -> None:

@@ -252,7 +252,7 @@ def render(results: Sequence[Result]) -> str:
     """Format the supported and the unsupported families as two Markdown tables."""
     supported = [result for result in results if not result.refused]
     rows = [
-        "| `model.architecture` | class | balanced by | logits | gradients | in stages |",
+        "| `model.architecture` | class | balanced by | logits | gradients | pipelined",
         "|---|---|---|---|---|---|",
         *(
             f"| `{one.family}` | {one.architecture} | {one.balance or 'nothing'} "

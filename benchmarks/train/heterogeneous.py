@@ -44,15 +44,15 @@ SYNCS: dict[str, dict[str, Any]] = {
 @contextlib.contextmanager
 def groups() -> Iterator[dict[str, Path]]:
     """Create one cgroup per cluster, with priority over the machine's other jobs."""
-    found = {name: CPU / f"moe-fragment-{os.getpid()}-{name}" for name in ("new", "old")}
-    for group in found.values():
+    result = {name: CPU / f"moe-fragment-{os.getpid()}-{name}" for name in ("new", "old")}
+    for group in result.values():
         group.mkdir()
         (group / "cpu.shares").write_text("262144")
         (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
     try:
-        yield found
+        yield result
     finally:
-        for group in found.values():
+        for group in result.values():
             while (group / "tasks").read_text():  # wait for the last process to exit
                 time.sleep(0.1)
             group.rmdir()
@@ -98,7 +98,7 @@ def training(path: Path, groups: Mapping[str, Path]) -> Iterator[Path]:
         try:
             while not steps(run):
                 if launch.poll() is not None:
-                    raise RuntimeError(f"{path}: it ended before its first step")
+                    raise RuntimeError(f"{path}: the run ended before its first step")
                 time.sleep(0.5)
             for process in psutil.Process(launch.pid).children(recursive=True):
                 words = process.cmdline()
@@ -113,8 +113,8 @@ def training(path: Path, groups: Mapping[str, Path]) -> Iterator[Path]:
 
 def steps(run: Path) -> int:
     """Return the number of steps that every cluster has completed."""
-    found = [len(path.read_bytes().splitlines()) for path in run.glob("*/metrics.jsonl")]
-    return min(found, default=0)
+    result = [len(path.read_bytes().splitlines()) for path in run.glob("*/metrics.jsonl")]
+    return min(result, default=0)
 
 
 def wait(run: Path, count: int) -> int:
@@ -150,28 +150,28 @@ def main(words: Sequence[str] | None = None) -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--share", type=float, default=0.4, help="of a core that the slow one has (default 0.4)"
+        "--share", type=float, default=0.4, help="fraction of a core for the slow cluster (default 0.4)"
     )
     parser.add_argument("--sync", nargs="+", choices=SYNCS, default=[*SYNCS], help="default: both")
-    parser.add_argument("--quick", action="store_true", help="leave out shares by ranks")
+    parser.add_argument("--quick", action="store_true", help="skip the runs with fixed batch shares")
     options = parser.parse_args(words)
     table = [
-        "| clusters | shares | tokens/s | of both alone | steps until shares rest |",
+        "| clusters | shares | tokens/s | relative to standalone | steps until shares settle |",
         "|---|---|---|---|---|",
     ]
-    with tempfile.TemporaryDirectory(prefix="unequal-") as name, groups() as found:
-        slow = found["old"]
+    with tempfile.TemporaryDirectory(prefix="unequal-") as name, groups() as result:
+        slow = result["old"]
         give(slow, options.share)
         home = Path(name)
-        alone = separately(home, found)
+        baseline = separately(home, result)
         for cluster in ("new", "old"):
-            say(f"{cluster} alone: {alone[cluster]:.0f} tokens/s")
-            table.append(f"| {cluster} alone | | {alone[cluster]:.0f} | | |")
-        both = sum(alone.values())
+            say(f"{cluster} alone: {baseline[cluster]:.0f} tokens/s")
+            table.append(f"| {cluster} alone | | {baseline[cluster]:.0f} | | |")
+        both = sum(baseline.values())
         for label, shares in itertools.product(options.sync, ("auto",) if options.quick else (None, "auto")):
             sync = SYNCS[label]
             with training(
-                recipe(home, f"{sync['strategy']}-{shares}", ["new", "old"], sync, shares), found
+                recipe(home, f"{sync['strategy']}-{shares}", ["new", "old"], sync, shares), result
             ) as run:
                 wait(run, SETTLED + MEASURED)
                 rate, rested = tokens_per_s(run), ""

@@ -124,19 +124,17 @@ def build_fragmented(
     replicated: bool = False,
     chain: Any = None,
 ) -> int:
-    """Model, engine and stepper of this package; returns the parameters of the whole model.
+    """Set up fragmented training on this rank and return the full model's parameter count.
 
     Args:
-        rank: this one.
-        case: what is trained.
         expert_parallel: each rank holds some of its cluster's experts, not all of them.
-        stages: of each cluster's pipeline.
-        micro_batches: of a step.
-        partition: how many layers each stage has, or how they are cut.
-        interleave, ahead, defer, rows: of the recipe's `experts`.
-        strategy, early: of its `sync`, one of those that sum gradients.
+        stages: pipeline stages per cluster.
+        micro_batches: micro-batches per step.
+        partition: how many layers each stage has, or a partitioning method.
+        interleave, ahead, defer, rows: the overlap and quantization options of the recipe's `experts`.
+        strategy, early: a gradient sync strategy, and whether it overlaps with backward.
         stays: whether tokens use the experts of their own cluster only.
-        replicated: whether every cluster has all experts, so that tokens need not travel.
+        replicated: whether every cluster has all experts, so that routing is local.
         chain: the `ClusterPartition` of a pipeline across the clusters.
     """
     from moe_fragment.backends.deepspeed.builder import build_engine
@@ -275,10 +273,10 @@ def turn_plain(rank: Rank, case: Case, first: int, steps: int, *, auxiliary: boo
     clock = Clock()
     for step in range(first, first + steps):
         batch = batch_of(case, step, rank.place).to(engine.device)
-        found = micro_batch_losses(engine, batch, auxiliary=auxiliary)
-        engine.backward(found.total / found.tokens)
+        result = micro_batch_losses(engine, batch, auxiliary=auxiliary)
+        engine.backward(result.total / result.tokens)
         engine.step()
-        losses.append(found.cross_entropy / found.tokens)
+        losses.append(result.cross_entropy / result.tokens)
         dist.all_reduce(losses[-1])
     answer = clock.read(steps)
     return answer | {
@@ -417,8 +415,8 @@ def main() -> None:
     parser.add_argument(
         "--models", nargs="+", choices=MODELS, default=list(MODELS), help="hidden size / experts (top-2 or 8)"
     )
-    parser.add_argument("--turns", type=int, default=6, help="turns per side and row that count (6)")
-    parser.add_argument("--steps", type=int, default=2, help="steps per turn (2)")
+    parser.add_argument("--turns", type=int, default=6, help="timed rounds per side and case (6)")
+    parser.add_argument("--steps", type=int, default=2, help="steps per round (2)")
     options = parser.parse_args()
     rows = []
     for case in cases(options.fleets, options.stages, options.models):

@@ -84,22 +84,22 @@ def nobody_outlives(home: Path) -> Iterator[None]:
 
 def belonging_to(home: Path) -> list[psutil.Process]:
     """Return the processes whose working directory is `home`. `info` caches their name and command line."""
-    found = []
+    result = []
     psutil.process_iter.cache_clear()  # process IDs are reused
     for process in psutil.process_iter(["name", "cmdline"], ad_value=""):
         with contextlib.suppress(psutil.Error, OSError):
             if process.status() != psutil.STATUS_ZOMBIE and Path(process.cwd()) == home:
-                found.append(process)
-    return found
+                result.append(process)
+    return result
 
 
-def until(ready: Callable[[], Any], within_s: float, story: Callable[[], str]) -> Any:
+def until(ready: Callable[[], Any], within_s: float, describe: Callable[[], str]) -> Any:
     """Poll until `ready()` returns a true value, and return that value."""
     deadline = time.monotonic() + patient(within_s)
-    while not (found := ready()):
-        assert time.monotonic() < deadline, story()
+    while not (result := ready()):
+        assert time.monotonic() < deadline, describe()
         time.sleep(0.1)
-    return found
+    return result
 
 
 def address_of(coordinator: Command) -> str:
@@ -138,5 +138,5 @@ def one_rank(home: Path, recipe: Path, name: str, address: str, *more: object) -
 
 def rank_of(home: Path, name: str) -> int:
     """Return the PID of the rank named like `ada0`, or like `0` if one launcher runs all clusters."""
-    (found,) = [process.pid for process in belonging_to(home) if process.info["name"] == name]
-    return found
+    (result,) = [process.pid for process in belonging_to(home) if process.info["name"] == name]
+    return result

@@ -53,10 +53,10 @@ def train_apart(scenario: Scenario, dtype: torch.dtype = torch.float32) -> tuple
                 if batch.filler:
                     continue
                 with staying(models[place.cluster], held and held[place.cluster]):
-                    found = micro_batch_losses(models[place.cluster], batch)
-                    found.total.backward()
-                losses[place.cluster] += float(found.cross_entropy.double())
-                tokens[place.cluster] += found.tokens
+                    result = micro_batch_losses(models[place.cluster], batch)
+                    result.total.backward()
+                losses[place.cluster] += float(result.cross_entropy.double())
+                tokens[place.cluster] += result.tokens
         for cluster, names in enumerate(named):
             _scale_and_clip(scenario, cluster, names, tokens)
             trained[cluster] += tokens[cluster]

@@ -52,10 +52,10 @@ def train_in_fp64(rank: Rank, scenario: Scenario) -> tuple[list[float], list[Pie
         fabric.begin_step(rank.next_step())
         total, tokens = torch.zeros((), dtype=torch.float64), 0
         for batch in scenario.batches(step, place):
-            found = micro_batch_losses(model, batch)
-            found.total.backward()
-            total += found.cross_entropy
-            tokens += found.tokens
+            result = micro_batch_losses(model, batch)
+            result.total.backward()
+            total += result.cross_entropy
+            tokens += result.tokens
         for _, parameter in sorted(model.named_parameters()):
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)

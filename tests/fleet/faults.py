@@ -72,22 +72,22 @@ def run_script(rank: Rank, scenario: Scenario, script: Script) -> Trail:
     from moe_fragment.fabric import FAILED
 
     stepper = start(rank, scenario)
-    trail = Trail()
+    trace = Trail()
     for step, event in script:
         for happens in (event, None):
             batches = scenario.batches(step, scenario.reader(rank.place))
             if isinstance(happens, Silence):
                 batches = [replace(batch, labels=torch.full_like(batch.labels, -100)) for batch in batches]
-            with dropped(rank, happens, trail), _poisoned(rank, stepper.engine.module, happens):
+            with dropped(rank, happens, trace), _poisoned(rank, stepper.engine.module, happens):
                 report = stepper.step(rank.next_step(), batches, learning_rate=scenario.learning_rate)
-            trail.outcomes.append(report.outcome)
-            trail.reasons.append(report.reason)
-            trail.losses.append(report.loss)
-            trail.states.append(_state_digest(rank, stepper))
+            trace.outcomes.append(report.outcome)
+            trace.reasons.append(report.reason)
+            trace.losses.append(report.loss)
+            trace.states.append(_state_digest(rank, stepper))
             if report.outcome != FAILED:
                 break
     stepper.engine.destroy()
-    return trail
+    return trace
 
 
 def _state_digest(rank: Rank, stepper: Any) -> str:
@@ -105,7 +105,7 @@ def _state_digest(rank: Rank, stepper: Any) -> str:
 
 
 @contextmanager
-def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
+def dropped(rank: Rank, event: Event | None, trace: Trail) -> Iterator[None]:
     rail = rank.fabric._side if isinstance(event, Drop) and event.side else rank.fabric._rail
     if rail is None:
         yield
@@ -113,12 +113,12 @@ def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
     original = rail.post
     here = isinstance(event, Drop) and (event.cluster, event.rank) == (rank.place.cluster, rank.place.rank)
     unheard = isinstance(event, Unheard) and event.cluster == rank.place.cluster
-    trail.kinds.clear()
+    trace.kinds.clear()
 
     def watched(kind: str, *arguments: Any, **options: Any) -> Any:
-        if here and isinstance(event, Drop) and len(trail.kinds) == event.index:
+        if here and isinstance(event, Drop) and len(trace.kinds) == event.index:
             rail.drop()
-        trail.kinds.append(kind)
+        trace.kinds.append(kind)
         if unheard and kind == "verdict":
             options["to"] = ()
         return original(kind, *arguments, **options)

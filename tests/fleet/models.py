@@ -20,12 +20,12 @@ SIGNPOST = 8
 
 
 def build(kind: str, *, dtype: torch.dtype = torch.float32, **options: Any) -> Any:
-    """A model in training mode whose weights spread wide enough for routing to be far from uniform.
+    """Build a model in training mode, with enough weight variance to make routing far from uniform.
 
     Args:
         kind: `qwen3`, `mixtral`, `glm4` (stock, balanced by selection biases) or `fragment` (shared expert, sigmoid
             scores, router bias, z-loss).
-        dtype: of all parameters.
+        dtype: the dtype of all parameters.
         options: configuration fields to change.
     """
     torch.manual_seed(0)
@@ -106,10 +106,10 @@ _CLASSES = {"qwen3": _qwen3, "mixtral": _mixtral, "glm4": _glm4, "fragment": _fr
 
 @torch.no_grad()
 def steer(model: Any, *, away_from: tuple[int, ...] = (), marked_to: int | None = None) -> None:
-    """Bend a stock model's routers with two channels that the embedding makes nearly constant.
+    """Force a transformers model's routing through two channels that the embedding makes nearly constant.
 
     Args:
-        model: built by `build`, whole.
+        model: an unfragmented model from `build`.
         away_from: experts that no token chooses.
         marked_to: expert that every token below `SIGNPOST` prefers to all others.
     """

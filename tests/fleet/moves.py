@@ -55,9 +55,9 @@ def check_moves(fleets: Fleets, home: Path, layouts: Sequence[Layout], **changes
             **changes,
         )
 
-    def train(life: dict[str, Any], layout: Layout, last: int, began: int) -> None:
-        answers = fleets(*layout.sizes, stages=layout.stages).run(train_to, life, last)
-        assert {found for ranks in answers for found in ranks} == {began}
+    def train(attempt: dict[str, Any], layout: Layout, last: int, began: int) -> None:
+        answers = fleets(*layout.sizes, stages=layout.stages).run(train_to, attempt, last)
+        assert {result for ranks in answers for result in ranks} == {began}
 
     first = recipe("0", layouts[0])
     train(first, layouts[0], COMPARED, 0)
@@ -67,16 +67,16 @@ def check_moves(fleets: Fleets, home: Path, layouts: Sequence[Layout], **changes
     assert_same_bits(state_of(home, same, COMPARED), expected)
     assert losses_of(home, same) == losses
 
-    alone = losses_alone(first)
-    life = first
+    baseline = losses_alone(first)
+    attempt = first
     for number, (_, layout) in enumerate(itertools.pairwise(layouts), 1):
-        cut(home, life, number, str(number))
-        life = recipe(str(number), layout)
-        train(life, layout, STEPS if layout is layouts[-1] else COMPARED, number)
-        found = losses_of(home, life)
-        loss_error = max(abs(loss - alone[key]) for key, loss in found.items())
-        state_error = worst(state_of(home, life, COMPARED), expected)
+        cut(home, attempt, number, str(number))
+        attempt = recipe(str(number), layout)
+        train(attempt, layout, STEPS if layout is layouts[-1] else COMPARED, number)
+        result = losses_of(home, attempt)
+        loss_error = max(abs(loss - baseline[key]) for key, loss in result.items())
+        state_error = worst(state_of(home, attempt, COMPARED), expected)
         print(f"MOVED to {layout} loss {loss_error:.1e} state {state_error:.1e}")
         assert loss_error <= TOLERANCE
         assert state_error <= TOLERANCE
-    assert found.keys() == alone.keys()
+    assert result.keys() == baseline.keys()

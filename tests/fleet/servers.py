@@ -133,6 +133,6 @@ def slurm(
 
         until(lambda: idle() or servers[-1].poll() is not None, 60.0, (home / "slurmd.log").read_text)
         if servers[-1].poll() is not None:  # a container without control groups, for instance
-            said = (home / "slurmd.log").read_text().strip().splitlines()
-            pytest.skip(f"slurmd does not run on this machine: {said[-1] if said else 'it says nothing'}")
+            output = (home / "slurmd.log").read_text().strip().splitlines()
+            pytest.skip(f"slurmd does not run on this machine: {output[-1] if output else 'it says nothing'}")
         yield inside

@@ -191,14 +191,14 @@ def run_alone(
     optimizer = OPTIMIZERS[train.optimizer](
         dict(model.named_parameters()), betas=train.betas, eps=train.eps, weight_decay=train.weight_decay
     )
-    found, first = {}, {}
+    result, first = {}, {}
     for step in range(train.steps):
         tokens = 0
         for own, count in zip(data, loaded.batches(topology), strict=True):
             losses = micro_batch_losses(model, Batch.of(own.sequences(step * count, count), 0))
             losses.total.backward()
             tokens += losses.tokens
-            found[own.cluster, step + 1] = float(losses.cross_entropy) / losses.tokens
+            result[own.cluster, step + 1] = float(losses.cross_entropy) / losses.tokens
         for parameter in model.parameters():
             assert parameter.grad is not None
             parameter.grad /= tokens
@@ -209,7 +209,7 @@ def run_alone(
         optimizer.step()
         optimizer.zero_grad()
         balance(None)
-    return found, model, first
+    return result, model, first
 
 
 def balancer(model: Any) -> Callable[[list[list[int]] | None], None]:

@@ -226,25 +226,25 @@ def canonical(rank: Rank, stepper: StepExecutor, flats: list[torch.Tensor]) -> P
     """
     sizes = stepper.shards.canonical_sizes
     whole = torch.zeros(sum(sizes.values()), dtype=torch.float32)
-    found = dict(zip(sizes, whole.split(list(sizes.values())), strict=True))
+    result = dict(zip(sizes, whole.split(list(sizes.values())), strict=True))
     for shard in stepper.shards.shards:
         piece = flats[shard.flat].detach()[shard.position : shard.position + shard.size]
-        found[shard.name][shard.offset : shard.offset + shard.size] = piece
+        result[shard.name][shard.offset : shard.offset + shard.size] = piece
     rank.fabric.cluster_sum(whole)  # others hold zeros there; this also turns -0.0 into 0.0 ...
     whole += 0.0  # ... and so does this, in a cluster of one rank
     for shard in stepper.shards.mirrors:
         piece = flats[shard.flat].detach()[shard.position : shard.position + shard.size]
-        assert torch.equal(piece + 0.0, found[shard.name][shard.offset : shard.offset + shard.size])
-    return {name: tensor.clone() for name, tensor in found.items()}  # a view would pickle its whole storage
+        assert torch.equal(piece + 0.0, result[shard.name][shard.offset : shard.offset + shard.size])
+    return {name: tensor.clone() for name, tensor in result.items()}  # a view would pickle its whole storage
 
 
 def digest(pieces: Pieces) -> str:
     """Hash tensors together with their names."""
-    found = hashlib.sha256()
+    result = hashlib.sha256()
     for name, tensor in sorted(pieces.items()):
-        found.update(name.encode())
-        found.update(tensor.contiguous().numpy().tobytes())
-    return found.hexdigest()
+        result.update(name.encode())
+        result.update(tensor.contiguous().numpy().tobytes())
+    return result.hexdigest()
 
 
 def trunk_digest(rank: Rank, stepper: StepExecutor) -> str:
@@ -322,8 +322,8 @@ def record(history: History, report: Any) -> None:
 
 def router_bias(model: Any) -> torch.Tensor | None:
     """Return all router biases as [L, E], or None if the model has none."""
-    found = bias_buffers(model)
-    return torch.stack([bias.clone() for bias in found]) if found else None
+    result = bias_buffers(model)
+    return torch.stack([bias.clone() for bias in result]) if result else None
 
 
 def bias_buffers(model: Any) -> list[torch.Tensor]:
@@ -335,7 +335,7 @@ def cluster_bias(rank: Rank, stepper: StepExecutor) -> torch.Tensor | None:
     """Gather the router biases from all pipeline stages."""
     own = router_bias(stepper.engine.module)
     fragmented = stepper.engine.fragmented
-    found = {}
+    result = {}
     for layers, biases in rank.fabric.cluster_gather((fragmented.positions(), own)):
-        found |= dict(zip(layers, biases if biases is not None else (), strict=False))
-    return torch.stack([found[layer] for layer in sorted(found)]) if found else None
+        result |= dict(zip(layers, biases if biases is not None else (), strict=False))
+    return torch.stack([result[layer] for layer in sorted(result)]) if result else None

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Makes runs.tar.xz from a checkout of the release, with the python that is on PATH: tests/released/make.sh CHECKOUT
 #
-# Both runs end; then their last checkpoints go, so that a resumed run repeats steps 5 and 6, whose losses the logs have.
+# The final checkpoints are deleted, so that a resumed run repeats steps 5 and 6, whose losses are in the logs.
 set -eu
 checkout=$(realpath "$1") here=$(dirname "$(realpath "$0")") work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT

@@ -109,14 +109,14 @@ def test_files_of_a_later_version_are_refused(home: Path) -> None:
     """Every file format records its version, and readers reject newer versions."""
     cluster = home / "runs" / "released" / RUNS[0] / "alpha"
     checkpoint = checkpoint_path(cluster, SAVED)
-    sentence = "version 2, but this package reads version 1"
+    message = "version 2, but this package reads version 1"
     for path in (checkpoint / MANIFEST, cluster / "schema.json", cluster / "placement.json"):
-        found = json.loads(path.read_text())
-        assert found["version"] == 1
-        path.write_text(json.dumps({**found, "version": 2}))
-    with pytest.raises(CheckpointError, match=sentence):
+        actual = json.loads(path.read_text())
+        assert actual["version"] == 1
+        path.write_text(json.dumps({**actual, "version": 2}))
+    with pytest.raises(CheckpointError, match=message):
         Checkpoint(checkpoint)
-    with pytest.raises(RunLogError, match=sentence):
+    with pytest.raises(RunLogError, match=message):
         RunLog(cluster.parent)
     with pytest.raises(
         PlacementError, match="version: expected 1, the only one this moe_fragment reads, got 2"

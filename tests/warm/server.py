@@ -43,28 +43,28 @@ def main(address: str) -> None:
         ready, _, _ = select.select([listener, sys.stdin], [], [])
         if sys.stdin in ready:
             os._exit(0)
-        asking, _ = listener.accept()
+        client, _ = listener.accept()
         if os.fork() == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             listener.close()
-            _keep(asking, settled)
-        asking.close()
+            _keep(client, settled)
+        client.close()
 
 
 def _settled(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name.startswith(SETTLED)}
 
 
-def _keep(asking: socket.socket, settled: Mapping[str, str]) -> None:
+def _keep(client: socket.socket, settled: Mapping[str, str]) -> None:
     """Fork the requested process, report its exit code, and kill it if the client disconnects."""
-    head, (*streams, network), _, _ = socket.recv_fds(asking, 8, 4)
-    request = json.loads(asking.makefile("rb").read(int.from_bytes(head, "big")))
+    head, (*streams, network), _, _ = socket.recv_fds(client, 8, 4)
+    request = json.loads(client.makefile("rb").read(int.from_bytes(head, "big")))
     if _settled(request["environment"]) != settled:
-        asking.sendall(b"0\n")
+        client.sendall(b"0\n")
         os._exit(0)
     pid = os.fork()
     if pid == 0:
-        asking.close()
+        client.close()
         os.setsid()
         ctypes.CDLL(None).setns(network, _NETWORK)  # only root can be in another namespace
         os.close(network)
@@ -75,16 +75,16 @@ def _keep(asking: socket.socket, settled: Mapping[str, str]) -> None:
         _become(request["words"], request["environment"])
     for stream in (*streams, network):
         os.close(stream)
-    asking.sendall(f"{pid}\n".encode())
+    client.sendall(f"{pid}\n".encode())
     ended = os.pidfd_open(pid)
-    ready, _, _ = select.select([asking, ended], [], [])
+    ready, _, _ = select.select([client, ended], [], [])
     if ended not in ready:
         with contextlib.suppress(ProcessLookupError):  # it has no group of its own yet
             os.killpg(pid, signal.SIGKILL)
         os.kill(pid, signal.SIGKILL)
     _, status = os.waitpid(pid, 0)
     with contextlib.suppress(BrokenPipeError):
-        asking.sendall(f"{os.waitstatus_to_exitcode(status)}\n".encode())
+        client.sendall(f"{os.waitstatus_to_exitcode(status)}\n".encode())
     os._exit(0)
 
 

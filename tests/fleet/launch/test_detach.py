@@ -39,13 +39,13 @@ def test_detached_run_can_be_inspected_and_stopped(home: Path) -> None:
     assert looks.ends() == 0, looks.said
     assert looks.said.endswith("run long keeps running\n")
 
-    for words, sentence in (
+    for words, message in (
         (("--detach",), "run long is already running"),
         (("train.steps=9",), "another run is writing here"),
     ):
         refused = launch(*words)
         assert refused.ends() == 2
-        assert sentence in refused.said
+        assert message in refused.said
 
     ended = launch("--stop")
     assert ended.ends() == 0, ended.said

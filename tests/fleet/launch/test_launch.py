@@ -83,12 +83,12 @@ def write(
 
 def losses(home: Path, name: str) -> dict[str, list[float]]:
     """Return the losses of the completed steps by cluster."""
-    found: dict[str, list[float]] = {}
+    actual: dict[str, list[float]] = {}
     for path in sorted((home / name).glob("*/metrics.jsonl")):
         lines = path.read_text().splitlines(keepends=True)
         rows = [json.loads(line) for line in lines if line.endswith("\n")]
-        found[path.parent.name] = [row["loss"] for row in rows if "loss" in row]
-    return found
+        actual[path.parent.name] = [row["loss"] for row in rows if "loss" in row]
+    return actual
 
 
 @pytest.fixture(scope="module")
@@ -102,22 +102,22 @@ def complete(home: Path) -> dict[str, list[Command]]:
     coordinator = Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json")
     address = address_of(coordinator)
     clusters = [one_cluster(home, three, name, ranks, address) for name, ranks in (("bob", 1), ("ada", 2))]
-    found = {"launched": [launched], "together": [together], "apart": clusters}
-    for commands in found.values():
+    actual = {"launched": [launched], "together": [together], "apart": clusters}
+    for commands in actual.values():
         for command in commands:
             assert command.ends() == 0, command.said
     coordinator.process.terminate()
     assert coordinator.ends(10.0) == 0
-    return found
+    return actual
 
 
 @pytest.mark.timeout(LIMIT_S)
 def test_run_directory_records_expert_placement(complete: dict[str, list[Command]], home: Path) -> None:
     for name in ("ada", "bob"):
-        found = Placement.from_dict(json.loads((home / "launched" / name / "placement.json").read_text()))
-        assert found.clusters == ("ada", "bob")
-        held = [found.experts_of(min(found.layers), cluster) for cluster in (0, 1)]
-        assert sorted(held[0] + held[1]) == list(range(found.num_experts))
+        actual = Placement.from_dict(json.loads((home / "launched" / name / "placement.json").read_text()))
+        assert actual.clusters == ("ada", "bob")
+        held = [actual.experts_of(min(actual.layers), cluster) for cluster in (0, 1)]
+        assert sorted(held[0] + held[1]) == list(range(actual.num_experts))
 
 
 @pytest.mark.timeout(LIMIT_S)
@@ -125,24 +125,24 @@ def test_launch_methods_train_identically(complete: dict[str, list[Command]], ho
     expected = losses(home, "launched")
     assert {name: len(values) for name, values in expected.items()} == {"ada": STEPS, "bob": STEPS}
     for name in ("together", "apart"):
-        found = losses(home, name)
+        actual = losses(home, name)
         difference = max(
-            abs(x - y) for key in expected for x, y in zip(expected[key], found[key], strict=True)
+            abs(x - y) for key in expected for x, y in zip(expected[key], actual[key], strict=True)
         )
         print(f"LAUNCH {name} {difference:.1e}")
         assert difference <= 1e-6
 
 
 def test_launch_prints_a_summary(complete: dict[str, list[Command]], home: Path) -> None:
-    found = complete["launched"][0].json
+    actual = complete["launched"][0].json
     last = [losses(home, "launched")[name][-1] for name in ("ada", "bob")]
-    assert Path(found["run_dir"]) == home / "launched"
-    assert (found["steps"], found["tokens"]) == (STEPS, STEPS * 5 * 16)
-    assert found["final_loss"] == pytest.approx((3 * last[0] + 2 * last[1]) / 5)
-    assert found["clusters"] == ["ada", "bob"]
-    assert set(found["wan_bytes"]) == {"dispatch", "combine", "trunk", "heal"}
-    assert min(found["wan_bytes"][channel] for channel in ("dispatch", "combine", "trunk")) > 0
-    assert found["emulated"] is False
+    assert Path(actual["run_dir"]) == home / "launched"
+    assert (actual["steps"], actual["tokens"]) == (STEPS, STEPS * 5 * 16)
+    assert actual["final_loss"] == pytest.approx((3 * last[0] + 2 * last[1]) / 5)
+    assert actual["clusters"] == ["ada", "bob"]
+    assert set(actual["wan_bytes"]) == {"dispatch", "combine", "trunk", "heal"}
+    assert min(actual["wan_bytes"][channel] for channel in ("dispatch", "combine", "trunk")) > 0
+    assert actual["emulated"] is False
     assert "evaluation loss" in complete["launched"][0].err.read_text()
 
 
@@ -150,7 +150,7 @@ def test_launch_prints_a_summary(complete: dict[str, list[Command]], home: Path)
 def test_report_contains_the_documented_metrics(complete: dict[str, list[Command]], home: Path) -> None:
     report = Command(home, "moe-fragment", "report", home / "together", "--json")
     assert report.ends(30.0) == 0, report.said
-    found = report.json
+    actual = report.json
     numbers = (
         "final_loss",
         "eval_loss",
@@ -160,11 +160,11 @@ def test_report_contains_the_documented_metrics(complete: dict[str, list[Command
         "remote_fraction",
         "dedup_ratio",
     )
-    assert all(found[name] > 0 for name in numbers)
-    assert set(found["wan_bytes"]) >= {"dispatch", "combine", "trunk"}
+    assert all(actual[name] > 0 for name in numbers)
+    assert set(actual["wan_bytes"]) >= {"dispatch", "combine", "trunk"}
     for cluster in ("ada", "bob"):
-        assert {"compute_s", "local_wait_s", "wan_wait_s"} <= found["per_cluster"][cluster].keys()
-    assert found["emulated"] is False
+        assert {"compute_s", "local_wait_s", "wan_wait_s"} <= actual["per_cluster"][cluster].keys()
+    assert actual["emulated"] is False
 
 
 @pytest.mark.timeout(60)
@@ -188,8 +188,8 @@ def test_interrupted_launch_cleans_up_and_resumes(home: Path) -> None:
         command.process.send_signal(number)
         killed = number == signal.SIGKILL
         assert command.ends(20.0) == (-number if killed else 130)
-        said = "moe-fragment: interrupted; rerun the command to resume from the last checkpoint, if there is one\n"
-        assert command.said == ("" if killed else said), number
+        output = "moe-fragment: interrupted; rerun the command to resume from the last checkpoint, if there is one\n"
+        assert command.said == ("" if killed else output), number
         limit_s = 20.0 if killed else 2.0  # ranks poll for their launcher every 2 s
         until(lambda: not belonging_to(home), limit_s, lambda: f"still there: {belonging_to(home)}")
         last = max(set(steps_in(checkpoints)) & set(steps_in(home / "interrupted" / "ada" / "checkpoints")))
@@ -224,21 +224,21 @@ def test_killed_rank_ends_the_launch_and_is_named(home: Path, way: str) -> None:
             home, name, steps=4000, sizes=(2, 2), accumulation=4, fabric=all_of_them, sections=sections
         )
         command = Command(home, "moe-fragment", "launch", recipe, "--quiet")
-        victim, sentence = "ada1", r"rank 1 of cluster ada \(pid PID on [^)]*\) died"
+        victim, message = "ada1", r"rank 1 of cluster ada \(pid PID on [^)]*\) died"
     elif way == "launch":
         command = Command(home, "moe-fragment", "launch", recipe, "--quiet")
-        victim, sentence = "bob0", "cluster bob ended because its rank 0 was killed \\(SIGKILL\\)"
+        victim, message = "bob0", "cluster bob ended because its rank 0 was killed \\(SIGKILL\\)"
     else:
         words = ("--num_gpus", 3, "--master_port", free_port(), PRETRAIN, "--recipe", recipe)
         command = Command(home, "deepspeed", *words)
-        victim, sentence = "1", r"rank 1 of cluster ada \(pid PID on [^)]*\) died"
+        victim, message = "1", r"rank 1 of cluster ada \(pid PID on [^)]*\) died"
     until(lambda: len(losses(home, name).get("bob", [])) > 2, RUN_S, lambda: command.said)
     pid = rank_of(home, victim)
     os.kill(pid, signal.SIGKILL)
     killed = time.monotonic()
     assert command.ends(25.0) not in (0, None)
     print(f"KILLED {way} {time.monotonic() - killed:.1f} s")
-    assert re.search(sentence.replace("PID", str(pid)), command.said), command.said
+    assert re.search(message.replace("PID", str(pid)), command.said), command.said
 
 
 @pytest.mark.timeout(LIMIT_S)
@@ -320,10 +320,10 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
     slow = limits(exchange=6, quorum=7, join=8)
     recipe = write(home, "unmet", sizes=(1, 1), fabric=slow)
     coordinators = [Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json") for _ in range(2)]
-    lonely, meeting = map(address_of, coordinators)
-    port = lonely.rpartition(":")[2]
+    unpaired, meeting = map(address_of, coordinators)
+    port = unpaired.rpartition(":")[2]
     commands = {
-        "alone": one_rank(home, recipe, "ada", lonely),
+        "alone": one_rank(home, recipe, "ada", unpaired),
         "ada": one_rank(home, recipe, "ada", meeting),
         "bob": one_rank(home, recipe, "bob", meeting, "train.learning_rate=0.5"),
         "coordinator": Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--port", port),
@@ -331,7 +331,7 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
             home, "deepspeed", "--num_gpus", 2, "--master_port", port, PRETRAIN, "--recipe", recipe
         ),
     }
-    sentences = {
+    messages = {
         "alone": f"cluster bob did not join within {patient(8):g} s (fabric.join_timeout); 1 of 2 clusters are here",
         "ada": "clusters ada and bob differ in recipe train.learning_rate: 0.01 against 0.5",
         "bob": "clusters bob and ada differ in recipe train.learning_rate: 0.5 against 0.01",
@@ -341,7 +341,7 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
     }
     for name, command in commands.items():
         assert command.ends(RUN_S) not in (0, None), name
-        assert f"moe-fragment: {sentences[name]}" in command.said, command.said
+        assert f"moe-fragment: {messages[name]}" in command.said, command.said
     for coordinator in coordinators:
         coordinator.process.terminate()
         coordinator.ends(10.0)

@@ -37,8 +37,8 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
-    with s3(monkeypatch.setenv) as found:
-        yield found
+    with s3(monkeypatch.setenv) as actual:
+        yield actual
 
 
 SOON = {"heartbeat": 10.0, "exchange": 30.0, "quorum": 60.0, "join": 80.0}
@@ -67,8 +67,8 @@ def recipe(
 
 def evaluated(home: Path, name: str) -> dict[int, float]:
     """Return the evaluation losses by step."""
-    found = RunLog(home / name).evaluations.groupby("step")["loss"].mean()
-    return {int(step): float(loss) for step, loss in found.items()}
+    actual = RunLog(home / name).evaluations.groupby("step")["loss"].mean()
+    return {int(step): float(loss) for step, loss in actual.items()}
 
 
 @pytest.mark.timeout(LIMIT_S)
@@ -88,10 +88,10 @@ def test_directory_and_bucket_match_direct_links(
     expected, of_rails = losses(home, "rails"), evaluated(home, "rails")
     assert {*of_rails} == {steps // 2, steps}
     for place in ("directory", "bucket"):
-        found, of_store = losses(home, place), evaluated(home, place)
+        actual, of_store = losses(home, place), evaluated(home, place)
         print(f"THROUGH {place} {of_store[steps]} {of_rails[steps]}")
         if sync is DILOCO:
-            assert (found, of_store) == (expected, of_rails)
+            assert (actual, of_store) == (expected, of_rails)
         else:
             assert of_store[steps] == pytest.approx(of_rails[steps], abs=0.3)
         assert open_store(str(places[place])).names(place) == []

@@ -39,19 +39,19 @@ def test_measurements_match_the_emulated_fleet(home: Path) -> None:
     command = Command(home, "moe-fragment", "profile", *words, "--write", "--json")
     assert command.ends() == 0, command.said
     text = (home / "topology.yaml").read_text()
-    for remark in ("# Ours since spring.", "# the old ones", "# Leased."):
-        assert remark in text
-    found = Topology.load(home / "topology.yaml")
-    assert found == Topology.from_dict(command.json)
-    assert (found.names, found.sizes) == (("ada", "bob"), (2, 1))
-    ada, bob = found.clusters
+    for comment in ("# Ours since spring.", "# the old ones", "# Leased."):
+        assert comment in text
+    actual = Topology.load(home / "topology.yaml")
+    assert actual == Topology.from_dict(command.json)
+    assert (actual.names, actual.sizes) == (("ada", "bob"), (2, 1))
+    ada, bob = actual.clusters
     for cluster in (ada, bob):
         assert cluster.measured is not None
         assert cluster.measured.step_s_per_token is not None
         assert cluster.measured.matmul_tflops is not None
     assert ada.node_bytes_per_s is not None
     assert bob.node_bytes_per_s is None
-    for link in found.links:
+    for link in actual.links:
         assert link.bandwidth_bytes_per_s == 25e6
         assert link.measured is not None
         # An emulated link never exceeds its configured speed, but may be slower on a busy machine.

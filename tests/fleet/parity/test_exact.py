@@ -42,8 +42,8 @@ def test_fp64_parity_without_deepspeed(fleets: Fleets) -> None:
     results = fleets(2, 1).run(train_in_fp64, scenario)
     losses, gradients = reference_in_fp64(scenario)
     for ranks in results:
-        for found, _ in ranks:
-            assert found == results[0][0][0]
+        for actual, _ in ranks:
+            assert actual == results[0][0][0]
     assert max(abs(one - other) for one, other in zip(results[0][0][0], losses, strict=True)) <= 1e-10
     worst = 0.0
     for step, expected in enumerate(gradients):

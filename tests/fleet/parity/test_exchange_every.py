@@ -18,7 +18,7 @@ from tests.train.runs import losses_of, recipe_for, state_of, train
 CASES = {
     "2-fragment": Scenario(model="fragment", accumulation=2, checkpointing=True, exchange_every=2),
     "2-biases-of-a-stock-family": Scenario(model="glm4", exchange_every=2),
-    "3-stock-one-expert-at-home": Scenario(
+    "3-stock-one-local-expert": Scenario(
         sizes=(2, 1), zero="zero3-fp32", layout="uneven", checkpointing=True, exchange_every=3
     ),
     "3-pipeline": Scenario(
@@ -47,10 +47,10 @@ def test_run_resumes_and_traffic_matches_prediction(fleets: Fleets, tmp_path: Pa
         keep_checkpoints=6,
     )
     assert fleets(1, 1).run(train, recipe) == [[0], [0]]
-    life = cut(tmp_path, recipe, 4, "resumed")
-    assert fleets(1, 1).run(train, life) == [[4], [4]]
-    assert losses_of(tmp_path, life) == losses_of(tmp_path, recipe)
-    assert_same_bits(state_of(tmp_path, life, 6), state_of(tmp_path, recipe, 6))
+    attempt = cut(tmp_path, recipe, 4, "resumed")
+    assert fleets(1, 1).run(train, attempt) == [[4], [4]]
+    assert losses_of(tmp_path, attempt) == losses_of(tmp_path, recipe)
+    assert_same_bits(state_of(tmp_path, attempt, 6), state_of(tmp_path, recipe, 6))
 
     log = RunLog(tmp_path / "run")
     sent = log.wan_bytes()[..., 0]

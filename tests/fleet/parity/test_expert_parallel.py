@@ -94,8 +94,8 @@ def test_bf16_trains_like_fp32(fleets: Fleets, zero: str) -> None:
         sizes=(2, 2), zero=zero, model="fragment", accumulation=2, checkpointing=True, parallel=EVEN, steps=4
     )
     fleet = check_agreement(fleets(2, 2).run(train, scenario), scenario.steps)
-    alone = reference(replace(scenario, zero="zero1-fp32"))
-    errors = [abs(one - other) for one, other in zip(fleet.losses, alone.losses, strict=True)]
+    baseline = reference(replace(scenario, zero="zero1-fp32"))
+    errors = [abs(one - other) for one, other in zip(fleet.losses, baseline.losses, strict=True)]
     print(f"BF16 {zero} loss {max(errors):.1e}")
     assert max(errors) < 0.03
 
@@ -148,6 +148,6 @@ REFUSALS: dict[str, tuple[Any, str]] = {
 
 @pytest.mark.parametrize("name", REFUSALS)
 def test_unsupported_configuration_is_rejected(tmp_path: Path, name: str) -> None:
-    spread, sentence = REFUSALS[name]
-    with pytest.raises(ConfigError, match=re.escape(sentence)):
+    spread, message = REFUSALS[name]
+    with pytest.raises(ConfigError, match=re.escape(message)):
         load(recipe_for(tmp_path, sections={"experts": {"local_parallel": spread}}))

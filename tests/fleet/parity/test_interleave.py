@@ -33,14 +33,14 @@ CASES = {
     "1-stock-shared-experts-zero3": Scenario(
         sizes=(2, 1), model="glm4", zero="zero3-fp32", checkpointing=True
     ),
-    "2-spread-experts": Scenario(sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), interleave=2),
-    "2-ahead": Scenario(model="fragment", accumulation=4, ahead=True),
-    "2-ahead-of-nothing": Scenario(ahead=True),
-    "2-ahead-zero2": Scenario(sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, ahead=True),
-    "2-ahead-recomputed-parts": Scenario(
+    "2-expert-parallel": Scenario(sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), interleave=2),
+    "2-overlap": Scenario(model="fragment", accumulation=4, ahead=True),
+    "2-overlap-one-micro-batch": Scenario(ahead=True),
+    "2-overlap-zero2": Scenario(sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, ahead=True),
+    "2-overlap-recomputed-parts": Scenario(
         model="glm4", accumulation=2, checkpointing=True, interleave=2, ahead=True
     ),
-    "4-ahead-with-fillers": Scenario(
+    "4-overlap-with-fillers": Scenario(
         sizes=(2, 2),
         model="fragment",
         zero="zero2-fp32",
@@ -49,18 +49,18 @@ CASES = {
         interleave=4,
         ahead=True,
     ),
-    "2-ahead-spread-experts": Scenario(
+    "2-overlap-expert-parallel": Scenario(
         sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, interleave=2, ahead=True
     ),
-    "2-deferred": Scenario(
+    "2-delayed-wgrad": Scenario(
         model="fragment", accumulation=2, interleave=2, ahead=True, defer=2, sync={"strategy": "butterfly"}
     ),
-    "2-deferred-zero2-recomputed": Scenario(
+    "2-delayed-wgrad-zero2-recomputed": Scenario(
         sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, checkpointing=True, defer=1
     ),
-    "2-deferred-starved": Scenario(sizes=(2, 2), share="idle", steered="starved", defer=9),
-    "2-deferred-no-experts": Scenario(sizes=(2, 1), layout="none", defer=1),
-    "2-deferred-spread-experts": Scenario(
+    "2-delayed-wgrad-starved": Scenario(sizes=(2, 2), share="idle", steered="starved", defer=9),
+    "2-delayed-wgrad-no-experts": Scenario(sizes=(2, 1), layout="none", defer=1),
+    "2-delayed-wgrad-expert-parallel": Scenario(
         sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, ahead=True, defer=1
     ),
 }
@@ -77,9 +77,9 @@ def unpartitioned(rank: Rank, scenario: Scenario) -> tuple[float, Pieces]:
     with rank.fabric.commit_scope(rank.next_step()) as scope:
         tokens, _ = engine.run(scenario.batches(0, rank.place), EXPECTED_TOKENS)
         scope.vote(OK, [tokens])
-    found = {name: EXPECTED_TOKENS * parameter.grad for name, parameter in engine.module.named_parameters()}
+    actual = {name: EXPECTED_TOKENS * parameter.grad for name, parameter in engine.module.named_parameters()}
     engine.destroy()
-    return tokens, found
+    return tokens, actual
 
 
 @pytest.mark.parametrize("ahead", [False, True])
@@ -98,7 +98,7 @@ def test_zero_stage_0(fleets: Fleets, ahead: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("zero", "exchange", "said"),
+    ("zero", "exchange", "output"),
     [
         ("zero3-fp32", "tokens", "ZeRO-3 or a pipeline"),
         ("pipeline2-zero1-fp32", "tokens", "ZeRO-3 or a pipeline"),
@@ -107,12 +107,12 @@ def test_zero_stage_0(fleets: Fleets, ahead: bool) -> None:
 )
 @pytest.mark.parametrize(("field", "value"), [("overlap_forward_backward", True), ("delay_wgrad", 2)])
 def test_overlap_is_rejected_when_deepspeed_controls_the_schedule(
-    tmp_path: Path, zero: str, exchange: str, said: str, field: str, value: int
+    tmp_path: Path, zero: str, exchange: str, output: str, field: str, value: int
 ) -> None:
     experts = {"exchange": exchange, field: value}
     recipe = recipe_for(tmp_path, sizes=(2, 2), zero=zero, sections={"experts": experts}, accumulation=2)
     (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
-    with pytest.raises(ConfigError, match=f"experts.{field}: .*{said}"):
+    with pytest.raises(ConfigError, match=f"experts.{field}: .*{output}"):
         Recipe.load(tmp_path / "recipe.yaml")
 
 

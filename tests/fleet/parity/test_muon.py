@@ -16,7 +16,7 @@ from tests.fleet.harness import Fleets, Rank
 from tests.fleet.moves import Layout, check_moves
 from tests.fleet.parity.test_parity import check_agreement, check_same_as_one_process
 from tests.fleet.single_process import PlainMuon, reference
-from tests.fleet.sync import test_diloco as test_apart
+from tests.fleet.sync import test_diloco
 from tests.fleet.sync.test_diloco import DILOCO
 from tests.fleet.training import ADAM, EXPECTED_TOKENS, History, Scenario, engine_of, train
 from tests.train.runs import recipe_for, state_of
@@ -57,7 +57,7 @@ def test_matches_single_process(fleets: Fleets, name: str) -> None:
 
 @pytest.mark.parametrize("name", APART)
 def test_diloco_matches_single_process(fleets: Fleets, name: str) -> None:
-    test_apart.check_same_as_one_process(fleets, replace(APART[name], optimizer="muon"), f"muon {name}")
+    test_diloco.check_same_as_one_process(fleets, replace(APART[name], optimizer="muon"), f"muon {name}")
 
 
 def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
@@ -81,8 +81,8 @@ def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
         optimizer.step()
     errors = {}
     for name in (name for name in named if "_proj" in name):
-        found, expected = masters[name].detach(), plain[name].detach()
-        errors[name] = float((found - expected).norm() / (expected - first[name]).norm())
+        actual, expected = masters[name].detach(), plain[name].detach()
+        errors[name] = float((actual - expected).norm() / (expected - first[name]).norm())
     engine.destroy()
     return errors
 
@@ -110,15 +110,15 @@ def test_trunk_is_bit_identical_across_layouts_and_chunk_sizes(fleets: Fleets, z
     first, *others = (fleets(2, 1).run(train_in_rounds, scenario, elements) for elements in (2**24, 3000, 1))
     hashes = first[0][0].trunk_hashes
     assert len(set(hashes)) == 3
-    assert all(history.trunk_hashes == hashes for found in others for ranks in found for history in ranks)
+    assert all(history.trunk_hashes == hashes for actual in others for ranks in actual for history in ranks)
 
 
 @pytest.mark.parametrize("zero", ["zero1-bf16", "zero2-bf16", "zero3-bf16"])
 def test_bf16_trains_like_fp32(fleets: Fleets, zero: str) -> None:
     scenario = Scenario(sizes=(2, 1), zero=zero, optimizer="muon", accumulation=2, steps=4)
     fleet = check_agreement(fleets(2, 1).run(train, scenario), scenario.steps)
-    alone = reference(replace(scenario, zero="zero1-fp32"))
-    errors = [abs(one - other) for one, other in zip(fleet.losses, alone.losses, strict=True)]
+    baseline = reference(replace(scenario, zero="zero1-fp32"))
+    errors = [abs(one - other) for one, other in zip(fleet.losses, baseline.losses, strict=True)]
     print(f"BF16 muon {zero} loss {max(errors):.1e}")
     assert max(errors) < 0.03
 

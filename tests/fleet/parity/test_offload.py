@@ -112,9 +112,9 @@ def test_resumed_diloco_run_matches_one_without_offload(fleets: Fleets, tmp_path
     fleets(2, 1).run(train, plain)
     fleets(2, 1).run(train_to, offloaded, 2)
     assert fleets(2, 1).run(train, offloaded) == [[2, 2], [2]]
-    expected, found = (state_of(tmp_path, recipe, 4) for recipe in (plain, offloaded))
-    assert found.keys() == expected.keys()
-    assert all(torch.equal(found[name], expected[name]) for name in expected)
+    expected, actual = (state_of(tmp_path, recipe, 4) for recipe in (plain, offloaded))
+    assert actual.keys() == expected.keys()
+    assert all(torch.equal(actual[name], expected[name]) for name in expected)
 
 
 def test_offload_with_expert_parallelism_is_rejected(tmp_path: Path) -> None:

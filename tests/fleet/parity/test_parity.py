@@ -130,20 +130,20 @@ class Error:
     name: str
 
 
-def worst_gradient(found: Pieces, alone: Pieces, exact: Pieces, *, experts: bool) -> Error:
-    """The tensor with the largest error by the module's rule.
+def worst_gradient(actual: Pieces, baseline: Pieces, exact: Pieces, *, experts: bool) -> Error:
+    """Return the largest gradient error relative to the tolerance in the module docstring.
 
     Args:
-        found: of the fleet.
-        alone: of one process.
-        exact: of one process in fp64.
+        actual: the fleet's gradients.
+        baseline: the single-process gradients.
+        exact: the single-process gradients in fp64.
         experts: look at experts only, or else at the trunk only.
     """
     errors = [Error(0.0, 0.0, "")]
     whole = math.sqrt(sum(float(tensor.double().norm()) ** 2 for tensor in exact.values()))
-    for name in [name for name in found if ("#" in name) == experts]:
-        expected = alone[name].double()
-        norm, distance = float(expected.norm()), float((found[name].double() - expected).norm())
+    for name in [name for name in actual if ("#" in name) == experts]:
+        expected = baseline[name].double()
+        norm, distance = float(expected.norm()), float((actual[name].double() - expected).norm())
         rounding = ROUNDING_FACTOR * float((exact[name] - expected).norm())
         allowed = max(GRADIENT_TOLERANCE * norm, min(rounding, ROUNDING_CAP * norm))
         if not norm or float(exact[name].norm()) <= NO_GRADIENT * norm:
@@ -191,28 +191,28 @@ def check_same_as_one_process(fleets: Fleets, scenario: Scenario, name: str) -> 
     last = scenario.steps - 1
     histories = fleets(*scenario.sizes, stages=scenario.stages).run(train, scenario, (0, last))
     fleet = check_agreement(histories, scenario.steps)
-    alone = reference(scenario)
+    baseline = reference(scenario)
 
-    loss_error = max(abs(one - other) for one, other in zip(fleet.losses, alone.losses, strict=True))
-    norm_error = abs(fleet.norms[0] - alone.norms[0]) / alone.norms[0]
+    loss_error = max(abs(one - other) for one, other in zip(fleet.losses, baseline.losses, strict=True))
+    norm_error = abs(fleet.norms[0] - baseline.norms[0]) / baseline.norms[0]
     trunk, experts = [], []
     for step in (0, last):
-        found, weights = merged(histories, step, "gradients"), merged(histories, step, "weights")
-        squares = (float(gradient.double().square().sum()) for gradient in found.values())
+        actual, weights = merged(histories, step, "gradients"), merged(histories, step, "weights")
+        squares = (float(gradient.double().square().sum()) for gradient in actual.values())
         assert fleet.norms[step] == pytest.approx(math.sqrt(sum(squares)), rel=1e-5)
         one, exact = (
-            by_expert(gradients_at(scenario, weights, fleet.biases[step], step, dtype), found)
+            by_expert(gradients_at(scenario, weights, fleet.biases[step], step, dtype), actual)
             for dtype in (torch.float32, torch.float64)
         )
-        trunk.append(worst_gradient(found, one, exact, experts=False))
-        experts.append(worst_gradient(found, one, exact, experts=True))
+        trunk.append(worst_gradient(actual, one, exact, experts=False))
+        experts.append(worst_gradient(actual, one, exact, experts=True))
     print(f"PARITY {name} loss {loss_error:.1e} norm {norm_error:.1e} {max(trunk)} {max(experts)}")
     assert loss_error <= LOSS_TOLERANCE
     assert norm_error <= GRADIENT_TOLERANCE
     assert max(trunk).of_allowed <= 1.0, max(trunk)
     assert max(experts).of_allowed <= 1.0, max(experts)
     if scenario.model in ("fragment", "glm4"):
-        assert torch.equal(fleet.biases[scenario.steps], alone.biases[scenario.steps])
+        assert torch.equal(fleet.biases[scenario.steps], baseline.biases[scenario.steps])
         assert fleet.biases[scenario.steps].abs().max() > 0
 
 
@@ -236,8 +236,8 @@ def test_bf16_trains_like_fp32(fleets: Fleets, zero: str) -> None:
         sizes=(2, 1), zero=zero, model="fragment", accumulation=3, checkpointing=True, steps=4
     )
     fleet = check_agreement(fleets(2, 1).run(train, scenario), scenario.steps)
-    alone = reference(replace(scenario, zero="zero1-fp32"))
-    errors = [abs(one - other) for one, other in zip(fleet.losses, alone.losses, strict=True)]
+    baseline = reference(replace(scenario, zero="zero1-fp32"))
+    errors = [abs(one - other) for one, other in zip(fleet.losses, baseline.losses, strict=True)]
     print(f"BF16 {zero} loss {max(errors):.1e} {fleet.losses[0]:.3f} {fleet.losses[-1]:.3f}")
     assert max(errors) < 0.03
     assert len(set(fleet.trunk_hashes)) == scenario.steps

@@ -97,13 +97,13 @@ def weights_at_the_ends(rank: Rank, scenario: Scenario) -> dict[str, torch.Tenso
         batches = scenario.batches(step, scenario.reader(rank.place))
         stepper.step(rank.next_step(), batches, learning_rate=scenario.learning_rate)
     model = stepper.engine.module
-    found = {
+    actual = {
         name: part.weight.detach().clone()
         for name, part in (("embedding", model.model.embed_tokens), ("head", model.lm_head))
         if hasattr(part, "weight")
     }
     stepper.engine.destroy()
-    return found
+    return actual
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero1-bf16"])
@@ -115,13 +115,13 @@ def test_tied_embedding_stays_identical_across_stages(fleets: Fleets, zero: str)
     answers = fleets(2, 2, stages=2).run(weights_at_the_ends, scenario)
     first = answers[0][0]["embedding"]
     assert not torch.equal(first, scenario.model_of(first.dtype).model.embed_tokens.weight)
-    assert [sorted(found) for ranks in answers for found in ranks] == [
+    assert [sorted(actual) for ranks in answers for actual in ranks] == [
         ["embedding"],
         ["embedding", "head"],
     ] * 2
     for ranks in answers:
-        for found in ranks:
-            assert all(torch.equal(weight, first) for weight in found.values())
+        for actual in ranks:
+            assert all(torch.equal(weight, first) for weight in actual.values())
 
 
 @pytest.mark.parametrize("partition", [(2, 3), (1, 4)], ids=["", "only-embedding"])
@@ -136,8 +136,8 @@ def test_bf16_trains_like_fp32(fleets: Fleets, partition: tuple[int, ...]) -> No
         steps=5,
     )
     fleet = check_agreement(fleets(2, 2, stages=2).run(train, scenario), scenario.steps)
-    alone = reference(replace(scenario, zero="zero1-fp32"))
-    errors = [abs(one - other) for one, other in zip(fleet.losses, alone.losses, strict=True)]
+    baseline = reference(replace(scenario, zero="zero1-fp32"))
+    errors = [abs(one - other) for one, other in zip(fleet.losses, baseline.losses, strict=True)]
     print(f"BF16 pipeline loss {max(errors):.1e}")
     assert max(errors) < 0.03
 
@@ -179,10 +179,10 @@ def test_profiled_partition_and_evaluation(fleets: Fleets, tmp_path: Path) -> No
     assert "stage 0 runs embed_tokens; stage 1 runs layers.0 to lm_head" in set(by_hand["message"])
     for name in ("measured", "by-hand"):
         for table in ("steps", "evaluations"):
-            found, expected = (
+            actual, expected = (
                 getattr(logs[key], table).groupby("step")["loss"].mean() for key in (name, "plain")
             )
-            assert (found - expected).abs().max() <= 1e-5
+            assert (actual - expected).abs().max() <= 1e-5
         (stages,) = {len(values["stages"]) for values in logs[name].summary()["per_cluster"].values()}
         assert stages == 2
     steps = logs["measured"].steps
@@ -199,16 +199,16 @@ def bubbles(rank: Rank, scenario: Scenario) -> list[float]:
 
     stepper = start(rank, scenario)
     slow_down(stepper.engine.deepspeed.module, forward_s=0.2)
-    found = []
+    actual = []
     for step in range(scenario.steps):
         batches = scenario.batches(step, scenario.reader(rank.place))
         report = stepper.step(rank.next_step(), batches, learning_rate=1e-3)
         counted = stepper.statistics.drain()
         sizes = {"stages": scenario.stages, "micro_batches": scenario.accumulation}
         measured = measure(rank.fabric, counted, report, [], rank.topology.names, **sizes)
-        found.append(measured.scalars["bubble"])
+        actual.append(measured.scalars["bubble"])
     stepper.engine.destroy()
-    return found
+    return actual
 
 
 def test_bubble_of_equal_stages(fleets: Fleets) -> None:

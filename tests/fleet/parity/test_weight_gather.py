@@ -25,7 +25,7 @@ CASES = {
     "some-replicated": Fetched(sizes=(2, 1), layout="hot"),
     "three": Fetched(sizes=(1, 1, 1), layout="thirds"),
     "pipeline": Fetched(sizes=(2, 2), model="fragment", accumulation=4, partition=(2, 3), checkpointing=True),
-    "spread-experts": Fetched(sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), checkpointing=True),
+    "expert-parallel": Fetched(sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), checkpointing=True),
 }
 
 

@@ -72,11 +72,11 @@ def strike(home: Path, cluster: str, how: signal.Signals) -> None:
         ((1, 1), "ada", signal.SIGKILL, {"strategy": "diloco", "every": 5}, ""),
     ],
     ids=[
-        "killed, and its disk lost",
-        "killed, where tokens travel in every third step and the trunk leaves early",
-        "frozen, and back in the middle of a cycle of fragments",
-        "killed, where tokens stay",
-        "killed, where each follows its own load with its selection biases",
+        "killed-disk-lost",
+        "killed-periodic-dispatch-overlapped-reduce",
+        "suspended-rejoins-mid-streaming-cycle",
+        "killed-local-routing",
+        "killed-local-router-biases",
     ],
 )
 def test_survivors_continue_and_lost_cluster_rejoins(
@@ -156,8 +156,8 @@ def test_survivors_continue_and_lost_cluster_rejoins(
         lines = (home / "lost" / "bob" / "metrics.jsonl").read_text().splitlines()
         rows = [row for row in map(json.loads, lines) if "loss" in row]
         usual = rows[0]["tokens"]
-        alone = {row["tokens"] for row in rows if row.get("absent")}
-        assert (alone, rows[-1]["tokens"]) == ({3 * usual}, usual)
+        baseline = {row["tokens"] for row in rows if row.get("absent")}
+        assert (baseline, rows[-1]["tokens"]) == ({3 * usual}, usual)
     if biased:  # the final checkpoint may fall between outer steps
         step = max(step for step in common() if step > back and step % sync["every"] == 0)
         merged = [Checkpoint(checkpoint_path(path, step)) for path in directories]
@@ -185,7 +185,7 @@ def test_survivors_continue_and_lost_cluster_rejoins(
         ),
         ("cyd", signal.SIGSTOP, {"strategy": "parameter_server", "every": 4, "staleness": 2}),
     ],
-    ids=["syncer killed", "another with experts of its own frozen"],
+    ids=["syncer killed", "expert owner suspended"],
 )
 def test_asynchronous_survivors_continue_and_lost_cluster_rejoins(
     home: Path, lost: str, how: signal.Signals, sync: dict[str, Any]

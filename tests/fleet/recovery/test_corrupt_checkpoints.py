@@ -35,15 +35,15 @@ def test_run_resumes_despite_corrupt_files(fleets: Fleets, tmp_path: Path) -> No
     expected = state_of(tmp_path, recipe, 4)
     kinds = [how for how in DAMAGES if how != "directory"]
     for shift in SHIFTS:
-        life = cut(tmp_path, recipe, 4, f"damaged-{shift}")
+        attempt = cut(tmp_path, recipe, 4, f"damaged-{shift}")
         for number, file in enumerate(FILES):
-            damage(tmp_path / life["name"] / file, kinds[(number + shift) % len(kinds)])
+            damage(tmp_path / attempt["name"] / file, kinds[(number + shift) % len(kinds)])
         for cached in (tmp_path / "cache").glob("*.npy"):
             damage(cached, kinds[shift])
-        assert fleet.run(train, life) == [[2, 2], [2]]
-        assert_same_bits(state_of(tmp_path, life, 4), expected)
-        log = RunLog(tmp_path / life["name"])
-        (said, _) = log.events.query("kind == 'went_back'")["message"]
-        assert all(f"{life['name']}/{file}: " in said for file in FILES[:2])
+        assert fleet.run(train, attempt) == [[2, 2], [2]]
+        assert_same_bits(state_of(tmp_path, attempt, 4), expected)
+        log = RunLog(tmp_path / attempt["name"])
+        (output, _) = log.events.query("kind == 'went_back'")["message"]
+        assert all(f"{attempt['name']}/{file}: " in output for file in FILES[:2])
         assert log.summary()["last_step"] == 4
     assert not ran(tmp_path)

@@ -46,6 +46,8 @@ def test_committed_steps_of_a_lost_cluster() -> None:
 def test_no_committed_work_is_lost() -> None:
     setting = replace(SETTINGS[FLEET], disks=False, heartbeat_s=patient(3.0), patience_s=patient(60.0))
     rows, wrong = put_to_the_test(setting, FAULTS, 1.0, str(SEED), KINDS)
-    struck = "; ".join(f"{row['fault']} ({row['cluster']}, {row['moment'] or 'at any time'})" for row in rows)
-    assert not wrong, f"seed {SEED}: {struck}: " + "\n".join(wrong)
+    faulted = "; ".join(
+        f"{row['fault']} ({row['cluster']}, {row['moment'] or 'at any time'})" for row in rows
+    )
+    assert not wrong, f"seed {SEED}: {faulted}: " + "\n".join(wrong)
     assert len(rows) == FAULTS

@@ -35,10 +35,10 @@ def trails_of(fleets: Fleets, scenario: Scenario, script: Script) -> Trail:
     by_cluster = fleets(*scenario.sizes, stages=scenario.stages).run(run_script, scenario, script)
     first = by_cluster[0][0]
     for ranks in by_cluster:
-        for trail in ranks:
-            assert trail.outcomes == first.outcomes
-            assert repr(trail.losses) == repr(first.losses)  # NaN is equal to NaN here
-            assert trail.states == ranks[0].states
+        for trace in ranks:
+            assert trace.outcomes == first.outcomes
+            assert repr(trace.losses) == repr(first.losses)  # NaN is equal to NaN here
+            assert trace.states == ranks[0].states
     return first
 
 
@@ -73,10 +73,10 @@ def test_any_broken_exchange_discards_the_step(
     """Covers forward, backward, the trunk all-reduce and the commit vote. No exception escapes autograd."""
     scenario = Scenario(sizes=sizes, zero=zero, accumulation=accumulation)
     events = [Drop(index, cluster=index % 2) for index in positions(accumulation)]
-    trail = check_as_if_not(fleets, scenario, events)
-    assert trail.kinds == kinds_of(accumulation)
+    trace = check_as_if_not(fleets, scenario, events)
+    assert trace.kinds == kinds_of(accumulation)
     assert all(
-        reason for outcome, reason in zip(trail.outcomes, trail.reasons, strict=True) if outcome == FAILED
+        reason for outcome, reason in zip(trace.outcomes, trace.reasons, strict=True) if outcome == FAILED
     )
 
 
@@ -191,9 +191,9 @@ def test_broken_exchange_in_any_pipeline_micro_batch(fleets: Fleets, stage: int)
             places.append(f"stage {stage}, layer {stage}, micro-batch {work[1]}: ")
     # The first stage's rail also sums the load of experts, in two exchanges before the commit vote.
     events += [Drop(16, rank=stage), Drop(20 - 2 * stage, cluster=1, rank=stage)]
-    trail = check_as_if_not(fleets, scenario, events, harmless=1)
+    trace = check_as_if_not(fleets, scenario, events, harmless=1)
     reasons = [
-        reason for outcome, reason in zip(trail.outcomes, trail.reasons, strict=True) if outcome == FAILED
+        reason for outcome, reason in zip(trace.outcomes, trace.reasons, strict=True) if outcome == FAILED
     ]
     for reason, place in zip(reasons, places, strict=False):
         assert reason.startswith(place), reason

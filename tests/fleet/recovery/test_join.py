@@ -113,8 +113,8 @@ def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
     words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", slow["heartbeat_timeout"], "--json")
     coordinator = Command(home, "moe-fragment", *words)
     address, runs = address_of(coordinator), home / "without"
-    patiently = "fabric.join_timeout=10 min"
-    ada, bob = (join(home, recipe, name, address, patiently) for name in ("ada", "bob"))
+    timeouts = "fabric.join_timeout=10 min"
+    ada, bob = (join(home, recipe, name, address, timeouts) for name in ("ada", "bob"))
     wait(lambda: latest_backup(runs / "ada", "bob"), ada, bob)
     bob.process.kill()
     until(lambda: "bob0" not in ranks(home), 20.0, lambda: f"still there: {ranks(home)}")
@@ -131,7 +131,7 @@ def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
     (healed,) = events(home, "without", "healed")
     assert f"the experts of bob are from step {copy.manifest.step}" in healed["message"]
 
-    bob = join(home, recipe, "bob", address, patiently)
+    bob = join(home, recipe, "bob", address, timeouts)
     wait(lambda: events(home, "without", "joined"), ada, bob)
     for command in (bob, ada):
         command.process.send_signal(signal.SIGTERM)

@@ -54,14 +54,14 @@ def hold(home: Path, command: Command, rank: str) -> psutil.Process:
 
 def doors(home: Path) -> dict[tuple[str, int], psutil.Process]:
     """Return the fleet's listening sockets and their processes, asserting that all are on loopback."""
-    found = {
+    actual = {
         (connection.laddr.ip, connection.laddr.port): process
         for process in belonging_to(home)
         for connection in process.net_connections("tcp")
         if connection.status == psutil.CONN_LISTEN
     }
-    assert {host for host, _ in found} <= {"127.0.0.1", "::1"}, found
-    return found
+    assert {host for host, _ in actual} <= {"127.0.0.1", "::1"}, actual
+    return actual
 
 
 def another_interface() -> str:
@@ -78,29 +78,29 @@ def test_stray_connections_and_a_dead_coordinator_do_not_change_losses(tmp_path:
     recipes = {name: write(tmp_path, name) for name in ("together", "launched")}
     together, launched = (tmp_path / name for name in recipes)
     interface = {"GLOO_SOCKET_IFNAME": another_interface()}
-    with nobody_outlives(together), nobody_outlives(launched), contextlib.ExitStack() as strangers:
+    with nobody_outlives(together), nobody_outlives(launched), contextlib.ExitStack() as stray_clients:
         words = ("deepspeed", "--num_gpus", 3, "--master_port", free_port(), PRETRAIN)
-        calm = Command(together, *words, "--recipe", "recipe.yaml", **interface)
+        undisturbed = Command(together, *words, "--recipe", "recipe.yaml", **interface)
         disturbed = Command(launched, "moe-fragment", "launch", "recipe.yaml", **interface)
-        held = hold(together, calm, "2")
+        held = hold(together, undisturbed, "2")
         assert len(doors(together)) > 3
         held.resume()
 
         held = hold(launched, disturbed, "bob0")
-        found = doors(launched)
+        actual = doors(launched)
         log = launched / "run" / "ada" / "launcher.log"
         (port,) = re.findall(r"--coordinator localhost:(\d+)", log.read_text().splitlines()[0])
-        for door in found:
-            for said in STRANGERS:
-                stranger = strangers.enter_context(socket.create_connection(door))
+        for listener in actual:
+            for output in STRANGERS:
+                stray_client = stray_clients.enter_context(socket.create_connection(listener))
                 with contextlib.suppress(ConnectionError):  # some listeners disconnect immediately
-                    stranger.sendall(said)
-        (coordinator,) = [process for (_, number), process in found.items() if number == int(port)]
+                    stray_client.sendall(output)
+        (coordinator,) = [process for (_, number), process in actual.items() if number == int(port)]
         os.kill(coordinator.pid, signal.SIGKILL)
         happened = "the coordinator ended with code -9; restarting it"
         until(lambda: happened in log.read_text(), 30.0, lambda: disturbed.said)
         held.resume()
-        for command in (calm, disturbed):
+        for command in (undisturbed, disturbed):
             assert command.ends() == 0, command.said
     assert happened in disturbed.said
     losses = [losses_of(tmp_path / name, recipe) for name, recipe in recipes.items()]

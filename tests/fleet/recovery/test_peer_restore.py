@@ -37,9 +37,9 @@ STEPS = 6
 
 def without(home: Path, recipe: dict[str, Any], step: int, cluster: str) -> dict[str, Any]:
     """Prepare an attempt that resumes at `step` after `cluster` has lost its files."""
-    life = cut(home, recipe, step, f"{recipe['name']}-without-{cluster}-{step}")
-    shutil.rmtree(home / life["name"] / cluster)
-    return life
+    attempt = cut(home, recipe, step, f"{recipe['name']}-without-{cluster}-{step}")
+    shutil.rmtree(home / attempt["name"] / cluster)
+    return attempt
 
 
 @pytest.mark.timeout(240)
@@ -62,20 +62,20 @@ def test_restored_run_matches_uninterrupted_run(
     )
     fleet = fleets(2, 1)
     fleet.run(train, recipe)
-    life = without(tmp_path, recipe, 3, lost)
-    assert fleet.run(train, life) == [[3, 3], [3]]
-    losses, found = losses_of(tmp_path, recipe), losses_of(tmp_path, life)
-    assert {step for cluster, step in found if cluster == lost} == {4, 5, 6}
-    assert max(abs(found[key] - losses[key]) for key in found) <= 1e-6
-    assert worst(state_of(tmp_path, life, STEPS), state_of(tmp_path, recipe, STEPS)) <= 1e-6
-    log = RunLog(tmp_path / life["name"])
+    attempt = without(tmp_path, recipe, 3, lost)
+    assert fleet.run(train, attempt) == [[3, 3], [3]]
+    losses, actual = losses_of(tmp_path, recipe), losses_of(tmp_path, attempt)
+    assert {step for cluster, step in actual if cluster == lost} == {4, 5, 6}
+    assert max(abs(actual[key] - losses[key]) for key in actual) <= 1e-6
+    assert worst(state_of(tmp_path, attempt, STEPS), state_of(tmp_path, recipe, STEPS)) <= 1e-6
+    log = RunLog(tmp_path / attempt["name"])
     healed = log.events[log.events["kind"] == "healed"]
     other = {"ada": "bob", "bob": "ada"}[lost]
     assert list(healed["message"]) == [f"had no checkpoint and restored step 3 from cluster {other}"]
     assert set(healed["cluster"]) == {lost}
     received = sum(
         path.stat().st_size
-        for path in (tmp_path / life["name"] / lost / "checkpoints/step-00000003").iterdir()
+        for path in (tmp_path / attempt["name"] / lost / "checkpoints/step-00000003").iterdir()
     )
     assert log.summary()["wan_bytes"]["heal"] == pytest.approx(received, rel=0.1)
 
@@ -94,9 +94,9 @@ def test_outer_state_is_restored_without_the_donors_residual(fleets: Fleets, tmp
         keep_checkpoints=9,
     )
     fleets(2, 1).run(train_to, recipe, 5)
-    life = without(tmp_path, recipe, 5, "bob")
-    given = state_of(tmp_path, life | {"train": {**life["train"], "shares": {"ada": 3}}}, 5)
-    (begun,) = fleets(2, 1).run(sync_state, life)[1]
+    attempt = without(tmp_path, recipe, 5, "bob")
+    given = state_of(tmp_path, attempt | {"train": {**attempt["train"], "shares": {"ada": 3}}}, 5)
+    (begun,) = fleets(2, 1).run(sync_state, attempt)[1]
     kinds = set()
     for (kind, name), values in begun.items():
         kinds.add(kind)
@@ -105,16 +105,16 @@ def test_outer_state_is_restored_without_the_donors_residual(fleets: Fleets, tmp
             assert bool(given[f"ada {kind} {name}"].any())
         else:
             assert torch.equal(values, given[f"ada {kind} {name}"])
-    received = state_of(tmp_path, life | {"train": {**life["train"], "shares": {"bob": 2}}}, 5)
+    received = state_of(tmp_path, attempt | {"train": {**attempt["train"], "shares": {"bob": 2}}}, 5)
     for name in (name.removeprefix("ada outer_weight ") for name in given if " outer_weight " in name):
         assert torch.equal(received[f"bob weight {name}"], given[f"ada outer_weight {name}"])
     assert kinds == {"outer_weight", "outer_velocity", "error_feedback", "error_pending", "in_flight"}
-    assert fleets(2, 1).run(train, life) == [[5, 5], [5]]
-    state = state_of(tmp_path, life, 9)
+    assert fleets(2, 1).run(train, attempt) == [[5, 5], [5]]
+    state = state_of(tmp_path, attempt, 9)
     copies = [{name: state[name] for name in state if name.startswith(f"{c} outer")} for c in ("ada", "bob")]
     assert len(copies[0]) == len(copies[1]) > 0
     assert all(torch.equal(copies[1][name.replace("ada", "bob")], copies[0][name]) for name in copies[0])
-    again = cut(tmp_path, life, 7, "again")
+    again = cut(tmp_path, attempt, 7, "again")
     fleets(2, 1).run(train, again)
     assert_same_bits(state_of(tmp_path, again, 9), state)
 
@@ -128,11 +128,11 @@ def test_unrecoverable_state_is_reported(fleets: Fleets, tmp_path: Path) -> None
     before = state_of(tmp_path, pinned, 2)
     del before["bob random rank-00000"]
     (tmp_path / "pinned" / "bob" / "checkpoints").rename(tmp_path / "aside")
-    said = {answer for ranks in fleet.run(refused, pinned) for answer in ranks}
-    assert len(said) == 1
-    sentence = said.pop()
-    assert sentence.startswith("FleetError: cluster bob has no checkpoint, and ")
-    assert "(the first is model.layers.0.mlp.experts.down_proj#1)" in sentence
+    output = {answer for ranks in fleet.run(refused, pinned) for answer in ranks}
+    assert len(output) == 1
+    message = output.pop()
+    assert message.startswith("FleetError: cluster bob has no checkpoint, and ")
+    assert "(the first is model.layers.0.mlp.experts.down_proj#1)" in message
     assert not list((tmp_path / "pinned" / "bob").glob("checkpoints/*"))
     shutil.copytree(tmp_path / "aside", tmp_path / "pinned" / "ada" / "copies" / "bob" / "checkpoints")
     assert fleet.run(train, pinned) == [[2, 2], [2]]
@@ -162,16 +162,16 @@ def test_placement_changes_between_attempts(fleets: Fleets, tmp_path: Path) -> N
     fleet.run(train, recipe)
     losses, state = losses_of(tmp_path, recipe), state_of(tmp_path, recipe, STEPS)
     for name, loses_disk in (("adopted", False), ("lost", True)):
-        life = cut(tmp_path, recipe, 3, name)
-        life = {**life, "placement": {**life["placement"], "adopted": ["bob"]}}
+        attempt = cut(tmp_path, recipe, 3, name)
+        attempt = {**attempt, "placement": {**attempt["placement"], "adopted": ["bob"]}}
         if loses_disk:
             (tmp_path / name / "ada" / "copies" / "bob").mkdir(parents=True)
             kept = tmp_path / name / "ada" / "copies" / "bob" / "checkpoints"
             (tmp_path / name / "bob" / "checkpoints").rename(kept)
-        assert fleet.run(train, life) == [[3, 3], [3]]
-        found = losses_of(tmp_path, life)
-        assert max(abs(found[key] - losses[key]) for key in found) <= 1e-5
-        after = state_of(tmp_path, life, STEPS)
+        assert fleet.run(train, attempt) == [[3, 3], [3]]
+        actual = losses_of(tmp_path, attempt)
+        assert max(abs(actual[key] - losses[key]) for key in actual) <= 1e-5
+        after = state_of(tmp_path, attempt, STEPS)
         own = "weight model.layers.0.mlp.experts.down_proj#1"
         assert torch.allclose(after[f"ada {own}"], state[f"bob {own}"], atol=1e-5)
 
@@ -200,32 +200,34 @@ def test_run_resumes_after_expert_migration(fleets: Fleets, tmp_path: Path, opti
 
     log = RunLog(tmp_path / "stays")
     placement = Placement.from_dict(json.loads((tmp_path / "stays" / "ada" / "placement.json").read_text()))
-    found = propose(log, placement, sizes=(2, 1), near=[(0, 1), (1, 0)])
-    assert found.chosen
-    assert found.now.crossing == pytest.approx(log.steps["remote_rows"].sum() / STEPS, rel=0.2)
+    actual = propose(log, placement, sizes=(2, 1), near=[(0, 1), (1, 0)])
+    assert actual.chosen
+    assert actual.now.crossing == pytest.approx(log.steps["remote_rows"].sum() / STEPS, rel=0.2)
 
-    def goes_on(life: dict[str, Any], held: dict[str, list[int]]) -> None:
-        life = {**life, "placement": {"policy": "manual", "table": held}}
-        assert fleet.run(train, life) == [[3, 3], [3]]
-        assert_same_bits(by_expert(state_of(tmp_path, life, 3)), saved)
-        found = losses_of(tmp_path, life)
-        assert found.keys() == losses.keys()
-        assert max(abs(found[key] - losses[key]) for key in found) <= 1e-5
-        after = by_expert(state_of(tmp_path, life, STEPS))
+    def goes_on(attempt: dict[str, Any], held: dict[str, list[int]]) -> None:
+        attempt = {**attempt, "placement": {"policy": "manual", "table": held}}
+        assert fleet.run(train, attempt) == [[3, 3], [3]]
+        assert_same_bits(by_expert(state_of(tmp_path, attempt, 3)), saved)
+        actual = losses_of(tmp_path, attempt)
+        assert actual.keys() == losses.keys()
+        assert max(abs(actual[key] - losses[key]) for key in actual) <= 1e-5
+        after = by_expert(state_of(tmp_path, attempt, STEPS))
         assert worst(after, by_expert(state)) <= 1e-5
         for name in ("ada", "bob"):
-            left = (tmp_path / life["name"] / name / "checkpoints").iterdir()
+            left = (tmp_path / attempt["name"] / name / "checkpoints").iterdir()
             assert {path.suffix for path in left} == {""}
 
     new, third = {"ada": [5, 1, 3], "bob": [4, 0, 2]}, {"ada": [1, 2, 4, 5], "bob": [3, 0]}
-    life = cut(tmp_path, recipe, 3, "halfway")
-    said = fleet.run(moved_halfway, {**life, "placement": {"policy": "manual", "table": new}}, timeout_s=60.0)
-    assert {answer for ranks in said for answer in ranks} == {
+    attempt = cut(tmp_path, recipe, 3, "halfway")
+    output = fleet.run(
+        moved_halfway, {**attempt, "placement": {"policy": "manual", "table": new}}, timeout_s=60.0
+    )
+    assert {answer for ranks in output for answer in ranks} == {
         "FleetError: cluster bob cannot start: [Errno 5] Input/output error"
     }
     for name, held in (("again", new), ("back", PLACEMENT["table"]), ("third", third)):
         shutil.copytree(tmp_path / "halfway", tmp_path / name)
-        goes_on({**life, "name": name}, held)
+        goes_on({**attempt, "name": name}, held)
 
 
 @pytest.mark.timeout(240)
@@ -264,13 +266,13 @@ def test_asynchronous_cluster_restores_base_weights_from_a_peer(
         model="qwen3",
     )
     fleets(2, 1).run(train, recipe)
-    life = without(tmp_path, recipe, 2, lost)
-    assert fleets(2, 1).run(train, life) == [[2, 2], [2]]
+    attempt = without(tmp_path, recipe, 2, lost)
+    assert fleets(2, 1).run(train, attempt) == [[2, 2], [2]]
     manifest = json.loads(
-        (tmp_path / life["name"] / lost / "checkpoints/step-00000004/manifest.json").read_text()
+        (tmp_path / attempt["name"] / lost / "checkpoints/step-00000004/manifest.json").read_text()
     )
     assert manifest["consumed"] == 4 * {"ada": 3, "bob": 2}[lost]
-    state = state_of(tmp_path, life, 4)
+    state = state_of(tmp_path, attempt, 4)
     assert torch.equal(state["ada weight model.norm.weight"], state["bob weight model.norm.weight"])
 
 
@@ -288,12 +290,12 @@ def test_clusters_stopped_at_different_steps(fleets: Fleets, tmp_path: Path) -> 
         model="qwen3",
     )
     fleets(2, 1).run(train, recipe)
-    life = cut(tmp_path, recipe, 4, "uneven")
+    attempt = cut(tmp_path, recipe, 4, "uneven")
     for cluster, stopped in (("ada", 3), ("bob", 4)):
         for path in (tmp_path / "uneven" / cluster / "checkpoints").iterdir():
             if path.name != f"step-{stopped:08d}":
                 shutil.rmtree(path)
-    assert fleets(2, 1).run(train, life) == [[4, 4], [4]]
+    assert fleets(2, 1).run(train, attempt) == [[4, 4], [4]]
 
 
 def test_donor_selection() -> None:
@@ -312,8 +314,8 @@ def test_donor_selection() -> None:
         }
         stocks = {cluster: Inventory.from_json(stock.to_json()) for cluster, stock in stocks.items()}
         return [
-            (parcel.receiver, parcel.donor, "".join(parcel.names), parcel.step, parcel.backup_of)
-            for parcel in plan_donations(receivers, stocks, 9, "pqrs")
+            (transfer.receiver, transfer.donor, "".join(transfer.names), transfer.step, transfer.backup_of)
+            for transfer in plan_donations(receivers, stocks, 9, "pqrs")
         ]
 
     assert planned([2]) == [(2, 3, "ay", 9, None), (2, 0, "x", 9, None)]

@@ -44,8 +44,8 @@ def written(home: Path, case: Case = CASE, every: int = 5, **fabric: Any) -> tup
 def assert_losses_of_one_process(home: Path, recipe: dict[str, Any], steps: int) -> None:
     """Assert that every step ran once, on the right data. Backups store optimizer moments in bf16."""
     short = {**recipe, "train": {**recipe["train"], "steps": steps}}
-    found = fleet_losses(losses_of(home, recipe), short)
-    assert found == pytest.approx(fleet_losses(losses_alone(short), short), abs=5e-3)
+    actual = fleet_losses(losses_of(home, recipe), short)
+    assert actual == pytest.approx(fleet_losses(losses_alone(short), short), abs=5e-3)
 
 
 def coordinator_for(home: Path, recipe: dict[str, Any]) -> Command:

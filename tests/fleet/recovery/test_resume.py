@@ -99,12 +99,12 @@ def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, zero: str) -> N
     assert len(losses) == 2 * STEPS
     assert not torch.equal(expected["ada random rank-00000"], expected["ada random rank-00001"])
     for step in (1, 4) if zero == "zero1-fp32" else (3,):
-        life = cut(tmp_path, recipe, step, f"resumed-{step}")
-        assert fleet.run(train, life) == [[step] * size for size in sizes]
-        assert_same_bits(state_of(tmp_path, life, STEPS), expected)
-        assert losses_of(tmp_path, life) == losses
+        attempt = cut(tmp_path, recipe, step, f"resumed-{step}")
+        assert fleet.run(train, attempt) == [[step] * size for size in sizes]
+        assert_same_bits(state_of(tmp_path, attempt, STEPS), expected)
+        assert losses_of(tmp_path, attempt) == losses
         if zero == "zero1-fp32":
-            shown = shown_by_tensorboard(tmp_path / life["name"] / "ada")["loss"]
+            shown = shown_by_tensorboard(tmp_path / attempt["name"] / "ada")["loss"]
             assert shown == pytest.approx({s: losses["ada", s] for s in range(1, STEPS + 1)})
 
 
@@ -130,13 +130,13 @@ def test_resume_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
     assert set(held) == {"1", "3", "4"}
 
     def check(sizes: tuple[int, ...], zero: str, base: dict[str, Any], name: str) -> dict[str, Any]:
-        life = cut(tmp_path, base, 3, name)
+        attempt = cut(tmp_path, base, 3, name)
         fresh = recipe_for(tmp_path, name=name, sizes=sizes, zero=zero, **common)
         began = fleets(*sizes).run(train, fresh)
         assert {step for ranks in began for step in ranks} == {3}
-        assert fresh["name"] == life["name"]
-        found = losses_of(tmp_path, fresh)
-        loss_error = max(abs(found[key] - value) for key, value in losses.items())
+        assert fresh["name"] == attempt["name"]
+        actual = losses_of(tmp_path, fresh)
+        loss_error = max(abs(actual[key] - value) for key, value in losses.items())
         state_error = worst(state_of(tmp_path, fresh, STEPS), expected)
         print(f"RESUME {name} loss {loss_error:.1e} state {state_error:.1e}")
         assert loss_error <= 1e-5
@@ -191,28 +191,28 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
     recipe = recipe_for(tmp_path, name="whole", steps=2)
     fleet.run(train, recipe)
 
-    def refusals(life: dict[str, Any], sentence: str) -> None:
-        for cluster, ranks in enumerate(fleet.run(refused, life, timeout_s=30.0)):
+    def refusals(attempt: dict[str, Any], error_text: str) -> None:
+        for cluster, ranks in enumerate(fleet.run(refused, attempt, timeout_s=30.0)):
             for error in ranks:
-                assert re.search(sentence, error), error
+                assert re.search(error_text, error), error
                 assert cluster == 0 or error.startswith("FleetError: cluster ada cannot start: ")
 
-    for index, (how, sentence) in enumerate((DAMAGES | UNUSABLE).items()):
-        life = cut(tmp_path, recipe, 2, f"damaged-{index}")
-        damage(tmp_path / life["name"] / "ada" / "checkpoints" / "step-00000002", how)
+    for index, (how, error_text) in enumerate((DAMAGES | UNUSABLE).items()):
+        attempt = cut(tmp_path, recipe, 2, f"damaged-{index}")
+        damage(tmp_path / attempt["name"] / "ada" / "checkpoints" / "step-00000002", how)
         if how in UNUSABLE:
-            refusals(life, sentence)
+            refusals(attempt, error_text)
             continue
-        (said,) = {answer for ranks in fleet.run(refused, life, timeout_s=30.0) for answer in ranks}
+        (output,) = {answer for ranks in fleet.run(refused, attempt, timeout_s=30.0) for answer in ranks}
         nobody = "; without it, cluster ada has no checkpoint, and [0-9]+ of its parameters are on no other"
-        assert re.match(f"FleetError: cluster ada: .*step-00000002/{sentence}{nobody}", said), said
+        assert re.match(f"FleetError: cluster ada: .*step-00000002/{error_text}{nobody}", output), output
 
     everywhere = r"^(CheckpointError|FleetError: cluster ada cannot start): .*step-00000002: "
     other = recipe_for(tmp_path, name="whole", steps=2, config={"moe_intermediate_size": 16})
-    found = fleet.run(refused, other)
+    actual = fleet.run(refused, other)
     wrong = "belongs to a different model: model.layers.0.mlp.experts.down_proj#0 has "
     wrong += "768 elements in the checkpoint, 512"
-    assert all(re.search(everywhere + wrong, error) for ranks in found[:1] for error in ranks), found
+    assert all(re.search(everywhere + wrong, error) for ranks in actual[:1] for error in ranks), actual
 
     (tmp_path / "whole" / "ada" / "schema.json").write_text(
         (tmp_path / "whole" / "bob" / "schema.json").read_text()
@@ -230,12 +230,15 @@ def test_checkpoints_of_interrupted_attempts(fleets: Fleets, tmp_path: Path) -> 
     fleet.run(train, recipe)
     expected = state_of(tmp_path, recipe, 4)
 
-    life = cut(tmp_path, recipe, 3, "apart")
+    attempt = cut(tmp_path, recipe, 3, "apart")
     ada, bob = (tmp_path / "apart" / name / "checkpoints" for name in ("ada", "bob"))
     shutil.rmtree(bob / "step-00000003")
     shutil.copytree(ada / "step-00000001", ada / "step-00000004.partial")
-    assert fleet.run(train, {**life, "train": {**life["train"], "keep_checkpoints": 1}}) == [[2, 2], [2]]
-    assert_same_bits(state_of(tmp_path, life, 4), expected)
+    assert fleet.run(train, {**attempt, "train": {**attempt["train"], "keep_checkpoints": 1}}) == [
+        [2, 2],
+        [2],
+    ]
+    assert_same_bits(state_of(tmp_path, attempt, 4), expected)
     assert [sorted(path.name for path in where.iterdir()) for where in (ada, bob)] == [
         [
             "step-00000003",
@@ -243,15 +246,15 @@ def test_checkpoints_of_interrupted_attempts(fleets: Fleets, tmp_path: Path) -> 
         ]  # the previous step is kept: this cluster cannot know that all have saved step 4
     ] * 2
 
-    life = cut(tmp_path, recipe, 4, "apart-2")
+    attempt = cut(tmp_path, recipe, 4, "apart-2")
     for cluster, steps in (("ada", (2, 3)), ("bob", (1, 4))):
         for step in steps:
             shutil.rmtree(tmp_path / "apart-2" / cluster / "checkpoints" / f"step-{step:08d}")
-    sentence = (
+    error_text = (
         "FleetError: run apart-2 has checkpoints, but none that all clusters have: ada [1, 4], bob [2, 3]; "
         "restore the missing checkpoints or use a new run name"
     )
-    assert fleet.run(refused, life) == [[sentence, sentence], [sentence]]
+    assert fleet.run(refused, attempt) == [[error_text, error_text], [error_text]]
 
 
 @pytest.mark.timeout(180)
@@ -260,12 +263,12 @@ def test_corrupt_checkpoints_are_skipped(fleets: Fleets, tmp_path: Path) -> None
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="whole", steps=4, checkpoint_every=1, keep_checkpoints=4)
     fleet.run(train, recipe)
-    life = cut(tmp_path, recipe, 4, "damaged")
+    attempt = cut(tmp_path, recipe, 4, "damaged")
     ada, bob = (tmp_path / "damaged" / name / "checkpoints" for name in ("ada", "bob"))
     damage(ada / "step-00000004", "truncated")
     damage(bob / "step-00000003", "altered")
-    assert fleet.run(train, life) == [[2, 2], [2]]
-    assert_same_bits(state_of(tmp_path, life, 4), state_of(tmp_path, recipe, 4))
+    assert fleet.run(train, attempt) == [[2, 2], [2]]
+    assert_same_bits(state_of(tmp_path, attempt, 4), state_of(tmp_path, recipe, 4))
     events = RunLog(tmp_path / "damaged").events.query("kind == 'went_back'")
     assert sorted(events["cluster"]) == ["ada", "bob"]
     for message in events["message"]:
@@ -283,10 +286,10 @@ def test_checkpoint_saved_after_rollback_is_kept(fleets: Fleets, tmp_path: Path)
     recipe = recipe_for(tmp_path, name="whole", steps=6, checkpoint_every=2, keep_checkpoints=2)
     fleet.run(train, recipe)
     assert sorted(path.name[-1] for path in (tmp_path / "whole/ada/checkpoints").iterdir()) == ["4", "6"]
-    life = cut(tmp_path, recipe, 6, "back")
+    attempt = cut(tmp_path, recipe, 6, "back")
     shutil.rmtree(tmp_path / "back" / "bob" / "checkpoints" / "step-00000006")
-    life["train"] = {**life["train"], "steps": 6, "checkpoint_every": 1, "keep_checkpoints": 1}
-    assert fleet.run(train_to, life, 5) == [[4, 4], [4]]
+    attempt["train"] = {**attempt["train"], "steps": 6, "checkpoint_every": 1, "keep_checkpoints": 1}
+    assert fleet.run(train_to, attempt, 5) == [[4, 4], [4]]
     for cluster in ("ada", "bob"):
         kept = sorted(path.name[-1] for path in (tmp_path / "back" / cluster / "checkpoints").iterdir())
         assert kept == ["4", "5"]
@@ -296,11 +299,11 @@ def test_checkpoint_saved_after_rollback_is_kept(fleets: Fleets, tmp_path: Path)
 def test_disk_errors_leave_earlier_checkpoints(fleets: Fleets, tmp_path: Path) -> None:
     """A write error on one rank reaches the whole cluster, and the previous checkpoint stays intact."""
     fleet = fleets(2, 1)
-    sentence = "step-00000003: cannot be written .*No space left.*; earlier checkpoints are untouched"
+    error_text = "step-00000003: cannot be written .*No space left.*; earlier checkpoints are untouched"
     for full in (0, 1):
         recipe = recipe_for(tmp_path, name=f"full-{full}", steps=3, checkpoint_every=2, keep_checkpoints=2)
         errors = fleet.run(train_on_a_full_disk, recipe, full)[0]
-        assert all(re.search(sentence, error) for error in errors), errors
+        assert all(re.search(error_text, error) for error in errors), errors
         checkpoints = tmp_path / f"full-{full}" / "ada" / "checkpoints"
         assert [path.name for path in checkpoints.iterdir()] == ["step-00000002"]
         assert fleet.run(train, recipe) == [[2, 2], [2]]
@@ -324,8 +327,8 @@ def test_nan_gradients_are_skipped_and_then_stop_the_run(fleets: Fleets, tmp_pat
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="poisoned", steps=9, max_skipped_steps=3)
     poisoned = (1, 4, 5, 6)
-    sentence = "FleetError: 3 steps in a row were skipped (train.max_skipped_steps), last: non-finite loss or gradient"
-    assert fleet.run(train_poisoned, recipe, poisoned) == [[sentence, sentence], [sentence]]
+    error_text = "FleetError: 3 steps in a row were skipped (train.max_skipped_steps), last: non-finite loss or gradient"
+    assert fleet.run(train_poisoned, recipe, poisoned) == [[error_text, error_text], [error_text]]
     losses = losses_of(tmp_path, recipe)
     assert {step for _, step in losses} == set(range(1, 8))
     state = state_of(tmp_path, recipe, 7)
@@ -351,7 +354,7 @@ def test_no_sequence_is_repeated_or_skipped(fleets: Fleets, tmp_path: Path, zero
     first = fleet.run(sequences_read, recipe, 2)
     second = fleet.run(sequences_read, recipe, 4)
     for cluster, share in enumerate((1, 3)):
-        read = [number for life in (first, second) for ranks in life[cluster] for number in ranks]
+        read = [number for attempt in (first, second) for ranks in attempt[cluster] for number in ranks]
         assert sorted(read) == list(range(4 * share))
 
 
@@ -365,17 +368,18 @@ def test_different_model_locked_directory_and_fewer_steps_are_rejected(
     fleet.run(train, recipe)
     fields = recipe["model"]["config"]
     others = {**recipe["model"], "config": {**fields, "rms_norm_eps": 1e-3}}
-    ((sentence, _), _) = fleet.run(refused, {**recipe, "model": others})
+    ((error_text, _), _) = fleet.run(refused, {**recipe, "model": others})
     assert (
-        "belongs to a different model: rms_norm_eps is 1e-06 in the checkpoint, 0.001 in this run" in sentence
+        "belongs to a different model: rms_norm_eps is 1e-06 in the checkpoint, 0.001 in this run"
+        in error_text
     )
-    ((sentence, _), _) = fleet.run(refused, {**recipe, "train": {**recipe["train"], "steps": 1}})
-    assert "train.steps: expected at least 2, which run whole has already reached, got 1" in sentence
+    ((error_text, _), _) = fleet.run(refused, {**recipe, "train": {**recipe["train"], "steps": 1}})
+    assert "train.steps: expected at least 2, which run whole has already reached, got 1" in error_text
     held = RunLock(tmp_path / "whole" / "ada")
-    ((sentence, _), _) = fleet.run(refused, {**recipe, "train": {**recipe["train"], "steps": 3}})
-    assert f"another run is writing here (process {os.getpid()})" in sentence
+    ((error_text, _), _) = fleet.run(refused, {**recipe, "train": {**recipe["train"], "steps": 3}})
+    assert f"another run is writing here (process {os.getpid()})" in error_text
     held.release()
     fleet.run(train, {**recipe, "train": {**recipe["train"], "steps": 4}})
-    (said,) = RunLog(tmp_path / "whole").events.query("kind == 'learning_rate'")["message"]
+    (output,) = RunLog(tmp_path / "whole").events.query("kind == 'learning_rate'")["message"]
     changed = "goes on at 0.0025, where it would have been 0 before (train.steps was 2 and is 4)"
-    assert said.startswith(f"the learning rate {changed}; ")
+    assert output.startswith(f"the learning rate {changed}; ")

@@ -79,9 +79,9 @@ def test_trains_resumes_and_exports(fleets: Fleets, tmp_path: Path, kind: str) -
     assert sent.sum() > 0
     assert set(log.events["kind"]) <= {"checkpoint", "evaluation", "resumed", "stages"}
 
-    life = cut(tmp_path, recipe, 16, "resumed")
-    assert {began for ranks in fleet.run(train, life) for began in ranks} == {16}
-    check_end(tmp_path, life)
+    attempt = cut(tmp_path, recipe, 16, "resumed")
+    assert {began for ranks in fleet.run(train, attempt) for began in ranks} == {16}
+    check_end(tmp_path, attempt)
     resumed = RunLog(tmp_path / "resumed").evaluations.groupby("step")["loss"].mean()
     # Pushes and outer steps depend on timing, which differs between the two runs.
     assert resumed[STEPS] < losses[12]

@@ -1,19 +1,19 @@
-"""What crosses between clusters, to the byte, from the routing of each step.
+"""Cross-cluster traffic matches a closed form computed from each step's routing.
 
-Per (token, remote cluster) one row travels. With D the model width, K experts per token, e bytes per element
+A token is sent once to each remote cluster. With D the model width, K experts per token, e bytes per element
 of a vector, w bytes per routing weight and 2 bytes per expert id:
 
     dispatch   forward   D e + K (2 + w)   out        backward   D e + K w   back
     combine    forward   D e               back       backward   D e         out
 
-Of rows that are `safe`, a vector takes D + 2 on its way out (a byte a channel, and two for scales, as D is at most 128)
-and 2 D on its way back.
+With int8 dispatch and bf16 combine, a vector takes D + 2 bytes out (two for scales, as D is at most 128)
+and 2 D bytes back.
 
-Recomputing a checkpointed layer sends nothing: it takes the rows that came in its forward. The trunk's
+Recomputing a checkpointed layer sends nothing: it reuses the tokens received in forward. The trunk's
 all-reduce sends 2 (C - 1) / C of its fp32 gradient per cluster.
 
-Where a cluster's experts are spread over its ranks, the same rows travel a second time, one per (token, rank): the
-tokens of all clusters that chose an expert there, to every rank that holds one of them.
+With expert parallelism, each token is sent again within the cluster, once to every rank that holds one of
+its experts.
 """
 
 from __future__ import annotations

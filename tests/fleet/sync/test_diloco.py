@@ -28,7 +28,9 @@ SCENARIOS = {
     "tokens in every third step": Scenario(
         sizes=(2, 1), sync=DILOCO, layout="scattered", exchange_every=3, steps=10
     ),
-    "deferred": Scenario(sizes=(2, 1), sync=DILOCO, layout="scattered", exchange_every=2, defer=1, steps=10),
+    "delayed wgrad": Scenario(
+        sizes=(2, 1), sync=DILOCO, layout="scattered", exchange_every=2, defer=1, steps=10
+    ),
     "local, replicated": Scenario(
         sizes=(2, 1), sync=DILOCO, layout="replicated", exchange="local", zero="zero3-fp32", steps=10
     ),
@@ -77,27 +79,27 @@ def check_same_as_one_process(fleets: Fleets, scenario: Scenario, name: str) -> 
     histories = fleets(*scenario.sizes, stages=scenario.stages).run(train, scenario)
     first = histories[0][0]
     assert first.outcomes == [OK] * scenario.steps, first.reasons
-    alone, weights = train_apart(scenario)
-    worst = max(abs(one - other) for one, other in zip(first.losses, alone.losses, strict=True))
-    found = [ranks[0].final for ranks in histories]
-    weights = [by_expert(whole, like) for whole, like in zip(weights, found, strict=True)]
-    errors = distances(found, weights)
+    baseline, weights = train_apart(scenario)
+    worst = max(abs(one - other) for one, other in zip(first.losses, baseline.losses, strict=True))
+    actual = [ranks[0].final for ranks in histories]
+    weights = [by_expert(whole, like) for whole, like in zip(weights, actual, strict=True)]
+    errors = distances(actual, weights)
     print(f"APART {name}: loss {worst:.1e}, weights {max(errors.values())}")
     assert worst <= 1e-5
     beyond = {key: error for key, error in errors.items() if error > WEIGHTS_TOLERANCE}
     if beyond:
         _, exact = train_apart(scenario, torch.float64)
-        rounding = distances(weights, [by_expert(*pair) for pair in zip(exact, found, strict=True)])
+        rounding = distances(weights, [by_expert(*pair) for pair in zip(exact, actual, strict=True)])
         for key, error in beyond.items():
             assert error <= min(ROUNDING_FACTOR * rounding[key], ROUNDING_CAP), key
     check_equal_trunks(histories, scenario)
 
 
-def distances(found: list[Pieces], alone: list[Pieces]) -> dict[tuple[int, str], float]:
+def distances(actual: list[Pieces], baseline: list[Pieces]) -> dict[tuple[int, str], float]:
     """Return the relative error of each cluster's tensors against the reference."""
     return {
         (cluster, tensor): float((values - expected[tensor]).norm() / expected[tensor].norm())
-        for cluster, (pieces, expected) in enumerate(zip(found, alone, strict=True))
+        for cluster, (pieces, expected) in enumerate(zip(actual, baseline, strict=True))
         for tensor, values in pieces.items()
     }
 
@@ -211,16 +213,16 @@ def test_gradient_codec_trains_like_the_exact_sum(fleets: Fleets, codec: Any) ->
     histories = fleets(2, 1).run(train, replace(scenario, sync={"codec": codec, "error_feedback": 1.0}))
     for ranks in histories:
         assert ranks[0].trunk_hashes == histories[0][0].trunk_hashes
-    found = histories[0][0]
-    assert found.losses[0] == exact.losses[0]
-    assert max(abs(one - other) for one, other in zip(found.losses, exact.losses, strict=True)) < 0.02
+    actual = histories[0][0]
+    assert actual.losses[0] == exact.losses[0]
+    assert max(abs(one - other) for one, other in zip(actual.losses, exact.losses, strict=True)) < 0.02
 
 
 def test_butterfly_gradients_equal_the_all_reduce(fleets: Fleets) -> None:
     scenario = Scenario(sizes=(1, 1, 1), layout="thirds", steps=8)
     exact = fleets(1, 1, 1).run(train, scenario)[0][0]
-    found = fleets(1, 1, 1).run(train, replace(scenario, sync={"strategy": "butterfly"}))[0][0]
-    assert max(abs(one - other) for one, other in zip(found.losses, exact.losses, strict=True)) < 1e-5
+    actual = fleets(1, 1, 1).run(train, replace(scenario, sync={"strategy": "butterfly"}))[0][0]
+    assert max(abs(one - other) for one, other in zip(actual.losses, exact.losses, strict=True)) < 1e-5
 
 
 @pytest.mark.parametrize("defer", [0, 2])
@@ -228,9 +230,9 @@ def test_replicated_experts_under_a_gradient_strategy(fleets: Fleets, defer: int
     """Experts 1 and 6 are on both clusters. Summing their gradients over replicas matches a single process."""
     scenario = Scenario(sizes=(2, 1), layout="hot", steps=12, defer=defer)
     histories = fleets(2, 1).run(train, scenario)
-    alone = reference(scenario)
-    assert max(abs(a - b) for a, b in zip(histories[0][0].losses, alone.losses, strict=True)) < 1e-5
-    assert histories[0][0].norms == pytest.approx(alone.norms, rel=1e-5)
+    baseline = reference(scenario)
+    assert max(abs(a - b) for a, b in zip(histories[0][0].losses, baseline.losses, strict=True)) < 1e-5
+    assert histories[0][0].norms == pytest.approx(baseline.norms, rel=1e-5)
     shared = set(histories[0][0].final) & set(histories[1][0].final)
     assert sum("#" in tensor for tensor in shared) == 8
     for tensor in shared:
@@ -242,9 +244,9 @@ def test_one_cluster_is_plain_data_parallel(fleets: Fleets) -> None:
     scenario = Scenario(sizes=(2,), layout="alone", steps=8)
     plain = fleets(2).run(train, scenario)[0]
     local = fleets(2).run(train, replace(scenario, sync={"strategy": "local_sgd", "every": 4}))[0]
-    alone = reference(scenario)
+    baseline = reference(scenario)
     assert [outcome for _, _, outcome in local[0].syncs] == ["merged"] * 2
     assert max(abs(one - other) for one, other in zip(local[0].losses, plain[0].losses, strict=True)) < 1e-5
-    assert max(abs(one - other) for one, other in zip(local[0].losses, alone.losses, strict=True)) < 1e-5
+    assert max(abs(one - other) for one, other in zip(local[0].losses, baseline.losses, strict=True)) < 1e-5
     for tensor, values in plain[0].final.items():
         torch.testing.assert_close(local[0].final[tensor], values, rtol=1e-4, atol=1e-6, msg=tensor)

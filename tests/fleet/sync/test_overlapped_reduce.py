@@ -22,7 +22,7 @@ from tests.train.runs import recipe_for, state_of, train
 
 EARLY = {"early": True}
 CASES = {
-    "two rails, a rank without data, and all that fills waits": Scenario(
+    "two rails, a rank without data, all overlap options": Scenario(
         sizes=(2, 2),
         model="fragment",
         share="idle",
@@ -33,7 +33,7 @@ CASES = {
         sync={**EARLY, "strategy": "butterfly"},
         steps=3,
     ),
-    "ZeRO-2, recomputed, tied, tokens that stay in some steps": Scenario(
+    "ZeRO-2, recomputed, tied, periodic dispatch": Scenario(
         sizes=(2, 1),
         model="fragment",
         options={"tie_word_embeddings": True},
@@ -106,10 +106,10 @@ def test_failure_of_either_rail_discards_the_step(fleets: Fleets, exchange: str)
     """Faults before, during and alongside the overlapped all-reduce are detected without a timeout."""
     scenario = Scenario(sizes=(2, 1), zero="zero2-fp32", exchange=exchange, sync=EARLY)
     beside = [Drop(0, side=True), Drop(1, cluster=1, side=True)]
-    trail = check_as_if_not(
+    trace = check_as_if_not(
         fleets, scenario, [*beside, Drop(0), Drop(8 if exchange == "tokens" else 1, cluster=1)]
     )
-    assert all("exchange" in reason for reason in trail.reasons[:8:2]), trail.reasons
+    assert all("exchange" in reason for reason in trace.reasons[:8:2]), trace.reasons
 
 
 def test_partial_commit_vote_and_nan_gradient(fleets: Fleets) -> None:
@@ -132,7 +132,7 @@ def test_resume_with_error_feedback_is_bit_identical(fleets: Fleets, tmp_path: P
 
 
 @pytest.mark.parametrize(
-    ("zero", "sync", "said"),
+    ("zero", "sync", "output"),
     [
         ("zero3-fp32", {}, "ZeRO-3 or a pipeline"),
         ("pipeline2-zero1-fp32", {}, "ZeRO-3 or a pipeline"),
@@ -140,8 +140,8 @@ def test_resume_with_error_feedback_is_bit_identical(fleets: Fleets, tmp_path: P
         ("zero1-fp32", {"strategy": "butterfly", "every": 4}, "no effect without a gradient all-reduce"),
     ],
 )
-def test_unsupported_configuration_is_rejected(tmp_path: Path, zero: str, sync: dict, said: str) -> None:
+def test_unsupported_configuration_is_rejected(tmp_path: Path, zero: str, sync: dict, output: str) -> None:
     recipe = recipe_for(tmp_path, sizes=(2, 2), zero=zero, sections={"sync": EARLY | sync}, accumulation=2)
     (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
-    with pytest.raises(ConfigError, match=f"sync.overlap_grad_reduce: .*{said}"):
+    with pytest.raises(ConfigError, match=f"sync.overlap_grad_reduce: .*{output}"):
         Recipe.load(tmp_path / "recipe.yaml")

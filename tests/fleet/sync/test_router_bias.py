@@ -127,6 +127,6 @@ def test_clusters_save_identical_final_biases(
 def test_resume_between_outer_steps(fleets: Fleets, tmp_path: Path) -> None:
     recipe = apart(tmp_path, DILOCO, checkpoint_every=2, keep_checkpoints=3)
     fleets(2, 1).run(train, recipe)
-    life = cut(tmp_path, recipe, 4, "resumed")
-    assert fleets(2, 1).run(train, life) == [[4, 4], [4]]
-    assert_same_bits(state_of(tmp_path, life, 6), state_of(tmp_path, recipe, 6))
+    attempt = cut(tmp_path, recipe, 4, "resumed")
+    assert fleets(2, 1).run(train, attempt) == [[4, 4], [4]]
+    assert_same_bits(state_of(tmp_path, attempt, 6), state_of(tmp_path, recipe, 6))

@@ -35,7 +35,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 }
 LAYOUTS: dict[str, dict[str, Any]] = {
     "pipeline": {"zero": "pipeline2-zero1-fp32", "config": {"tie_word_embeddings": True}},
-    "experts spread": {"zero": "zero1-fp32", "sizes": (2, 1)},
+    "expert parallel": {"zero": "zero1-fp32", "sizes": (2, 1)},
 }
 
 
@@ -45,12 +45,12 @@ SPREAD = ("allreduce", "butterfly, parameters", "pursuit", "streaming_diloco", "
 
 @pytest.mark.parametrize(
     ("strategy", "layout"),
-    [*((name, "pipeline") for name in STRATEGIES), *((name, "experts spread") for name in SPREAD)],
+    [*((name, "pipeline") for name in STRATEGIES), *((name, "expert parallel") for name in SPREAD)],
 )
 def test_strategy(fleets: Fleets, tmp_path: Path, strategy: str, layout: str) -> None:
     apart = strategy in ("decoupled", "parameter_server")
     sections: dict[str, Any] = {"sync": STRATEGIES[strategy], **(EVERYWHERE if apart else {})}
-    if layout == "experts spread":
+    if layout == "expert parallel":
         sections["experts"] = {**sections.get("experts", {}), "local_parallel": True}
     changes = {"sizes": (2, 2), **LAYOUTS[layout]}
     recipe = recipe_for(tmp_path, model="qwen3", sections=sections, accumulation=2, steps=STEPS, **changes)

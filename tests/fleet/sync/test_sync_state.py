@@ -100,10 +100,10 @@ def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, name: str) -> N
     assert {"outer_weight", "error_feedback"} & kinds or name == "mixing"
     check_export(tmp_path, recipe, expected, name)
     for step in LIVES[name][2]:
-        life = cut(tmp_path, recipe, step, f"resumed-{step}")
-        assert {began for ranks in fleets(2, 1).run(train, life) for began in ranks} == {step}
-        assert_same_bits(state_of(tmp_path, life, STEPS), expected)
-        assert losses_of(tmp_path, life) == losses
+        attempt = cut(tmp_path, recipe, step, f"resumed-{step}")
+        assert {began for ranks in fleets(2, 1).run(train, attempt) for began in ranks} == {step}
+        assert_same_bits(state_of(tmp_path, attempt, STEPS), expected)
+        assert losses_of(tmp_path, attempt) == losses
 
 
 def check_export(home: Path, recipe: dict[str, Any], last: dict[str, torch.Tensor], name: str) -> None:
@@ -140,8 +140,8 @@ def test_resumes_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
     assert any(" in_flight " in key for key in state_of(tmp_path, {**wide, "name": "narrow"}, 5))
     narrow = recipe_for(tmp_path, name="narrow", sizes=(1, 1), zero="zero3-fp32", **common)
     fleets(1, 1).run(train, narrow)
-    losses, found = losses_of(tmp_path, wide), losses_of(tmp_path, narrow)
-    loss_error = max(abs(found[key] - value) for key, value in losses.items())
+    losses, actual = losses_of(tmp_path, wide), losses_of(tmp_path, narrow)
+    loss_error = max(abs(actual[key] - value) for key, value in losses.items())
     state_error = worst(state_of(tmp_path, narrow, STEPS), state_of(tmp_path, wide, STEPS))
     print(f"SYNC RESUME loss {loss_error:.1e} state {state_error:.1e}")
     assert loss_error <= 1e-5
@@ -157,9 +157,9 @@ def test_error_feedback_is_stored_per_parameter(fleets: Fleets, tmp_path: Path) 
     fleets(2, 2).run(train_to, wide, 5)
     narrow = recipe_for(tmp_path, name="owes", sizes=(1, 1), zero="zero1-fp32", steps=STEPS, **common)
     expected = state_of(tmp_path, wide, 5)
-    found = fleets(1, 1).run(sync_state, narrow)
+    actual = fleets(1, 1).run(sync_state, narrow)
     kinds = set()
-    for cluster, ranks in zip(("ada", "bob"), found, strict=True):
+    for cluster, ranks in zip(("ada", "bob"), actual, strict=True):
         for (kind, name), values in ranks[0].items():
             assert torch.equal(values, expected[f"{cluster} {kind} {name}"])
             kinds.add(kind)
@@ -172,7 +172,7 @@ def test_error_feedback_is_stored_per_parameter(fleets: Fleets, tmp_path: Path) 
 def test_changing_the_strategy_is_rejected(fleets: Fleets, tmp_path: Path) -> None:
     recipe = life_of(tmp_path, "sparseloco")
     fleets(2, 1).run(train, {**recipe, "train": {**recipe["train"], "steps": 2}})
-    for sync, sentence in (
+    for sync, message in (
         ({"strategy": "allreduce"}, "the checkpoint was written under another kind of strategy"),
         (
             {"strategy": "streaming_diloco", "every": 9, "fragments": 2},
@@ -180,7 +180,7 @@ def test_changing_the_strategy_is_rejected(fleets: Fleets, tmp_path: Path) -> No
         ),
     ):
         answers = fleets(2, 1).run(refused, {**recipe, "sync": sync})
-        assert all(sentence in answer for ranks in answers for answer in ranks), answers
+        assert all(message in answer for ranks in answers for answer in ranks), answers
 
 
 @pytest.mark.timeout(240)
@@ -207,7 +207,8 @@ def test_failed_final_outer_step_is_retried_on_resume(fleets: Fleets, tmp_path: 
     sync = {"strategy": "local_sgd", "every": 3}
     recipe = recipe_for(tmp_path, name="unmerged", sections={"sync": sync}, steps=5, checkpoint_every=1)
     assert all(
-        "the final outer step failed 4 times" in said for said in fleets(2, 1).run(train_unmerged, recipe)[0]
+        "the final outer step failed 4 times" in output
+        for output in fleets(2, 1).run(train_unmerged, recipe)[0]
     )
     assert not is_final_checkpoint(tmp_path / "unmerged" / "ada", 5)
     fleets(2, 1).run(train, recipe)
@@ -235,10 +236,10 @@ def test_results_do_not_depend_on_links(fleets: Fleets, tmp_path: Path, name: st
     """Bandwidth, latency and jitter reorder transfers, but change no step's loss or trunk."""
     scenario = replace(SPEEDS[name], steps=8)
     fleet = fleets(*scenario.sizes)
-    found = [
+    actual = [
         fleet.run(train_on_links, scenario, links, f"{tmp_path.name}-{at}") for at, links in enumerate(LINKS)
     ]
-    for one, other in zip(*found, strict=True):
+    for one, other in zip(*actual, strict=True):
         assert one[0].losses == other[0].losses
         assert one[0].trunk_hashes == other[0].trunk_hashes
         assert one[0].syncs == other[0].syncs

@@ -85,7 +85,7 @@ def test_prices_are_part_of_a_checkpoint(fleets: Fleets, tmp_path: Path, model: 
     )
     recipe["model"]["activation_checkpointing"] = True
     assert fleets(1, 1).run(train, recipe) == [[0], [0]]
-    life = cut(tmp_path, recipe, 5, "resumed")
-    assert fleets(1, 1).run(train, life) == [[5], [5]]
-    assert losses_of(tmp_path, life) == losses_of(tmp_path, recipe)
-    assert_same_bits(state_of(tmp_path, life, 8), state_of(tmp_path, recipe, 8))
+    attempt = cut(tmp_path, recipe, 5, "resumed")
+    assert fleets(1, 1).run(train, attempt) == [[5], [5]]
+    assert losses_of(tmp_path, attempt) == losses_of(tmp_path, recipe)
+    assert_same_bits(state_of(tmp_path, attempt, 8), state_of(tmp_path, recipe, 8))

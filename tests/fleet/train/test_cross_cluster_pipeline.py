@@ -88,15 +88,15 @@ CASES = {
         (1, 1, 1), (1, 2, 1), ("zero1",) * 3, config={**TIED, "first_k_dense": 1}
     ),
     "wider first, ZeRO-3": Case((2, 1), (3, 1), ("zero3", "zero1"), model="qwen3", recomputes=True),
-    "experts spread, ranks without a sequence": Case(
+    "expert parallel, ranks without a sequence": Case(
         (2, 2), (2, 1), ("zero2", "zero3"), accumulation=5, spread=True
     ),
     "a pipeline first": Case((2, 1), (3, 1), (PIPELINE, "zero1"), config=TIED, accumulation=7, cover=2),
     "a pipeline last": Case(
         (2, 2), (1, 2), ("zero1", PIPELINE), model="mixtral", config=TIED, recomputes=True
     ),
-    "two, half": Case((2, 1), (1, 2), ("zero2", "zero1"), rows="half"),
-    "three, deep": Case((1, 1, 1), (2, 1, 1), ("zero1",) * 3, rows="deep", model="qwen3"),
+    "two, int8": Case((2, 1), (1, 2), ("zero2", "zero1"), rows="half"),
+    "three, int4": Case((1, 1, 1), (2, 1, 1), ("zero1",) * 3, rows="deep", model="qwen3"),
 }
 
 
@@ -130,35 +130,35 @@ def crossing(case: Case, tokens: int) -> Callable[[Any], None]:
 
 def first_gradients(run: Path) -> dict[str, torch.Tensor]:
     """Recover the gradients of step 1 from Adam's first moments."""
-    found = {}
+    actual = {}
     for checkpoint in open_checkpoints(run, 1).values():
         manifest = checkpoint.manifest
         for name, size in manifest.sizes.items():
             kept = 0.1 if checkpoint.holds("exp_avg_sq", name) else 0.05
-            found[name] = checkpoint.read("exp_avg", name, 0, size).view(manifest.shapes[name]) / kept
-    return found
+            actual[name] = checkpoint.read("exp_avg", name, 0, size).view(manifest.shapes[name]) / kept
+    return actual
 
 
-def farthest(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> float:
+def farthest(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> float:
     """Return the largest relative error of any tensor."""
     distances = []
-    for name, tensor in found.items():
+    for name, tensor in actual.items():
         parameter, _, expert = name.partition("#")
-        alone = expected[parameter][int(expert)] if expert else expected[parameter]
-        distances.append(float((tensor - alone).norm() / alone.norm().clamp(min=1e-6)))
+        baseline = expected[parameter][int(expert)] if expert else expected[parameter]
+        distances.append(float((tensor - baseline).norm() / baseline.norm().clamp(min=1e-6)))
     return max(distances)
 
 
 def fleet_losses(by_cluster: dict[tuple[str, int], float], recipe: dict[str, Any]) -> list[float]:
     loaded = load(recipe)
     shares = dict(zip(loaded.fleet().names, loaded.batches(loaded.fleet()), strict=True))
-    found = []
+    actual = []
     for step in range(1, loaded.train.steps + 1):
         there = {name: share for name, share in shares.items() if (name, step) in by_cluster}
-        found.append(
+        actual.append(
             sum(by_cluster[name, step] * share for name, share in there.items()) / sum(there.values())
         )
-    return found
+    return actual
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -168,14 +168,14 @@ def test_matches_single_process(fleets: Fleets, tmp_path: Path, name: str) -> No
     recipe = case.recipe(tmp_path)
     fleets(*case.sizes).run(train, recipe)
     losses, model, gradients = run_alone(recipe, crossing(case, 7 * 16))
-    found = first_gradients(tmp_path / "run")
-    assert {name.partition("#")[0] for name in found} == gradients.keys()
+    actual = first_gradients(tmp_path / "run")
+    assert {name.partition("#")[0] for name in actual} == gradients.keys()
     own = fleet_losses(losses_of(tmp_path, recipe), recipe)
     if case.rows == "exact":
-        assert farthest(found, gradients) < 1e-5
+        assert farthest(actual, gradients) < 1e-5
         assert own == pytest.approx(fleet_losses(losses, recipe), abs=1e-5)
     else:  # a last-bit difference may change a quantized value
-        assert farthest(found, gradients) < 0.05 * farthest(found, run_alone(recipe)[2])
+        assert farthest(actual, gradients) < 0.05 * farthest(actual, run_alone(recipe)[2])
         assert own[0] == pytest.approx(fleet_losses(losses, recipe)[0], abs=1e-5)
     log = RunLog(tmp_path / "run")
     assert log.summary()["tokens"] == STEPS * 7 * 16
@@ -216,7 +216,7 @@ def train_with_a_cut(rank: Rank, recipe: dict[str, Any], cluster: int, message: 
 
 @pytest.mark.parametrize(
     ("name", "cluster", "message"),
-    [("three, deep", 1, 11), ("a pipeline last", 0, 6), ("a pipeline last", 0, 12)],
+    [("three, int4", 1, 11), ("a pipeline last", 0, 6), ("a pipeline last", 0, 12)],
 )
 def test_broken_link_does_not_change_results(
     fleets: Fleets, tmp_path: Path, name: str, cluster: int, message: int
@@ -261,9 +261,9 @@ def test_lost_disk_without_a_backup_is_reported(fleets: Fleets, tmp_path: Path) 
     recipe = CASES["two"].recipe(tmp_path, steps=1)
     fleets(1, 1).run(train, recipe)
     shutil.rmtree(tmp_path / "run" / "bob")
-    for (said,) in fleets(1, 1).run(refused, {**recipe, "train": {**recipe["train"], "steps": 2}}):
-        assert "cluster bob has no checkpoint" in said
-        assert "fabric.backup_bandwidth_fraction" in said
+    for (output,) in fleets(1, 1).run(refused, {**recipe, "train": {**recipe["train"], "steps": 2}}):
+        assert "cluster bob has no checkpoint" in output
+        assert "fabric.backup_bandwidth_fraction" in output
 
 
 @pytest.mark.parametrize("others_have_its_step", [True, False])
@@ -273,22 +273,22 @@ def test_layers_are_restored_from_the_backup(
     """The fleet rolls back to the backup's step if it can. Otherwise it uses stale layers and rereads no data."""
     recipe = CASES["two"].recipe(tmp_path)
     fleets(1, 1).run(train, recipe)
-    life, run = cut(tmp_path, recipe, 2, "lost"), tmp_path / "lost"
+    attempt, run = cut(tmp_path, recipe, 2, "lost"), tmp_path / "lost"
     shutil.move(checkpoint_path(run / "bob", 1), checkpoint_path(run / "ada" / "copies" / "bob", 1))
     shutil.rmtree(run / "bob")
     if not others_have_its_step:
         shutil.rmtree(checkpoint_path(run / "ada", 1))
     step = 1 if others_have_its_step else 2
-    assert fleets(1, 1).run(train, life) == [[step], [step]]
-    said = f"resumed from step {step}; its own layers are from step 1 (backup on cluster ada)"
-    assert said in {*RunLog(run).events["message"]}
-    found, expected = state_of(tmp_path, life, STEPS), state_of(tmp_path, recipe, STEPS)
-    assert [found[f"{name} consumed"] for name in NAMES[:2]] == [
+    assert fleets(1, 1).run(train, attempt) == [[step], [step]]
+    output = f"resumed from step {step}; its own layers are from step 1 (backup on cluster ada)"
+    assert output in {*RunLog(run).events["message"]}
+    actual, expected = state_of(tmp_path, attempt, STEPS), state_of(tmp_path, recipe, STEPS)
+    assert [actual[f"{name} consumed"] for name in NAMES[:2]] == [
         expected[f"{name} consumed"] for name in NAMES[:2]
     ]
     if others_have_its_step:
         assert_same_bits(
-            *({key: own[key] for key in own if " random " not in key} for own in (found, expected))
+            *({key: own[key] for key in own if " random " not in key} for own in (actual, expected))
         )
 
 

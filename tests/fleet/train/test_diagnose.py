@@ -58,19 +58,19 @@ def of_numbers(run: Path) -> list[Finding]:
 def test_injected_fault_is_ranked_first(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any], cause: str
 ) -> None:
-    found = of_numbers(
+    actual = of_numbers(
         run_with_fault(fleets, tmp_path, cause, SEED, text, {} if cause == "starved_expert" else SHORT)
     )
-    assert found
-    assert is_correct(found[0], cause, SEED), found
+    assert actual
+    assert is_correct(actual[0], cause, SEED), actual
 
 
 def test_shuffled_text_is_detected_early_in_training(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any]
 ) -> None:
-    (found,) = of_numbers(run_with_fault(fleets, tmp_path, "bad_data", 12, text, SHORT))
-    assert is_correct(found, "bad_data", 12), found
-    assert "look shuffled" in found.evidence[0]
+    (actual,) = of_numbers(run_with_fault(fleets, tmp_path, "bad_data", 12, text, SHORT))
+    assert is_correct(actual, "bad_data", 12), actual
+    assert "look shuffled" in actual.evidence[0]
 
 
 def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
@@ -89,20 +89,22 @@ def test_healthy_run_has_no_findings_and_checks_do_not_change_losses(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any]
 ) -> None:
     changes = {"train": {"steps": 24, "eval_every": 8}, "model": {"config": {"attention_dropout": 0.1}}}
-    watched, alone = (
+    watched, baseline = (
         recipe_of(tmp_path, name, (2, 1), SEED, TRAINING_MODES["local SGD"], text, changes) for name in "ab"
     )
     fleets(2, 1).run(train_with, watched)
-    fleets(2, 1).run(unwitnessed, alone)
-    assert losses_of(tmp_path, watched) == losses_of(tmp_path, alone)
+    fleets(2, 1).run(unwitnessed, baseline)
+    assert losses_of(tmp_path, watched) == losses_of(tmp_path, baseline)
     assert not of_numbers(tmp_path / "a")
     assert not diagnose(tmp_path / "a").unseen
 
 
 def test_delays_are_recorded(fleets: Fleets, tmp_path: Path) -> None:
     """The recorded delay is at least the injected one; a busy machine can only increase it."""
-    blows = (("slow_disk", FaultTarget(1, 0, 3, 0)), ("slow_link", FaultTarget(1, 0, 2, 0)))
-    fleets(2, 1).run(train_with, recipe_of(tmp_path, "late", (2, 1), SEED, {"train": {"steps": 3}}), blows)
+    injections = (("slow_disk", FaultTarget(1, 0, 3, 0)), ("slow_link", FaultTarget(1, 0, 2, 0)))
+    fleets(2, 1).run(
+        train_with, recipe_of(tmp_path, "late", (2, 1), SEED, {"train": {"steps": 3}}), injections
+    )
     evidence = Evidence(RunLog(tmp_path / "late"))
     assert evidence.table("read_s").loc[3, "bob"] >= 0.3
     assert evidence.table("link_1_s").loc[2, "ada"] > 0
@@ -123,12 +125,12 @@ def replayed(home: Path, *words: object) -> dict[str, Any]:
     """Replay a step of `home/run` and return the report."""
     command = Command(home, "moe-fragment", "diagnose", "run", "--replay", *words, "--json", "--quiet")
     assert command.ends() == 0, command.said
-    found: dict[str, Any] = command.json
-    return found
+    actual: dict[str, Any] = command.json
+    return actual
 
 
-def differing(found: dict[str, Any]) -> set[tuple[int, str, str]]:
-    return {(each["step"], each["what"], each["cluster"]) for each in found["numbers"] if each["differs"]}
+def differing(actual: dict[str, Any]) -> set[tuple[int, str, str]]:
+    return {(each["step"], each["what"], each["cluster"]) for each in actual["numbers"] if each["differs"]}
 
 
 def test_step_replay(fleets: Fleets, home: Path) -> None:

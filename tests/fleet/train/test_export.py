@@ -149,21 +149,21 @@ def test_plain_transformers_gives_the_same_logits_and_text(runs: Path, tmp_path:
         if not exported.needs_moe_fragment:
             jobs.append((name, str(tmp_path / name), PROMPT))
     assert "router_bias with scoring softmax" in exported.why
-    alone = subprocess.run(
+    baseline = subprocess.run(
         [sys.executable, "-I", "-c", ALONE, str(tmp_path / "logits.safetensors")],
         input="\n".join(map(json.dumps, jobs)),
         capture_output=True,
         text=True,
     )
-    assert alone.returncode == 0, alone.stderr
-    found, texts = load_file(tmp_path / "logits.safetensors"), json.loads(alone.stdout)
-    assert set(found) == {name for name, _, _ in jobs}
+    assert baseline.returncode == 0, baseline.stderr
+    actual, texts = load_file(tmp_path / "logits.safetensors"), json.loads(baseline.stdout)
+    assert set(actual) == {name for name, _, _ in jobs}
     torch.set_num_threads(1)
     for name, path, _ in jobs:
         tokenizer = AutoTokenizer.from_pretrained(path)
         logits, text = answer(in_process(runs / name, torch.float32), tokenizer)
         assert texts[name] == [KINDS[name][2], "torch.float32", text]
-        assert torch.equal(found[name], logits), f"{name}: {float((found[name] - logits).abs().max()):.1e}"
+        assert torch.equal(actual[name], logits), f"{name}: {float((actual[name] - logits).abs().max()):.1e}"
         assert logits.std() > 0.1, "three steps have taught it something"
 
 
@@ -182,8 +182,8 @@ def test_fragment_moe_round_trip(runs: Path, tmp_path: Path) -> None:
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "out").eval()
     logits, text = answer(in_process(runs / "fragment-own", torch.float32), tokenizer)
-    found, words = answer(model, tokenizer)
-    assert torch.equal(found, logits)
+    actual, words = answer(model, tokenizer)
+    assert torch.equal(actual, logits)
     assert words == text
 
 
@@ -211,8 +211,8 @@ def test_earlier_step(runs: Path, tmp_path: Path) -> None:
 
 
 def test_invalid_exports_are_rejected(runs: Path, tmp_path: Path) -> None:
-    def refuse(sentence: str, out: str = "out", run: Path = tmp_path / "run") -> None:
-        with pytest.raises(CheckpointError, match=sentence):
+    def refuse(message: str, out: str = "out", run: Path = tmp_path / "run") -> None:
+        with pytest.raises(CheckpointError, match=message):
             export(run, tmp_path / out)
         assert not (tmp_path / "out").exists()
 

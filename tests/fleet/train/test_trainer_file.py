@@ -17,5 +17,5 @@ def test_auto_values_are_filled_from_the_recipe(fleets: Fleets, tmp_path: Path) 
     given = {**recipe_for(tmp_path, name="given", steps=2), "deepspeed": {"config": TRAINER}}
     for recipe in (plain, given):
         assert fleets(2, 1).run(train, recipe) == [[0, 0], [0]]
-    expected, found = losses_of(tmp_path, plain), losses_of(tmp_path, given)
-    assert found == pytest.approx(expected, abs=5e-3)
+    expected, actual = losses_of(tmp_path, plain), losses_of(tmp_path, given)
+    assert actual == pytest.approx(expected, abs=5e-3)

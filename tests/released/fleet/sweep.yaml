@@ -1,4 +1,4 @@
-# Tokens that travel, and clusters that train apart.
+# One run with token dispatch and one with DiLoCo.
 name: released
 recipe: recipe.yaml
 runs:
