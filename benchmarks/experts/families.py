@@ -252,7 +252,7 @@ def render(results: Sequence[Result]) -> str:
     """Format the supported and the unsupported families as two Markdown tables."""
     supported = [result for result in results if not result.refused]
     rows = [
-        "| `model.architecture` | class | balanced by | logits | gradients | pipelined",
+        "| `model.architecture` | class | balanced by | logits | gradients | pipelined |",
         "|---|---|---|---|---|---|",
         *(
             f"| `{one.family}` | {one.architecture} | {one.balance or 'nothing'} "
@@ -274,7 +274,7 @@ def main() -> None:
         """  balanced by   load-balancing method: a loss, a selection bias that follows the load, or nothing
   logits        largest difference between sharded and unsharded, relative to the largest logit
   gradients     largest difference of a parameter's gradient, relative to its norm
-  in stages     logit difference under pipeline parallelism; "no" if unsupported""",
+  pipelined     logit difference under pipeline parallelism; "no" if unsupported""",
     )
     parser.add_argument(
         "family", nargs="*", help="model types of transformers; default all that have experts"

@@ -175,7 +175,7 @@ def measure(links: Links, turns: int) -> dict[str, float]:
 COLUMNS = {
     "fleet": "{fleet}",
     "tokens": "{tokens:.2f}",
-    "tokens, deep": "{deep:.2f}",
+    "tokens, int4": "{deep:.2f}",
     "replicated": "{replicated:.2f}",
     "loss gap": "{loss_gap:.0e}",
 }

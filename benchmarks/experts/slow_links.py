@@ -5,12 +5,12 @@ step by step on each link:
 
 * `DeepSpeed`: `expert_parallel` of its configuration (AutoEP) over the same two ranks, an all-to-all of a row for each
   token and expert; it needs `--real`, because it cannot use emulated links.
-* `one by one`: this package, one micro-batch at a time, without overlap options.
-* `turns`: the same with `experts.interleave`.
-* `deferred`, `ahead`: interleaving with `experts.delay_wgrad` or `experts.overlap_forward_backward`.
-* `late trunk`: these three options, and the trunk's sum in one exchange (`sync.strategy: butterfly`).
+* `sequential`: this package, one micro-batch at a time, without overlap options.
+* `interleaved`: the same with `experts.interleave`.
+* `delayed-wgrad`, `fwd-bwd`: interleaving with `experts.delay_wgrad` or `experts.overlap_forward_backward`.
+* `blocking-reduce`: these three options, and the trunk's sum in one exchange (`sync.strategy: butterfly`).
 * `all`: the same with `sync.overlap_grad_reduce`.
-* `stay`: `exchange: local`, tokens use the experts of their own cluster.
+* `local`: `exchange: local`, tokens use the experts of their own cluster.
 
 Links are emulated, or with `--real` delayed for each packet, between two network namespaces (needs root). Both ranks
 share this machine's cores: run it with nothing else, and take the ratios.
@@ -38,17 +38,17 @@ from benchmarks.train.throughput import (
 )
 
 WAYS: dict[str, dict[str, Any]] = {
-    "one by one": {},
-    "turns": {"interleave": 4},
-    "deferred": {"interleave": 4, "defer": 4},
-    "ahead": {"interleave": 4, "ahead": True},
-    "late trunk": {"interleave": 4, "ahead": True, "defer": 4, "strategy": "butterfly"},
+    "sequential": {},
+    "interleaved": {"interleave": 4},
+    "delayed-wgrad": {"interleave": 4, "defer": 4},
+    "fwd-bwd": {"interleave": 4, "ahead": True},
+    "blocking-reduce": {"interleave": 4, "ahead": True, "defer": 4, "strategy": "butterfly"},
     "all": {"interleave": 4, "ahead": True, "defer": 4, "strategy": "butterfly", "early": True},
-    "stay": {"stays": True},
+    "local": {"stays": True},
 }
 """Arguments of `build_fragmented` for each method."""
 DEEPSPEED = "DeepSpeed"
-USUAL = [DEEPSPEED, "one by one", "deferred", "all", "stay"]
+USUAL = [DEEPSPEED, "sequential", "delayed-wgrad", "all", "local"]
 NEARLY_FULL = (0.8, 0.9, 0.95, 1.0, 1.05)
 """Bin edges of the transfer-to-compute ratio. Steps are binned individually because machine speed drifts."""
 CASE = Case(
@@ -103,10 +103,10 @@ def alternate_steps(
                 "way": way,
                 "step_s": step_s,
                 "tokens_per_s": case.tokens / step_s,
-                "over_one_by_one": fleet.median_ratio(wall["one by one"], wall[way])
-                if "one by one" in wall
+                "over_one_by_one": fleet.median_ratio(wall["sequential"], wall[way])
+                if "sequential" in wall
                 else None,
-                "over_stay": fleet.median_ratio(wall["stay"], wall[way]) if "stay" in wall else None,
+                "over_stay": fleet.median_ratio(wall["local"], wall[way]) if "local" in wall else None,
                 "transfer_s": medians.get("transfer_s"),
                 "computing_s": medians["computing_s"],
                 "exposed": medians.get("exposed"),
@@ -172,8 +172,8 @@ COLUMNS = {
     "sequences": "{sequences}",
     "way": "{way}",
     "tokens/s": "{tokens_per_s:,.0f}",
-    "**times one by one**": "**{over_one_by_one:.2f}**",
-    "times stay": "{over_stay:.2f}",
+    "**vs sequential**": "**{over_one_by_one:.2f}**",
+    "vs local": "{over_stay:.2f}",
     "transfer / computing": "{transfer}",
     "waited": "{waited}",
 }
@@ -205,7 +205,7 @@ FULL_COLUMNS = {
     "steps": "{steps}",
     "waited, median": "{median:.1%}",
     "most": "{most:.1%}",
-    "steps that waited a tenth": "{misses}",
+    "steps with over 10 % wait": "{misses}",
 }
 
 
@@ -232,7 +232,7 @@ def main() -> None:
     parser = fleet.command_line(
         "slow_links",
         __doc__,
-        """  times ...        tokens per second over those of another way, step by step
+        """  vs ...           tokens per second relative to another method, step by step
   transfer / ...   what the busier rank sends in a step, at the link's rate, over the slower one's computing
   waited           part of a step in which the slower rank waited; the other one also waits for that""",
     )
@@ -248,7 +248,7 @@ def main() -> None:
         nargs="+",
         choices=[8, 16, 32, 64],
         default=[8],
-        help="sequences per rank and step, 8 per micro-batch; `ahead` uses at least two, DeepSpeed one (8)",
+        help="sequences per rank and step, 8 per micro-batch; `fwd-bwd` uses at least two, DeepSpeed one (8)",
     )
     parser.add_argument(
         "--ways",
