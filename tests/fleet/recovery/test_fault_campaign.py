@@ -28,7 +28,7 @@ def test_committed_steps_of_a_lost_cluster() -> None:
         ],
         ("bob", "metrics"): [{"step": step} for step in (*range(1, 9), *range(13, 18))],
         ("ada", "events"): [
-            {"kind": "joined", "step": 12, "message": "cluster bob is here from step 13 on"},
+            {"kind": "joined", "step": 12, "message": "cluster bob joined at step 13"},
             {"kind": "sync_failed", "step": 15},
         ],
     }

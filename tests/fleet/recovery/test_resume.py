@@ -327,7 +327,10 @@ def test_nan_gradients_are_skipped_and_then_stop_the_run(fleets: Fleets, tmp_pat
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="poisoned", steps=9, max_skipped_steps=3)
     poisoned = (1, 4, 5, 6)
-    error_text = "FleetError: 3 steps in a row were skipped (train.max_skipped_steps), last: non-finite loss or gradient"
+    error_text = (
+        "FleetError: 3 steps in a row were skipped (train.max_skipped_steps), "
+        "last: non-finite loss or gradient"
+    )
     assert fleet.run(train_poisoned, recipe, poisoned) == [[error_text, error_text], [error_text]]
     losses = losses_of(tmp_path, recipe)
     assert {step for _, step in losses} == set(range(1, 8))
