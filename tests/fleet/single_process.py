@@ -90,11 +90,13 @@ class PlainMuon:
     """Muon for the projections inside the layers, matrix by matrix, and AdamW for the rest of a whole model."""
 
     def __init__(self, named: Parameters, *, weight_decay: float, **options: Any) -> None:
-        self._turned = {
+        self._muon_parameters = {
             name: parameter for name, parameter in named.items() if re.search(r"_proj(\.weight)?$", name)
         }
-        self._momentum = {name: torch.zeros_like(parameter) for name, parameter in self._turned.items()}
-        rest = {name: parameter for name, parameter in named.items() if name not in self._turned}
+        self._momentum = {
+            name: torch.zeros_like(parameter) for name, parameter in self._muon_parameters.items()
+        }
+        rest = {name: parameter for name, parameter in named.items() if name not in self._muon_parameters}
         self._adamw = adamw(rest, weight_decay=weight_decay, **options)
         self._weight_decay = weight_decay
         self.param_groups = self._adamw.param_groups
@@ -102,7 +104,7 @@ class PlainMuon:
     @torch.no_grad()
     def step(self) -> None:
         rate = self.param_groups[0]["lr"]
-        for name, parameter in self._turned.items():
+        for name, parameter in self._muon_parameters.items():
             momentum = self._momentum[name]
             momentum.mul_(0.95).add_(parameter.grad)
             ahead = parameter.grad + 0.95 * momentum
@@ -112,7 +114,7 @@ class PlainMuon:
         self._adamw.step()
 
     def zero_grad(self) -> None:
-        for parameter in self._turned.values():
+        for parameter in self._muon_parameters.values():
             parameter.grad = None
         self._adamw.zero_grad()
 

@@ -303,12 +303,12 @@ def train_on_links(rank: Rank, scenario: Scenario, links: dict[str, str], key: s
     rails = [rail for rail in (rank.fabric._rail, rank.fabric._side) if rail is not None]
     emulator = LinkEmulator(topology_of(scenario.sizes, **links), rank.place.cluster, key=key)
     for rail in rails:
-        rail._emulator = emulator
+        rail.emulator = emulator
     try:
         return train(rank, scenario)
     finally:
         for rail in rails:
-            rail._emulator = None
+            rail.emulator = None
         rank.fabric.run_on_all_ranks(emulator.close)
 
 

@@ -332,7 +332,8 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
         ),
     }
     messages = {
-        "alone": f"cluster bob did not join within {patient(8):g} s (fabric.join_timeout); 1 of 2 clusters are here",
+        "alone": f"cluster bob did not join within {patient(8):g} s (fabric.join_timeout); "
+        "1 of 2 clusters are here",
         "ada": "clusters ada and bob differ in recipe train.learning_rate: 0.01 against 0.5",
         "bob": "clusters bob and ada differ in recipe train.learning_rate: 0.5 against 0.01",
         "coordinator": f"the coordinator cannot listen on port {port}",

@@ -11,7 +11,7 @@ import torch
 
 from moe_fragment.fabric import OK
 from moe_fragment.observe import RunLog
-from moe_fragment.optim import distributed_muon as turning
+from moe_fragment.optim import distributed_muon
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.moves import Layout, check_moves
 from tests.fleet.parity.test_parity import check_agreement, check_same_as_one_process
@@ -99,7 +99,7 @@ def test_zero_stage_0(fleets: Fleets, zero: str) -> None:
 
 def train_in_rounds(rank: Rank, scenario: Scenario, elements: int) -> History:
     """Train while orthogonalizing at most `elements` values per rank at a time."""
-    with mock.patch.object(turning, "ROUND_ELEMENTS", elements):
+    with mock.patch.object(distributed_muon, "ROUND_ELEMENTS", elements):
         return train(rank, scenario)
 
 

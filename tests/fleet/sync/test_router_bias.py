@@ -36,7 +36,7 @@ def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any
     seen: dict[str, Any] = {"merges": []}
     with run_on(rank, recipe) as run:
         stepper = run.fleet._loop.executor
-        model, merge, move, verdict = (
+        model, merge, move, vote = (
             stepper.engine.module,
             stepper.balance.merge,
             stepper.balance.update,
@@ -50,14 +50,14 @@ def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any
         def merged(step: int) -> bool:
             before_LE = router_bias(model)
             outcome = FAILED if rank.place.cluster and len(seen["merges"]) < fails else OK
-            with mock.patch.object(rank.fabric, "vote", lambda _, values: verdict(outcome, values)):
+            with mock.patch.object(rank.fabric, "vote", lambda _, values: vote(outcome, values)):
                 went_well = merge(step)
             seen["merges"].append((step, before_LE, router_bias(model)))
             return went_well
 
         with (
             mock.patch.object(stepper.balance, "merge", merged),
-            mock.patch.object(stepper.balance, "move", moved),
+            mock.patch.object(stepper.balance, "update", moved),
         ):
             run.train()
     return seen

@@ -39,7 +39,7 @@ STREAMING: dict[str, Any] = {
     "outer": {"learning_rate": 0.4},
     "check_every": 1,
 }
-LIVES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
+RESUME_CASES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
     "streaming": (
         {"sync": {**STREAMING, "codec": "int4", "error_feedback": 0.9}},
         "zero3-bf16",
@@ -57,7 +57,7 @@ LIVES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
 
 def life_of(home: Path, name: str, **train_fields: Any) -> dict[str, Any]:
     """Return a recipe that saves every step."""
-    sections, zero, _ = LIVES[name]
+    sections, zero, _ = RESUME_CASES[name]
     return recipe_for(
         home,
         name="whole",
@@ -87,7 +87,7 @@ def test_unsynced_data_position_survives_a_restart(fleets: Fleets, tmp_path: Pat
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("name", LIVES)
+@pytest.mark.parametrize("name", RESUME_CASES)
 def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, name: str) -> None:
     """pytorch#75666 (error feedback is saved), pytorch#51427 (compression from the first step).
 
@@ -99,7 +99,7 @@ def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, name: str) -> N
     kinds = {key.split()[1] for key in state_of(tmp_path, recipe, STEPS - 1)}
     assert {"outer_weight", "error_feedback"} & kinds or name == "mixing"
     check_export(tmp_path, recipe, expected, name)
-    for step in LIVES[name][2]:
+    for step in RESUME_CASES[name][2]:
         attempt = cut(tmp_path, recipe, step, f"resumed-{step}")
         assert {began for ranks in fleets(2, 1).run(train, attempt) for began in ranks} == {step}
         assert_same_bits(state_of(tmp_path, attempt, STEPS), expected)

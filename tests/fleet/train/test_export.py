@@ -270,5 +270,5 @@ def alter(path: Path, key: str) -> None:
     tensors[key] = tensors[key] + 1
     save_file(tensors, file)
     manifest, _ = read_manifest(path)
-    manifest["files"][0] |= checkpoint._seal(file)
+    manifest["files"][0] |= checkpoint._fsync_and_hash(file)
     write_manifest(path, manifest)
