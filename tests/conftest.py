@@ -12,7 +12,7 @@ import pytest
 
 from moe_fragment.import_speedup import heavy_imports
 from tests.fleet.harness import Fleets
-from tests.patience import FACTOR, patient
+from tests.patience import FACTOR, scale_timeout
 from tests.pieces import PIECES, REFERENCE, find_piece, is_listed_slow
 from tests.warm import warm
 
@@ -61,7 +61,7 @@ def pytest_report_header() -> str:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     config.stash[_NODE_IDS] = [item.nodeid for item in items]
     _select_piece(config, items)
-    _share_out(items)
+    _group_for_workers(items)
     for item in items:
         if "fleets" in getattr(item, "fixturenames", ()) and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(_FLEET_TIMEOUT_S))
@@ -83,7 +83,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     limit_s = (
         marker.args[0] if marker else float(item.config.getini("timeout") if asked_s is None else asked_s)
     )
-    item.add_marker(pytest.mark.timeout(patient(limit_s)), append=False)  # the closest marker counts
+    item.add_marker(pytest.mark.timeout(scale_timeout(limit_s)), append=False)  # the closest marker counts
     return (yield)
 
 
@@ -132,7 +132,7 @@ def _select_piece(config: pytest.Config, items: list[pytest.Item]) -> None:
     items[:] = selected
 
 
-def _share_out(items: list[pytest.Item]) -> None:
+def _group_for_workers(items: list[pytest.Item]) -> None:
     """Group and order tests for two xdist workers (`-n 2 --dist loadgroup --no-loadscope-reorder`).
 
     Grouping starts each shared fixture only once. The fleet tests take longest and go first. The other groups

@@ -56,6 +56,6 @@ def damage(path: Path, how: str) -> None:
         path.write_bytes(change(path, data))
 
 
-def ran(home: Path) -> list[Path]:
+def unpickle_markers(home: Path) -> list[Path]:
     """Return the marker files under `home`, which show that a corrupt file was unpickled."""
     return list(home.rglob(_RAN))

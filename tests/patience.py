@@ -21,17 +21,17 @@ _USUAL_LOAD = 3.0
 _VARIABLE = "TEST_PATIENCE"
 
 
-def patient(timeout: float) -> float:
+def scale_timeout(timeout: float) -> float:
     """Scale a timeout, in any unit, by this machine's speed and current load."""
     return timeout * max(FACTOR, os.getloadavg()[0] / (_USUAL_LOAD * (os.cpu_count() or 1)))
 
 
 def limits(**timeouts_s: float) -> dict[str, str]:
     """Return scaled timeouts for a recipe's `fabric` section: `exchange=20` sets `exchange_timeout`."""
-    return {f"{name}_timeout": f"{patient(timeout_s):g} s" for name, timeout_s in timeouts_s.items()}
+    return {f"{name}_timeout": f"{scale_timeout(timeout_s):g} s" for name, timeout_s in timeouts_s.items()}
 
 
-def _measured() -> float:
+def _measure_slowdown() -> float:
     """Measure this machine's slowdown relative to the reference machine; at least 1."""
     began, used_s = time.monotonic(), _children_s()
     for process in [subprocess.Popen([sys.executable, "-ISc", _WORK]) for _ in range(2)]:
@@ -48,5 +48,5 @@ def _children_s() -> float:
 
 # Export the factor so that test workers and their subprocesses share it.
 if not os.environ.get(_VARIABLE):
-    os.environ[_VARIABLE] = f"{_measured():.1f}"
+    os.environ[_VARIABLE] = f"{_measure_slowdown():.1f}"
 FACTOR = float(os.environ[_VARIABLE])

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from moe_fragment import __version__, cli
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.viz.recorded import Recorded
 
 COMMAND = str(Path(sys.executable).with_name("moe-fragment"))
@@ -44,7 +44,9 @@ def main(
 
 
 def test_help_of_every_command_needs_nothing_heavy() -> None:
-    result = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=patient(60))
+    result = subprocess.run(
+        [sys.executable, "-c", HELP], capture_output=True, text=True, timeout=scale_timeout(60)
+    )
     assert result.returncode == 0, result.stderr
     names = "demo init doctor launch plan profile sweep report diagnose place export notebooks coordinator join collect"
     assert result.stdout == f"{names.split()} []\n"
@@ -142,5 +144,5 @@ def test_coordinator_prints_its_address_and_exits_on_sigterm(flag: str) -> None:
             assert text.startswith("coordinator for 2 clusters at localhost:")
     finally:
         process.terminate()
-        _, err = process.communicate(timeout=patient(20))
+        _, err = process.communicate(timeout=scale_timeout(20))
     assert (process.returncode, err) == (0, "")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import moe_fragment
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 HEAVY = ("torch", "transformers", "deepspeed", "torchft", "datasets", "pandas")
 
@@ -71,14 +71,14 @@ def outputs(codes: Sequence[str]) -> list[str]:
     """Run the programs concurrently and return their outputs."""
     actual = []
     for process in [start(code) for code in codes]:
-        out, err = process.communicate(timeout=patient(100))
+        out, err = process.communicate(timeout=scale_timeout(100))
         assert process.returncode == 0, err
         actual.append(out.strip())
     return actual
 
 
 def test_import_is_light() -> None:
-    assert outputs([PARENT + QUIET.format(heavy=HEAVY, limit_s=patient(1.0))]) == ["[] 1 0 True"]
+    assert outputs([PARENT + QUIET.format(heavy=HEAVY, limit_s=scale_timeout(1.0))]) == ["[] 1 0 True"]
 
 
 def test_reading_recipes_is_light() -> None:

@@ -19,7 +19,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 from moe_fragment.train.preflight.validate import accept
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.train.runs import ROOT, recipe_for
 
 
@@ -411,7 +411,7 @@ def test_bad_recipe_is_refused_within_seconds(tmp_path: Path) -> None:
         for message, words in cases.items()
     }
     for message, process in running.items():
-        out, err = process.communicate(timeout=patient(100))
+        out, err = process.communicate(timeout=scale_timeout(100))
         assert (process.returncode, out, err) == (2, "", f"moe-fragment: {message}\n")
 
 

@@ -180,7 +180,7 @@ def trained(row: Row, fleets: Fleets, home: Path) -> None:
     loaded = Recipe.load(path)
     if row.is_launched:
         launch = Command(home, "moe-fragment", "launch", path, "--quiet")
-        assert launch.ends(LAUNCH_S) == 0, launch.said
+        assert launch.wait(LAUNCH_S) == 0, launch.output
     else:
         accept(path)
         fleets(*loaded.fleet().sizes, stages=1 if loaded.chain else loaded.stages).run(train, recipe)

@@ -58,7 +58,7 @@ def groups() -> Iterator[dict[str, Path]]:
             group.rmdir()
 
 
-def give(group: Path, share: float) -> None:
+def set_cpu_quota(group: Path, share: float) -> None:
     """Limit a cgroup to the fraction `share` of one core."""
     (group / "cpu.cfs_quota_us").write_text(str(round(PERIOD_US * share)))
 
@@ -135,7 +135,7 @@ def tokens_per_s(run: Path) -> float:
     return float(counted["tokens"].sum() / (ends_s[last] - ends_s[last - MEASURED]))
 
 
-def separately(home: Path, groups: Mapping[str, Path]) -> dict[str, float]:
+def standalone_throughput(home: Path, groups: Mapping[str, Path]) -> dict[str, float]:
     """Return each cluster's standalone throughput in tokens per second."""
     with (
         training(recipe(home, "new", ["new"], {}, None), groups) as new,
@@ -161,9 +161,9 @@ def main(words: Sequence[str] | None = None) -> None:
     ]
     with tempfile.TemporaryDirectory(prefix="unequal-") as name, groups() as result:
         slow = result["old"]
-        give(slow, options.share)
+        set_cpu_quota(slow, options.share)
         home = Path(name)
-        baseline = separately(home, result)
+        baseline = standalone_throughput(home, result)
         for cluster in ("new", "old"):
             say(f"{cluster} alone: {baseline[cluster]:.0f} tokens/s")
             table.append(f"| {cluster} alone | | {baseline[cluster]:.0f} | | |")
@@ -177,12 +177,12 @@ def main(words: Sequence[str] | None = None) -> None:
                 rate, rested = tokens_per_s(run), ""
                 if shares:
                     changed = wait(run, 0)
-                    give(slow, 2 * options.share)
+                    set_cpu_quota(slow, 2 * options.share)
                     wait(run, SETTLED + MEASURED)
                     events = RunLog(run).events
                     last = events[(events["kind"] == "shares") & (events["step"] > changed)]["step"].max()
                     rested = f"{last - changed:.0f}"
-                    give(slow, options.share)
+                    set_cpu_quota(slow, options.share)
             table.append(f"| {label} | {shares or 'by ranks'} | {rate:.0f} | {rate / both:.2f} | {rested} |")
             say(table[-1])
     print("\n".join(table))

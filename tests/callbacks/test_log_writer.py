@@ -17,7 +17,7 @@ from moe_fragment.observe import RunLog
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.resume_checks import rate_changed
-from tests.damage import DAMAGES, damage, ran
+from tests.damage import DAMAGES, damage, unpickle_markers
 from tests.train.runs import load, recipe_for
 
 NAMES = ("ada", "bob")
@@ -71,4 +71,4 @@ def test_what_a_life_finds_in_its_directory(tmp_path: Path, how: str) -> None:
         assert notice.read() == STAY
         assert {file: (directory / file).read_text() for file in files} == files
         assert len(RunLog(directory).events) == 1 + (name == "schema.json")
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)

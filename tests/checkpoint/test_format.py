@@ -22,7 +22,7 @@ from moe_fragment.checkpoint.format import (
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, is_final_checkpoint, saved_steps
-from tests.damage import DAMAGES, damage, ran
+from tests.damage import DAMAGES, damage, unpickle_markers
 
 MUTATING_CALLS = ("mkdir", "rename", "replace", "unlink", "rmdir", "fsync")
 """The `os` functions that change the file system."""
@@ -155,7 +155,7 @@ def test_corrupt_file_is_named_and_never_executed(tmp_path: Path, file: str, how
         "huge numbers",
     )  # sizes are as they were
     assert absent_at(tmp_path, 2) == []
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)
 
 
 def test_no_altered_byte_of_a_manifest_goes_unnoticed(tmp_path: Path) -> None:
@@ -196,7 +196,7 @@ def test_newest_intact_backup_is_used(tmp_path: Path, how: str, caplog: pytest.L
     assert f"{checkpoint_path(copies, 4)}/rank-00000.safetensors: " in caplog.text
     damage(checkpoint_path(copies, 2) / "manifest.json", how)
     assert latest_backup(tmp_path, "ada") is None
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)
 
 
 def test_lost_clusters_run_directory_serves_as_a_backup(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 COMMAND = str(Path(sys.executable).with_name("moe-fragment"))
 
@@ -20,7 +20,7 @@ def doctor(*words: str) -> subprocess.CompletedProcess[str]:
         [COMMAND, "doctor", *words],
         capture_output=True,
         text=True,
-        timeout=patient(60),
+        timeout=scale_timeout(60),
         env=os.environ,
     )
 

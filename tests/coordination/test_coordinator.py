@@ -14,15 +14,15 @@ from moe_fragment.coordination.coordinator import listen
 from moe_fragment.coordination.membership_state import Gateway, MembershipState, RendezvousRequest, Request
 from moe_fragment.coordination.protocol import HEAD
 from tests.coordination.gateways import NAMES, at_once, member
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 
 def all_gather(gateway: Member, topic: str, value: Any, timeout_s: float = 10.0) -> Any:
-    return gateway.all_gather(topic, value, patient(timeout_s), lacks="sent no value", setting="x")
+    return gateway.all_gather(topic, value, scale_timeout(timeout_s), lacks="sent no value", setting="x")
 
 
 def rendezvous(gateway: Member, value: Any, timeout_s: float = 10.0, **options: Any) -> Quorum:
-    return gateway.rendezvous(value, patient(timeout_s), **{"least": 2, **options})
+    return gateway.rendezvous(value, scale_timeout(timeout_s), **{"least": 2, **options})
 
 
 def shut_down(coordinator: Coordinator, *members: Member) -> None:
@@ -68,7 +68,7 @@ def test_lost_cluster_is_reported_immediately(how: str, reason: str) -> None:
     assert str(error) == f"cluster bob is gone: {reason}"
     with pytest.raises(FleetError, match=f"^cluster bob is gone: {reason}$"):
         all_gather(ada, "x", 1)
-    assert time.monotonic() - began < patient(3.0)
+    assert time.monotonic() - began < scale_timeout(3.0)
     shut_down(coordinator, ada)
 
 
@@ -209,7 +209,7 @@ def test_fleet_starts_with_a_subset_after_the_timeout() -> None:
     def begin(client: Member) -> list[list[str]]:
         time.sleep(0.5)
         first = rendezvous(client, 1)
-        deadline = time.monotonic() + patient(10.0)
+        deadline = time.monotonic() + scale_timeout(10.0)
         while not client.has_pending_joiner and time.monotonic() < deadline:
             time.sleep(0.01)
         return [sorted(met.reports) for met in (first, rendezvous(client, 2, welcomes=True))]
@@ -226,7 +226,7 @@ def test_stop_reaches_current_and_later_members() -> None:
     assert not ada.stop_requested
     coordinator.stop()
     bob = member(coordinator, "bob")
-    deadline = time.monotonic() + patient(10.0)
+    deadline = time.monotonic() + scale_timeout(10.0)
     while not (ada.stop_requested and bob.stop_requested) and time.monotonic() < deadline:
         time.sleep(0.01)
     assert ada.stop_requested
@@ -253,10 +253,10 @@ def test_stop_cancels_a_pending_join() -> None:
 def test_status_query_reports_whether_the_fleet_is_training() -> None:
     coordinator = Coordinator(2)
     ada, bob = (member(coordinator, name) for name in ("ada", "bob"))
-    assert not is_fleet_training(coordinator.address, patient(10.0))
+    assert not is_fleet_training(coordinator.address, scale_timeout(10.0))
     at_once(lambda: rendezvous(ada, 1), lambda: rendezvous(bob, 1))
     bob.leave()
-    assert is_fleet_training(coordinator.address, patient(10.0))
+    assert is_fleet_training(coordinator.address, scale_timeout(10.0))
     shut_down(coordinator, ada)
     with pytest.raises(FleetError, match="no coordinator answers at"):
         is_fleet_training(coordinator.address, 0.1)
@@ -278,7 +278,7 @@ def test_rendezvous_fails_below_min_clusters() -> None:
 @pytest.mark.slow
 def test_heartbeats_follow_a_shorter_coordinator_timeout() -> None:
     """A manually started coordinator can have a different timeout than the recipe."""
-    coordinator = Coordinator(2, heartbeat_timeout_s=(heartbeat_s := patient(1.0)))
+    coordinator = Coordinator(2, heartbeat_timeout_s=(heartbeat_s := scale_timeout(1.0)))
     both = [member(coordinator, name, heartbeat_timeout_s=1e6) for name in NAMES[:2]]
     time.sleep(2 * heartbeat_s)
     assert (
@@ -295,7 +295,7 @@ def test_silent_gateway_is_evicted() -> None:
     ada = member(coordinator, "ada", heartbeat_timeout_s=0.5, gone=lambda *news: losses.append(news))
     bob = member(coordinator, "bob", heartbeat_timeout_s=1e6)
     bob._beat_s = 1e6  # suppress heartbeats
-    deadline = time.monotonic() + patient(10.0)
+    deadline = time.monotonic() + scale_timeout(10.0)
     while not losses and time.monotonic() < deadline:
         time.sleep(0.01)
     assert losses == [("bob", "rank 0 was silent for 500 ms")]

@@ -13,7 +13,7 @@ from moe_fragment.fabric.membership import join_fleet
 from moe_fragment.launch.processes import free_port
 from moe_fragment.schema import ConfigError
 from tests.coordination.gateways import at_once, member
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 
 def join_all(facts_of: dict[str, dict[str, Any]]) -> list[Any]:
@@ -22,7 +22,7 @@ def join_all(facts_of: dict[str, dict[str, Any]]) -> list[Any]:
     members = {name: member(coordinator, name) for name in facts_of}
 
     def join(name: str) -> None:
-        join_fleet(members[name], name, tuple(facts_of), facts_of[name], patient(10.0))  # type: ignore[arg-type]
+        join_fleet(members[name], name, tuple(facts_of), facts_of[name], scale_timeout(10.0))  # type: ignore[arg-type]
 
     errors = at_once(*(lambda name=name: join(name) for name in facts_of))  # type: ignore[misc]
     for client in members.values():
@@ -49,7 +49,7 @@ def test_a_missing_cluster_is_named_within_the_timeout() -> None:
     began = time.monotonic()
     with pytest.raises(FleetError, match="cluster bob and cyd did not join within 0.5 s.*1 of 3 clusters"):
         join_fleet(ada, "ada", ("ada", "bob", "cyd"), {}, 0.5)  # type: ignore[arg-type]
-    assert time.monotonic() - began < patient(5.0)
+    assert time.monotonic() - began < scale_timeout(5.0)
     ada.leave()
     coordinator.close()
 
@@ -79,7 +79,7 @@ def test_missing_coordinator_is_reported_within_the_timeout() -> None:
     began = time.monotonic()
     with pytest.raises(FleetError, match=f"no coordinator answers at localhost:{port} within 1 s"):
         member(f"localhost:{port}", "ada", patience_s=1.0)
-    assert time.monotonic() - began < patient(10.0)
+    assert time.monotonic() - began < scale_timeout(10.0)
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from moe_fragment.coordination.object_store import stream as streams
 from moe_fragment.coordination.secret import SECRET, AuthenticationError, read_exactly
 from moe_fragment.schema import ConfigError
 from tests.coordination.gateways import at_once
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.s3 import BUCKET, S3, s3
 
 
@@ -168,7 +168,7 @@ def test_bytes_arrive_in_order_and_nothing_stays(address: str, monkeypatch: pyte
         theirs.sendall(data)
     theirs.close()
     for endpoint in (initiator, acceptor):
-        endpoint.close(patient(10.0))
+        endpoint.close(scale_timeout(10.0))
     store = open_store(address)
     assert [store.names(f"to/{endpoint.address}") for endpoint in (initiator, acceptor)] == [[], []]
 
@@ -199,7 +199,7 @@ def test_streams_survive_a_store_outage(
     assert "failed and will be retried" in caplog.text
     theirs.close()
     for endpoint in (initiator, acceptor):
-        endpoint.close(patient(10.0))
+        endpoint.close(scale_timeout(10.0))
 
 
 def gateway(address: str, name: str, heartbeat_s: float, **options: Any) -> tuple[LeaderElection, Member]:
@@ -207,7 +207,7 @@ def gateway(address: str, name: str, heartbeat_s: float, **options: Any) -> tupl
     election = LeaderElection(address, clusters=2, heartbeat_timeout_s=heartbeat_s)
     arguments: dict[str, Any] = {
         "gone": lambda *_: None,
-        "patience_s": patient(60.0),
+        "patience_s": scale_timeout(60.0),
         "life": name,
         **options,
     }
@@ -227,14 +227,14 @@ def gateway(address: str, name: str, heartbeat_s: float, **options: Any) -> tupl
 
 def test_new_leader_is_elected_when_the_leader_loses_the_store(tmp_path: Path) -> None:
     """The new leader recovers the membership state and learns that the old leader is lost."""
-    address, heartbeat_s = str(tmp_path / "fleet"), patient(1.0)
+    address, heartbeat_s = str(tmp_path / "fleet"), scale_timeout(1.0)
     absent = threading.Event()
     assert not is_fleet_training_in_store(address, heartbeat_s)
     ada_election, ada = gateway(address, "ada", heartbeat_s)
     bob_election, bob = gateway(address, "bob", heartbeat_s, absent=lambda *_: absent.set())
     assert (ada_election._hosted is not None, bob_election._hosted is not None) == (True, False)
     first = at_once(
-        *(lambda client=client: client.rendezvous({}, patient(30.0), least=2) for client in (ada, bob))
+        *(lambda client=client: client.rendezvous({}, scale_timeout(30.0), least=2) for client in (ada, bob))
     )
     assert [sorted(quorum.reports) for quorum in first] == [["ada", "bob"]] * 2
     assert is_fleet_training_in_store(address, heartbeat_s)
@@ -244,8 +244,8 @@ def test_new_leader_is_elected_when_the_leader_loses_the_store(tmp_path: Path) -
             raise ConnectionError("the store is unreachable")
 
     ada_election._client._store = Unreachable()  # type: ignore[assignment]
-    assert absent.wait(patient(30.0))
-    second = bob.rendezvous({}, patient(30.0))
+    assert absent.wait(scale_timeout(30.0))
+    second = bob.rendezvous({}, scale_timeout(30.0))
     assert (second.number, [*second.reports], [*second.gone]) == (2, ["bob"], ["ada"])
     assert bob_election._hosted is not None
     ada_election._client.close()
@@ -256,13 +256,13 @@ def test_new_leader_is_elected_when_the_leader_loses_the_store(tmp_path: Path) -
 
 def test_leader_that_exits_cleanly_is_replaced_immediately(tmp_path: Path) -> None:
     address = str(tmp_path / "fleet")
-    ada_election, ada = gateway(address, "ada", patient(30.0))
-    bob_election, bob = gateway(address, "bob", patient(30.0))
+    ada_election, ada = gateway(address, "ada", scale_timeout(30.0))
+    bob_election, bob = gateway(address, "bob", scale_timeout(30.0))
     began_s = time.monotonic()
     ada.leave()
     ada_election.close()
-    assert bob.all_gather("topic", 1, patient(20.0), among=["bob"], lacks="", setting="") == {"bob": 1}
-    assert time.monotonic() - began_s < patient(15.0)
+    assert bob.all_gather("topic", 1, scale_timeout(20.0), among=["bob"], lacks="", setting="") == {"bob": 1}
+    assert time.monotonic() - began_s < scale_timeout(15.0)
     assert bob_election._hosted is not None
     bob.leave()
     bob_election.close()

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from moe_fragment.data.mixture import ClusterData, DataConfig, mixture_schedule
 from moe_fragment.schema import explain
-from tests.damage import DAMAGES, damage, ran
+from tests.damage import DAMAGES, damage, unpickle_markers
 
 CLUSTERS = ("berlin", "oslo", "pune")
 LENGTH = 15
@@ -255,4 +255,4 @@ def test_damaged_caches_are_rebuilt(corpus: Path, tmp_path: Path, how: str) -> N
             path.rmdir()
         rebuilt = ClusterData(config, ["only"], 0)
         assert (rows(rebuilt.sequences(0, 20)), rebuilt.fingerprint) == (expected, fingerprint)
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)

@@ -16,7 +16,7 @@ from moe_fragment.diagnosis.render import print_diagnosis
 from moe_fragment.observe import RunLogError, RunWriter
 from tests.damage import DAMAGES, damage
 from tests.diagnosis.synthetic_logs import NAMES, Change, during, event, write_log
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 ROOT = Path(__file__).parents[2]
 SPIKE, SLOW = during(44, 46, loss=2.0), during(41, 60, step_s=2.0)
@@ -219,6 +219,6 @@ def test_logs_of_earlier_versions(tmp_path: Path) -> None:
 def test_the_command_needs_no_torch(tmp_path: Path) -> None:
     code = "import sys; sys.modules['torch'] = None; from moe_fragment.cli import main; main()"
     command = [sys.executable, "-c", code, "diagnose", str(write_log(tmp_path, SPIKE, FLIP)), "--json"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=patient(60))
+    result = subprocess.run(command, capture_output=True, text=True, timeout=scale_timeout(60))
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["findings"][0]["anomalies"][0]["kind"] == "loss"

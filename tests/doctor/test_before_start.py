@@ -17,7 +17,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Host
 from tests.doctor.bed import Bed
 from tests.launch.test_processes import keep_handlers
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.train.runs import load
 
 QUICK = """
@@ -45,7 +45,7 @@ def test_quick_checks_avoid_heavy_imports(bed: Bed) -> None:
     )
     output, heavy, took_s = result.stdout.rsplit(maxsplit=2)
     assert (output, heavy) == ("[]", "[]"), result.stderr
-    assert float(took_s) < patient(0.2)
+    assert float(took_s) < scale_timeout(0.2)
 
 
 def test_launch_fails_before_starting_any_process(bed: Bed) -> None:

@@ -13,7 +13,7 @@ from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.link_comparison import measure
 from moe_fragment.launch.processes import free_port
 from tests.doctor.bed import Bed
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.train.runs import load
 
 ENDS = ("ada", "bob")
@@ -32,7 +32,7 @@ def measure_both_ends(bed: Bed, **stated: Any) -> list[Any]:
     listening, calling = (CheckContext(load(bed.recipe), clusters=[name]) for name in ENDS)
     address = f"127.0.0.1:{free_port()}"
     with ThreadPoolExecutor(2) as threads:
-        first = threads.submit(measure, listening, at=address, to=None, wait_s=patient(20.0))
+        first = threads.submit(measure, listening, at=address, to=None, wait_s=scale_timeout(20.0))
         second = threads.submit(measure, calling, at=None, to=address, wait_s=0.0)
         return [first.result(), second.result()]
 
@@ -43,7 +43,7 @@ def test_both_ends_report_the_measurement(bed: Bed) -> None:
     assert (ada.cluster, bob.cluster) == ("bob", "ada")
     assert ada.there_bytes_per_s == bob.back_bytes_per_s > 1e6
     assert bob.there_bytes_per_s == ada.back_bytes_per_s > 1e6
-    assert 0 < ada.rtt_s == bob.rtt_s < patient(0.02)
+    assert 0 < ada.rtt_s == bob.rtt_s < scale_timeout(0.02)
 
 
 def test_a_link_slower_than_stated_is_found(bed: Bed) -> None:

@@ -18,7 +18,7 @@ from moe_fragment.doctor import context as context
 from moe_fragment.doctor.checks import files, limits
 from moe_fragment.run_directory import RunLock, checkpoint_path, write_manifest
 from tests.doctor.bed import Bed
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.train.runs import DEEPSPEED, ROOT, load
 
 Plant = Callable[[Bed], None]
@@ -254,7 +254,9 @@ def port_of_the_coordinator_taken(bed: Bed) -> None:
 
 @planted("error", "port .* is taken by .*, which is not a coordinator", "another --port")
 def silence_at_the_coordinators_port(bed: Bed) -> None:
-    bed.options["coordinator"] = bed.serve(lambda caller: caller.recv(1024) and time.sleep(patient(20.0)))
+    bed.options["coordinator"] = bed.serve(
+        lambda caller: caller.recv(1024) and time.sleep(scale_timeout(20.0))
+    )
 
 
 @planted("warning", r"this host's clock is 1 min 30 s behind|this host's clock is .* behind the coord", "NTP")

@@ -34,7 +34,7 @@ from moe_fragment.sync import rail_vector as vector
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun
 from tests.experts.test_cross_cluster import fragments
 from tests.fabric.pair import together
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 KIND = "fakedevice"
 MODES = (
@@ -211,7 +211,7 @@ def main() -> None:
     together(clusters, lambda fabric: fabric.begin_step(0))
     reading, writing = os.pipe()
     own = 0 if os.fork() else 1
-    faulthandler.dump_traceback_later(patient(30.0), exit=True)
+    faulthandler.dump_traceback_later(scale_timeout(30.0), exit=True)
     fabric, model = clusters[own], models[own]
     patches = [
         mock.patch.object(staging, "_QUEUING", (KIND,)),

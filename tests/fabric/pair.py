@@ -20,7 +20,7 @@ from moe_fragment.fabric.link import Link
 from moe_fragment.fabric.rails import Rail
 from moe_fragment.fabric.wire import Frame
 from moe_fragment.topology import Topology
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 NAMES = ("ada", "bob", "cyd", "dan", "eve", "fay", "gus", "hal")
 LARGE = 1 << 20
@@ -67,7 +67,7 @@ class Network:
             values = self._values.setdefault(topic, {})
             values[name] = value
             self._settle()
-            if not self._changed.wait_for(lambda: id(values) in self._results, patient(timeout_s)):
+            if not self._changed.wait_for(lambda: id(values) in self._results, scale_timeout(timeout_s)):
                 raise FleetError("the rendezvous timed out")
             if (result := self._results[id(values)]) is None:
                 raise FleetError("another cluster was lost or requested a rendezvous")
@@ -205,8 +205,8 @@ def _fabric(
         Rail(
             names=names,
             meter=meter,
-            timeout_s=patient(timeout_s),
-            patience_s=patient(patience_s),
+            timeout_s=scale_timeout(timeout_s),
+            patience_s=scale_timeout(patience_s),
             emulator=emulator,
         )
         for _ in range(2)
@@ -230,7 +230,7 @@ def together(fabrics_C: list[Fabric], act: Callable[[Fabric], Any]) -> list[Any]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(patient(60.0))
+        thread.join(scale_timeout(60.0))
     if errors:
         raise errors[0]
     if any(thread.is_alive() for thread in threads):

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly, mixing_round
 from tests.fabric.pair import LARGE, fabrics, together
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 
 def sent(fabric: Fabric) -> int:
@@ -116,7 +116,7 @@ def test_step_failure_aborts_an_overlapped_collective() -> None:
     def run(fabric: Fabric) -> Any:
         fabric.begin_step(0)
         if fabric.cluster:
-            return done.wait(patient(10.0))
+            return done.wait(scale_timeout(10.0))
         assert fabric._side is not None
         fabric._side._patience_s = 1e3
         overlapped = fabric.overlapped_collective(all_reduce, torch.ones(10), "trunk", fabric.all_clusters)

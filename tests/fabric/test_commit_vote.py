@@ -13,7 +13,7 @@ from moe_fragment.fabric import FAILED, OK, Fabric
 from moe_fragment.fabric.collectives import all_reduce
 from moe_fragment.sync import Rounds
 from tests.fabric.pair import fabrics, together
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.sync.copies import AVERAGE, SIZES, Copy, synced
 
 NEVER_S = 3600.0
@@ -38,7 +38,7 @@ def interrupt_vote(
         if kind != "verdict" or seen != number:
             return exchange(kind, *arguments, **options)
         received = exchange(kind, *arguments, to=recipients if fabric.cluster == BOB else None)
-        barrier.wait(patient(30.0))
+        barrier.wait(scale_timeout(30.0))
         if fabric.cluster == BOB:
             if dies:
                 raise DeadError

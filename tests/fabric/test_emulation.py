@@ -14,9 +14,9 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.emulation import LinkEmulator, lossy_rate
 from moe_fragment.topology import Topology
 from tests.fabric.pair import fabrics, together
-from tests.patience import patient
+from tests.patience import scale_timeout
 
-SLACK_S = patient(0.02)
+SLACK_S = scale_timeout(0.02)
 """The timing tolerance, which covers call overhead on a busy machine."""
 Emulators = Callable[..., LinkEmulator]
 

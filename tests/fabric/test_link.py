@@ -13,7 +13,7 @@ from moe_fragment.fabric.link import Link, LinkError, move
 from moe_fragment.fabric.wire import Frame
 from moe_fragment.planning.cost_model.tcp_streams import MAX_STREAMS, streams_between
 from moe_fragment.topology import Topology
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 PART = 1 << 18
 
@@ -33,7 +33,7 @@ def exchange(link: Link, bodies: list[torch.Tensor]) -> list[torch.Tensor]:
     received = []
     for number, body in enumerate(bodies):
         link.put(Frame(0, number, 0, body.numel()), body)
-        (moved,) = move([link], [link], patient(20.0)).values()
+        (moved,) = move([link], [link], scale_timeout(20.0)).values()
         assert moved[0].sequence == number
         received.append(moved[1])
     return received
@@ -49,12 +49,12 @@ def test_messages_of_any_size_arrive_whole(streams: int) -> None:
     thread = threading.Thread(target=lambda: received.update(bob=exchange(bob, others)))
     thread.start()
     received["ada"] = exchange(ada, bodies)
-    thread.join(patient(20.0))
+    thread.join(scale_timeout(20.0))
     assert all(map(torch.equal, received["ada"], others))
     assert all(map(torch.equal, received["bob"], bodies))
     ada.close("shutting down")
     with pytest.raises(LinkError, match="shutting down"):
-        move([], [bob], patient(5.0))
+        move([], [bob], scale_timeout(5.0))
     bob.close()
 
 
@@ -65,7 +65,7 @@ def test_one_connection_of_several_breaks() -> None:
     pairs[2][1].close()
     assert not ada.is_open
     with pytest.raises(LinkError, match="cluster bob closed the link"):
-        move([ada], [], patient(5.0))
+        move([ada], [], scale_timeout(5.0))
     for link in (ada, bob):
         link.close()
 

@@ -16,7 +16,7 @@ from moe_fragment.fabric.link import LinkError, move
 from moe_fragment.fabric.membership import MAIN, SIDE, Membership, listener_address
 from moe_fragment.fabric.wire import Frame
 from tests.coordination.gateways import at_once
-from tests.patience import limits, patient
+from tests.patience import limits, scale_timeout
 
 
 @pytest.mark.parametrize(
@@ -73,18 +73,18 @@ def test_object_store_links_need_no_listening_socket(tmp_path: Path) -> None:
             copies=False,
             on_lost=lambda *_: None,
         )
-        by_kind = membership.connect(membership.client.rendezvous({}, patient(20.0), least=len(names)))
+        by_kind = membership.connect(membership.client.rendezvous({}, scale_timeout(20.0), least=len(names)))
         assert listening() == before
         received: list[torch.Tensor] = []
         for kind in (MAIN, SIDE):
             links = by_kind[kind]
             for link in links.values():
                 link.put(Frame(0, 0, 0, body.numel()), body)
-            moved = move(links.values(), links.values(), patient(20.0), lambda *_: None)
+            moved = move(links.values(), links.values(), scale_timeout(20.0), lambda *_: None)
             received += [data for _, data in moved.values()]
             if index < 2:
                 with pytest.raises(LinkError, match="shutting down"):
-                    move([], [links[2]], patient(20.0), lambda *_: None)
+                    move([], [links[2]], scale_timeout(20.0), lambda *_: None)
                 while links[2].is_open:  # wait for end-of-file
                     time.sleep(0.01)
             for link in links.values():

@@ -20,7 +20,7 @@ from moe_fragment.fabric.nccl import MIN_NCCL_BYTES, Nccl, NcclLink
 from moe_fragment.fabric.wire import Frame
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 Join = Callable[[Any, Any], list[NcclLink]]
 SIZES = (0, 5, MIN_NCCL_BYTES, 7, 9 * MIN_NCCL_BYTES + 1, MIN_NCCL_BYTES - 1)
@@ -38,7 +38,7 @@ class Gloo:
         """Create a two-rank gloo communicator on the loopback interface."""
         options = dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-        options._timeout = timedelta(seconds=patient(20))
+        options._timeout = timedelta(seconds=scale_timeout(20))
         return dist.ProcessGroupGloo(store, rank, 2, options)
 
 
@@ -71,7 +71,8 @@ def join() -> Iterator[Join]:
         with ThreadPoolExecutor(2) as both:
             list(
                 both.map(
-                    lambda at: ends[at].negotiate(backends[at], first=not at, timeout_s=patient(20)), (0, 1)
+                    lambda at: ends[at].negotiate(backends[at], first=not at, timeout_s=scale_timeout(20)),
+                    (0, 1),
                 )
             )
         return ends
@@ -97,13 +98,13 @@ def body_of(end: int, size: int) -> torch.Tensor:
 def send(link: NcclLink, body: torch.Tensor) -> None:
     """Send `body` and then overwrite it, as callers are allowed to."""
     link.put(Frame(0, 0, 0, len(body)), body)
-    move([link], [], patient(20), lambda *_: None, may_read=False)
+    move([link], [], scale_timeout(20), lambda *_: None, may_read=False)
     body.zero_()
 
 
 def receive(link: NcclLink, timeout_s: float = 20) -> torch.Tensor:
     """Receive the next message body."""
-    return move([], [link], patient(timeout_s), lambda *_: None)[link][1]
+    return move([], [link], scale_timeout(timeout_s), lambda *_: None)[link][1]
 
 
 def check_both_ways(ends: list[NcclLink]) -> None:
@@ -156,7 +157,7 @@ def test_link_failure_aborts_a_pending_receive(join: Join, reason: str) -> None:
     with pytest.raises(LinkError, match=reason):
         receive(bob)
     bob.close()
-    assert stuck.aborted.wait(patient(5))
+    assert stuck.aborted.wait(scale_timeout(5))
 
 
 def test_fleet_with_mixed_nccl_support(monkeypatch: pytest.MonkeyPatch, carried: list[int]) -> None:

@@ -15,7 +15,7 @@ from moe_fragment.models.fragment import fragment
 from moe_fragment.placement import place_experts
 from tests.fleet.harness import topology_of
 from tests.fleet.models import EXPERTS, LAYERS, VOCABULARY, build
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:The 'warn' method is deprecated"
@@ -55,7 +55,7 @@ def test_error_in_one_cluster_aborts_all_clusters() -> None:
     started = time.monotonic()
     with pytest.raises(RuntimeError, match="bob failed"):
         in_threads(topology_of((1, 1)), act)
-    assert time.monotonic() - started < patient(30.0)  # exchanges wait for 60 s
+    assert time.monotonic() - started < scale_timeout(30.0)  # exchanges wait for 60 s
     assert not dist.is_initialized()
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from moe_fragment.launch.parent_watch import is_alive
 from moe_fragment.launch.processes import termination_signals_blocked
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 RANK = """
 import time
@@ -43,9 +43,9 @@ def test_job_wide_sigterm_is_left_to_join() -> None:
         assert launcher.poll() is None
         assert all(map(is_alive, ranks))
         first.kill()
-        psutil.wait_procs([first], patient(10.0))
+        psutil.wait_procs([first], scale_timeout(10.0))
         second.terminate()  # as a launcher does when a rank has died
-        assert launcher.wait(patient(10.0)) == 0
+        assert launcher.wait(scale_timeout(10.0)) == 0
     finally:
         for process in (launcher, *filter(is_alive, ranks)):
             process.kill()
@@ -55,6 +55,8 @@ def test_job_wide_sigterm_is_left_to_join() -> None:
 def test_hung_rank_exits_after_eviction() -> None:
     """Background threads keep a hung rank looking alive, although the fleet has continued without it."""
     code = RANK.replace("time.sleep", "watch.exit_if_evicted(lambda: True, 0.1); time.sleep")
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=patient(60.0))
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=scale_timeout(60.0)
+    )
     assert done.returncode == 1
     assert "is unresponsive and was evicted from the fleet; exiting" in done.stderr

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 import psutil
 
 from moe_fragment.runtime.process_group import free_port
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.train.runs import ROOT
 from tests.warm import warm
 
@@ -52,12 +52,12 @@ class Command:
             )
         Command.running.append(self)
 
-    def ends(self, within_s: float = RUN_S) -> int:
+    def wait(self, within_s: float = RUN_S) -> int:
         """Wait for the command to exit and return its exit code."""
-        return self.process.wait(patient(within_s))
+        return self.process.wait(scale_timeout(within_s))
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         """The standard output so far, followed by the standard error."""
         return self.out.read_text(errors="replace") + self.err.read_text(errors="replace")
 
@@ -68,13 +68,13 @@ class Command:
 
 
 @contextlib.contextmanager
-def nobody_outlives(home: Path) -> Iterator[None]:
+def no_leaked_processes(home: Path) -> Iterator[None]:
     """Fail if a process still runs in `home` shortly after the block, and kill any that do."""
     try:
         yield
-        until(lambda: not belonging_to(home), 5.0, lambda: f"still there: {belonging_to(home)}")
+        until(lambda: not processes_in(home), 5.0, lambda: f"still there: {processes_in(home)}")
     finally:
-        for process in belonging_to(home):
+        for process in processes_in(home):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         for command in Command.running:
@@ -82,7 +82,7 @@ def nobody_outlives(home: Path) -> Iterator[None]:
                 command.process.wait()
 
 
-def belonging_to(home: Path) -> list[psutil.Process]:
+def processes_in(home: Path) -> list[psutil.Process]:
     """Return the processes whose working directory is `home`. `info` caches their name and command line."""
     result = []
     psutil.process_iter.cache_clear()  # process IDs are reused
@@ -95,7 +95,7 @@ def belonging_to(home: Path) -> list[psutil.Process]:
 
 def until(ready: Callable[[], Any], within_s: float, describe: Callable[[], str]) -> Any:
     """Poll until `ready()` returns a true value, and return that value."""
-    deadline = time.monotonic() + patient(within_s)
+    deadline = time.monotonic() + scale_timeout(within_s)
     while not (result := ready()):
         assert time.monotonic() < deadline, describe()
         time.sleep(0.1)
@@ -104,12 +104,12 @@ def until(ready: Callable[[], Any], within_s: float, describe: Callable[[], str]
 
 def address_of(coordinator: Command) -> str:
     """Wait for a coordinator to listen and return its address."""
-    until(lambda: coordinator.out.read_text().endswith("}\n"), 60.0, lambda: coordinator.said)
+    until(lambda: coordinator.out.read_text().endswith("}\n"), 60.0, lambda: coordinator.output)
     address: str = coordinator.json["address"]
     return address
 
 
-def one_cluster(home: Path, recipe: Path, name: str, ranks: int, address: str, *more: object) -> Command:
+def start_cluster(home: Path, recipe: Path, name: str, ranks: int, address: str, *more: object) -> Command:
     """Start one cluster under its own DeepSpeed launcher."""
     return Command(
         home,
@@ -119,7 +119,7 @@ def one_cluster(home: Path, recipe: Path, name: str, ranks: int, address: str, *
     )
 
 
-def one_rank(home: Path, recipe: Path, name: str, address: str, *more: object) -> Command:
+def start_single_rank(home: Path, recipe: Path, name: str, address: str, *more: object) -> Command:
     """Start a single-rank cluster with torchrun's environment, avoiding the import time of a launcher."""
     master = {"MASTER_ADDR": "localhost", "MASTER_PORT": str(free_port())}
     words = (
@@ -136,7 +136,7 @@ def one_rank(home: Path, recipe: Path, name: str, address: str, *more: object) -
     return Command(home, "python", *words, RANK="0", WORLD_SIZE="1", LOCAL_SIZE="1", LOCAL_RANK="0", **master)
 
 
-def rank_of(home: Path, name: str) -> int:
+def rank_pid(home: Path, name: str) -> int:
     """Return the PID of the rank named like `ada0`, or like `0` if one launcher runs all clusters."""
-    (result,) = [process.pid for process in belonging_to(home) if process.info["name"] == name]
+    (result,) = [process.pid for process in processes_in(home) if process.info["name"] == name]
     return result

@@ -6,11 +6,13 @@ from typing import Any
 
 import torch
 
-from tests.fleet.single_process import OPTIMIZERS, staying
+from tests.fleet.single_process import OPTIMIZERS, local_routing
 from tests.fleet.training import ADAM, LAYOUTS, History, Pieces, Scenario
 
 
-def train_apart(scenario: Scenario, dtype: torch.dtype = torch.float32) -> tuple[History, list[Pieces]]:
+def train_diloco_reference(
+    scenario: Scenario, dtype: torch.dtype = torch.float32
+) -> tuple[History, list[Pieces]]:
     """Train without streaming or overlap, and return the history and each cluster's final weights.
 
     With `exchange: tokens` the models share their experts. With `local` each has a replica of all experts,
@@ -52,7 +54,7 @@ def train_apart(scenario: Scenario, dtype: torch.dtype = torch.float32) -> tuple
             for batch in scenario.batches(step, place):
                 if batch.filler:
                     continue
-                with staying(models[place.cluster], held and held[place.cluster]):
+                with local_routing(models[place.cluster], held and held[place.cluster]):
                     result = micro_batch_losses(models[place.cluster], batch)
                     result.total.backward()
                 losses[place.cluster] += float(result.cross_entropy.double())

@@ -24,7 +24,7 @@ class Drop:
 
 
 @dataclass(frozen=True)
-class Unheard:
+class LostVote:
     """Lets one cluster receive its peers' commit votes, then disconnects it without sending its own."""
 
     cluster: int = 0
@@ -39,17 +39,17 @@ class Poison:
 
 
 @dataclass(frozen=True)
-class Silence:
+class MaskedLabels:
     """Masks every label in the fleet, so that no token contributes to the loss."""
 
 
-Event = Drop | Unheard | Poison | Silence
+Event = Drop | LostVote | Poison | MaskedLabels
 Script = tuple[tuple[int, Event | None], ...]
 """A sequence of (data step, fault to inject)."""
 
 
 @dataclass
-class Trail:
+class StepTrace:
     """The outcome, failure reason, loss and resulting state hash of every attempted step."""
 
     outcomes: list[int] = field(default_factory=list)
@@ -67,18 +67,18 @@ class Trail:
         return [(loss, state) for outcome, loss, state in rows if outcome == OK]
 
 
-def run_script(rank: Rank, scenario: Scenario, script: Script) -> Trail:
+def run_script(rank: Rank, scenario: Scenario, script: Script) -> StepTrace:
     """Run the script on this rank, retrying a failed step once without its fault."""
     from moe_fragment.fabric import FAILED
 
     stepper = start(rank, scenario)
-    trace = Trail()
+    trace = StepTrace()
     for step, event in script:
         for happens in (event, None):
             batches = scenario.batches(step, scenario.reader(rank.place))
-            if isinstance(happens, Silence):
+            if isinstance(happens, MaskedLabels):
                 batches = [replace(batch, labels=torch.full_like(batch.labels, -100)) for batch in batches]
-            with dropped(rank, happens, trace), _poisoned(rank, stepper.engine.module, happens):
+            with inject_disconnect(rank, happens, trace), _poisoned(rank, stepper.engine.module, happens):
                 report = stepper.step(rank.next_step(), batches, learning_rate=scenario.learning_rate)
             trace.outcomes.append(report.outcome)
             trace.reasons.append(report.reason)
@@ -105,14 +105,14 @@ def _state_digest(rank: Rank, stepper: Any) -> str:
 
 
 @contextmanager
-def dropped(rank: Rank, event: Event | None, trace: Trail) -> Iterator[None]:
+def inject_disconnect(rank: Rank, event: Event | None, trace: StepTrace) -> Iterator[None]:
     rail = rank.fabric._side if isinstance(event, Drop) and event.side else rank.fabric._rail
     if rail is None:
         yield
         return
     original = rail.post
     here = isinstance(event, Drop) and (event.cluster, event.rank) == (rank.place.cluster, rank.place.rank)
-    unheard = isinstance(event, Unheard) and event.cluster == rank.place.cluster
+    unheard = isinstance(event, LostVote) and event.cluster == rank.place.cluster
     trace.kinds.clear()
 
     def watched(kind: str, *arguments: Any, **options: Any) -> Any:

@@ -33,7 +33,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tests.patience import limits, patient
+from tests.patience import limits, scale_timeout
 
 if TYPE_CHECKING:
     from moe_fragment.fabric import Fabric
@@ -42,14 +42,14 @@ if TYPE_CHECKING:
 NAMES = ("ada", "bob", "cyd", "dan")
 START_TIMEOUT_S = 180.0
 CASE_TIMEOUT_S = 180.0
-GRACE_S = patient(8.0)
+GRACE_S = scale_timeout(8.0)
 """Time for the other ranks to finish after one has raised. They are usually blocked on the failed rank."""
 LOG_LINES = 60
 MAX_RANKS = 18
 """Limit on the total ranks of all running fleets."""
 
 _PR_SET_PDEATHSIG = 1
-_STILL_S = 86400.0
+_SUSPENDED_S = 86400.0
 """The coordinator's heartbeat timeout, which must cover the time that ranks are suspended between cases."""
 
 
@@ -123,7 +123,7 @@ class Fleet:
         self.places = [Place(sizes, c, r) for c, size in enumerate(sizes) for r in range(size)]
         self.alive = True
         self._logs = Path(tempfile.mkdtemp(prefix="fleet-"))
-        self._coordinator = Coordinator(len(sizes), heartbeat_timeout_s=_STILL_S)
+        self._coordinator = Coordinator(len(sizes), heartbeat_timeout_s=_SUSPENDED_S)
         self._processes: list[BaseProcess] = []
         self._pipes: list[Connection] = []
         context = multiprocessing.get_context("forkserver")
@@ -191,7 +191,7 @@ class Fleet:
         waiting = dict(enumerate(self._pipes))
         answers: dict[int, Any] = {}
         errors: dict[int, str] = {}
-        timeout_s = patient(timeout_s)
+        timeout_s = scale_timeout(timeout_s)
         deadline = time.monotonic() + timeout_s
         while waiting and (left_s := deadline - time.monotonic()) > 0:
             ready = multiprocessing.connection.wait(list(waiting.values()), left_s)
@@ -218,7 +218,7 @@ class Fleet:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGUSR1)
         if silent:
-            time.sleep(patient(1.0))  # for the stacks to be written
+            time.sleep(scale_timeout(1.0))  # for the stacks to be written
         lines = [f"{what} on a fleet of {' + '.join(map(str, self.sizes))} ranks:"]
         lines += [f"\n{self.places[index]} failed:\n{text}" for index, text in errors.items()]
         reason = "after another rank failed" if errors else f"within {timeout_s:g} s"
@@ -247,7 +247,7 @@ class Fleet:
                     os.killpg(process.pid, signal.SIGKILL)
                 process.kill()  # it may not lead a process group yet
         for process in self._processes:
-            process.join(patient(5.0))
+            process.join(scale_timeout(5.0))
         for pipe in self._pipes:
             pipe.close()
         self._coordinator.close()

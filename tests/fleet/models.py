@@ -15,7 +15,7 @@ EMBEDDING_SCALE, QUERY_KEY_SCALE, TIED_SCALE = 10.0, 0.3, 0.2
 the query and key norms causes an fp32 error of 1e-6 even in one process. A tied head gets smaller inputs to
 keep the loss in its usual range.
 """
-SIGNPOST = 8
+MARKED_TOKENS = 8
 """`steer` marks the token IDs below this value."""
 
 
@@ -111,12 +111,12 @@ def steer(model: Any, *, away_from: tuple[int, ...] = (), marked_to: int | None 
     Args:
         model: an unfragmented model from `build`.
         away_from: experts that no token chooses.
-        marked_to: expert that every token below `SIGNPOST` prefers to all others.
+        marked_to: expert that every token below `MARKED_TOKENS` prefers to all others.
     """
     embedding = model.get_input_embeddings().weight
     embedding[:, :2] = 0.0
     # Three times the other channels is enough to control routing and keeps attention well conditioned.
-    embedding[:, 0] = embedding[:SIGNPOST, 1] = 0.3 * EMBEDDING_SCALE
+    embedding[:, 0] = embedding[:MARKED_TOKENS, 1] = 0.3 * EMBEDDING_SCALE
     for name, parameter in model.named_parameters():
         if name.endswith("post_attention_layernorm.weight"):
             parameter[:2] = 1.0

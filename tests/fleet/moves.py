@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.fleet.harness import Fleets
-from tests.fleet.recovery.test_resume import assert_same_bits, cut, worst
-from tests.fleet.single_process import losses_alone
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until, max_relative_error
+from tests.fleet.single_process import single_process_losses
 from tests.train.runs import losses_of, recipe_for, state_of, train_to
 
 COMPARED, STEPS = 6, 8
@@ -34,7 +34,9 @@ class Layout:
         return 2 if self.zero.startswith("pipeline") else 1
 
 
-def check_moves(fleets: Fleets, home: Path, layouts: Sequence[Layout], **changes: Any) -> None:
+def check_resume_across_layouts(
+    fleets: Fleets, home: Path, layouts: Sequence[Layout], **changes: Any
+) -> None:
     """Train in the first layout, resume its step 1 in the second, that run's step 2 in the third, and so on.
 
     Every layout must reach the weights, moments, router biases and data position of the first. The last
@@ -62,20 +64,20 @@ def check_moves(fleets: Fleets, home: Path, layouts: Sequence[Layout], **changes
     first = recipe("0", layouts[0])
     train(first, layouts[0], COMPARED, 0)
     expected, losses = state_of(home, first, COMPARED), losses_of(home, first)
-    same = cut(home, first, 3, "same")
+    same = copy_run_until(home, first, 3, "same")
     train(same, layouts[0], COMPARED, 3)
     assert_same_bits(state_of(home, same, COMPARED), expected)
     assert losses_of(home, same) == losses
 
-    baseline = losses_alone(first)
+    baseline = single_process_losses(first)
     attempt = first
     for number, (_, layout) in enumerate(itertools.pairwise(layouts), 1):
-        cut(home, attempt, number, str(number))
+        copy_run_until(home, attempt, number, str(number))
         attempt = recipe(str(number), layout)
         train(attempt, layout, STEPS if layout is layouts[-1] else COMPARED, number)
         result = losses_of(home, attempt)
         loss_error = max(abs(loss - baseline[key]) for key, loss in result.items())
-        state_error = worst(state_of(home, attempt, COMPARED), expected)
+        state_error = max_relative_error(state_of(home, attempt, COMPARED), expected)
         print(f"MOVED to {layout} loss {loss_error:.1e} state {state_error:.1e}")
         assert loss_error <= TOLERANCE
         assert state_error <= TOLERANCE

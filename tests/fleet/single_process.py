@@ -18,7 +18,7 @@ from tests.train.runs import load
 
 
 @contextmanager
-def staying(model: Any, held: Sequence[int] | None) -> Iterator[None]:
+def local_routing(model: Any, held: Sequence[int] | None) -> Iterator[None]:
     """Restrict routing to the experts in `held` within the block. None allows all experts.
 
     FragmentMoe routers select among these experts. For transformers routers, other selections are dropped and
@@ -60,7 +60,7 @@ def gradients_of(model: Any, scenario: Scenario, step: int) -> tuple[float, int]
         for batch in scenario.batches(step, place):
             if batch.filler:  # filler batches only keep idle ranks in step
                 continue
-            with staying(model, held and held[place.cluster]):
+            with local_routing(model, held and held[place.cluster]):
                 losses = micro_batch_losses(model, batch)
                 losses.total.backward()
             total += float(losses.cross_entropy.double())
@@ -170,12 +170,12 @@ def _reference(scenario: Scenario) -> History:
     return history
 
 
-def losses_alone(recipe: dict[str, Any]) -> dict[tuple[str, int], float]:
+def single_process_losses(recipe: dict[str, Any]) -> dict[tuple[str, int], float]:
     """Return single-process reference losses by cluster and step, for a recipe with exact trunk sync."""
-    return run_alone(recipe)[0]
+    return run_single_process(recipe)[0]
 
 
-def run_alone(
+def run_single_process(
     recipe: dict[str, Any], prepare: Callable[[Any], None] = lambda _: None
 ) -> tuple[dict[tuple[str, int], float], Any, Pieces]:
     """Apply `prepare` to the model and train it. Return the losses, the model and step 1's clipped gradients."""

@@ -114,7 +114,7 @@ class Scenario:
     def batch(self, step: int, place: Place, micro: int) -> Batch:
         """Generate a rank's micro-batch deterministically from the arguments."""
         from moe_fragment.models.loss import IGNORED, Batch
-        from tests.fleet.models import SIGNPOST, VOCABULARY
+        from tests.fleet.models import MARKED_TOKENS, VOCABULARY
 
         generator = torch.Generator().manual_seed(
             1 + step * 1009 + place.cluster * 101 + place.rank * 11 + micro
@@ -123,7 +123,7 @@ class Scenario:
         length = 1 if self.share == "one" else self.length
         marked = self.steered == "crowded" and (place.cluster, place.rank) == (0, 0)
         tokens = torch.randint(
-            0, SIGNPOST if marked else VOCABULARY, (count, length + 1), generator=generator
+            0, MARKED_TOKENS if marked else VOCABULARY, (count, length + 1), generator=generator
         )
         batch = Batch.of(tokens, 0)
         if not self.padding or not count:

@@ -11,7 +11,7 @@ import pytest
 from moe_fragment.launch.hosts import hosts_of, launcher_command_factory
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster, Host
-from tests.damage import DAMAGES, damage, ran
+from tests.damage import DAMAGES, damage, unpickle_markers
 
 TWO = Cluster(name="ada", hosts=(Host(host="one", slots=2), Host(host="two", slots=1)), accelerator="h100")
 HERE = Cluster(name="bob", hosts=(Host(host="three", slots=2),), accelerator="h100")
@@ -55,4 +55,4 @@ def test_invalid_hostfile_is_reported(tmp_path: Path, how: str) -> None:
     damage(file, how)
     with pytest.raises(ConfigError, match=f"^--hostfile: {file}"):
         hosts_of(TWO, file)
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)

@@ -24,7 +24,7 @@ from moe_fragment.launch.processes import Launcher
 from moe_fragment.run_directory import RunLock
 from moe_fragment.schema import ConfigError
 from tests.launch.test_processes import keep_handlers
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.train.runs import recipe_for
 
 TRAINS = "import sys, time; from pathlib import Path; print('phase: taking the first step', flush=True)\n"
@@ -106,7 +106,7 @@ recipe.with_name("found").write_text(str(found["complete"]))
     if pid == 0:
         os.execv(sys.executable, [sys.executable, "-c", case])
     log = recipe.parent / "run" / "ada" / "launcher.log"
-    deadline = time.monotonic() + patient(60.0)
+    deadline = time.monotonic() + scale_timeout(60.0)
     while not (log.exists() and log.read_text().endswith("step\n")) and time.monotonic() < deadline:
         if select.select([terminal], [], [], 0.1)[0]:
             os.read(terminal, 1 << 16)

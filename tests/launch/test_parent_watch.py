@@ -10,7 +10,7 @@ import pytest
 
 from moe_fragment.launch.parent_watch import exit_with_parent
 from moe_fragment.schema import ConfigError
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 WATCH = """
 import sys, time
@@ -32,7 +32,7 @@ def test_exits_when_the_parent_becomes_a_zombie() -> None:
             assert watching.stdout.readline() == "watching\n"
             assert watching.poll() is None
             parent_pid.kill()
-            assert watching.wait(patient(20)) == -signal.SIGTERM
+            assert watching.wait(scale_timeout(20)) == -signal.SIGTERM
 
 
 def test_missing_parent_is_rejected() -> None:

@@ -10,7 +10,7 @@ import pytest
 from moe_fragment.coordination import Member
 from moe_fragment.launch.preflight import CoordinatorProcess, LaunchError
 from moe_fragment.settings.fabric import FabricConfig
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 
 @pytest.mark.timeout(120)
@@ -27,15 +27,15 @@ def test_a_coordinator_serves_until_it_is_closed(monkeypatch: pytest.MonkeyPatch
             life="1",
             door="1",
             heartbeat_timeout_s=5.0,
-            patience_s=patient(30.0),
+            patience_s=scale_timeout(30.0),
             gone=lambda cluster, why: None,
         )
-        assert member.hear("x", 7, patient(30.0), lacks="", setting="") == {"ada": 7}
+        assert member.hear("x", 7, scale_timeout(30.0), lacks="", setting="") == {"ada": 7}
         assert coordinator.check() == ""
         coordinator._process.kill()
         coordinator._process.wait()
         assert coordinator.check() == "the coordinator ended with code -9; restarting it"
-        assert member.hear("y", 8, patient(30.0), lacks="", setting="") == {"ada": 8}
+        assert member.hear("y", 8, scale_timeout(30.0), lacks="", setting="") == {"ada": 8}
         assert coordinator.check() == ""
         member.leave()
 

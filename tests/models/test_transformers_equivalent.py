@@ -19,7 +19,7 @@ from moe_fragment.models.modeling import FragmentMoeForCausalLM
 from moe_fragment.models.router import routers
 from moe_fragment.models.transformers_equivalent import stock_equivalent
 from tests.models.conftest import TINY, MakeModel
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 # A dense MLP or shared experts of width 0 are initialised like any other.
 pytestmark = pytest.mark.filterwarnings("ignore:Initializing zero-element tensors is a no-op:UserWarning")
@@ -111,7 +111,7 @@ def test_saved_stock_models_need_no_moe_fragment(
         as_stock(model).save_pretrained(tmp_path / name)
         torch.save(tokens, tmp_path / name / "tokens.pt")
     command = [sys.executable, "-c", PLAIN, *(str(tmp_path / name) for name in FAMILIES)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=patient(100), check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=scale_timeout(100), check=False)
     assert done.returncode == 0, done.stderr
     results = json.loads(done.stdout.splitlines()[-1])
     for (name, model), result in zip(models.items(), results, strict=True):

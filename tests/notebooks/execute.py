@@ -18,7 +18,7 @@ import nbformat
 from nbclient import NotebookClient
 from nbformat import NotebookNode
 
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 HOME = Path(__file__).parents[2] / "notebooks"
 _WIDGET = "application/vnd.jupyter.widget-view+json"
@@ -44,7 +44,7 @@ def execute(path: Path, parameters: Mapping[str, Any] | None = None, *, timeout_
         _set(notebook, parameters)
     client = NotebookClient(
         notebook,
-        timeout=round(patient(timeout_s)),
+        timeout=round(scale_timeout(timeout_s)),
         kernel_name="python3",
         store_widget_state=False,
         resources={"metadata": {"path": str(path.parent)}},

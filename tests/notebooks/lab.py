@@ -8,7 +8,7 @@
     notebook.screenshot("traffic.png")
     notebook.close()                             # fails on console errors or external requests
 
-Timeouts passed to these helpers assume an idle machine; wrap timeouts of direct Playwright calls in `patient(...)`.
+These helpers scale their timeouts to the machine; use `scale_timeout` for direct Playwright calls.
 Loading JupyterLab and importing the package dominate test time, so unnamed notebooks share one tab and one kernel,
 which is reset between tests.
 """
@@ -29,7 +29,7 @@ import nbformat
 from playwright.sync_api import Locator, Page, expect, sync_playwright
 from playwright.sync_api import TimeoutError as PageTimeoutError
 
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.warm import warm
 
 ROOT = Path(__file__).parents[2]
@@ -106,8 +106,8 @@ class Lab:
             self._browser = self._playwright.chromium.launch(executable_path=browser, args=list(_FLAGS))
             # A shared context lets all tabs use the cached JupyterLab scripts.
             self._context = self._browser.new_context(viewport=_WINDOW)
-            self._context.set_default_timeout(patient(30_000))
-            expect.set_options(timeout=patient(5_000))
+            self._context.set_default_timeout(scale_timeout(30_000))
+            expect.set_options(timeout=scale_timeout(5_000))
         except BaseException:
             self._end_server()
             raise
@@ -136,7 +136,7 @@ class Lab:
             page.route(f"**/extensions/{lacks}/**", lambda route: route.abort())
         notebook = Notebook(page)
         page.goto(f"{self._url}lab/workspaces/{time.time_ns()}/tree/{name}?token={self._token}")
-        page.wait_for_selector(".jp-Notebook .jp-Cell", timeout=patient(60_000))
+        page.wait_for_selector(".jp-Notebook .jp-Cell", timeout=scale_timeout(60_000))
         return notebook
 
     def close(self) -> None:
@@ -148,7 +148,7 @@ class Lab:
         self._end_server()
 
     def _address(self, runtime: Path) -> tuple[str, str]:
-        deadline = time.monotonic() + patient(_START_S)
+        deadline = time.monotonic() + scale_timeout(_START_S)
         while time.monotonic() < deadline and self._server.poll() is None:
             for path in runtime.glob("jpserver-*.json"):
                 try:
@@ -163,7 +163,7 @@ class Lab:
         # SIGINT would ask for confirmation. SIGTERM also shuts down the kernels.
         self._server.send_signal(signal.SIGTERM)
         try:
-            self._server.wait(patient(20))
+            self._server.wait(scale_timeout(20))
         except subprocess.TimeoutExpired:
             os.killpg(self._server.pid, signal.SIGKILL)
             self._server.wait()
@@ -195,7 +195,7 @@ class Notebook:
         # Running before the kernel is idle would open the kernel selection dialog.
         self.page.wait_for_function(
             "() => window.jupyterapp.shell.currentWidget?.sessionContext?.session?.kernel?.status === 'idle'",
-            timeout=patient(60_000),
+            timeout=scale_timeout(60_000),
         )
         # Clear saved execution counts, which are used below to detect completion.
         self.page.evaluate("() => window.jupyterapp.commands.execute('notebook:clear-all-cell-outputs')")
@@ -206,7 +206,7 @@ class Notebook:
             ".filter(prompt => /\\[\\d+\\]/.test(prompt.textContent)).length === count",
             arg=cells,
             polling=100,
-            timeout=patient(timeout_s) * 1000,
+            timeout=scale_timeout(timeout_s) * 1000,
         )
         failed = self.page.evaluate(
             "() => [...window.jupyterapp.shell.currentWidget.content.model.cells]"
@@ -227,7 +227,7 @@ class Notebook:
         """Wait for a figure to render and return its HTML, including title and caption."""
         panel = self.panel(name, view)
         panel.scroll_into_view_if_needed()  # off-screen figures are not rendered
-        panel.locator(".main-svg").first.wait_for(timeout=patient(30_000))
+        panel.locator(".main-svg").first.wait_for(timeout=scale_timeout(30_000))
         return panel.evaluate(f"panel => {_FIGURE_HTML}")
 
     def theme(self, name: str) -> None:
@@ -245,10 +245,12 @@ class Notebook:
                 f"([panel, before]) => {_FIGURE_HTML} !== before",
                 arg=[self.panel(name, view).element_handle(), before],
                 polling=100,
-                timeout=patient(timeout_s) * 1000,
+                timeout=scale_timeout(timeout_s) * 1000,
             )
         except PageTimeoutError as error:
-            raise AssertionError(f"figure {name} did not change within {patient(timeout_s):g} s") from error
+            raise AssertionError(
+                f"figure {name} did not change within {scale_timeout(timeout_s):g} s"
+            ) from error
         return self.drawn(name, view)
 
     def drag(self, name: str, steps: int) -> None:

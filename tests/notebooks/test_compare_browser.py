@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.notebooks.lab import Lab
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.viz.recorded import Recorded
 
 pytestmark = pytest.mark.browser
@@ -46,7 +46,7 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
     )
     notebook.run(timeout_s=180)
     # The page polls every 30 s, and a reply may be lost too.
-    expect(notebook.panel("loss")).to_contain_text("training tokens", timeout=patient(90_000))
+    expect(notebook.panel("loss")).to_contain_text("training tokens", timeout=scale_timeout(90_000))
     seen = notebook.drawn("loss")
     expect(notebook.panel("recipes")).to_contain_text("sync.every")
     notebook.screenshot(tmp_path / "compare.png")
@@ -79,5 +79,5 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
     notebook.drawn("totals")
     expect(notebook.panel("totals")).not_to_contain_text("237")
     runs["rare"].write(37)
-    expect(notebook.panel("totals")).to_contain_text("237", timeout=patient(15_000))
+    expect(notebook.panel("totals")).to_contain_text("237", timeout=scale_timeout(15_000))
     notebook.close()

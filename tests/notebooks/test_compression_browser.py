@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.notebooks.lab import ROOT, Lab, Notebook
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 pytestmark = pytest.mark.browser
 
@@ -18,7 +18,9 @@ TOOLBAR, FIGURE = ".moe-fragment-view > .widget-box", ".moe-fragment-figures"
 
 def curves(notebook: Notebook, count: int) -> None:
     """Wait until the legend has `count` entries."""
-    expect(notebook.panel("loss").locator(".legend .traces")).to_have_count(count, timeout=patient(15_000))
+    expect(notebook.panel("loss").locator(".legend .traces")).to_have_count(
+        count, timeout=scale_timeout(15_000)
+    )
 
 
 @pytest.mark.timeout(300)

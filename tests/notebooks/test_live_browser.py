@@ -10,7 +10,7 @@ import yaml
 from playwright.sync_api import expect
 
 from tests.notebooks.lab import ROOT, Lab
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.viz.recorded import Recorded
 
 pytestmark = pytest.mark.browser
@@ -31,7 +31,7 @@ def test_a_fleet_is_started_followed_and_stopped_from_the_page(lab: Lab, tmp_pat
         f"CompressionView({str(SWEEP)!r}, sweep_file={str(tmp_path / 'sweep.yaml')!r})",
     )
     notebook.run(timeout_s=180)
-    expect(notebook.panel("loss")).to_contain_text("no step yet", timeout=patient(30_000))
+    expect(notebook.panel("loss")).to_contain_text("no step yet", timeout=scale_timeout(30_000))
     waiting = notebook.page.get_by_text("the figures begin with its first step")
     expect(waiting).to_be_visible()
     notebook.screenshot(tmp_path / "before.png")
@@ -42,10 +42,10 @@ def test_a_fleet_is_started_followed_and_stopped_from_the_page(lab: Lab, tmp_pat
     training = notebook.page.locator(".moe-fragment-training")
     training.get_by_role("button", name="start").click()
     expect(training).to_contain_text("starting 2 clusters")
-    expect(training).to_contain_text("tokens/s", timeout=patient(180_000))
+    expect(training).to_contain_text("tokens/s", timeout=scale_timeout(180_000))
 
     notebook.drawn("loss")  # off-screen figures are not rendered
-    expect(notebook.panel("loss")).not_to_contain_text("no step yet", timeout=patient(15_000))
+    expect(notebook.panel("loss")).not_to_contain_text("no step yet", timeout=scale_timeout(15_000))
     expect(waiting).to_have_count(0)
     seen = {name: notebook.drawn(name) for name in ("loss", "time", "speed", "sent")}
     for _ in range(2):
@@ -54,15 +54,17 @@ def test_a_fleet_is_started_followed_and_stopped_from_the_page(lab: Lab, tmp_pat
 
     sweep = notebook.panel("loss", view=1)
     sweep.scroll_into_view_if_needed()
-    expect(sweep).to_contain_text("new: local SGD", timeout=patient(60_000))  # with its first evaluation
+    expect(sweep).to_contain_text(
+        "new: local SGD", timeout=scale_timeout(60_000)
+    )  # with its first evaluation
     notebook.changed("loss", notebook.drawn("loss", view=1), timeout_s=60, view=1)  # the curve grows
     notebook.control("x").get_by_text("time").click()
     # The kernel stays responsive.
-    expect(sweep).to_contain_text("training time", timeout=patient(10_000))
+    expect(sweep).to_contain_text("training time", timeout=scale_timeout(10_000))
     notebook.screenshot(tmp_path / "new-run.png", view=1)
     training.get_by_role("button", name="stop").click()
     expect(training).to_contain_text(
-        "stopped; start resumes from the last checkpoint", timeout=patient(30_000)
+        "stopped; start resumes from the last checkpoint", timeout=scale_timeout(30_000)
     )
     notebook.close()
 
@@ -75,7 +77,7 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
     notebook = lab.open("from moe_fragment.viz import LiveView", f"LiveView({str(run.home)!r})")
     notebook.run(timeout_s=180)
     notebook.drawn("events")  # scroll into view to render it
-    expect(notebook.panel("events")).to_contain_text("resumed after step 600", timeout=patient(30_000))
+    expect(notebook.panel("events")).to_contain_text("resumed after step 600", timeout=scale_timeout(30_000))
     seen = notebook.drawn("loss")
     notebook.screenshot(tmp_path / "recorded.png")
     for control, label in (("smooth", "100 steps"), ("window", "last 1,000"), ("clusters", "bob")):
@@ -88,7 +90,7 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
     follow.click()
     expect(follow).not_to_have_class("mod-active")
     notebook.ask()  # wait for the final refresh
-    notebook.page.wait_for_timeout(patient(500))  # and for it to render
+    notebook.page.wait_for_timeout(scale_timeout(500))  # and for it to render
     seen = notebook.drawn("loss")
     run.write(100)
     notebook.page.wait_for_timeout(1500)

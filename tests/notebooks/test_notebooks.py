@@ -15,7 +15,7 @@ from pathlib import Path
 import nbformat
 import pytest
 
-from tests.fleet.commands import nobody_outlives
+from tests.fleet.commands import no_leaked_processes
 from tests.notebooks.execute import HOME, execute, folder, page
 
 NOTEBOOKS = sorted(HOME.glob("*.ipynb"))
@@ -44,7 +44,7 @@ def test_runs_from_a_clean_kernel(
         request.getfixturevalue("warm_starts")
     monkeypatch.setenv("PYTHONPATH", str(HOME.parent), prepend=os.pathsep)
     home = folder(tmp_path)
-    with nobody_outlives(home):
+    with no_leaked_processes(home):
         done = page(execute(home / path.name, SHORTER.get(path.stem)))
     assert re.search(r"^assert ", done.cells[-1].source, re.MULTILINE), "its last cell asserts nothing"
     assert sum(len(str(cell.get("outputs", ""))) for cell in done.cells) < MAX_BYTES

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.notebooks.lab import Lab
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 pytestmark = pytest.mark.browser
 
@@ -45,7 +45,7 @@ def test_every_control_changes_the_drawing_and_a_click_saves_a_recipe(lab: Lab, 
         notebook.choose(control, label)
         notebook.changed(panel, before, timeout_s=60)
     planning = notebook.page.get_by_text("planning ...")
-    planning.wait_for(state="detached", timeout=patient(60_000))
+    planning.wait_for(state="detached", timeout=scale_timeout(60_000))
     before = notebook.drawn("table")
     notebook.control("plan").locator("select").select_option(index=1)
     before = notebook.changed("table", before)
@@ -59,10 +59,12 @@ def test_every_control_changes_the_drawing_and_a_click_saves_a_recipe(lab: Lab, 
     assert chosen.split()[0] == clicked.split()[0] != "1"
 
     notebook.page.get_by_role("button", name="save as a recipe").click()
-    notebook.page.get_by_text("then run moe-fragment launch planned.yaml").wait_for(timeout=patient(120_000))
+    notebook.page.get_by_text("then run moe-fragment launch planned.yaml").wait_for(
+        timeout=scale_timeout(120_000)
+    )
     assert (lab.notebooks / "planned.yaml").read_text().startswith("# Written by `moe-fragment plan`")
 
     notebook.choose("model", "DeepSeek-V3")
-    notebook.page.get_by_text("671 billion parameters do not fit").wait_for(timeout=patient(60_000))
+    notebook.page.get_by_text("671 billion parameters do not fit").wait_for(timeout=scale_timeout(60_000))
     notebook.screenshot(tmp_path / "nothing-fits.png")
     notebook.close()

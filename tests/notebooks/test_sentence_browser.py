@@ -8,7 +8,7 @@ import pytest
 
 from moe_fragment.viz.figures.sentence import WIDTH
 from tests.notebooks.lab import Lab
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 pytestmark = pytest.mark.browser
 
@@ -64,5 +64,5 @@ def test_typing_a_sentence_and_every_control_change_the_drawing(lab: Lab, tmp_pa
 
     typed.fill("")
     typed.press("Enter")
-    notebook.page.get_by_text("there is no text to route").wait_for(timeout=patient(15_000))
+    notebook.page.get_by_text("there is no text to route").wait_for(timeout=scale_timeout(15_000))
     notebook.close()

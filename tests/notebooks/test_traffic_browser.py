@@ -17,7 +17,7 @@ from playwright.sync_api import expect
 
 from moe_fragment.viz.render import palette
 from tests.notebooks.lab import ROOT, Lab, Notebook
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.viz.recorded import Recorded
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(300)]
@@ -153,12 +153,14 @@ def test_saved_notebook_shows_what_was_seen_last(
     first = notebook.page.locator(picture).get_attribute("src")
     notebook.drag("step", -3)
     notebook.page.wait_for_function(
-        f"before => document.querySelector('{picture}').src !== before", arg=first, timeout=patient(30_000)
+        f"before => document.querySelector('{picture}').src !== before",
+        arg=first,
+        timeout=scale_timeout(30_000),
     )
     shutil.copy(lab.notebooks / notebook.save(), lab.notebooks / "saved.ipynb")
     notebook.close()
     reopened = lab.show("saved.ipynb")
-    reopened.page.locator(picture).wait_for(timeout=patient(20_000))
+    reopened.page.locator(picture).wait_for(timeout=scale_timeout(20_000))
     lost = reopened.page.get_by_text("model not found")
     expect(lost).to_have_count(2)
     assert not any(one.is_visible() for one in lost.all())
@@ -175,7 +177,7 @@ def test_view_can_be_rerun_after_the_kernel_is_killed(
     before = notebook.drawn("matrix")
     os.kill(int(notebook.page.locator(".jp-OutputArea-output pre").first.inner_text()), signal.SIGKILL)
     notebook.page.get_by_text("appears to have died. It will restart automatically").wait_for(
-        timeout=patient(20_000)
+        timeout=scale_timeout(20_000)
     )
     notebook.page.get_by_role("button", name="Ok").click()
     assert notebook.drawn("matrix") == before
@@ -199,7 +201,7 @@ def test_jupyterlab_without_the_extension_shows_the_picture(
     run = record(tmp_path / "apart", clusters=2).write(5)
     notebook = lab.open(IMPORT, f"TrafficView({str(run.home)!r})", name="apart.ipynb", lacks="anywidget")
     notebook.run()
-    notebook.page.get_by_text("Click to show javascript error").wait_for(timeout=patient(20_000))
+    notebook.page.get_by_text("Click to show javascript error").wait_for(timeout=scale_timeout(20_000))
     assert not notebook.page.locator(".moe-fragment-drawn").count()
     assert notebook.page.locator(".jp-OutputArea .jp-RenderedImage img").is_visible()
     notebook.page.screenshot(path=str(tmp_path / "apart.png"))
@@ -249,7 +251,7 @@ def test_reappearing_bars_keep_their_colour(
 def _assert_same_rendering(notebook: Notebook, names: Sequence[str]) -> None:
     """Check that both views eventually render these figures identically."""
     for name in names:
-        deadline = time.monotonic() + patient(10)
+        deadline = time.monotonic() + scale_timeout(10)
         while True:
             moved, new = (_parts(notebook.drawn(name, view)) for view in (0, 1))
             if moved == new or time.monotonic() > deadline:

@@ -10,7 +10,7 @@ import pytest
 
 from moe_fragment.observe import RunLog, RunLogError
 from moe_fragment.observe.follow import Follower
-from tests.damage import DAMAGES, damage, ran
+from tests.damage import DAMAGES, damage, unpickle_markers
 from tests.observe.test_run_log import CLUSTERS, open_writer, write_step
 
 FILES = (
@@ -60,7 +60,7 @@ def test_corrupt_file_is_tolerated(tmp_path: Path, file: str, how: str) -> None:
     log = RunLog(tmp_path)
     assert log.summary()["steps"] == 4
     assert log.traffic(steps=[4]).min() == log.load(steps=[4]).min() == 7
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)
 
 
 @pytest.mark.parametrize("file", ["metrics.jsonl", "evaluations.jsonl", "events.jsonl"])

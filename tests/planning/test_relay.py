@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.relay import LEAST_BURST_BYTES, LEAST_QUEUE_BYTES, Hop, Queue, inside, network
-from tests.patience import patient
+from benchmarks.relay import MIN_BURST_BYTES, MIN_QUEUE_BYTES, Hop, Queue, inside, network
+from tests.patience import scale_timeout
 
 may_make_namespaces = pytest.mark.skipif(
     os.geteuid() != 0 or not Path("/dev/net/tun").exists() or shutil.which("ip") is None,
@@ -37,7 +37,7 @@ def test_jitter_keeps_the_order() -> None:
 
 
 def test_a_full_queue_drops() -> None:
-    rate = LEAST_QUEUE_BYTES / 2.0
+    rate = MIN_QUEUE_BYTES / 2.0
     queue = Queue(Hop(bytes_per_s=rate, one_way_s=0.0))
     assert queue.due_s(int(3 * rate), 0.0) == pytest.approx(3.0)
     assert queue.due_s(100, 0.0) is None
@@ -61,7 +61,7 @@ def test_real_packets_are_delayed(buckets: bool) -> None:
         answering = threading.Thread(target=answer, args=(server, size))
         answering.start()
         with inside(result.namespaces[0]):
-            client = socket.create_connection(server.getsockname(), timeout=patient(10.0))
+            client = socket.create_connection(server.getsockname(), timeout=scale_timeout(10.0))
         with client:
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             for _ in range(3):
@@ -75,8 +75,8 @@ def test_real_packets_are_delayed(buckets: bool) -> None:
             large_s = time.monotonic() - started
         answering.join()
         server.close()
-    assert 2 * one_way_s <= min(took) < 2 * one_way_s + patient(0.05)
-    at_once = LEAST_BURST_BYTES if buckets else 0
+    assert 2 * one_way_s <= min(took) < 2 * one_way_s + scale_timeout(0.05)
+    at_once = MIN_BURST_BYTES if buckets else 0
     assert large_s >= (size - at_once) / rate + 2 * one_way_s
     left = subprocess.run(["ip", "netns", "list"], check=True, capture_output=True, text=True).stdout
     assert not any(name in left for name in result.namespaces)

@@ -14,7 +14,7 @@ import yaml
 
 from moe_fragment import RunLog
 from moe_fragment.export import open_checkpoints
-from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.commands import Command, no_leaked_processes
 from tests.notebooks.execute import HOME, execute, page
 from tests.train.runs import ROOT
 
@@ -43,9 +43,9 @@ print(json.dumps(tokenizer.decode(tokens)))
 
 
 def run(home, *words):
-    with nobody_outlives(home):
+    with no_leaked_processes(home):
         command = Command(home, *words, cold=True)
-        assert command.ends(LIMIT_S) == 0, command.said
+        assert command.wait(LIMIT_S) == 0, command.output
     return command
 
 
@@ -127,7 +127,7 @@ def test_lm_eval_runs_a_local_task(exports, tmp_path):
 def test_notebook_runs(home):
     """The notebook finds the finished run. Its last cell asserts its claims."""
     path = Path(shutil.copy(HOME / "6-bring-your-own-moe.ipynb", home))
-    with nobody_outlives(home):
+    with no_leaked_processes(home):
         notebook = page(execute(path))
     nbformat.write(notebook, path)
     assert HELD_OUT[0][-1]["content"] in str([cell.get("outputs") for cell in notebook.cells])

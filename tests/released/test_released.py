@@ -60,7 +60,7 @@ def test_interrupted_runs_resume(home: Path) -> None:
         for job in sweep.jobs
     ]
     for command in launched:
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
     for name, before in expected.items():
         run = home / "runs" / "released" / name
         log = RunLog(run)

@@ -15,7 +15,7 @@ import yaml
 
 from moe_fragment.runtime.device import DeviceError, check_device
 from moe_fragment.topology import Cluster
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.train.runs import recipe_for
 
 
@@ -65,7 +65,7 @@ def test_the_rank_ends_with_2(tmp_path: Path) -> None:
         [sys.executable, "-m", "moe_fragment.train", *words],
         capture_output=True,
         text=True,
-        timeout=patient(60),
+        timeout=scale_timeout(60),
         env={**os.environ, "DS_ACCELERATOR": "cpu", **place},
     )
     assert found.returncode == 2

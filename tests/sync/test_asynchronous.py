@@ -18,7 +18,7 @@ from moe_fragment.sync.async_syncer import Policy
 from moe_fragment.sync.asynchronous import AsynchronousSync
 from moe_fragment.sync.fragments import split
 from tests.fabric.pair import back, fabrics, together
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.sync.copies import AVERAGE, SIZES, Copy, read_piece
 
 DECOUPLED = Policy(OuterSGD(0.7, 0.9), quorum=1, grace=0.5, overlap=1)
@@ -84,7 +84,7 @@ def test_straggler_does_not_block_other_clusters() -> None:
         sync.begin(0)
         merged = 0
         if fabric.cluster:
-            assert woken.wait(patient(30.0))
+            assert woken.wait(scale_timeout(30.0))
         for step in range(1, 9):
             copy.flat += 1.0
             merged += len(sync.after_step(step, 10))
@@ -200,7 +200,7 @@ def test_a_push_that_waits_for_a_lost_cluster_counts_once(lost: int, codec: Any)
         worker.sync.begin(0)
         if fabric.cluster == lost:
             worker.train(1, 1)
-            assert pushed.wait(patient(30.0))
+            assert pushed.wait(scale_timeout(30.0))
             return fabric.leave()
         assert not worker.train(1, 5)
         pushed.set()
@@ -267,7 +267,7 @@ def test_a_cluster_is_lost_and_comes_back(policy: Policy, lost: int) -> None:
             assert worker.copy.flat.min() > 0.0
             merged = worker.train(step + 1, step + 20)
             return merged, worker.end(99)
-        assert left.wait(patient(30.0))
+        assert left.wait(scale_timeout(30.0))
         step = 20
         while not returned.is_set():
             worker.train(step, step)
@@ -318,18 +318,18 @@ def test_push_in_flight_at_a_checkpoint_is_applied_once(merged: bool, codec: Any
             if step == 2 and not first:
                 if not merged:
                     checkpoint = saved(sync, copy)  # before it pushes
-                meeting.wait(patient(30.0))
+                meeting.wait(scale_timeout(30.0))
             sync.after_step(step, 10)
         if first:
             checkpoint = saved(sync, copy)
             assert checkpoint[0]["outstanding"] == {"fragment": 0, "healthy": True, "tokens": 20, "steps": 2}
-            meeting.wait(patient(30.0))
-        meeting.wait(patient(30.0))
+            meeting.wait(scale_timeout(30.0))
+        meeting.wait(scale_timeout(30.0))
         if not first and merged:
             while sync.metadata()["outstanding"]:
                 sync.after_step(3, 0)
             checkpoint = saved(sync, copy)
-        meeting.wait(patient(30.0))
+        meeting.wait(scale_timeout(30.0))
         worker, copy = resumed(fabric, checkpoint, QUORUM_OF_TWO, every=2, codec=codec)
         return copy.flat, worker._fragments[0].base, worker._fragments[0].tokens
 
@@ -366,16 +366,16 @@ def test_resume_uses_the_newest_global_weights() -> None:
                     sync.after_step(step + 1, 0)
                 if step == 4:
                     checkpoint = saved(sync, copy)
-            meeting.wait(patient(30.0))
+            meeting.wait(scale_timeout(30.0))
         else:
-            meeting.wait(patient(30.0))
+            meeting.wait(scale_timeout(30.0))
             copy.flat += 4.0
             sync.after_step(2, 10)
             while sync.metadata()["outstanding"]:
                 sync.after_step(3, 0)
             copy.flat += 2.0
             checkpoint = saved(sync, copy)
-        meeting.wait(patient(30.0))
+        meeting.wait(scale_timeout(30.0))
         worker, copy = resumed(fabric, checkpoint, alone, every=2)
         return {kind for kind, _ in checkpoint[1]}, copy.flat, worker._fragments[0].base, checkpoint[1]
 

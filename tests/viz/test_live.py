@@ -16,7 +16,7 @@ import pytest
 from moe_fragment.viz import LiveView
 from moe_fragment.viz.charts import Bars, Lines, TableChart
 from moe_fragment.viz.render import palette
-from tests.patience import patient
+from tests.patience import scale_timeout
 from tests.viz.recorded import Recorded
 
 
@@ -162,7 +162,7 @@ def test_follow_thread_survives_exceptions(
         run.write(5)
         started = time.monotonic()
         view.set(follow=False)
-        assert time.monotonic() - started < patient(3.0)
+        assert time.monotonic() - started < scale_timeout(3.0)
         assert len(chart(view, "loss").lines[0].x) == 15
         wait(lambda: "moe-fragment-follow" not in [thread.name for thread in threading.enumerate()])
     finally:
@@ -199,7 +199,7 @@ def test_following_ends_with_the_run(
 
 def wait(ready: Callable[[], bool]) -> None:
     """Wait for a thread, up to 20 s."""
-    deadline = time.monotonic() + patient(20.0)
+    deadline = time.monotonic() + scale_timeout(20.0)
     while not ready():
         assert time.monotonic() < deadline
         time.sleep(0.05)

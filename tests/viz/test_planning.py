@@ -15,7 +15,7 @@ from moe_fragment.planning import fleet_of, plan
 from moe_fragment.train.model_builder import check_model
 from moe_fragment.viz import PlanView, ViewError
 from moe_fragment.viz.charts import Bars, Heatmap, Lines, TableChart, Timeline
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 TOPOLOGIES = Path(__file__).parents[2] / "recipes" / "topologies"
 
@@ -102,7 +102,7 @@ def test_search_runs_in_the_background(view: PlanView) -> None:
     assert "planning" in view.notice.value
     assert "search in progress" in view.panels["plans"].title
     view.set(bandwidth="200 Mbit/s")
-    assert time.process_time() - began < patient(1)
+    assert time.process_time() - began < scale_timeout(1)
     found = view.plan
     assert view.notice.value == ""
     assert 8e-9 * found.fleet.slowest_bytes_per_s == pytest.approx(0.2, rel=0.05)

@@ -19,8 +19,8 @@ from moe_fragment.observe import RunLog, RunLogError
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.viz import Training, ViewError
-from tests.fleet.commands import RUN_S, belonging_to, until
-from tests.patience import patient
+from tests.fleet.commands import RUN_S, processes_in, until
+from tests.patience import scale_timeout
 from tests.train.runs import ROOT, recipe_for
 
 pytestmark = pytest.mark.usefixtures("warm_starts")
@@ -44,7 +44,7 @@ def kernel(tmp_path: Path) -> Iterator[KernelManager]:
     manager.start_kernel(cwd=str(tmp_path), env={**os.environ, "OMP_NUM_THREADS": "1"})
     yield manager
     manager.shutdown_kernel(now=True)
-    for process in belonging_to(tmp_path):
+    for process in processes_in(tmp_path):
         with contextlib.suppress(psutil.Error):
             process.kill()
 
@@ -54,8 +54,8 @@ def run(kernel: KernelManager, code: str) -> None:
     client = kernel.blocking_client()
     client.start_channels()
     try:
-        client.wait_for_ready(patient(RUN_S))
-        reply = client.execute_interactive(code, timeout=patient(RUN_S), output_hook=lambda _: None)
+        client.wait_for_ready(scale_timeout(RUN_S))
+        reply = client.execute_interactive(code, timeout=scale_timeout(RUN_S), output_hook=lambda _: None)
         assert reply["content"]["status"] == "ok", reply["content"]
     finally:
         client.stop_channels()
@@ -63,7 +63,7 @@ def run(kernel: KernelManager, code: str) -> None:
 
 def launches(home: Path, recipe: str = "") -> list[psutil.Process]:
     """Return the `moe-fragment launch` processes in `home`, optionally for one recipe only."""
-    commands = {one: one.cmdline() for one in belonging_to(home)}
+    commands = {one: one.cmdline() for one in processes_in(home)}
     return [one for one, words in commands.items() if "moe_fragment.cli" in words and recipe in (*words, "")]
 
 
@@ -83,11 +83,11 @@ def test_a_fleet_ends_with_its_kernel(kernel: KernelManager, tmp_path: Path) -> 
     write(tmp_path, "kept", steps=100_000)
 
     def describe() -> str:
-        return str([(one.pid, one.cmdline()) for one in belonging_to(tmp_path)])
+        return str([(one.pid, one.cmdline()) for one in processes_in(tmp_path)])
 
     run(kernel, BEGIN)
     until(lambda: last_step(tmp_path / "long") >= 4, RUN_S, describe)
-    fleet = [one.pid for one in belonging_to(tmp_path) if one.pid != kernel.provisioner.pid]
+    fleet = [one.pid for one in processes_in(tmp_path) if one.pid != kernel.provisioner.pid]
     assert len(fleet) >= 5  # the launch, a launcher and a rank for each cluster
     kernel.restart_kernel()
     until(lambda: not any(map(psutil.pid_exists, fleet)), SHUTDOWN_S, describe)
@@ -105,14 +105,14 @@ def test_a_fleet_ends_with_its_kernel(kernel: KernelManager, tmp_path: Path) -> 
     until(lambda: not any(map(psutil.pid_exists, fleet)), SHUTDOWN_S, describe)
     assert kept.is_running()
     kept.terminate()
-    until(lambda: not belonging_to(tmp_path), SHUTDOWN_S, describe)
+    until(lambda: not processes_in(tmp_path), SHUTDOWN_S, describe)
 
     killed.wait()
     kernel.start_kernel(cwd=str(tmp_path))
     run(kernel, BEGIN)
     until(lambda: launches(tmp_path), SHUTDOWN_S, describe)
     kernel.shutdown_kernel()
-    until(lambda: not belonging_to(tmp_path), SHUTDOWN_S, describe)
+    until(lambda: not processes_in(tmp_path), SHUTDOWN_S, describe)
 
 
 @pytest.mark.timeout(400)
@@ -123,7 +123,7 @@ def test_progress_stop_and_resume(tmp_path: Path) -> None:
     assert training.run_dir == tmp_path / "short"
     started = time.monotonic()
     assert training.start() is training
-    assert time.monotonic() - started < patient(1.0)
+    assert time.monotonic() - started < scale_timeout(1.0)
     assert training.running
     assert training.status.startswith("starting 2 clusters")
     until(lambda: "tokens/s" in training.status, RUN_S, lambda: training.status)
@@ -143,7 +143,7 @@ def test_progress_stop_and_resume(tmp_path: Path) -> None:
         training.wait()
     stopped_at = last_step(training.run_dir)
     assert 0 < stopped_at < 40
-    outcome = training.start().wait(patient(RUN_S))
+    outcome = training.start().wait(scale_timeout(RUN_S))
     assert outcome["steps"] == 40
     training.wait_for_step(40)
     assert outcome["clusters"] == ["ada", "bob"]

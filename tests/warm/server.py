@@ -47,7 +47,7 @@ def main(address: str) -> None:
         if os.fork() == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             listener.close()
-            _keep(client, settled)
+            _supervise(client, settled)
         client.close()
 
 
@@ -55,7 +55,7 @@ def _settled(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name.startswith(SETTLED)}
 
 
-def _keep(client: socket.socket, settled: Mapping[str, str]) -> None:
+def _supervise(client: socket.socket, settled: Mapping[str, str]) -> None:
     """Fork the requested process, report its exit code, and kill it if the client disconnects."""
     head, (*streams, network), _, _ = socket.recv_fds(client, 8, 4)
     request = json.loads(client.makefile("rb").read(int.from_bytes(head, "big")))
@@ -72,7 +72,7 @@ def _keep(client: socket.socket, settled: Mapping[str, str]) -> None:
             os.dup2(stream, number)
             os.close(stream)
         os.chdir(request["directory"])
-        _become(request["words"], request["environment"])
+        _run_command(request["words"], request["environment"])
     for stream in (*streams, network):
         os.close(stream)
     client.sendall(f"{pid}\n".encode())
@@ -88,7 +88,7 @@ def _keep(client: socket.socket, settled: Mapping[str, str]) -> None:
     os._exit(0)
 
 
-def _become(words: Sequence[str], environment: Mapping[str, str]) -> None:
+def _run_command(words: Sequence[str], environment: Mapping[str, str]) -> None:
     """Run a command in this process and then exit."""
     os.environ.clear()
     os.environ.update(environment)
@@ -128,7 +128,7 @@ class _Rank:
             cluster = command[command.index("--cluster") + 1] if "--cluster" in command else ""
             (rank,) = (word.partition("=")[2] for word in command if word.startswith("--local_rank="))
             Path("/proc/self/comm").write_text(f"{cluster}{rank}")
-            _become([word for word in command[1:] if word != "-u"], env)
+            _run_command([word for word in command[1:] if word != "-u"], env)
 
     def poll(self) -> int | None:
         """Return the exit code, or None while the rank is running."""

@@ -46,7 +46,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, A
         *("--strategy", "local_sgd", "--exchange", "local", "--write", "planned.yaml"),
         *("fabric.emulate=true", "model.activation_checkpointing=false"),
     )
-    assert asked.ends() == 0, asked.said
+    assert asked.wait() == 0, asked.output
     return home, asked.json
 
 
@@ -74,10 +74,10 @@ def test_recipe_trains_with_the_planned_traffic(written: tuple[Path, dict[str, A
         *("--strategy", "local_sgd", "--exchange", "local", "--write", "together.yaml", "--together"),
         "fabric.emulate=true",
     )
-    assert again.ends() == 0, again.said
+    assert again.wait() == 0, again.output
     best = again.json["launch"]
     launched = Command(home, "moe-fragment", "launch", "together.yaml", "--json", "--quiet")
-    assert launched.ends() == 0, launched.said
+    assert launched.wait() == 0, launched.output
     outcome = launched.json
     assert outcome["steps"] == 16
     assert sorted(best["clusters"]) == sorted(outcome["clusters"]) == ["ada", "bob", "old"]
@@ -94,6 +94,6 @@ def test_existing_files_are_not_overwritten(written: tuple[Path, dict[str, Any]]
         *("moe-fragment", "plan", "recipe.yaml", "--topology", "fleet.yaml", "--launchable"),
         *("--write", "planned.yaml"),
     )
-    assert again.ends() == 2
-    assert "planned.yaml" in again.said
+    assert again.wait() == 2
+    assert "planned.yaml" in again.output
     assert (home / "planned.yaml").read_text() == before

@@ -28,14 +28,14 @@ from tests.fleet.commands import (
     RUN_S,
     Command,
     address_of,
-    belonging_to,
-    nobody_outlives,
-    one_cluster,
-    one_rank,
-    rank_of,
+    no_leaked_processes,
+    processes_in,
+    rank_pid,
+    start_cluster,
+    start_single_rank,
     until,
 )
-from tests.patience import limits, patient
+from tests.patience import limits, scale_timeout
 from tests.train.runs import DEEPSPEED, EVERYWHERE, recipe_for
 
 STEPS = 6
@@ -47,7 +47,7 @@ LIMIT_S = 300.0
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Provide the working directory of this module's runs, and check it for leaked processes at the end."""
     home = tmp_path_factory.mktemp("launch")
-    with nobody_outlives(home):
+    with no_leaked_processes(home):
         yield home
 
 
@@ -55,7 +55,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 def nothing_left(home: Path) -> Iterator[None]:
     """Check after every test that no process or shared memory has leaked."""
     yield
-    until(lambda: not belonging_to(home), 5.0, lambda: f"still there: {belonging_to(home)}")
+    until(lambda: not processes_in(home), 5.0, lambda: f"still there: {processes_in(home)}")
     logs = [*home.glob("*.out"), *home.glob("*/*/launcher.log")]
     ports = {
         port for log in logs for port in re.findall(r"--master_port=(\d+)", log.read_text(errors="replace"))
@@ -101,13 +101,13 @@ def complete(home: Path) -> dict[str, list[Command]]:
     together = Command(home, *words, cold=True)  # the script as DeepSpeed starts it
     coordinator = Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--json")
     address = address_of(coordinator)
-    clusters = [one_cluster(home, three, name, ranks, address) for name, ranks in (("bob", 1), ("ada", 2))]
+    clusters = [start_cluster(home, three, name, ranks, address) for name, ranks in (("bob", 1), ("ada", 2))]
     actual = {"launched": [launched], "together": [together], "apart": clusters}
     for commands in actual.values():
         for command in commands:
-            assert command.ends() == 0, command.said
+            assert command.wait() == 0, command.output
     coordinator.process.terminate()
-    assert coordinator.ends(10.0) == 0
+    assert coordinator.wait(10.0) == 0
     return actual
 
 
@@ -149,7 +149,7 @@ def test_launch_prints_a_summary(complete: dict[str, list[Command]], home: Path)
 @pytest.mark.timeout(60)
 def test_report_contains_the_documented_metrics(complete: dict[str, list[Command]], home: Path) -> None:
     report = Command(home, "moe-fragment", "report", home / "together", "--json")
-    assert report.ends(30.0) == 0, report.said
+    assert report.wait(30.0) == 0, report.output
     actual = report.json
     numbers = (
         "final_loss",
@@ -171,7 +171,7 @@ def test_report_contains_the_documented_metrics(complete: dict[str, list[Command
 def test_relaunching_a_complete_run_does_nothing(complete: dict[str, list[Command]], home: Path) -> None:
     started = time.monotonic()
     again = Command(home, "moe-fragment", "launch", home / "launched.yaml", "--json")
-    assert again.ends(45.0) == 0, again.said
+    assert again.wait(45.0) == 0, again.output
     print(f"LAUNCH again {time.monotonic() - started:.1f} s")
     assert again.json == complete["launched"][0].json
 
@@ -184,14 +184,14 @@ def test_interrupted_launch_cleans_up_and_resumes(home: Path) -> None:
     last, saved = 0, [0]
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGKILL):
         command = Command(home, "moe-fragment", "launch", recipe, "--quiet")
-        until(lambda: max(steps_in(checkpoints)) > last, RUN_S, lambda: command.said)  # noqa: B023
+        until(lambda: max(steps_in(checkpoints)) > last, RUN_S, lambda: command.output)  # noqa: B023
         command.process.send_signal(number)
         killed = number == signal.SIGKILL
-        assert command.ends(20.0) == (-number if killed else 130)
+        assert command.wait(20.0) == (-number if killed else 130)
         output = "moe-fragment: interrupted; rerun the command to resume from the last checkpoint, if there is one\n"
-        assert command.said == ("" if killed else output), number
+        assert command.output == ("" if killed else output), number
         limit_s = 20.0 if killed else 2.0  # ranks poll for their launcher every 2 s
-        until(lambda: not belonging_to(home), limit_s, lambda: f"still there: {belonging_to(home)}")
+        until(lambda: not processes_in(home), limit_s, lambda: f"still there: {processes_in(home)}")
         last = max(set(steps_in(checkpoints)) & set(steps_in(home / "interrupted" / "ada" / "checkpoints")))
         saved.append(last)
         if not killed:
@@ -232,13 +232,13 @@ def test_killed_rank_ends_the_launch_and_is_named(home: Path, way: str) -> None:
         words = ("--num_gpus", 3, "--master_port", free_port(), PRETRAIN, "--recipe", recipe)
         command = Command(home, "deepspeed", *words)
         victim, message = "1", r"rank 1 of cluster ada \(pid PID on [^)]*\) died"
-    until(lambda: len(losses(home, name).get("bob", [])) > 2, RUN_S, lambda: command.said)
-    pid = rank_of(home, victim)
+    until(lambda: len(losses(home, name).get("bob", [])) > 2, RUN_S, lambda: command.output)
+    pid = rank_pid(home, victim)
     os.kill(pid, signal.SIGKILL)
     killed = time.monotonic()
-    assert command.ends(25.0) not in (0, None)
+    assert command.wait(25.0) not in (0, None)
     print(f"KILLED {way} {time.monotonic() - killed:.1f} s")
-    assert re.search(message.replace("PID", str(pid)), command.said), command.said
+    assert re.search(message.replace("PID", str(pid)), command.output), command.output
 
 
 @pytest.mark.timeout(LIMIT_S)
@@ -250,16 +250,16 @@ def test_lost_cluster_costs_no_step(home: Path) -> None:
     coordinator = Command(home, "moe-fragment", *words)
     address = address_of(coordinator)
     try:
-        ada, bob = (one_rank(home, recipe, name, address) for name in ("ada", "bob"))
-        until(lambda: losses(home, "lost").get("ada"), RUN_S, lambda: ada.said)
+        ada, bob = (start_single_rank(home, recipe, name, address) for name in ("ada", "bob"))
+        until(lambda: losses(home, "lost").get("ada"), RUN_S, lambda: ada.output)
         os.killpg(bob.process.pid, signal.SIGKILL)
-        assert ada.ends(90.0) == 1, ada.said
-        assert re.search("^moe-fragment: ", ada.said, re.MULTILINE), ada.said
+        assert ada.wait(90.0) == 1, ada.output
+        assert re.search("^moe-fragment: ", ada.output, re.MULTILINE), ada.output
         saved = [int(path.name[5:]) for path in (home / "lost" / "ada" / "checkpoints").iterdir()]
         assert saved == [len(losses(home, "lost")["ada"])]
     finally:
         coordinator.process.terminate()
-        coordinator.ends(10.0)
+        coordinator.wait(10.0)
 
 
 @pytest.mark.timeout(LIMIT_S)
@@ -285,25 +285,25 @@ def test_cluster_lost_with_a_fragment_in_flight_is_restored(home: Path) -> None:
     )
 
     def clusters(address: str) -> list[Command]:
-        return [one_rank(home, recipe, name, address) for name in ("ada", "bob")]
+        return [start_single_rank(home, recipe, name, address) for name in ("ada", "bob")]
 
     words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", quick["heartbeat_timeout"], "--json")
     coordinators = [Command(home, "moe-fragment", *words) for _ in range(2)]
     try:
         ada, bob = clusters(address_of(coordinators[0]))
         # The fragment is in flight from step 28 to step 48.
-        until(lambda: len(losses(home, "unfinished").get("ada", [])) > 30, RUN_S, lambda: ada.said)
+        until(lambda: len(losses(home, "unfinished").get("ada", [])) > 30, RUN_S, lambda: ada.output)
         os.killpg(bob.process.pid, signal.SIGKILL)
-        assert ada.ends(90.0) == 1, ada.said
+        assert ada.wait(90.0) == 1, ada.output
         (saved,) = steps_in(home / "unfinished" / "ada" / "checkpoints")[1:]
         assert "sync_failed" in set(RunLog(home / "unfinished").events["kind"])
         shutil.rmtree(home / "unfinished" / "bob")
         for command in clusters(address_of(coordinators[1])):
-            assert command.ends() == 0, command.said
+            assert command.wait() == 0, command.output
     finally:
         for coordinator in coordinators:
             coordinator.process.terminate()
-            coordinator.ends(10.0)
+            coordinator.wait(10.0)
     log = RunLog(home / "unfinished")
     kinds = {cluster: list(events["kind"]) for cluster, events in log.events.groupby("cluster")}
     assert "healed" in kinds["bob"]
@@ -323,16 +323,16 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
     unpaired, meeting = map(address_of, coordinators)
     port = unpaired.rpartition(":")[2]
     commands = {
-        "alone": one_rank(home, recipe, "ada", unpaired),
-        "ada": one_rank(home, recipe, "ada", meeting),
-        "bob": one_rank(home, recipe, "bob", meeting, "train.learning_rate=0.5"),
+        "alone": start_single_rank(home, recipe, "ada", unpaired),
+        "ada": start_single_rank(home, recipe, "ada", meeting),
+        "bob": start_single_rank(home, recipe, "bob", meeting, "train.learning_rate=0.5"),
         "coordinator": Command(home, "moe-fragment", "coordinator", "--clusters", 2, "--port", port),
         "together": Command(
             home, "deepspeed", "--num_gpus", 2, "--master_port", port, PRETRAIN, "--recipe", recipe
         ),
     }
     messages = {
-        "alone": f"cluster bob did not join within {patient(8):g} s (fabric.join_timeout); "
+        "alone": f"cluster bob did not join within {scale_timeout(8):g} s (fabric.join_timeout); "
         "1 of 2 clusters are here",
         "ada": "clusters ada and bob differ in recipe train.learning_rate: 0.01 against 0.5",
         "bob": "clusters bob and ada differ in recipe train.learning_rate: 0.5 against 0.01",
@@ -341,8 +341,8 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
         "--master_port",
     }
     for name, command in commands.items():
-        assert command.ends(RUN_S) not in (0, None), name
-        assert f"moe-fragment: {messages[name]}" in command.said, command.said
+        assert command.wait(RUN_S) not in (0, None), name
+        assert f"moe-fragment: {messages[name]}" in command.output, command.output
     for coordinator in coordinators:
         coordinator.process.terminate()
-        coordinator.ends(10.0)
+        coordinator.wait(10.0)

@@ -14,9 +14,9 @@ from moe_fragment.coordination import is_fleet_training_in_store
 from moe_fragment.coordination.object_store import open_store
 from moe_fragment.observe import RunLog
 from moe_fragment.runtime.process_group import free_port
-from tests.fleet.commands import PRETRAIN, Command, nobody_outlives
+from tests.fleet.commands import PRETRAIN, Command, no_leaked_processes
 from tests.fleet.launch.test_launch import losses, write
-from tests.fleet.recovery.test_cluster_loss import events, strike
+from tests.fleet.recovery.test_cluster_loss import events, signal_cluster
 from tests.fleet.recovery.test_join import wait
 from tests.patience import limits
 from tests.s3 import BUCKET, S3, s3
@@ -31,7 +31,7 @@ DECOUPLED = {"strategy": "decoupled", "every": 30, "fragments": 1}
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -41,7 +41,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
         yield actual
 
 
-SOON = {"heartbeat": 10.0, "exchange": 30.0, "quorum": 60.0, "join": 80.0}
+SHORT_TIMEOUTS = {"heartbeat": 10.0, "exchange": 30.0, "quorum": 60.0, "join": 80.0}
 
 
 def recipe(
@@ -49,7 +49,7 @@ def recipe(
     name: str,
     through: str | None,
     sync: dict[str, Any],
-    timeouts_s: dict[str, float] = SOON,
+    timeouts_s: dict[str, float] = SHORT_TIMEOUTS,
     **fields: Any,
 ) -> Path:
     """Write a recipe for clusters of one and two ranks. Without `timeouts_s`, it uses the default timeouts."""
@@ -84,7 +84,7 @@ def test_directory_and_bucket_match_direct_links(
         for place, through in places.items()
     ]
     for command in running:
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
     expected, of_rails = losses(home, "rails"), evaluated(home, "rails")
     assert {*of_rails} == {steps // 2, steps}
     for place in ("directory", "bucket"):
@@ -105,7 +105,7 @@ def test_single_launcher_uses_the_object_store(home: Path) -> None:
         path = recipe(home, "together", through, DILOCO, steps=steps)
         words = ("--num_gpus", 3, "--master_port", free_port(), PRETRAIN, "--recipe", path)
         command = Command(home, "deepspeed", *words)
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
         assert len(losses(home, "together")["bob"]) == steps
         assert open_store(through).names("together") == []
 
@@ -120,7 +120,7 @@ def test_clusters_join_through_an_unreliable_store(home: Path, server: S3) -> No
     wait(lambda: len(losses(home, "joined").get("bob", [])) > 1, *clusters)
     server.refused, server.refuses_until_s = 0, time.monotonic() + 60.0
     for command in [*clusters, rails]:
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
     assert server.refused
     assert losses(home, "joined") == losses(home, "rails")
     assert evaluated(home, "joined") == evaluated(home, "rails")
@@ -154,7 +154,7 @@ def test_dead_leader_is_replaced_and_rejoins(home: Path) -> None:
     wait(lambda: store.names("lead"), ada)
     bob = join("bob")
     wait(lambda: len(losses(home, "lost").get("bob", [])) > 12, ada, bob)
-    strike(home, "ada", signal.SIGKILL)
+    signal_cluster(home, "ada", signal.SIGKILL)
     wait(lambda: events(home, "lost", "joined"), ada, bob)
     (gone,) = events(home, "lost", "gone")
     assert gone["message"].startswith("cluster ada is gone")
@@ -162,8 +162,8 @@ def test_dead_leader_is_replaced_and_rejoins(home: Path) -> None:
     back = events(home, "lost", "joined")[0]["step"]
     wait(lambda: losses(home, "lost")["ada"][back + 10 :], ada, bob)
     ada.process.send_signal(signal.SIGTERM)
-    assert ada.ends() == 0, ada.said
+    assert ada.wait() == 0, ada.output
     wait(lambda: events(home, "lost", "gone")[1:], bob)
     assert "(it has left)" in events(home, "lost", "gone")[-1]["message"]
     bob.process.send_signal(signal.SIGTERM)
-    assert bob.ends() == 0, bob.said
+    assert bob.wait() == 0, bob.output

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.topology import Topology
-from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.launch.test_launch import write
 
 FLEET = """\
@@ -27,7 +27,7 @@ links:
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -37,7 +37,7 @@ def test_measurements_match_the_emulated_fleet(home: Path) -> None:
     (home / "topology.yaml").write_text(FLEET)
     words = (recipe, "topology=topology.yaml")
     command = Command(home, "moe-fragment", "profile", *words, "--write", "--json")
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     text = (home / "topology.yaml").read_text()
     for comment in ("# Ours since spring.", "# the old ones", "# Leased."):
         assert comment in text
@@ -60,4 +60,4 @@ def test_measurements_match_the_emulated_fleet(home: Path) -> None:
         assert (large.size_bytes, large.streams) == (1 << 24, 1)
         assert 5e6 < large.bytes_per_s < 26e6
     again = Command(home, "moe-fragment", "plan", *words, "--json")
-    assert again.ends() == 0, again.said
+    assert again.wait() == 0, again.output

@@ -13,13 +13,13 @@ import yaml
 
 from moe_fragment.run_directory import saved_steps
 from moe_fragment.runtime.process_group import free_port
-from tests.fleet.commands import Command, belonging_to, nobody_outlives
+from tests.fleet.commands import Command, no_leaked_processes, processes_in
 from tests.fleet.launch.test_launch import losses, write
 from tests.fleet.recovery.test_cluster_loss import events, wait_for
 from tests.fleet.servers import SshServer, setup, slurm, ssh_server  # noqa: F401 (fixtures)
 
 STEPS = 6
-THERE = "127.0.0.7"
+REMOTE_ADDRESS = "127.0.0.7"
 """The address of the simulated remote host."""
 
 
@@ -28,7 +28,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Provide the launch directory. Remote clusters work in the separate directory `there`."""
     home = tmp_path_factory.mktemp("across")
     (home / "there").mkdir()
-    with nobody_outlives(home), nobody_outlives(home / "there"):
+    with no_leaked_processes(home), no_leaked_processes(home / "there"):
         yield home
 
 
@@ -36,7 +36,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 def local(home: Path) -> dict[str, list[float]]:
     """Return the reference losses of an entirely local fleet."""
     command = Command(home, "moe-fragment", "launch", recipe(home, "local", None), "--json")
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     return losses(home, "local")
 
 
@@ -66,14 +66,14 @@ def test_ssh_cluster_matches_local_and_results_are_collected(
 ) -> None:
     file = recipe(home, "far", by_ssh(home))
     command = Command(home, "moe-fragment", "launch", file, "--json", PATH=ssh_server.path)
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     assert losses(home, "far") == local == losses(home / "there", "far") | {"ada": local["ada"]}
     assert not saved_steps(home / "far" / "bob")
 
     sent = []
     for _ in range(2):
         command = Command(home, "moe-fragment", "collect", file, "--json", PATH=ssh_server.path)
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
         assert (command.json["step"], command.json["clusters"]) == (STEPS, ["bob"])
         sent.append(command.json["bytes"])
         ours, theirs = (
@@ -87,9 +87,9 @@ def test_ssh_cluster_matches_local_and_results_are_collected(
 @pytest.mark.timeout(180)
 def test_broken_ssh_connection_counts_as_cluster_loss(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
     """The cluster rejoins, even if it hosts the coordinator. Ctrl-C then saves the same step on both clusters."""
-    file = recipe(home, "dropped", {**by_ssh(home), "address": THERE}, steps=100_000, eval_every=0)
+    file = recipe(home, "dropped", {**by_ssh(home), "address": REMOTE_ADDRESS}, steps=100_000, eval_every=0)
     form = yaml.safe_load(file.read_text())
-    form["topology"]["coordinator"] = f"{THERE}:{free_port()}"
+    form["topology"]["coordinator"] = f"{REMOTE_ADDRESS}:{free_port()}"
     file.write_text(yaml.safe_dump(form))
     command = Command(home, "moe-fragment", "launch", file, PATH=ssh_server.path)
     wait_for(command, lambda: len(losses(home, "dropped").get("bob", [])) > 3)
@@ -98,12 +98,12 @@ def test_broken_ssh_connection_counts_as_cluster_loss(home: Path, ssh_server: Ss
     before = len(losses(home, "dropped")["bob"])
     wait_for(command, lambda: len(losses(home, "dropped")["bob"]) > before + 2)
     command.process.send_signal(signal.SIGINT)
-    assert command.ends() == 130, command.said
-    assert "cluster bob restarts in 1 s: the connection to oregon is gone" in command.said
-    assert "the coordinator ended with code 1: the connection to oregon is gone" in command.said
+    assert command.wait() == 130, command.output
+    assert "cluster bob restarts in 1 s: the connection to oregon is gone" in command.output
+    assert "the coordinator ended with code 1: the connection to oregon is gone" in command.output
     last = saved_steps(home / "dropped" / "ada")[-1]  # one earlier if bob rejoined without having saved
     assert saved_steps(home / "there" / "dropped" / "bob")[-1] == last
-    assert not belonging_to(home / "there")
+    assert not processes_in(home / "there")
 
 
 @pytest.mark.timeout(180)
@@ -118,7 +118,7 @@ def test_two_ssh_hosts_match_two_local_ranks(
     bob["start"]["setup"] += f"; export PATH={ssh_server.path}"
     file = recipe(home, "two", {**bob, "inner_network": "lo"})
     command = Command(home, "moe-fragment", "launch", file, "--json", PATH=ssh_server.path)
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     assert losses(home, "two")["bob"] == pytest.approx(local["bob"], rel=1e-4)
 
 
@@ -136,7 +136,7 @@ def test_slurm_runs_a_cluster_on_nodes_with_separate_process_ids(
     }
     file = recipe(home, "queued", {"processes": 2, "start": start})
     command = Command(home, *slurm, "moe-fragment", "launch", file, "--json")
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     assert losses(home, "queued")["bob"] == pytest.approx(local["bob"], rel=1e-4)
 
 
@@ -149,8 +149,8 @@ def test_slurm_resubmits_a_preempted_cluster(home: Path, slurm: tuple[str, ...])
         command, lambda: len(losses(home, "again").get("bob", [])) > 50
     )  # its supervisor has seen progress
     away = Command(home, *slurm, "scancel", "--batch", "--signal=TERM", "--name=again-bob")
-    assert away.ends() == 0, away.said
+    assert away.wait() == 0, away.output
     wait_for(command, lambda: events(home, "again", "joined"))
     command.process.send_signal(signal.SIGINT)
-    assert command.ends() == 130, command.said
+    assert command.wait() == 130, command.output
     assert events(home, "again", "left")

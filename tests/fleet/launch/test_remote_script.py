@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from moe_fragment.run_directory import saved_steps
-from tests.fleet.commands import Command, nobody_outlives, until
+from tests.fleet.commands import Command, no_leaked_processes, until
 from tests.fleet.launch.test_remote import by_ssh
 from tests.fleet.servers import ssh_server  # noqa: F401 (fixture)
 from tests.train.runs import ROOT
@@ -36,11 +36,11 @@ def test_script_is_stopped_resumed_and_rerun(tmp_path, ssh_server):  # noqa: F81
             steps,
         )
         command = Command(tmp_path, "moe-fragment", "launch", *arguments, PATH=ssh_server.path)
-        assert command.ends() == 0, command.said
-        assert "restart" not in command.said
+        assert command.wait() == 0, command.output
+        assert "restart" not in command.output
         return command.json
 
-    with nobody_outlives(tmp_path), nobody_outlives(remote):
+    with no_leaked_processes(tmp_path), no_leaked_processes(remote):
         launch(100_000, "--detach")
         log = tmp_path / "run" / "launch.log"
         until(lambda: "of 100000" in log.read_text(), 60.0, log.read_text)

@@ -10,8 +10,8 @@ import yaml
 from moe_fragment.observe import RunLog
 from moe_fragment.train.preflight.dry_run import dry_run_report
 from tests.fleet.harness import Fleets
-from tests.fleet.parity.test_parity import check_same_as_one_process
-from tests.fleet.recovery.test_resume import assert_same_bits, cut
+from tests.fleet.parity.test_parity import assert_matches_single_process
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until
 from tests.fleet.training import Scenario
 from tests.train.runs import losses_of, recipe_for, state_of, train
 
@@ -30,7 +30,7 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_matches_single_process(fleets: Fleets, name: str) -> None:
     """The first step dispatches and the last routes locally, where load is balanced within each cluster."""
-    check_same_as_one_process(fleets, CASES[name], f"exchange every {name}")
+    assert_matches_single_process(fleets, CASES[name], f"exchange every {name}")
 
 
 def test_run_resumes_and_traffic_matches_prediction(fleets: Fleets, tmp_path: Path) -> None:
@@ -47,7 +47,7 @@ def test_run_resumes_and_traffic_matches_prediction(fleets: Fleets, tmp_path: Pa
         keep_checkpoints=6,
     )
     assert fleets(1, 1).run(train, recipe) == [[0], [0]]
-    attempt = cut(tmp_path, recipe, 4, "resumed")
+    attempt = copy_run_until(tmp_path, recipe, 4, "resumed")
     assert fleets(1, 1).run(train, attempt) == [[4], [4]]
     assert losses_of(tmp_path, attempt) == losses_of(tmp_path, recipe)
     assert_same_bits(state_of(tmp_path, attempt, 6), state_of(tmp_path, recipe, 6))

@@ -12,8 +12,8 @@ import torch
 
 from moe_fragment.schema import ConfigError
 from tests.fleet.harness import Fleets
-from tests.fleet.moves import Layout, check_moves
-from tests.fleet.parity.test_parity import check_agreement, check_same_as_one_process
+from tests.fleet.moves import Layout, check_resume_across_layouts
+from tests.fleet.parity.test_parity import assert_matches_single_process, check_agreement
 from tests.fleet.single_process import reference
 from tests.fleet.training import Scenario, train
 from tests.train.runs import load, recipe_for, state_of
@@ -85,7 +85,7 @@ def test_matches_single_process(fleets: Fleets, name: str) -> None:
     layer is MoE, under ZeRO-2 with recomputation); ColossalAI#2192, Megatron-LM#5916 (one clip norm on all ranks, the
     same however experts are spread).
     """
-    check_same_as_one_process(fleets, CASES[name], f"parallel {name}")
+    assert_matches_single_process(fleets, CASES[name], f"parallel {name}")
 
 
 @pytest.mark.parametrize("zero", ["zero1-bf16", "zero3-bf16"])
@@ -111,7 +111,7 @@ def test_resume_across_layouts(fleets: Fleets, tmp_path: Path) -> None:
         Layout((2, 1), "zero1-fp32"),
         Layout((2, 2), "zero2-fp32", spread=shares),
     )
-    check_moves(fleets, tmp_path, layouts)
+    check_resume_across_layouts(fleets, tmp_path, layouts)
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero3-bf16"])

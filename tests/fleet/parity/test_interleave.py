@@ -12,7 +12,7 @@ from moe_fragment.fabric import OK
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.parity.test_parity import check_same_as_one_process
+from tests.fleet.parity.test_parity import assert_matches_single_process
 from tests.fleet.recovery.test_resume import assert_same_bits
 from tests.fleet.single_process import gradients_of
 from tests.fleet.training import EXPECTED_TOKENS, LAYOUTS, Pieces, Scenario, engine_of
@@ -68,7 +68,7 @@ CASES = {
 
 @pytest.mark.parametrize("name", CASES)
 def test_matches_single_process(fleets: Fleets, name: str) -> None:
-    check_same_as_one_process(fleets, CASES[name], f"interleave {name}")
+    assert_matches_single_process(fleets, CASES[name], f"interleave {name}")
 
 
 def unpartitioned(rank: Rank, scenario: Scenario) -> tuple[float, Pieces]:

@@ -13,8 +13,8 @@ from moe_fragment.fabric import OK
 from moe_fragment.observe import RunLog
 from moe_fragment.optim import distributed_muon
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.moves import Layout, check_moves
-from tests.fleet.parity.test_parity import check_agreement, check_same_as_one_process
+from tests.fleet.moves import Layout, check_resume_across_layouts
+from tests.fleet.parity.test_parity import assert_matches_single_process, check_agreement
 from tests.fleet.single_process import PlainMuon, reference
 from tests.fleet.sync import test_diloco
 from tests.fleet.sync.test_diloco import DILOCO
@@ -42,7 +42,7 @@ CASES = {
 }
 
 
-APART = {
+LOCAL_UPDATES = {
     "tokens-zero3": Scenario(sizes=(2, 1), sync=DILOCO, zero="zero3-fp32", steps=10),
     "local-replicated": Scenario(
         sizes=(2, 1), sync=DILOCO, layout="replicated", exchange="local", model="mixtral", steps=10
@@ -52,12 +52,14 @@ APART = {
 
 @pytest.mark.parametrize("name", CASES)
 def test_matches_single_process(fleets: Fleets, name: str) -> None:
-    check_same_as_one_process(fleets, replace(CASES[name], optimizer="muon"), f"muon {name}")
+    assert_matches_single_process(fleets, replace(CASES[name], optimizer="muon"), f"muon {name}")
 
 
-@pytest.mark.parametrize("name", APART)
+@pytest.mark.parametrize("name", LOCAL_UPDATES)
 def test_diloco_matches_single_process(fleets: Fleets, name: str) -> None:
-    test_diloco.check_same_as_one_process(fleets, replace(APART[name], optimizer="muon"), f"muon {name}")
+    test_diloco.assert_matches_single_process(
+        fleets, replace(LOCAL_UPDATES[name], optimizer="muon"), f"muon {name}"
+    )
 
 
 def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
@@ -132,7 +134,7 @@ def test_resume_across_layouts(fleets: Fleets, tmp_path: Path) -> None:
         Layout((2, 2), "pipeline2-zero1-fp32"),
         Layout((1, 1), "zero2-fp32"),
     )
-    check_moves(fleets, tmp_path, layouts, optimizer="muon")
+    check_resume_across_layouts(fleets, tmp_path, layouts, optimizer="muon")
 
 
 @pytest.mark.parametrize(("before", "after"), [("adamw", "muon"), ("muon", "adamw")])

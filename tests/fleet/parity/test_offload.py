@@ -13,8 +13,8 @@ import torch
 from moe_fragment.fabric import FAILED, OK, OVERFLOW
 from tests.fleet.faults import Drop, Poison
 from tests.fleet.harness import Fleets
-from tests.fleet.parity.test_parity import check_same_as_one_process
-from tests.fleet.recovery.test_faults import check_as_if_not, trails_of
+from tests.fleet.parity.test_parity import assert_matches_single_process
+from tests.fleet.recovery.test_faults import assert_faults_have_no_effect, run_and_compare_ranks
 from tests.fleet.training import Scenario
 from tests.settings.test_deepspeed import make_recipe, zero
 from tests.train.runs import load, recipe_for, state_of, train, train_to
@@ -28,11 +28,11 @@ OFFLOADED = Scenario(sizes=(2, 1), zero="zero3-offload-fp32", accumulation=2, st
     ids=["recomputed", "muon"],
 )
 def test_matches_single_process(fleets: Fleets, scenario: Scenario) -> None:
-    check_same_as_one_process(fleets, scenario, "offloaded")
+    assert_matches_single_process(fleets, scenario, "offloaded")
 
 
 def test_a_failed_step_leaves_nothing_in_host_memory(fleets: Fleets) -> None:
-    check_as_if_not(fleets, replace(OFFLOADED, zero="zero3-offload-bf16"), [Drop(9, cluster=1)])
+    assert_faults_have_no_effect(fleets, replace(OFFLOADED, zero="zero3-offload-bf16"), [Drop(9, cluster=1)])
 
 
 HOST = {"device": "cpu"}
@@ -77,7 +77,7 @@ def make_scenario(folder: Path, name: str, **changes: Any) -> Scenario:
 def test_stages_0_to_2_match_one_process(
     fleets: Fleets, tmp_path: Path, name: str, changes: dict[str, Any]
 ) -> None:
-    check_same_as_one_process(fleets, make_scenario(tmp_path, name, **changes), name)
+    assert_matches_single_process(fleets, make_scenario(tmp_path, name, **changes), name)
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,8 @@ def test_stages_0_to_2_match_one_process(
 )
 def test_discarded_steps_leave_no_trace(fleets: Fleets, tmp_path: Path, name: str) -> None:
     scenario = make_scenario(tmp_path, name)
-    disturbed = trails_of(fleets, scenario, ((0, Drop(9, cluster=1)), (1, Poison()), (2, None)))
-    clean = trails_of(fleets, scenario, ((0, None), (2, None)))
+    disturbed = run_and_compare_ranks(fleets, scenario, ((0, Drop(9, cluster=1)), (1, Poison()), (2, None)))
+    clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None)))
     assert disturbed.outcomes == [FAILED, OK, OVERFLOW, OK]
     assert disturbed.committed() == clean.committed()
     assert clean.states[0] != clean.states[1]

@@ -183,10 +183,10 @@ def test_matches_single_process(fleets: Fleets, row: Row) -> None:
     (accumulation), #37474 and pytorch#36516 (unequal shares and cluster sizes), sglang#38773 (no token at all).
     """
     scenario = scenario_of(row)
-    check_same_as_one_process(fleets, scenario, name_of(row))
+    assert_matches_single_process(fleets, scenario, name_of(row))
 
 
-def check_same_as_one_process(fleets: Fleets, scenario: Scenario, name: str) -> None:
+def assert_matches_single_process(fleets: Fleets, scenario: Scenario, name: str) -> None:
     """Compare losses, gradients, norms and router biases using the tolerances in the module docstring."""
     last = scenario.steps - 1
     histories = fleets(*scenario.sizes, stages=scenario.stages).run(train, scenario, (0, last))

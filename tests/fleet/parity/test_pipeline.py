@@ -13,8 +13,8 @@ import torch
 
 from moe_fragment.observe import RunLog
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.moves import Layout, check_moves
-from tests.fleet.parity.test_parity import check_agreement, check_same_as_one_process
+from tests.fleet.moves import Layout, check_resume_across_layouts
+from tests.fleet.parity.test_parity import assert_matches_single_process, check_agreement
 from tests.fleet.single_process import reference
 from tests.fleet.training import Scenario, start, train
 from tests.train.runs import recipe_for
@@ -87,7 +87,7 @@ def test_matches_single_process(fleets: Fleets, name: str) -> None:
     """DeepSpeed#1522 (a stage with nothing but the embedding), #1942 (expert groups within a stage), first dense layers
     that fill a stage (Megatron-LM v0.11.0), no token on most ranks, tied embeddings.
     """
-    check_same_as_one_process(fleets, CASES[name], f"pipeline {name}")
+    assert_matches_single_process(fleets, CASES[name], f"pipeline {name}")
 
 
 def weights_at_the_ends(rank: Rank, scenario: Scenario) -> dict[str, torch.Tensor]:
@@ -153,7 +153,9 @@ def test_resume_across_layouts(fleets: Fleets, tmp_path: Path, tied: bool) -> No
         Layout((2, 2), "zero3-fp32", spread=True),
         Layout((2, 2), "pipeline2-zero1-fp32"),
     )
-    check_moves(fleets, tmp_path, layouts, config={"tie_word_embeddings": tied}, accumulation=2)
+    check_resume_across_layouts(
+        fleets, tmp_path, layouts, config={"tie_word_embeddings": tied}, accumulation=2
+    )
 
 
 @pytest.mark.timeout(240)

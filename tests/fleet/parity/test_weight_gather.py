@@ -11,7 +11,7 @@ import yaml
 from moe_fragment.observe import RunLog
 from moe_fragment.train.preflight.dry_run import dry_run_report
 from tests.fleet.harness import Fleets
-from tests.fleet.parity.test_parity import check_same_as_one_process
+from tests.fleet.parity.test_parity import assert_matches_single_process
 from tests.fleet.training import Scenario
 from tests.train.runs import losses_of, recipe_for, train
 
@@ -31,7 +31,7 @@ CASES = {
 
 @pytest.mark.parametrize("name", CASES)
 def test_matches_single_process(fleets: Fleets, name: str) -> None:
-    check_same_as_one_process(fleets, CASES[name], f"weights {name}")
+    assert_matches_single_process(fleets, CASES[name], f"weights {name}")
 
 
 @pytest.mark.parametrize(("zero", "error"), [("zero1-fp32", 1e-5), ("zero2-bf16", 2e-2)])

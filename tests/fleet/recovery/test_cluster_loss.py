@@ -18,7 +18,7 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from tests.damage import DAMAGES, damage
-from tests.fleet.commands import RUN_S, Command, belonging_to, nobody_outlives, until
+from tests.fleet.commands import RUN_S, Command, no_leaked_processes, processes_in, until
 from tests.fleet.launch.test_launch import losses, write
 from tests.patience import limits
 
@@ -28,7 +28,7 @@ FILES = ("schema.json", "wan.bin", "recipe.yaml", "load.bin", "topology.yaml", "
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -40,15 +40,15 @@ def events(home: Path, name: str, kind: str) -> list[dict[str, Any]]:
 
 def wait_for(command: Command, ready: Callable[[], Any]) -> None:
     """Wait until `ready()` is true, and fail if the command exits first."""
-    until(lambda: command.process.poll() is not None or ready(), RUN_S, lambda: command.said)
-    assert command.process.poll() is None, command.said
+    until(lambda: command.process.poll() is not None or ready(), RUN_S, lambda: command.output)
+    assert command.process.poll() is None, command.output
 
 
-def strike(home: Path, cluster: str, how: signal.Signals) -> None:
+def signal_cluster(home: Path, cluster: str, how: signal.Signals) -> None:
     """Send a signal to the first rank of a cluster."""
     (rank,) = (
         process.pid
-        for process in belonging_to(home)
+        for process in processes_in(home)
         if process.info["name"] == f"{cluster}0"
         or {"--local_rank=0", cluster} <= set(process.info["cmdline"])
     )
@@ -115,7 +115,7 @@ def test_survivors_continue_and_lost_cluster_rejoins(
     wait(lambda: len(losses(home, "lost").get(lost, [])) > 12)
     if keeper:
         wait(lambda: latest_backup(home / "lost" / keeper, lost))
-    strike(home, lost, how)
+    signal_cluster(home, lost, how)
     newest = checkpoint_path(home / "lost" / lost, saved_steps(home / "lost" / lost)[-1])
     if not keeper:
         damage(newest / "rank-00000.safetensors", "noise")
@@ -132,7 +132,7 @@ def test_survivors_continue_and_lost_cluster_rejoins(
 
     wait(lambda: common() and common()[-1] > back)
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
 
     # When DiLoCo clusters are stopped, one may exit before its peers' next rendezvous.
     others = [
@@ -215,14 +215,14 @@ def test_asynchronous_survivors_continue_and_lost_cluster_rejoins(
         return len(losses(home, "lost").get(cluster, []))
 
     wait(lambda: taken(lost) > 20)
-    strike(home, lost, how)
+    signal_cluster(home, lost, how)
     wait(lambda: len(events(home, "lost", "gone")) == 2)
     done = taken(lost)
     wait(lambda: len(events(home, "lost", "joined")) == 2)
     before = {cluster: taken(cluster) for cluster in ("ada", "bob", "cyd")}
     wait(lambda: all(taken(cluster) > steps + 20 for cluster, steps in before.items()))
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
     (back,) = events(home, "lost", "healed")
     assert back["step"] > min(event["step"] for event in events(home, "lost", "gone"))
     own = home / "lost" / lost
@@ -231,7 +231,7 @@ def test_asynchronous_survivors_continue_and_lost_cluster_rejoins(
     directories = sorted(path for path in (home / "lost").iterdir() if path.is_dir())
     last = max(saved_steps(path)[-1] for path in directories) + 5
     command = Command(home, "moe-fragment", "launch", recipe, "--quiet", f"train.steps={last}")
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     saved = [Checkpoint(checkpoint_path(path, last)) for path in directories]
     shared = set.intersection(*(set(checkpoint.manifest.sizes) for checkpoint in saved))
     assert "model.norm.weight" in shared
@@ -258,15 +258,16 @@ def test_experts_fail_over_to_survivors(home: Path) -> None:
     command = Command(home, "moe-fragment", "launch", recipe, cold=True)  # a warm start would rejoin in time
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "lost").get("bob", [])) > 12)
-    strike(home, "bob", signal.SIGKILL)
+    signal_cluster(home, "bob", signal.SIGKILL)
     wait(lambda: len(events(home, "lost", "stopped")) == 2)
     again = events(home, "lost", "stopped")[0]["step"]
     runs = home / "lost"
     wait(lambda: min(saved_steps(runs / name)[-1] for name in ("ada", "cyd")) > again + 5)
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
     assert (
-        "the remaining clusters take over the experts of cluster bob; restarting all clusters" in command.said
+        "the remaining clusters take over the experts of cluster bob; restarting all clusters"
+        in command.output
     )
     held = [Checkpoint(checkpoint_path(runs / name, saved_steps(runs / name)[-1])) for name in ("ada", "cyd")]
     placement = held[0].manifest.placement
@@ -291,13 +292,13 @@ def test_stale_experts_roll_back_the_fleet(home: Path) -> None:
     command = Command(home, "moe-fragment", "launch", recipe)
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "lost").get("bob", [])) > 12)
-    strike(home, "bob", signal.SIGKILL)
+    signal_cluster(home, "bob", signal.SIGKILL)
     wait(lambda: events(home, "lost", "went_back"))
-    wait(lambda: "restarting all clusters" in command.said)
+    wait(lambda: "restarting all clusters" in command.output)
     back = events(home, "lost", "went_back")[0]
     assert "the unreplicated experts of cluster bob are" in back["message"]
     runs = home / "lost"
     wait(lambda: set(saved_steps(runs / "ada")) & set(saved_steps(runs / "bob")) - {back["step"]})
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
     assert not events(home, "lost", "healed")[1:]

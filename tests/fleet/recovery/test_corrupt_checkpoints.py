@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.observe import RunLog
-from tests.damage import DAMAGES, damage, ran
+from tests.damage import DAMAGES, damage, unpickle_markers
 from tests.fleet.harness import Fleets
-from tests.fleet.recovery.test_resume import assert_same_bits, cut
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until
 from tests.train.runs import recipe_for, state_of, train
 
 FILES = (
@@ -35,7 +35,7 @@ def test_run_resumes_despite_corrupt_files(fleets: Fleets, tmp_path: Path) -> No
     expected = state_of(tmp_path, recipe, 4)
     kinds = [how for how in DAMAGES if how != "directory"]
     for shift in SHIFTS:
-        attempt = cut(tmp_path, recipe, 4, f"damaged-{shift}")
+        attempt = copy_run_until(tmp_path, recipe, 4, f"damaged-{shift}")
         for number, file in enumerate(FILES):
             damage(tmp_path / attempt["name"] / file, kinds[(number + shift) % len(kinds)])
         for cached in (tmp_path / "cache").glob("*.npy"):
@@ -46,4 +46,4 @@ def test_run_resumes_despite_corrupt_files(fleets: Fleets, tmp_path: Path) -> No
         (output, _) = log.events.query("kind == 'went_back'")["message"]
         assert all(f"{attempt['name']}/{file}: " in output for file in FILES[:2])
         assert log.summary()["last_step"] == 4
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)

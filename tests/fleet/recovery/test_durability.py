@@ -26,10 +26,10 @@ from moe_fragment.run_directory import (
     write_manifest,
 )
 from moe_fragment.schema import ConfigError
-from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.recovery.test_cluster_loss import events, strike, wait_for
+from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
 from tests.fleet.train.test_cross_cluster_pipeline import Case
 from tests.patience import limits
 from tests.train.runs import EVERYWHERE, recipe_for, refused, run_on, train
@@ -189,16 +189,16 @@ def test_a_deleted_run_directory_is_restored_from_the_peer(tmp_path: Path, chain
     recipe["fabric"] = {**limits(heartbeat=2), "copy_share": 1.0}
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe))
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         command = Command(tmp_path, "moe-fragment", "launch", path)
         wait_for(command, lambda: (copy := latest_backup(run / "ada", "bob")) and copy.manifest.step)
-        strike(tmp_path, "bob", signal.SIGKILL)
+        signal_cluster(tmp_path, "bob", signal.SIGKILL)
         (run / "bob").rename(tmp_path / "deleted")
         wait_for(command, lambda: events(tmp_path, "run", "healed"))
         (healed,) = events(tmp_path, "run", "healed")
         wait_for(command, lambda: max(saved_steps(run / "bob")) > healed["step"])
         command.process.send_signal(signal.SIGTERM)
-        assert command.ends() == 130, command.said
+        assert command.wait() == 130, command.output
     assert "(backup on cluster ada)" in healed["message"]
     assert healed["fields"]["experts_step"] > 0
     assert report(run)["last_step"] > healed["step"]

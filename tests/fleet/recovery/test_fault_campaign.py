@@ -14,7 +14,7 @@ import pytest
 from benchmarks.fault_tolerance.fault_checks import effective_steps
 from benchmarks.fault_tolerance.fault_fleets import SETTINGS
 from benchmarks.fault_tolerance.faults import put_to_the_test
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 KINDS = ("a rank killed", "a cluster killed, its disk lost", "a rank frozen", "a rank paused")
 FLEET, SEED, FAULTS = "2 + 1 ranks, DiLoCo", 1, 3
@@ -44,7 +44,9 @@ def test_committed_steps_of_a_lost_cluster() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_no_committed_work_is_lost() -> None:
-    setting = replace(SETTINGS[FLEET], disks=False, heartbeat_s=patient(3.0), patience_s=patient(60.0))
+    setting = replace(
+        SETTINGS[FLEET], disks=False, heartbeat_s=scale_timeout(3.0), patience_s=scale_timeout(60.0)
+    )
     rows, wrong = put_to_the_test(setting, FAULTS, 1.0, str(SEED), KINDS)
     faulted = "; ".join(
         f"{row['fault']} ({row['cluster']}, {row['moment'] or 'at any time'})" for row in rows

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from moe_fragment.fabric import FAILED, OK, OVERFLOW
-from tests.fleet.faults import Drop, Event, Poison, Script, Silence, Trail, Unheard, run_script
+from tests.fleet.faults import Drop, Event, LostVote, MaskedLabels, Poison, Script, StepTrace, run_script
 from tests.fleet.harness import Fleets
 from tests.fleet.training import Scenario
 
@@ -30,7 +30,7 @@ def positions(accumulation: int) -> Sequence[int]:
     return [per_micro + 3, 2 * per_micro + 2 * LAYERS + 1, count - 2, count - 1]
 
 
-def trails_of(fleets: Fleets, scenario: Scenario, script: Script) -> Trail:
+def run_and_compare_ranks(fleets: Fleets, scenario: Scenario, script: Script) -> StepTrace:
     """Run the fault script and assert that all ranks report the same results."""
     by_cluster = fleets(*scenario.sizes, stages=scenario.stages).run(run_script, scenario, script)
     first = by_cluster[0][0]
@@ -42,13 +42,13 @@ def trails_of(fleets: Fleets, scenario: Scenario, script: Script) -> Trail:
     return first
 
 
-def check_as_if_not(
+def assert_faults_have_no_effect(
     fleets: Fleets, scenario: Scenario, events: Sequence[Event], *, harmless: int = 0
-) -> Trail:
+) -> StepTrace:
     """Assert that all but the last `harmless` faults fail their step, and that results match a fault-free run."""
     steps = range(len(events) + 1)
-    broken = trails_of(fleets, scenario, tuple(zip(steps, [*events, None], strict=True)))
-    clean = trails_of(fleets, scenario, tuple((step, None) for step in steps))
+    broken = run_and_compare_ranks(fleets, scenario, tuple(zip(steps, [*events, None], strict=True)))
+    clean = run_and_compare_ranks(fleets, scenario, tuple((step, None) for step in steps))
     assert broken.outcomes == [FAILED, OK] * (len(events) - harmless) + [OK] * (harmless + 1), broken.reasons
     assert clean.outcomes == [OK] * len(steps)
     assert broken.committed() == clean.committed()
@@ -73,7 +73,7 @@ def test_any_broken_exchange_discards_the_step(
     """Covers forward, backward, the trunk all-reduce and the commit vote. No exception escapes autograd."""
     scenario = Scenario(sizes=sizes, zero=zero, accumulation=accumulation)
     events = [Drop(index, cluster=index % 2) for index in positions(accumulation)]
-    trace = check_as_if_not(fleets, scenario, events)
+    trace = assert_faults_have_no_effect(fleets, scenario, events)
     assert trace.kinds == kinds_of(accumulation)
     assert all(
         reason for outcome, reason in zip(trace.outcomes, trace.reasons, strict=True) if outcome == FAILED
@@ -86,19 +86,19 @@ def test_broken_exchange_with_expert_parallelism(fleets: Fleets, zero: str) -> N
     parallel = ((1.0, 1.0), (2.0, 1.0))
     scenario = Scenario(sizes=(2, 2), zero=zero, accumulation=3, parallel=parallel)
     events = [Drop(index, cluster=index % 2, rank=index // 2 % 2) for index in (3, 21)]
-    check_as_if_not(fleets, scenario, events)
+    assert_faults_have_no_effect(fleets, scenario, events)
 
 
 def test_one_broken_rail_of_two(fleets: Fleets) -> None:
     """The intact rail completes its exchanges, but its ranks also discard the step."""
     scenario = Scenario(sizes=(2, 2), zero="zero3-fp32")
-    check_as_if_not(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (1, 5, 8)])
+    assert_faults_have_no_effect(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (1, 5, 8)])
 
 
 def test_broken_weight_gather_with_two_ranks(fleets: Fleets) -> None:
     """Ranks keep sharing the weights that they received, both in forward and between two recomputations."""
     scenario = Scenario(sizes=(2, 2), exchange="weights", checkpointing=True)
-    check_as_if_not(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (0, 2)])
+    assert_faults_have_no_effect(fleets, scenario, [Drop(index, cluster=1, rank=1) for index in (0, 2)])
 
 
 @pytest.mark.parametrize(("defer", "parts"), [(0, 1), (2, 2)])
@@ -107,7 +107,7 @@ def test_broken_exchange_during_forward_backward_overlap(fleets: Fleets, defer: 
     scenario = Scenario(
         sizes=(2, 1), zero="zero2-fp32", accumulation=2, ahead=True, defer=defer, interleave=parts
     )
-    check_as_if_not(
+    assert_faults_have_no_effect(
         fleets, scenario, [Drop(index, cluster=index % 2) for index in (6 * parts, 6 * parts + 1)]
     )
 
@@ -118,15 +118,18 @@ def test_commit_vote_received_by_one_cluster_binds_all(
 ) -> None:
     """That cluster is one step ahead when it detects the failure. All clusters discard and retry that step."""
     scenario = Scenario(sizes=sizes, **layout)
-    broken = trails_of(fleets, scenario, ((0, Unheard(cluster=1)), (1, None), (2, None)))
+    broken = run_and_compare_ranks(fleets, scenario, ((0, LostVote(cluster=1)), (1, None), (2, None)))
     assert broken.outcomes == [OK, FAILED, OK, OK]
-    assert broken.committed() == trails_of(fleets, scenario, ((0, None), (1, None), (2, None))).committed()
+    assert (
+        broken.committed()
+        == run_and_compare_ranks(fleets, scenario, ((0, None), (1, None), (2, None))).committed()
+    )
 
 
 def test_three_clusters(fleets: Fleets) -> None:
     """The two clusters that remain connected also discard the step."""
     scenario = Scenario(sizes=(1, 1, 1), layout="thirds")
-    check_as_if_not(fleets, scenario, [Drop(index, cluster=2) for index in (0, 6, 9, 10)])
+    assert_faults_have_no_effect(fleets, scenario, [Drop(index, cluster=2) for index in (0, 6, 9, 10)])
 
 
 @pytest.mark.parametrize("zero", ["zero1-bf16", "zero2-bf16", "zero3-bf16"])
@@ -134,7 +137,7 @@ def test_bf16_with_router_bias_and_recomputation(fleets: Fleets, zero: str) -> N
     """Discarding a step also resets its counters and other accumulated state."""
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment", accumulation=3, checkpointing=True)
     # The first fault precedes a layer's recomputation; the second hits the all-reduce of expert loads.
-    check_as_if_not(fleets, scenario, [Drop(4, cluster=1), Drop(26)])
+    assert_faults_have_no_effect(fleets, scenario, [Drop(4, cluster=1), Drop(26)])
 
 
 @pytest.mark.parametrize(
@@ -150,8 +153,8 @@ def test_bf16_with_router_bias_and_recomputation(fleets: Fleets, zero: str) -> N
 def test_nan_on_one_rank_changes_nothing_anywhere(fleets: Fleets, zero: str, place: tuple[int, int]) -> None:
     """The whole fleet skips the step, overriding DeepSpeed's per-cluster check. The next step is unaffected."""
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment", accumulation=2)
-    poisoned = trails_of(fleets, scenario, ((0, None), (1, Poison(*place)), (2, None), (3, None)))
-    clean = trails_of(fleets, scenario, ((0, None), (2, None), (3, None)))
+    poisoned = run_and_compare_ranks(fleets, scenario, ((0, None), (1, Poison(*place)), (2, None), (3, None)))
+    clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None), (3, None)))
     assert poisoned.outcomes == [OK, OVERFLOW, OK, OK], poisoned.reasons
     assert poisoned.reasons[1] == "non-finite loss or gradient"
     assert poisoned.states[1] == poisoned.states[0]
@@ -162,8 +165,8 @@ def test_nan_on_one_rank_changes_nothing_anywhere(fleets: Fleets, zero: str, pla
 def test_a_step_without_loss_bearing_tokens_is_skipped(fleets: Fleets, zero: str) -> None:
     """Weights, moments and router biases are unchanged, and the step is not retried."""
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment")
-    silent = trails_of(fleets, scenario, ((0, None), (1, Silence()), (2, None)))
-    clean = trails_of(fleets, scenario, ((0, None), (2, None)))
+    silent = run_and_compare_ranks(fleets, scenario, ((0, None), (1, MaskedLabels()), (2, None)))
+    clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None)))
     assert silent.outcomes == [OK, OVERFLOW, OK]
     assert silent.reasons[1] == "no token bears a loss"
     assert silent.states[1] == silent.states[0]
@@ -191,7 +194,7 @@ def test_broken_exchange_in_any_pipeline_micro_batch(fleets: Fleets, stage: int)
             places.append(f"stage {stage}, layer {stage}, micro-batch {work[1]}: ")
     # The first stage's rail also sums the load of experts, in two exchanges before the commit vote.
     events += [Drop(16, rank=stage), Drop(20 - 2 * stage, cluster=1, rank=stage)]
-    trace = check_as_if_not(fleets, scenario, events, harmless=1)
+    trace = assert_faults_have_no_effect(fleets, scenario, events, harmless=1)
     reasons = [
         reason for outcome, reason in zip(trace.outcomes, trace.reasons, strict=True) if outcome == FAILED
     ]
@@ -210,14 +213,16 @@ def test_broken_exchange_in_pipeline_with_activation_checkpointing(fleets: Fleet
         partition=(2, 3),
         checkpointing=True,
     )
-    check_as_if_not(fleets, scenario, [Drop(2, cluster=1, rank=1), Drop(7, rank=1), Drop(17, cluster=1)])
+    assert_faults_have_no_effect(
+        fleets, scenario, [Drop(2, cluster=1, rank=1), Drop(7, rank=1), Drop(17, cluster=1)]
+    )
 
 
 def test_nan_on_one_stage(fleets: Fleets) -> None:
     """The last stage's NaN loss propagates to the other stages' gradients, and all of them are discarded."""
     scenario = Scenario(sizes=(2, 2), model="fragment", accumulation=2, partition=(2, 3))
-    poisoned = trails_of(fleets, scenario, ((0, None), (1, Poison(0, 1)), (2, None)))
-    clean = trails_of(fleets, scenario, ((0, None), (2, None)))
+    poisoned = run_and_compare_ranks(fleets, scenario, ((0, None), (1, Poison(0, 1)), (2, None)))
+    clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None)))
     assert poisoned.outcomes == [OK, OVERFLOW, OK], poisoned.reasons
     assert poisoned.states[1] == poisoned.states[0]
     assert poisoned.committed() == clean.committed()

@@ -7,7 +7,7 @@ import yaml
 
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.run_directory import checkpoint_path, read_manifest, saved_steps, write_manifest
-from tests.fleet.commands import Command, address_of, nobody_outlives
+from tests.fleet.commands import Command, address_of, no_leaked_processes
 from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.recovery.test_cluster_loss import events
 from tests.fleet.recovery.test_join import join, wait
@@ -26,7 +26,7 @@ def test_frozen_experts_fail_over_without_a_backup(tmp_path):
     recipe = lora_recipe(tmp_path, ["q_proj"], steps=100_000, checkpoint_every=5, sections=sections)
     path, directory = tmp_path / "run.yaml", tmp_path / "run" / "ada"
     path.write_text(yaml.safe_dump(recipe))
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         coordinator = Command(tmp_path, "moe-fragment", "coordinator", "--clusters", 2, "--json")
         address = address_of(coordinator)
         ada = join(tmp_path, path, "ada", address)
@@ -38,7 +38,7 @@ def test_frozen_experts_fail_over_without_a_backup(tmp_path):
         wait(lambda: max(saved_steps(directory), default=0) > adopted_at, ada)
         for command in (ada, coordinator):
             command.process.terminate()
-            assert command.ends() == 0, command.said
+            assert command.wait() == 0, command.output
     manifest = Checkpoint(checkpoint_path(directory, saved_steps(directory)[-1])).manifest
     assert not manifest.placement.is_sole_holder(1)
 

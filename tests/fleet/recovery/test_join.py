@@ -14,7 +14,7 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.observe import STEP_DISCARDED
 from moe_fragment.run_directory import checkpoint_path, saved_steps
-from tests.fleet.commands import RUN_S, Command, address_of, belonging_to, nobody_outlives, until
+from tests.fleet.commands import RUN_S, Command, address_of, no_leaked_processes, processes_in, until
 from tests.fleet.launch.test_launch import losses, write
 from tests.fleet.recovery.test_cluster_loss import events
 from tests.patience import limits
@@ -24,7 +24,7 @@ LIMIT_S = 300.0
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -40,13 +40,13 @@ def wait(ready: Callable[[], Any], *running: Command) -> None:
     def ended() -> bool:
         return any(command.process.poll() is not None for command in running)
 
-    until(lambda: ended() or ready(), RUN_S, lambda: "\n".join(command.said for command in running))
-    assert not ended(), "\n".join(command.said for command in running)
+    until(lambda: ended() or ready(), RUN_S, lambda: "\n".join(command.output for command in running))
+    assert not ended(), "\n".join(command.output for command in running)
 
 
 def ranks(home: Path) -> set[str]:
     """Return the names of the processes that run in `home`."""
-    return {process.info["name"] for process in belonging_to(home)}
+    return {process.info["name"] for process in processes_in(home)}
 
 
 @pytest.mark.timeout(LIMIT_S)
@@ -63,7 +63,7 @@ def test_preempted_cluster_leaves_and_rejoins(home: Path) -> None:
 
     def leaves(command: Command, name: str) -> int:
         command.process.send_signal(signal.SIGTERM)
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
         last = saved_steps(home / "joined" / name)[-1]
         assert (command.json["step"], command.json["complete"]) == (last, False)
         assert [event["step"] for event in events(home, "joined", "left") if event["step"] == last]
@@ -87,14 +87,14 @@ def test_preempted_cluster_leaves_and_rejoins(home: Path) -> None:
     last = leaves(ada, "ada")
     wait(lambda: events(home, "joined", "gone")[1:], bob)
     bob.process.send_signal(signal.SIGTERM)
-    assert bob.ends() == 0, bob.said
+    assert bob.wait() == 0, bob.output
 
     last = saved_steps(home / "joined" / "bob")[-1] + 3
     for command in [join(home, recipe, name, address, f"train.steps={last}") for name in ("ada", "bob")]:
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
         assert (command.json["step"], command.json["complete"]) == (last, True)
     coordinator.process.terminate()
-    assert coordinator.ends(10.0) == 0
+    assert coordinator.wait(10.0) == 0
 
 
 @pytest.mark.timeout(LIMIT_S)
@@ -135,6 +135,6 @@ def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
     wait(lambda: events(home, "without", "joined"), ada, bob)
     for command in (bob, ada):
         command.process.send_signal(signal.SIGTERM)
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
     coordinator.process.terminate()
-    assert coordinator.ends(10.0) == 0
+    assert coordinator.wait(10.0) == 0

@@ -10,10 +10,10 @@ import yaml
 
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import saved_steps
-from tests.fleet.commands import Command, belonging_to, nobody_outlives, until
+from tests.fleet.commands import Command, no_leaked_processes, processes_in, until
 from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.launch.test_launch import losses
-from tests.fleet.recovery.test_cluster_loss import events, strike, wait_for
+from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
 from tests.train.runs import EVERYWHERE, losses_of, state_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 @pytest.fixture
 def home(tmp_path):
     save_base(tmp_path / "base", hidden_size=128, moe_intermediate_size=128)
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -38,7 +38,7 @@ def launch(home, recipe):
 
 def complete(home, recipe):
     command = launch(home, recipe)
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     return state_of(home, recipe, recipe["train"]["steps"])
 
 
@@ -46,7 +46,7 @@ def test_killed_run_resumes_exactly(home):
     whole, killed = (recipe_of(home, name, steps=40, checkpoint_every=5) for name in ("whole", "killed"))
     command = launch(home, killed)
     wait_for(command, lambda: len(losses(home, "killed").get("bob", [])) > 6)
-    processes = belonging_to(home)
+    processes = processes_in(home)
     for sent in (
         signal.SIGSTOP,
         signal.SIGKILL,
@@ -54,7 +54,7 @@ def test_killed_run_resumes_exactly(home):
         for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.send_signal(sent)
-    until(lambda: not belonging_to(home), 10.0, lambda: command.said)
+    until(lambda: not processes_in(home), 10.0, lambda: command.output)
     assert 5 <= saved_steps(home / "killed" / "bob")[-1] < 40
     torch.testing.assert_close(complete(home, killed), complete(home, whole), rtol=0, atol=0)
     assert losses_of(home, killed) == losses_of(home, whole)
@@ -64,12 +64,12 @@ def test_rejoining_cluster_receives_only_adapters(home):
     recipe = recipe_of(home, "run", steps=100_000, checkpoint_every=5, keep_checkpoints=3)
     command = launch(home, recipe)
     wait_for(command, lambda: len(losses(home, "run").get("bob", [])) > 6)
-    strike(home, "bob", signal.SIGKILL)
+    signal_cluster(home, "bob", signal.SIGKILL)
     wait_for(command, lambda: events(home, "run", "joined"))
     rejoined = events(home, "run", "joined")[0]["step"]
     wait_for(command, lambda: saved_steps(home / "run" / "bob")[-1] > rejoined)
     command.process.terminate()
-    assert command.ends(30.0) == 130, command.said
+    assert command.wait(30.0) == 130, command.output
     step = saved_steps(home / "run" / "bob")[-1]
     state = state_of(home, recipe, step)
     trunk = [key.removeprefix("bob ") for key in state if key.startswith("bob weight") and "#" not in key]

@@ -16,7 +16,7 @@ from moe_fragment.observe import RunLog
 from moe_fragment.placement import Placement
 from moe_fragment.planning.placement import propose
 from tests.fleet.harness import Fleets
-from tests.fleet.recovery.test_resume import assert_same_bits, cut, worst
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until, max_relative_error
 from tests.fleet.sync.test_sync_state import STREAMING
 from tests.train.runs import (
     EVERYWHERE,
@@ -35,9 +35,9 @@ from tests.train.runs import (
 STEPS = 6
 
 
-def without(home: Path, recipe: dict[str, Any], step: int, cluster: str) -> dict[str, Any]:
+def attempt_after_disk_loss(home: Path, recipe: dict[str, Any], step: int, cluster: str) -> dict[str, Any]:
     """Prepare an attempt that resumes at `step` after `cluster` has lost its files."""
-    attempt = cut(home, recipe, step, f"{recipe['name']}-without-{cluster}-{step}")
+    attempt = copy_run_until(home, recipe, step, f"{recipe['name']}-without-{cluster}-{step}")
     shutil.rmtree(home / attempt["name"] / cluster)
     return attempt
 
@@ -62,12 +62,12 @@ def test_restored_run_matches_uninterrupted_run(
     )
     fleet = fleets(2, 1)
     fleet.run(train, recipe)
-    attempt = without(tmp_path, recipe, 3, lost)
+    attempt = attempt_after_disk_loss(tmp_path, recipe, 3, lost)
     assert fleet.run(train, attempt) == [[3, 3], [3]]
     losses, actual = losses_of(tmp_path, recipe), losses_of(tmp_path, attempt)
     assert {step for cluster, step in actual if cluster == lost} == {4, 5, 6}
     assert max(abs(actual[key] - losses[key]) for key in actual) <= 1e-6
-    assert worst(state_of(tmp_path, attempt, STEPS), state_of(tmp_path, recipe, STEPS)) <= 1e-6
+    assert max_relative_error(state_of(tmp_path, attempt, STEPS), state_of(tmp_path, recipe, STEPS)) <= 1e-6
     log = RunLog(tmp_path / attempt["name"])
     healed = log.events[log.events["kind"] == "healed"]
     other = {"ada": "bob", "bob": "ada"}[lost]
@@ -94,7 +94,7 @@ def test_outer_state_is_restored_without_the_donors_residual(fleets: Fleets, tmp
         keep_checkpoints=9,
     )
     fleets(2, 1).run(train_to, recipe, 5)
-    attempt = without(tmp_path, recipe, 5, "bob")
+    attempt = attempt_after_disk_loss(tmp_path, recipe, 5, "bob")
     given = state_of(tmp_path, attempt | {"train": {**attempt["train"], "shares": {"ada": 3}}}, 5)
     (begun,) = fleets(2, 1).run(sync_state, attempt)[1]
     kinds = set()
@@ -114,7 +114,7 @@ def test_outer_state_is_restored_without_the_donors_residual(fleets: Fleets, tmp
     copies = [{name: state[name] for name in state if name.startswith(f"{c} outer")} for c in ("ada", "bob")]
     assert len(copies[0]) == len(copies[1]) > 0
     assert all(torch.equal(copies[1][name.replace("ada", "bob")], copies[0][name]) for name in copies[0])
-    again = cut(tmp_path, attempt, 7, "again")
+    again = copy_run_until(tmp_path, attempt, 7, "again")
     fleets(2, 1).run(train, again)
     assert_same_bits(state_of(tmp_path, again, 9), state)
 
@@ -162,7 +162,7 @@ def test_placement_changes_between_attempts(fleets: Fleets, tmp_path: Path) -> N
     fleet.run(train, recipe)
     losses, state = losses_of(tmp_path, recipe), state_of(tmp_path, recipe, STEPS)
     for name, loses_disk in (("adopted", False), ("lost", True)):
-        attempt = cut(tmp_path, recipe, 3, name)
+        attempt = copy_run_until(tmp_path, recipe, 3, name)
         attempt = {**attempt, "placement": {**attempt["placement"], "adopted": ["bob"]}}
         if loses_disk:
             (tmp_path / name / "ada" / "copies" / "bob").mkdir(parents=True)
@@ -212,13 +212,13 @@ def test_run_resumes_after_expert_migration(fleets: Fleets, tmp_path: Path, opti
         assert actual.keys() == losses.keys()
         assert max(abs(actual[key] - losses[key]) for key in actual) <= 1e-5
         after = by_expert(state_of(tmp_path, attempt, STEPS))
-        assert worst(after, by_expert(state)) <= 1e-5
+        assert max_relative_error(after, by_expert(state)) <= 1e-5
         for name in ("ada", "bob"):
             left = (tmp_path / attempt["name"] / name / "checkpoints").iterdir()
             assert {path.suffix for path in left} == {""}
 
     new, third = {"ada": [5, 1, 3], "bob": [4, 0, 2]}, {"ada": [1, 2, 4, 5], "bob": [3, 0]}
-    attempt = cut(tmp_path, recipe, 3, "halfway")
+    attempt = copy_run_until(tmp_path, recipe, 3, "halfway")
     output = fleet.run(
         moved_halfway, {**attempt, "placement": {"policy": "manual", "table": new}}, timeout_s=60.0
     )
@@ -266,7 +266,7 @@ def test_asynchronous_cluster_restores_base_weights_from_a_peer(
         model="qwen3",
     )
     fleets(2, 1).run(train, recipe)
-    attempt = without(tmp_path, recipe, 2, lost)
+    attempt = attempt_after_disk_loss(tmp_path, recipe, 2, lost)
     assert fleets(2, 1).run(train, attempt) == [[2, 2], [2]]
     manifest = json.loads(
         (tmp_path / attempt["name"] / lost / "checkpoints/step-00000004/manifest.json").read_text()
@@ -290,7 +290,7 @@ def test_clusters_stopped_at_different_steps(fleets: Fleets, tmp_path: Path) -> 
         model="qwen3",
     )
     fleets(2, 1).run(train, recipe)
-    attempt = cut(tmp_path, recipe, 4, "uneven")
+    attempt = copy_run_until(tmp_path, recipe, 4, "uneven")
     for cluster, stopped in (("ada", 3), ("bob", 4)):
         for path in (tmp_path / "uneven" / cluster / "checkpoints").iterdir():
             if path.name != f"step-{stopped:08d}":

@@ -16,10 +16,10 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.export import export
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import checkpoint_path, read_failed_over, saved_steps
-from tests.fleet.commands import Command, address_of, nobody_outlives, one_rank
+from tests.fleet.commands import Command, address_of, no_leaked_processes, start_single_rank
 from tests.fleet.launch.test_launch import losses
-from tests.fleet.recovery.test_cluster_loss import LIMIT_S, events, strike, wait_for
-from tests.fleet.single_process import losses_alone
+from tests.fleet.recovery.test_cluster_loss import LIMIT_S, events, signal_cluster, wait_for
+from tests.fleet.single_process import single_process_losses
 from tests.fleet.train.test_cross_cluster_pipeline import TIED, Case, fleet_losses
 from tests.patience import limits
 from tests.train.runs import losses_of
@@ -29,7 +29,7 @@ CASE = Case((1, 1, 1), (2, 1, 1), ("zero1",) * 3, config=TIED, accumulation=2)
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -45,7 +45,7 @@ def assert_losses_of_one_process(home: Path, recipe: dict[str, Any], steps: int)
     """Assert that every step ran once, on the right data. Backups store optimizer moments in bf16."""
     short = {**recipe, "train": {**recipe["train"], "steps": steps}}
     actual = fleet_losses(losses_of(home, recipe), short)
-    assert actual == pytest.approx(fleet_losses(losses_alone(short), short), abs=5e-3)
+    assert actual == pytest.approx(fleet_losses(single_process_losses(short), short), abs=5e-3)
 
 
 def coordinator_for(home: Path, recipe: dict[str, Any]) -> Command:
@@ -66,21 +66,21 @@ def test_survivors_wait_and_roll_back(home: Path) -> None:
     command = Command(home, "moe-fragment", "launch", path)
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "run").get("bob", [])) > 6)
-    strike(home, "bob", signal.SIGKILL)
+    signal_cluster(home, "bob", signal.SIGKILL)
     saved = newest(home, "bob")
     wait(lambda: len(events(home, "run", "joined")) == 3)
     assert {event["step"] for event in events(home, "run", "joined")} == {saved}
     wait(lambda: (copy := latest_backup(home / "run" / "ada", "cyd")) and copy.manifest.step > saved)
-    strike(home, "cyd", signal.SIGKILL)
+    signal_cluster(home, "cyd", signal.SIGKILL)
     shutil.rmtree(home / "run" / "cyd" / "checkpoints")
     wait(lambda: events(home, "run", "healed"))
     (healed,) = events(home, "run", "healed")
     wait(lambda: newest(home, "cyd") > healed["step"])
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
     assert f"its own layers are from step {healed['step']} (backup on cluster ada)" in healed["message"]
-    assert "cluster bob is gone" in command.said
-    assert "cluster ada restarts" not in command.said
+    assert "cluster bob is gone" in command.output
+    assert "cluster ada restarts" not in command.output
     assert_losses_of_one_process(home, recipe, healed["step"] + 5)
 
 
@@ -90,17 +90,17 @@ def test_layers_fail_over_until_the_cluster_rejoins(home: Path) -> None:
     coordinator = coordinator_for(home, recipe)
     address = address_of(coordinator)
     join = partial(Command, home, "moe-fragment", "join", "--coordinator", address, path)
-    ada, cyd, bob = join("ada"), join("cyd"), one_rank(home, path, "bob", address)
+    ada, cyd, bob = join("ada"), join("cyd"), start_single_rank(home, path, "bob", address)
     wait = partial(wait_for, ada)
     wait(lambda: (copy := latest_backup(home / "run" / "ada", "bob")) and copy.manifest.step)
     bob.process.kill()
-    bob.ends()
+    bob.wait()
     lost = newest(home, "bob")
 
     def held() -> dict[str, int]:
         return Checkpoint(checkpoint_path(home / "run" / "ada", newest(home, "ada"))).manifest.chain
 
-    wait(lambda: "the remaining clusters take over the layers of cluster bob" in ada.said)
+    wait(lambda: "the remaining clusters take over the layers of cluster bob" in ada.output)
     wait(
         lambda: [event for event in events(home, "run", "healed") if newest(home, "cyd") > event["step"] + 5]
     )
@@ -109,7 +109,7 @@ def test_layers_fail_over_until_the_cluster_rejoins(home: Path) -> None:
     assert export(home / "run", home / "without").step > lost
 
     bob = join("bob")
-    wait(lambda: "cluster bob has joined and needs layers" in ada.said)
+    wait(lambda: "cluster bob has joined and needs layers" in ada.output)
     back = newest(home, "ada")
     wait(lambda: newest(home, "bob") > back)
     assert held() == recipe["chain"]["layers"]
@@ -118,7 +118,7 @@ def test_layers_fail_over_until_the_cluster_rejoins(home: Path) -> None:
         for command in commands:
             command.process.send_signal(signal.SIGTERM)
         for command in commands:
-            assert command.ends(60.0) == 0, command.said
+            assert command.wait(60.0) == 0, command.output
     assert_losses_of_one_process(home, recipe, back + 1)
 
 
@@ -131,13 +131,13 @@ def test_preemption_loses_no_step_and_an_unsaved_crash_loses_all(home: Path) -> 
     ada, bob = join("ada"), join("bob")
     wait = partial(wait_for, ada)
     wait(lambda: len(losses(home, "run").get("bob", [])) > 3)
-    strike(home, "bob", signal.SIGKILL)
+    signal_cluster(home, "bob", signal.SIGKILL)
     wait(lambda: len(events(home, "run", "joined")) == 2)
     assert {event["step"] for event in events(home, "run", "joined")} == {0}
     logged = len(losses(home, "run")["bob"])
     wait(lambda: len(losses(home, "run")["bob"]) > logged + 3)
     bob.process.send_signal(signal.SIGTERM)
-    assert bob.ends(60.0) == 0, bob.said
+    assert bob.wait(60.0) == 0, bob.output
     left, bob = newest(home, "bob"), join("bob")
     wait(lambda: len(events(home, "run", "joined")) == 4)
     assert {event["step"] for event in events(home, "run", "joined")} == {0, left}
@@ -146,5 +146,5 @@ def test_preemption_loses_no_step_and_an_unsaved_crash_loses_all(home: Path) -> 
     }
     for command in (ada, bob, coordinator):
         command.process.send_signal(signal.SIGTERM)
-        assert command.ends(60.0) == 0, command.said
+        assert command.wait(60.0) == 0, command.output
     assert_losses_of_one_process(home, recipe, left)

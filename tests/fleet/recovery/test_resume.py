@@ -44,7 +44,7 @@ KINDS = {
 }
 
 
-def cut(home: Path, recipe: dict[str, Any], step: int, name: str) -> dict[str, Any]:
+def copy_run_until(home: Path, recipe: dict[str, Any], step: int, name: str) -> dict[str, Any]:
     """Copy a run without its checkpoints after `step`, and return the recipe that resumes the copy."""
     shutil.copytree(home / recipe["name"], home / name)
     for path in (home / name).glob("*/checkpoints/step-*"):
@@ -53,7 +53,9 @@ def cut(home: Path, recipe: dict[str, Any], step: int, name: str) -> dict[str, A
     return {**recipe, "name": name}
 
 
-def worst(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor], skip: str = " random ") -> float:
+def max_relative_error(
+    one: dict[str, torch.Tensor], other: dict[str, torch.Tensor], skip: str = " random "
+) -> float:
     """Return the largest relative L2 error of any tensor, flooring its norm at 1e-3 of the norm of its kind."""
     assert {name for name in one if skip not in name} == {name for name in other if skip not in name}
     norms: dict[str, float] = {}
@@ -99,7 +101,7 @@ def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, zero: str) -> N
     assert len(losses) == 2 * STEPS
     assert not torch.equal(expected["ada random rank-00000"], expected["ada random rank-00001"])
     for step in (1, 4) if zero == "zero1-fp32" else (3,):
-        attempt = cut(tmp_path, recipe, step, f"resumed-{step}")
+        attempt = copy_run_until(tmp_path, recipe, step, f"resumed-{step}")
         assert fleet.run(train, attempt) == [[step] * size for size in sizes]
         assert_same_bits(state_of(tmp_path, attempt, STEPS), expected)
         assert losses_of(tmp_path, attempt) == losses
@@ -130,14 +132,14 @@ def test_resume_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
     assert set(held) == {"1", "3", "4"}
 
     def check(sizes: tuple[int, ...], zero: str, base: dict[str, Any], name: str) -> dict[str, Any]:
-        attempt = cut(tmp_path, base, 3, name)
+        attempt = copy_run_until(tmp_path, base, 3, name)
         fresh = recipe_for(tmp_path, name=name, sizes=sizes, zero=zero, **common)
         began = fleets(*sizes).run(train, fresh)
         assert {step for ranks in began for step in ranks} == {3}
         assert fresh["name"] == attempt["name"]
         actual = losses_of(tmp_path, fresh)
         loss_error = max(abs(actual[key] - value) for key, value in losses.items())
-        state_error = worst(state_of(tmp_path, fresh, STEPS), expected)
+        state_error = max_relative_error(state_of(tmp_path, fresh, STEPS), expected)
         print(f"RESUME {name} loss {loss_error:.1e} state {state_error:.1e}")
         assert loss_error <= 1e-5
         assert state_error <= 1e-5
@@ -198,7 +200,7 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
                 assert cluster == 0 or error.startswith("FleetError: cluster ada cannot start: ")
 
     for index, (how, error_text) in enumerate((DAMAGES | UNUSABLE).items()):
-        attempt = cut(tmp_path, recipe, 2, f"damaged-{index}")
+        attempt = copy_run_until(tmp_path, recipe, 2, f"damaged-{index}")
         damage(tmp_path / attempt["name"] / "ada" / "checkpoints" / "step-00000002", how)
         if how in UNUSABLE:
             refusals(attempt, error_text)
@@ -230,7 +232,7 @@ def test_checkpoints_of_interrupted_attempts(fleets: Fleets, tmp_path: Path) -> 
     fleet.run(train, recipe)
     expected = state_of(tmp_path, recipe, 4)
 
-    attempt = cut(tmp_path, recipe, 3, "apart")
+    attempt = copy_run_until(tmp_path, recipe, 3, "apart")
     ada, bob = (tmp_path / "apart" / name / "checkpoints" for name in ("ada", "bob"))
     shutil.rmtree(bob / "step-00000003")
     shutil.copytree(ada / "step-00000001", ada / "step-00000004.partial")
@@ -246,7 +248,7 @@ def test_checkpoints_of_interrupted_attempts(fleets: Fleets, tmp_path: Path) -> 
         ]  # the previous step is kept: this cluster cannot know that all have saved step 4
     ] * 2
 
-    attempt = cut(tmp_path, recipe, 4, "apart-2")
+    attempt = copy_run_until(tmp_path, recipe, 4, "apart-2")
     for cluster, steps in (("ada", (2, 3)), ("bob", (1, 4))):
         for step in steps:
             shutil.rmtree(tmp_path / "apart-2" / cluster / "checkpoints" / f"step-{step:08d}")
@@ -263,7 +265,7 @@ def test_corrupt_checkpoints_are_skipped(fleets: Fleets, tmp_path: Path) -> None
     fleet = fleets(2, 1)
     recipe = recipe_for(tmp_path, name="whole", steps=4, checkpoint_every=1, keep_checkpoints=4)
     fleet.run(train, recipe)
-    attempt = cut(tmp_path, recipe, 4, "damaged")
+    attempt = copy_run_until(tmp_path, recipe, 4, "damaged")
     ada, bob = (tmp_path / "damaged" / name / "checkpoints" for name in ("ada", "bob"))
     damage(ada / "step-00000004", "truncated")
     damage(bob / "step-00000003", "altered")
@@ -286,7 +288,7 @@ def test_checkpoint_saved_after_rollback_is_kept(fleets: Fleets, tmp_path: Path)
     recipe = recipe_for(tmp_path, name="whole", steps=6, checkpoint_every=2, keep_checkpoints=2)
     fleet.run(train, recipe)
     assert sorted(path.name[-1] for path in (tmp_path / "whole/ada/checkpoints").iterdir()) == ["4", "6"]
-    attempt = cut(tmp_path, recipe, 6, "back")
+    attempt = copy_run_until(tmp_path, recipe, 6, "back")
     shutil.rmtree(tmp_path / "back" / "bob" / "checkpoints" / "step-00000006")
     attempt["train"] = {**attempt["train"], "steps": 6, "checkpoint_every": 1, "keep_checkpoints": 1}
     assert fleet.run(train_to, attempt, 5) == [[4, 4], [4]]

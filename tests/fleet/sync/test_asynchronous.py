@@ -11,7 +11,7 @@ import torch
 from moe_fragment.export import open_checkpoints, whole_state
 from moe_fragment.observe import RunLog
 from tests.fleet.harness import Fleets
-from tests.fleet.recovery.test_resume import cut
+from tests.fleet.recovery.test_resume import copy_run_until
 from tests.train.runs import recipe_for, state_of, train, train_unevenly
 
 STEPS = 24
@@ -79,7 +79,7 @@ def test_trains_resumes_and_exports(fleets: Fleets, tmp_path: Path, kind: str) -
     assert sent.sum() > 0
     assert set(log.events["kind"]) <= {"checkpoint", "evaluation", "resumed", "stages"}
 
-    attempt = cut(tmp_path, recipe, 16, "resumed")
+    attempt = copy_run_until(tmp_path, recipe, 16, "resumed")
     assert {began for ranks in fleet.run(train, attempt) for began in ranks} == {16}
     check_end(tmp_path, attempt)
     resumed = RunLog(tmp_path / "resumed").evaluations.groupby("step")["loss"].mean()

@@ -14,11 +14,11 @@ from tests.fleet.harness import Fleets
 from tests.fleet.recovery.test_cluster_loss import events
 from tests.train.runs import EVERYWHERE, recipe_for, train_at_paces
 
-APART = {"sync": {"strategy": "diloco", "every": 4}, **EVERYWHERE}
+LOCAL_UPDATES = {"sync": {"strategy": "diloco", "every": 4}, **EVERYWHERE}
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("sections", [{}, APART], ids=["all-reduce", "diloco"])
+@pytest.mark.parametrize("sections", [{}, LOCAL_UPDATES], ids=["all-reduce", "diloco"])
 def test_shares_follow_throughput_and_survive_a_restart(
     fleets: Fleets, tmp_path: Path, sections: dict[str, Any]
 ) -> None:

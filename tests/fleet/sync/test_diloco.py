@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from moe_fragment.fabric import OK
-from tests.fleet.diloco_reference import train_apart
+from tests.fleet.diloco_reference import train_diloco_reference
 from tests.fleet.harness import Fleets
 from tests.fleet.single_process import by_expert, reference
 from tests.fleet.training import History, Pieces, Scenario, train
@@ -71,15 +71,15 @@ def test_matches_single_process(fleets: Fleets, name: str) -> None:
     batches. Adam amplifies gradients that are only rounding noise. On processors with larger rounding error,
     a tensor's tolerance is twice the reference's own error against fp64, up to 3e-5.
     """
-    check_same_as_one_process(fleets, SCENARIOS[name], name)
+    assert_matches_single_process(fleets, SCENARIOS[name], name)
 
 
-def check_same_as_one_process(fleets: Fleets, scenario: Scenario, name: str) -> None:
+def assert_matches_single_process(fleets: Fleets, scenario: Scenario, name: str) -> None:
     """Compare losses and weights with the reference, and the trunk replicas with each other."""
     histories = fleets(*scenario.sizes, stages=scenario.stages).run(train, scenario)
     first = histories[0][0]
     assert first.outcomes == [OK] * scenario.steps, first.reasons
-    baseline, weights = train_apart(scenario)
+    baseline, weights = train_diloco_reference(scenario)
     worst = max(abs(one - other) for one, other in zip(first.losses, baseline.losses, strict=True))
     actual = [ranks[0].final for ranks in histories]
     weights = [by_expert(whole, like) for whole, like in zip(weights, actual, strict=True)]
@@ -88,7 +88,7 @@ def check_same_as_one_process(fleets: Fleets, scenario: Scenario, name: str) -> 
     assert worst <= 1e-5
     beyond = {key: error for key, error in errors.items() if error > WEIGHTS_TOLERANCE}
     if beyond:
-        _, exact = train_apart(scenario, torch.float64)
+        _, exact = train_diloco_reference(scenario, torch.float64)
         rounding = distances(weights, [by_expert(*pair) for pair in zip(exact, actual, strict=True)])
         for key, error in beyond.items():
             assert error <= min(ROUNDING_FACTOR * rounding[key], ROUNDING_CAP), key

@@ -12,11 +12,11 @@ import pytest
 from moe_fragment.fabric import OK
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from tests.fleet.faults import Drop, Poison, Unheard
+from tests.fleet.faults import Drop, LostVote, Poison
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.parity.test_parity import check_same_as_one_process
-from tests.fleet.recovery.test_faults import check_as_if_not, trails_of
-from tests.fleet.recovery.test_resume import assert_same_bits, cut
+from tests.fleet.parity.test_parity import assert_matches_single_process
+from tests.fleet.recovery.test_faults import assert_faults_have_no_effect, run_and_compare_ranks
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until
 from tests.fleet.training import Pieces, Scenario, canonical, start
 from tests.train.runs import recipe_for, state_of, train
 
@@ -50,7 +50,7 @@ CASES = {
 
 @pytest.mark.parametrize("name", CASES)
 def test_matches_single_process(fleets: Fleets, name: str) -> None:
-    check_same_as_one_process(fleets, CASES[name], f"early: {name}")
+    assert_matches_single_process(fleets, CASES[name], f"early: {name}")
 
 
 def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]], Pieces]:
@@ -106,7 +106,7 @@ def test_failure_of_either_rail_discards_the_step(fleets: Fleets, exchange: str)
     """Faults before, during and alongside the overlapped all-reduce are detected without a timeout."""
     scenario = Scenario(sizes=(2, 1), zero="zero2-fp32", exchange=exchange, sync=EARLY)
     beside = [Drop(0, side=True), Drop(1, cluster=1, side=True)]
-    trace = check_as_if_not(
+    trace = assert_faults_have_no_effect(
         fleets, scenario, [*beside, Drop(0), Drop(8 if exchange == "tokens" else 1, cluster=1)]
     )
     assert all("exchange" in reason for reason in trace.reasons[:8:2]), trace.reasons
@@ -115,8 +115,13 @@ def test_failure_of_either_rail_discards_the_step(fleets: Fleets, exchange: str)
 def test_partial_commit_vote_and_nan_gradient(fleets: Fleets) -> None:
     """The cluster that got the votes starts the next all-reduce alone. Discarded steps leave no partial sums."""
     scenario = Scenario(sizes=(2, 1), exchange="local", sync=EARLY)
-    broken = trails_of(fleets, scenario, ((0, Unheard(cluster=1)), (1, None), (2, Poison()), (3, None)))
-    assert broken.committed() == trails_of(fleets, scenario, ((0, None), (1, None), (3, None))).committed()
+    broken = run_and_compare_ranks(
+        fleets, scenario, ((0, LostVote(cluster=1)), (1, None), (2, Poison()), (3, None))
+    )
+    assert (
+        broken.committed()
+        == run_and_compare_ranks(fleets, scenario, ((0, None), (1, None), (3, None))).committed()
+    )
     assert len(broken.outcomes) == 5
 
 
@@ -124,7 +129,7 @@ def test_resume_with_error_feedback_is_bit_identical(fleets: Fleets, tmp_path: P
     sections = {"sync": {**EARLY, "codec": "int4", "error_feedback": 0.9}}
     recipe = recipe_for(tmp_path, zero="zero1-bf16", sections=sections, steps=3, checkpoint_every=2)
     fleets(2, 1).run(train, recipe)
-    again = cut(tmp_path, recipe, 2, "again")
+    again = copy_run_until(tmp_path, recipe, 2, "again")
     fleets(2, 1).run(train, again)
     whole = state_of(tmp_path, recipe, 3)
     assert whole["ada error_feedback lm_head.weight"].any()

@@ -12,7 +12,7 @@ import torch
 from moe_fragment.fabric import FAILED, OK
 from moe_fragment.placement import place_experts
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.recovery.test_resume import assert_same_bits, cut
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until
 from tests.fleet.training import router_bias
 from tests.train.runs import EVERYWHERE, TINY, recipe_for, run_on, state_of, train
 
@@ -27,7 +27,7 @@ SOME_EVERYWHERE = {"ada": [0, 1, 4, 5], "bob": [2, 3, 4, 5]}
 DILOCO = {"strategy": "diloco", "every": 3}
 
 
-def apart(home: Path, sync: dict[str, Any], **more: Any) -> dict[str, Any]:
+def diloco_recipe(home: Path, sync: dict[str, Any], **more: Any) -> dict[str, Any]:
     return recipe_for(home, sections={**EVERYWHERE, "sync": sync}, **more)
 
 
@@ -68,7 +68,7 @@ def watched(rank: Rank, recipe: dict[str, Any], fails: int = 0) -> dict[str, Any
 def test_biases_follow_local_load_and_are_averaged_over_replicas(
     fleets: Fleets, tmp_path: Path, stock: bool, table: dict[str, list[int]] | None
 ) -> None:
-    recipe = apart(tmp_path, DILOCO, steps=7)
+    recipe = diloco_recipe(tmp_path, DILOCO, steps=7)
     if stock:
         recipe["model"] = STOCK
     if table:
@@ -93,7 +93,7 @@ def test_biases_follow_local_load_and_are_averaged_over_replicas(
 
 
 def test_failed_outer_step_changes_nothing_and_the_last_is_retried(fleets: Fleets, tmp_path: Path) -> None:
-    (ada, _), (bob,) = fleets(2, 1).run(watched, apart(tmp_path, DILOCO, steps=4), 2)
+    (ada, _), (bob,) = fleets(2, 1).run(watched, diloco_recipe(tmp_path, DILOCO, steps=4), 2)
     for seen in (ada, bob):
         changed = [(step, not torch.equal(before, after)) for step, before, after in seen["merges"]]
         assert changed == [(3, False), (4, False), (4, True)]
@@ -114,7 +114,7 @@ def test_clusters_save_identical_final_biases(
 ) -> None:
     """The export uses the first cluster's biases."""
     stages = 2 if "pipeline" in zero else 1
-    recipe = apart(tmp_path, sync, sizes=(2, stages), zero=zero, eval_every=3)
+    recipe = diloco_recipe(tmp_path, sync, sizes=(2, stages), zero=zero, eval_every=3)
     fleets(2, stages, stages=stages).run(train, recipe)
     state = state_of(tmp_path, recipe, 6)
     names = [key.removeprefix("ada ") for key in state if key.startswith("ada buffer")]
@@ -125,8 +125,8 @@ def test_clusters_save_identical_final_biases(
 
 
 def test_resume_between_outer_steps(fleets: Fleets, tmp_path: Path) -> None:
-    recipe = apart(tmp_path, DILOCO, checkpoint_every=2, keep_checkpoints=3)
+    recipe = diloco_recipe(tmp_path, DILOCO, checkpoint_every=2, keep_checkpoints=3)
     fleets(2, 1).run(train, recipe)
-    attempt = cut(tmp_path, recipe, 4, "resumed")
+    attempt = copy_run_until(tmp_path, recipe, 4, "resumed")
     assert fleets(2, 1).run(train, attempt) == [[4, 4], [4]]
     assert_same_bits(state_of(tmp_path, attempt, 6), state_of(tmp_path, recipe, 6))

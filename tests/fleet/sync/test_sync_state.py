@@ -14,7 +14,7 @@ from moe_fragment.export import open_checkpoints, whole_state
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import is_final_checkpoint
 from tests.fleet.harness import Fleets
-from tests.fleet.recovery.test_resume import assert_same_bits, cut, worst
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until, max_relative_error
 from tests.fleet.training import Scenario, train_on_links
 from tests.train.runs import (
     EVERYWHERE,
@@ -55,7 +55,7 @@ RESUME_CASES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
 }
 
 
-def life_of(home: Path, name: str, **train_fields: Any) -> dict[str, Any]:
+def checkpointed_recipe(home: Path, name: str, **train_fields: Any) -> dict[str, Any]:
     """Return a recipe that saves every step."""
     sections, zero, _ = RESUME_CASES[name]
     return recipe_for(
@@ -93,14 +93,14 @@ def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, name: str) -> N
 
     Resumes between outer steps, with a fragment in flight, and with error-feedback residuals.
     """
-    recipe = life_of(tmp_path, name)
+    recipe = checkpointed_recipe(tmp_path, name)
     fleets(2, 1).run(train, recipe)
     expected, losses = state_of(tmp_path, recipe, STEPS), losses_of(tmp_path, recipe)
     kinds = {key.split()[1] for key in state_of(tmp_path, recipe, STEPS - 1)}
     assert {"outer_weight", "error_feedback"} & kinds or name == "mixing"
     check_export(tmp_path, recipe, expected, name)
     for step in RESUME_CASES[name][2]:
-        attempt = cut(tmp_path, recipe, step, f"resumed-{step}")
+        attempt = copy_run_until(tmp_path, recipe, step, f"resumed-{step}")
         assert {began for ranks in fleets(2, 1).run(train, attempt) for began in ranks} == {step}
         assert_same_bits(state_of(tmp_path, attempt, STEPS), expected)
         assert losses_of(tmp_path, attempt) == losses
@@ -136,13 +136,13 @@ def test_resumes_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
     }
     wide = recipe_for(tmp_path, name="wide", sizes=(2, 1), zero="zero1-fp32", **common)
     fleets(2, 1).run(train, wide)
-    cut(tmp_path, wide, 5, "narrow")
+    copy_run_until(tmp_path, wide, 5, "narrow")
     assert any(" in_flight " in key for key in state_of(tmp_path, {**wide, "name": "narrow"}, 5))
     narrow = recipe_for(tmp_path, name="narrow", sizes=(1, 1), zero="zero3-fp32", **common)
     fleets(1, 1).run(train, narrow)
     losses, actual = losses_of(tmp_path, wide), losses_of(tmp_path, narrow)
     loss_error = max(abs(actual[key] - value) for key, value in losses.items())
-    state_error = worst(state_of(tmp_path, narrow, STEPS), state_of(tmp_path, wide, STEPS))
+    state_error = max_relative_error(state_of(tmp_path, narrow, STEPS), state_of(tmp_path, wide, STEPS))
     print(f"SYNC RESUME loss {loss_error:.1e} state {state_error:.1e}")
     assert loss_error <= 1e-5
     assert state_error <= 1e-5
@@ -170,7 +170,7 @@ def test_error_feedback_is_stored_per_parameter(fleets: Fleets, tmp_path: Path) 
 
 
 def test_changing_the_strategy_is_rejected(fleets: Fleets, tmp_path: Path) -> None:
-    recipe = life_of(tmp_path, "sparseloco")
+    recipe = checkpointed_recipe(tmp_path, "sparseloco")
     fleets(2, 1).run(train, {**recipe, "train": {**recipe["train"], "steps": 2}})
     for sync, message in (
         ({"strategy": "allreduce"}, "the checkpoint was written under another kind of strategy"),

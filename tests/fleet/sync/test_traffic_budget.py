@@ -10,7 +10,7 @@ import pytest
 
 from moe_fragment.observe import RunLog
 from tests.fleet.harness import Fleets
-from tests.fleet.recovery.test_resume import assert_same_bits, cut
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until
 from tests.train.runs import losses_of, recipe_for, state_of, train
 
 STEPS, FROM = 60, 10
@@ -85,7 +85,7 @@ def test_prices_are_part_of_a_checkpoint(fleets: Fleets, tmp_path: Path, model: 
     )
     recipe["model"]["activation_checkpointing"] = True
     assert fleets(1, 1).run(train, recipe) == [[0], [0]]
-    attempt = cut(tmp_path, recipe, 5, "resumed")
+    attempt = copy_run_until(tmp_path, recipe, 5, "resumed")
     assert fleets(1, 1).run(train, attempt) == [[5], [5]]
     assert losses_of(tmp_path, attempt) == losses_of(tmp_path, recipe)
     assert_same_bits(state_of(tmp_path, attempt, 8), state_of(tmp_path, recipe, 8))

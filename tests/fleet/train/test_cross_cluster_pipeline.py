@@ -23,11 +23,11 @@ from moe_fragment.models.loss import Batch, micro_batch_losses
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormat
-from tests.fleet.commands import nobody_outlives
+from tests.fleet.commands import no_leaked_processes
 from tests.fleet.harness import NAMES, Fleets, Rank
-from tests.fleet.recovery.test_resume import assert_same_bits, cut
-from tests.fleet.single_process import run_alone
-from tests.fleet.train.test_diagnose import differing, of_numbers, replayed
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until
+from tests.fleet.single_process import run_single_process
+from tests.fleet.train.test_diagnose import differing, non_timing_findings, replayed
 from tests.train.runs import DEEPSPEED, load, losses_of, recipe_for, refused, run_on, state_of, train
 
 STEPS = 3
@@ -107,7 +107,7 @@ def rounded(vectors_BSD: torch.Tensor, form: RowFormat) -> torch.Tensor:
     )
 
 
-def crossing(case: Case, tokens: int) -> Callable[[Any], None]:
+def quantize_boundaries(case: Case, tokens: int) -> Callable[[Any], None]:
     """Return a function that makes the reference quantize activations and gradients at cluster boundaries."""
     formats = ROW_LEVELS[case.rows]  # type: ignore[index]
 
@@ -139,7 +139,7 @@ def first_gradients(run: Path) -> dict[str, torch.Tensor]:
     return actual
 
 
-def farthest(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> float:
+def largest_relative_error(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> float:
     """Return the largest relative error of any tensor."""
     distances = []
     for name, tensor in actual.items():
@@ -167,15 +167,17 @@ def test_matches_single_process(fleets: Fleets, tmp_path: Path, name: str) -> No
     case = CASES[name]
     recipe = case.recipe(tmp_path)
     fleets(*case.sizes).run(train, recipe)
-    losses, model, gradients = run_alone(recipe, crossing(case, 7 * 16))
+    losses, model, gradients = run_single_process(recipe, quantize_boundaries(case, 7 * 16))
     actual = first_gradients(tmp_path / "run")
     assert {name.partition("#")[0] for name in actual} == gradients.keys()
     own = fleet_losses(losses_of(tmp_path, recipe), recipe)
     if case.rows == "exact":
-        assert farthest(actual, gradients) < 1e-5
+        assert largest_relative_error(actual, gradients) < 1e-5
         assert own == pytest.approx(fleet_losses(losses, recipe), abs=1e-5)
     else:  # a last-bit difference may change a quantized value
-        assert farthest(actual, gradients) < 0.05 * farthest(actual, run_alone(recipe)[2])
+        assert largest_relative_error(actual, gradients) < 0.05 * largest_relative_error(
+            actual, run_single_process(recipe)[2]
+        )
         assert own[0] == pytest.approx(fleet_losses(losses, recipe)[0], abs=1e-5)
     log = RunLog(tmp_path / "run")
     assert log.summary()["tokens"] == STEPS * 7 * 16
@@ -199,7 +201,7 @@ def test_only_activations_and_their_gradients_are_sent(fleets: Fleets, tmp_path:
     assert sent_CC.tolist() == [[0, rows, 0], [rows, 0, rows], [0, rows, 0]]
 
 
-def train_with_a_cut(rank: Rank, recipe: dict[str, Any], cluster: int, message: int) -> None:
+def train_with_disconnect(rank: Rank, recipe: dict[str, Any], cluster: int, message: int) -> None:
     """Train, closing the links of `cluster` just before it sends message number `message`."""
     rail: Any = rank.fabric._rail
     hand, count = rail.send_to, iter(range(10**6))
@@ -225,7 +227,7 @@ def test_broken_link_does_not_change_results(
     case = CASES[name]
     whole, broken = case.recipe(tmp_path), case.recipe(tmp_path, "broken")
     fleets(*case.sizes).run(train, whole)
-    fleets(*case.sizes).run(train_with_a_cut, broken, cluster, message)
+    fleets(*case.sizes).run(train_with_disconnect, broken, cluster, message)
     assert_same_bits(state_of(tmp_path, broken, STEPS), state_of(tmp_path, whole, STEPS))
     logs = [RunLog(tmp_path / name) for name in ("run", "broken")]
     assert logs[0].summary()["eval_loss"] == logs[1].summary()["eval_loss"]
@@ -240,16 +242,16 @@ def test_resume_with_the_same_another_or_no_partition(fleets: Fleets, tmp_path: 
     run(recipe)
     expected = fleet_losses(losses_of(tmp_path, recipe), recipe)
 
-    measured = {**cut(tmp_path, recipe, 2, "same"), "chain": {"layers": "measured"}}
+    measured = {**copy_run_until(tmp_path, recipe, 2, "same"), "chain": {"layers": "measured"}}
     assert run(measured) == [[2, 2], [2]]
     assert_same_bits(state_of(tmp_path, measured, 4), state_of(tmp_path, recipe, 4))
 
-    other = {**cut(tmp_path, recipe, 1, "other"), "chain": {"layers": {"ada": 3, "bob": 1}}}
+    other = {**copy_run_until(tmp_path, recipe, 1, "other"), "chain": {"layers": {"ada": 3, "bob": 1}}}
     run(other)
     assert Checkpoint(checkpoint_path(tmp_path / "other" / "bob", 4)).manifest.chain == {"ada": 3, "bob": 1}
-    plain = {**cut(tmp_path, other, 2, "plain"), "chain": None}
+    plain = {**copy_run_until(tmp_path, other, 2, "plain"), "chain": None}
     run(plain)
-    again = {**cut(tmp_path, plain, 3, "again"), "chain": recipe["chain"]}
+    again = {**copy_run_until(tmp_path, plain, 3, "again"), "chain": recipe["chain"]}
     run(again)
     assert fleet_losses(losses_of(tmp_path, again), recipe) == pytest.approx(expected, abs=1e-5)
     one, two = (whole_state(open_checkpoints(tmp_path / name)) for name in ("run", "again"))
@@ -273,7 +275,7 @@ def test_layers_are_restored_from_the_backup(
     """The fleet rolls back to the backup's step if it can. Otherwise it uses stale layers and rereads no data."""
     recipe = CASES["two"].recipe(tmp_path)
     fleets(1, 1).run(train, recipe)
-    attempt, run = cut(tmp_path, recipe, 2, "lost"), tmp_path / "lost"
+    attempt, run = copy_run_until(tmp_path, recipe, 2, "lost"), tmp_path / "lost"
     shutil.move(checkpoint_path(run / "bob", 1), checkpoint_path(run / "ada" / "copies" / "bob", 1))
     shutil.rmtree(run / "bob")
     if not others_have_its_step:
@@ -296,15 +298,15 @@ def test_layers_are_restored_from_the_backup(
 def test_bf16(fleets: Fleets, tmp_path: Path, name: str) -> None:
     recipe = CASES[name].recipe(tmp_path, dtype="bf16")
     fleets(2, 1).run(train, recipe)
-    expected = fleet_losses(run_alone(recipe)[0], recipe)
+    expected = fleet_losses(run_single_process(recipe)[0], recipe)
     assert fleet_losses(losses_of(tmp_path, recipe), recipe) == pytest.approx(expected, abs=0.02)
 
 
 def test_healthy_run_has_no_findings_and_replays_a_step(fleets: Fleets, tmp_path: Path) -> None:
     case = Case((1, 1), (1, 1), ("zero1", "zero1"), rows="deep", accumulation=2)
     fleets(1, 1).run(train, case.recipe(tmp_path, steps=24, checkpoint_every=8, eval_every=8))
-    assert not of_numbers(tmp_path / "run")
-    with nobody_outlives(tmp_path):
+    assert not non_timing_findings(tmp_path / "run")
+    with no_leaked_processes(tmp_path):
         plain = replayed(tmp_path, 10, "--how", "uncompressed")
     assert (plain["from_step"], plain["parted_at"]) == (8, None)
     assert (10, "grad_norm", "ada") in differing(plain)

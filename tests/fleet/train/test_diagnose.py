@@ -26,7 +26,7 @@ from tests.diagnosis.fault_injection import (
     run_with_fault,
     train_with,
 )
-from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.harness import Fleets, Rank
 from tests.text import write_fixed_domains
 from tests.train.runs import losses_of
@@ -38,7 +38,7 @@ SHORT = {"train": {"steps": 40, "checkpoint_every": 0}}
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -49,7 +49,7 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return {"data": {"domains": write_fixed_domains(directory), "cache_dir": str(directory / "cache")}}
 
 
-def of_numbers(run: Path) -> list[Finding]:
+def non_timing_findings(run: Path) -> list[Finding]:
     """Return the findings that do not depend on timing."""
     return [each for each in diagnose(run).findings if {one.kind for one in each.anomalies} != {"slow"}]
 
@@ -58,7 +58,7 @@ def of_numbers(run: Path) -> list[Finding]:
 def test_injected_fault_is_ranked_first(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any], cause: str
 ) -> None:
-    actual = of_numbers(
+    actual = non_timing_findings(
         run_with_fault(fleets, tmp_path, cause, SEED, text, {} if cause == "starved_expert" else SHORT)
     )
     assert actual
@@ -68,12 +68,12 @@ def test_injected_fault_is_ranked_first(
 def test_shuffled_text_is_detected_early_in_training(
     fleets: Fleets, tmp_path: Path, text: dict[str, Any]
 ) -> None:
-    (actual,) = of_numbers(run_with_fault(fleets, tmp_path, "bad_data", 12, text, SHORT))
+    (actual,) = non_timing_findings(run_with_fault(fleets, tmp_path, "bad_data", 12, text, SHORT))
     assert is_correct(actual, "bad_data", 12), actual
     assert "look shuffled" in actual.evidence[0]
 
 
-def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
+def train_without_integrity_checks(rank: Rank, recipe: dict[str, Any]) -> None:
     """Train without the integrity checks on weights and data, and without recomputation checks."""
     from moe_fragment.callbacks import integrity as witness
 
@@ -93,9 +93,9 @@ def test_healthy_run_has_no_findings_and_checks_do_not_change_losses(
         recipe_of(tmp_path, name, (2, 1), SEED, TRAINING_MODES["local SGD"], text, changes) for name in "ab"
     )
     fleets(2, 1).run(train_with, watched)
-    fleets(2, 1).run(unwitnessed, baseline)
+    fleets(2, 1).run(train_without_integrity_checks, baseline)
     assert losses_of(tmp_path, watched) == losses_of(tmp_path, baseline)
-    assert not of_numbers(tmp_path / "a")
+    assert not non_timing_findings(tmp_path / "a")
     assert not diagnose(tmp_path / "a").unseen
 
 
@@ -124,7 +124,7 @@ def test_push_records_its_staleness(fleets: Fleets, tmp_path: Path) -> None:
 def replayed(home: Path, *words: object) -> dict[str, Any]:
     """Replay a step of `home/run` and return the report."""
     command = Command(home, "moe-fragment", "diagnose", "run", "--replay", *words, "--json", "--quiet")
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     actual: dict[str, Any] = command.json
     return actual
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from tests.fleet.faults import Drop, Trail, dropped
+from tests.fleet.faults import Drop, StepTrace, inject_disconnect
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.training import Scenario, start
 
@@ -20,7 +20,7 @@ def evaluate_on(rank: Rank, scenario: Scenario, drop: Drop | None) -> tuple[floa
 
     stepper = start(rank, scenario)
     reader = scenario.reader(rank.place)
-    with dropped(rank, drop, Trail()):
+    with inject_disconnect(rank, drop, StepTrace()):
         loss, tokens = evaluate(
             stepper.engine,
             rank.fabric,

@@ -16,11 +16,11 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.train.data_agreement import open_data
-from tests.fleet.commands import Command, free_port, nobody_outlives
+from tests.fleet.commands import Command, free_port, no_leaked_processes
 from tests.fleet.finetuning import save_base
 from tests.fleet.harness import topology_of
 from tests.fleet.launch.test_launch import losses
-from tests.fleet.recovery.test_cluster_loss import events, strike, wait_for
+from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
 from tests.patience import limits
 from tests.train.runs import ROOT, load, recipe_for, train
 
@@ -33,7 +33,7 @@ slow = pytest.mark.slow
 
 @pytest.fixture
 def home(tmp_path):
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -50,12 +50,12 @@ def kill_and_rejoin(home, command):
     """Kill cluster bob, wait until it has rejoined and trained on, and stop the run. Return the step of the rejoin."""
     run = home / "script"
     wait_for(command, lambda: saved_steps(run / "bob"))
-    strike(home, "bob", signal.SIGKILL)
+    signal_cluster(home, "bob", signal.SIGKILL)
     wait_for(command, lambda: events(home, "script", "joined"))
     (lost,), (joined,) = events(home, "script", "gone"), events(home, "script", "joined")
     wait_for(command, lambda: saved_steps(run / "bob")[-1] > joined["step"] + 20)
     command.process.send_signal(signal.SIGINT)
-    assert command.ends() == 130, command.said
+    assert command.wait() == 130, command.output
 
     assert joined["step"] > lost["step"], "the survivor keeps training"
     return joined["step"]
@@ -81,8 +81,8 @@ def test_single_cluster_version_trains(home, example):
         ["deepspeed", "--num_gpus", 1, "--master_port", free_port()] if "deepspeed" in example else ["python"]
     )
     command = Command(home, *launcher, EXAMPLES / f"{example}_single.py", "--steps", 30)
-    assert command.ends() == 0, command.said
-    printed = [float(loss) for loss in re.findall(r"step \d+: loss (\S+)", command.said)]
+    assert command.wait() == 0, command.output
+    printed = [float(loss) for loss in re.findall(r"step \d+: loss (\S+)", command.output)]
     assert len(printed) == 30
     assert printed[-1] < printed[0] - 1
 
@@ -110,7 +110,7 @@ def test_loop_matches_the_losses_of_the_recipe(fleets, home, example, sizes, syn
 
     command = launch(home, example, "--steps", STEPS, "--data", "tokens.pt", sizes=sizes, sync=sync)
 
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     actual, expected = losses(home, "script"), losses(home, "run")
     assert len(expected["ada"]) == len(expected["bob"]) == STEPS
     torch.testing.assert_close(actual, expected, rtol=0, atol=1e-5)
@@ -151,7 +151,7 @@ def sft_arguments(home):
 @slow
 def test_single_cluster_sft_trainer_saves_an_adapter(home):
     command = Command(home, "python", EXAMPLES / "sft_trainer_single.py", *sft_arguments(home), "--steps", 2)
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     assert load_file(home / "runs/sft-output/adapter_model.safetensors")
 
 
@@ -165,7 +165,7 @@ def test_sft_trainer_rejoins_resumes_and_ends_with_one_adapter(home):
     joined = kill_and_rejoin(home, launch(home, "sft_trainer", *arguments, "--steps", 100_000, **settings))
     steps = max(saved_steps(home / "script" / name)[-1] for name in ("ada", "bob")) + 7
     command = launch(home, "sft_trainer", *arguments, "--steps", steps, **settings)
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
 
     output = home / "runs/sft-output"
     ada, bob = (load_file(output / name / "adapter_model.safetensors") for name in ("ada", "bob"))

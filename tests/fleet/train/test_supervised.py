@@ -21,12 +21,12 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import DataRecord, total_steps
 from moe_fragment.train.data_agreement import open_data
 from tests.data.chats import conversations, make_tokenizer, write_jsonl
-from tests.fleet.commands import Command, address_of, nobody_outlives
+from tests.fleet.commands import Command, address_of, no_leaked_processes
 from tests.fleet.harness import NAMES, Fleets, Rank
 from tests.fleet.launch.test_launch import losses
 from tests.fleet.recovery.test_join import join, wait
 from tests.fleet.recovery.test_resume import assert_same_bits
-from tests.fleet.single_process import run_alone
+from tests.fleet.single_process import run_single_process
 from tests.fleet.train.test_cross_cluster_pipeline import PIPELINE, Case
 from tests.train.runs import EVERYWHERE, load, losses_of, recipe_for, run_on, state_of, train
 
@@ -76,7 +76,7 @@ def train_at_site(rank: Rank, recipe: dict[str, Any], until: int | None = None) 
 
 
 def assert_matches_one_process(home: Path, recipe: dict[str, Any]) -> None:
-    expected, model, _ = run_alone(recipe)
+    expected, model, _ = run_single_process(recipe)
     if "chain" not in recipe:  # a cross-cluster pipeline logs one loss for all clusters
         assert losses_of(home, recipe) == pytest.approx(expected, abs=2e-5)
     everything = load(recipe).data.model_copy(update={"mixture": {}})
@@ -204,9 +204,9 @@ def test_a_cluster_with_private_data_rejoins_a_run_by_epochs(tmp_path: Path) -> 
 
     def stop(command: Command) -> None:
         command.process.send_signal(signal.SIGTERM)
-        assert command.ends() == 0, command.said
+        assert command.wait() == 0, command.output
 
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         coordinator = Command(tmp_path, "moe-fragment", "coordinator", "--clusters", 2, "--json")
         address = address_of(coordinator)
         ada, bob = (join(tmp_path, path, name, address) for name in ("ada", "bob"))

@@ -18,7 +18,7 @@ from moe_fragment.models.pretrained.loading import (
     open_weights,
 )
 from moe_fragment.schema import ConfigError
-from tests.damage import DAMAGES, damage, ran
+from tests.damage import DAMAGES, damage, unpickle_markers
 from tests.fleet.models import build
 
 State = dict[str, torch.Tensor]
@@ -153,7 +153,7 @@ def test_a_damaged_file_is_no_model(load: Callable[..., Any], how: str, tmp_path
         damage(tmp_path / "config.json", how)
         with pytest.raises(ConfigError, match=f"^model.pretrained: '{tmp_path}' cannot be loaded "):
             load_configuration(str(tmp_path))
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)
 
 
 @BOTH
@@ -163,4 +163,4 @@ def test_a_pickle_is_not_opened(load: Callable[..., Any], tmp_path: Path) -> Non
     path.rename(path.with_name("pytorch_model.bin"))
     with pytest.raises(ConfigError, match="cannot be loaded"):
         load(str(tmp_path), attention="sdpa")
-    assert not ran(tmp_path)
+    assert not unpickle_markers(tmp_path)

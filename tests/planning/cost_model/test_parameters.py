@@ -18,7 +18,7 @@ from moe_fragment.planning.cost_model.parameters import (
 )
 from moe_fragment.planning.shape import ModelShape, from_transformers
 from moe_fragment.schema import ConfigError
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 CATALOGUE = models()
 
@@ -128,7 +128,7 @@ def test_counts_match_transformers_models() -> None:
         input=json.dumps(requested),
         capture_output=True,
         text=True,
-        timeout=patient(100),
+        timeout=scale_timeout(100),
     )
     assert built.returncode == 0, built.stderr
     for name, (parameters, config) in json.loads(built.stdout).items():

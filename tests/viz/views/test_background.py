@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from moe_fragment.viz.views import background
 from moe_fragment.viz.views.background import BackgroundWorker
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 
 def test_superseded_request_is_aborted() -> None:
@@ -27,10 +27,10 @@ def test_superseded_request_is_aborted() -> None:
 
     search = BackgroundWorker(work, lambda request, result: results.append((request, result)))
     search.submit(1)
-    assert begun.wait(patient(10))
+    assert begun.wait(scale_timeout(10))
     for request in (2, 3, 4):
         search.submit(request)
-    assert search.wait(patient(10))
+    assert search.wait(scale_timeout(10))
     assert results == [(4, 40)]
     assert aborted == [1]
 
@@ -40,7 +40,7 @@ def test_duplicate_and_cancelled_requests_are_not_processed() -> None:
 
     def work(request: int, check: Callable[[], None]) -> None:
         worked.append(request)
-        proceed.wait(patient(10))
+        proceed.wait(scale_timeout(10))
         check()
 
     search = BackgroundWorker(work, lambda request, result: None)
@@ -49,10 +49,10 @@ def test_duplicate_and_cancelled_requests_are_not_processed() -> None:
         time.sleep(0.001)
     search.submit(1)
     proceed.set()
-    assert search.wait(patient(10))
+    assert search.wait(scale_timeout(10))
     assert worked == [1]
     search.submit(1)
     search.cancel()
-    assert search.wait(patient(10))
+    assert search.wait(scale_timeout(10))
     assert worked == [1]
     assert not [thread for thread in threading.enumerate() if thread.name == "moe-fragment-plan"]

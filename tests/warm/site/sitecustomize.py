@@ -16,7 +16,7 @@ def _command() -> list[str]:
     return words if known else []
 
 
-def _stand_for(words: list[str]) -> None:
+def _proxy(words: list[str]) -> None:
     """Run the command on the fork server and exit with its status. Return if the server declines it."""
     import json
     import signal
@@ -44,4 +44,4 @@ def _stand_for(words: list[str]) -> None:
 
 
 if "TESTS_WARM_SERVER" in os.environ and (_words := _command()):
-    _stand_for(_words)
+    _proxy(_words)
