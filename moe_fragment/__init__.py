@@ -1,8 +1,8 @@
-"""moe_fragment: train mixture-of-experts transformers across fragmented GPU clusters.
+"""Train mixture-of-experts transformers across fragmented GPU clusters.
 
-Importing this package makes the model type `moe_fragment` known to transformers' Auto classes and `cross_cluster` to
-its experts interface. Both happen when transformers is imported, and the public names are loaded when they are first
-used, so that `import moe_fragment` itself is quick and needs neither torch nor transformers.
+Importing this package registers the model type `moe_fragment` and the experts implementation `cross_cluster` with
+transformers, once transformers is imported. Public names load on first use, so the import needs neither torch nor
+transformers.
 """
 
 from __future__ import annotations
@@ -11,57 +11,6 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from moe_fragment import _aliases, _hooks
-
-if TYPE_CHECKING:
-    from moe_fragment.backends.base import Backend
-    from moe_fragment.callbacks.base import Callback
-    from moe_fragment.callbacks.evaluator import Evaluator
-    from moe_fragment.checkpoint.train_state import ModelInfo
-    from moe_fragment.coordination import FleetError
-    from moe_fragment.fabric import Fabric
-    from moe_fragment.integrations.hf_trainer import FleetTrainerMixin
-    from moe_fragment.models import FragmentMoeConfig, FragmentMoeForCausalLM
-    from moe_fragment.models.fragment import fragment
-    from moe_fragment.observe import RunLog
-    from moe_fragment.placement import Placement, place_experts
-    from moe_fragment.planning import plan
-    from moe_fragment.runtime.loop import TrainingStopped
-    from moe_fragment.runtime.manager import FleetManager
-    from moe_fragment.runtime.process_group import World, init_world
-    from moe_fragment.runtime.rank import RankInfo
-    from moe_fragment.runtime.step import BatchSource, Step
-    from moe_fragment.schema import ConfigError
-    from moe_fragment.settings.fleet import FleetConfig
-    from moe_fragment.settings.recipe import Recipe
-    from moe_fragment.topology import Topology
-
-__all__ = [
-    "Backend",
-    "BatchSource",
-    "Callback",
-    "ConfigError",
-    "Evaluator",
-    "Fabric",
-    "FleetConfig",
-    "FleetError",
-    "FleetManager",
-    "FleetTrainerMixin",
-    "FragmentMoeConfig",
-    "FragmentMoeForCausalLM",
-    "ModelInfo",
-    "Placement",
-    "RankInfo",
-    "Recipe",
-    "RunLog",
-    "Step",
-    "Topology",
-    "TrainingStopped",
-    "World",
-    "fragment",
-    "init_world",
-    "place_experts",
-    "plan",
-]
 
 _HOMES = {
     "Backend": "moe_fragment.backends.base",
@@ -90,6 +39,35 @@ _HOMES = {
     "place_experts": "moe_fragment.placement",
     "plan": "moe_fragment.planning",
 }
+
+if TYPE_CHECKING:
+    from moe_fragment.backends.base import Backend as Backend
+    from moe_fragment.callbacks.base import Callback as Callback
+    from moe_fragment.callbacks.evaluator import Evaluator as Evaluator
+    from moe_fragment.checkpoint.train_state import ModelInfo as ModelInfo
+    from moe_fragment.coordination import FleetError as FleetError
+    from moe_fragment.fabric import Fabric as Fabric
+    from moe_fragment.integrations.hf_trainer import FleetTrainerMixin as FleetTrainerMixin
+    from moe_fragment.models import FragmentMoeConfig as FragmentMoeConfig
+    from moe_fragment.models import FragmentMoeForCausalLM as FragmentMoeForCausalLM
+    from moe_fragment.models.fragment import fragment as fragment
+    from moe_fragment.observe import RunLog as RunLog
+    from moe_fragment.placement import Placement as Placement
+    from moe_fragment.placement import place_experts as place_experts
+    from moe_fragment.planning import plan as plan
+    from moe_fragment.runtime.loop import TrainingStopped as TrainingStopped
+    from moe_fragment.runtime.manager import FleetManager as FleetManager
+    from moe_fragment.runtime.process_group import World as World
+    from moe_fragment.runtime.process_group import init_world as init_world
+    from moe_fragment.runtime.rank import RankInfo as RankInfo
+    from moe_fragment.runtime.step import BatchSource as BatchSource
+    from moe_fragment.runtime.step import Step as Step
+    from moe_fragment.schema import ConfigError as ConfigError
+    from moe_fragment.settings.fleet import FleetConfig as FleetConfig
+    from moe_fragment.settings.recipe import Recipe as Recipe
+    from moe_fragment.topology import Topology as Topology
+else:
+    __all__ = sorted(_HOMES)
 
 __version__ = "0.2.0"
 

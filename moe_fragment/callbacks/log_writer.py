@@ -1,4 +1,4 @@
-"""What a rank says about its run: log and events on a cluster's first rank, a progress bar on the fleet's first."""
+"""Writes a cluster's run log, and forwards its entries to the trackers and the progress line."""
 
 from __future__ import annotations
 
@@ -27,13 +27,7 @@ if TYPE_CHECKING:
 
 
 class LogWriter:
-    """Silent until `open` and `show_progress`.
-
-    Args:
-        directory: the cluster's run directory.
-        cluster: its name.
-        clusters: names of all.
-    """
+    """Writes metrics and events to `directory`. Calls have no effect until `open` or `show_progress` is called."""
 
     def __init__(self, directory: Path, cluster: str, clusters: tuple[str, ...]) -> None:
         self._directory = directory
@@ -44,9 +38,9 @@ class LogWriter:
         self._progress: ProgressLine | None = None
         self._step = 0
         self._missing: dict[str, int] = {}
-        """Who is missing, and since which step."""
+        """The first step that each currently absent cluster missed, by name."""
         self._period: list[tuple[StepReport, Measurements]] = []
-        """The last steps, in one of which tokens travelled."""
+        """The last `exchange_every` steps, over which the progress line averages."""
 
     def check(self, files: Sequence[str], *, layers: int, experts: int) -> None:
         """Raise the `ConfigError` that `open` would raise for these file names and this model, but write nothing."""
@@ -77,19 +71,16 @@ class LogWriter:
         trackers: Callable[[Callable[[str], None]], Trackers] | None = None,
         **shape: Any,
     ) -> None:
-        """Write a log from now on.
+        """Open the run log. Raises `ConfigError` if the directory is not writable or belongs to another run.
 
         Args:
-            resumed: step that this life goes on from; None for a new run.
-            files: text by name, to be written beside the log.
-            trackers: makes those that are to have its scalars too; gets what they complain to.
-            shape: `layers`, `experts`, `top_k` and `emulated` of the run.
-
-        Raises:
-            ConfigError: what lies in the directory is of another run, or it cannot be written.
+            resumed: the step that the run resumes from; None for a new run.
+            files: text files to write beside the log, by name.
+            trackers: creates the trackers, given a function that logs their failures.
+            shape: the run's `layers`, `experts`, `top_k` and `emulated`.
         """
         if resumed is None and (self._directory / SCHEMA_FILE).exists():
-            resumed = 0  # an earlier life ended before its first checkpoint
+            resumed = 0  # an earlier attempt ended before its first checkpoint
         try:
             self._writer = RunWriter(
                 self._directory, cluster=self._cluster, clusters=self._clusters, resume_step=resumed, **shape
@@ -99,33 +90,33 @@ class LogWriter:
         except (ValueError, OSError) as error:
             raise ConfigError(f"{error}; choose another name or out for this run") from None
         if trackers is not None:
-            self._trackers = trackers(lambda why: self.event("not_tracked", why, self._step))
+            self._trackers = trackers(lambda reason: self.event("not_tracked", reason, self._step))
 
     def show_progress(self, steps: int, name: str, *, emulated: bool) -> None:
-        """Show from now on how far the run is, see `ProgressLine`, and what was noted before."""
+        """Start displaying a progress line for a run of `steps` steps."""
         self._progress = ProgressLine(steps, name)
         if emulated:
             self._progress.note(f"{name}: links between clusters are emulated")
 
     def event(self, kind: str, message: str, step: int, **fields: Any) -> None:
-        """Writes to the events, with `fields` for programs, and above the bar unless it is routine."""
+        """Append an entry to the event log, and print it above the progress line unless it is a checkpoint."""
         if self._writer is not None:
             self._writer.event(kind, message, step=step, **fields)
         if self._progress is not None and kind != "checkpoint":
             self._progress.note(message)
 
     def syncs(self, syncs: Sequence[SyncReport], step: int) -> None:
-        """Writes what there is to say of these syncs to the events."""
+        """Log an event for each outer step that had a problem or excluded a non-finite update."""
         for sync in syncs:
             if sync.poisoned:
                 names = " and ".join(self._clusters[cluster] for cluster in sync.poisoned)
-                message = f"what cluster {names} had to merge is not finite and was left out"
+                message = f"the outer step excluded the update of cluster {names}, which is not finite"
                 self.event(SYNC_POISONED, message, step)
             if sync.reason:
                 self.event(f"sync_{sync.outcome}", sync.reason, step)
 
     def evaluation(self, step: int, loss: float, tokens: int, sent_bytes: int, **evidence: Any) -> None:
-        """A held-out loss in nats per token, what leaving the cluster it took, and what else its event is to hold."""
+        """Log a held-out loss in nats per token, with the evaluation's cross-cluster traffic and integrity data."""
         message = f"loss {loss:.4f} on {tokens:,} tokens"
         if self._writer is not None:
             self._writer.evaluation(step, loss, tokens)
@@ -139,14 +130,14 @@ class LogWriter:
         self,
         step: int,
         report: StepReport,
-        measured: Measurements,
+        metrics: Measurements,
         learning_rate: float,
         absent: Sequence[str] = (),
     ) -> None:
-        """A committed step, counted from 1, and who took no part in it."""
+        """Log the metrics of a completed step, counted from 1, and the clusters that were absent from it."""
         self._step = step
-        every = int(measured.scalars.get("exchange_every", 1))
-        self._period = [*self._period, (report, measured)][-every:]
+        every = int(metrics.scalars.get("exchange_every", 1))
+        self._period = [*self._period, (report, metrics)][-every:]
         self._missing = {name: self._missing.get(name, step) for name in absent}
         if self._writer is not None:
             scalars = {
@@ -154,27 +145,26 @@ class LogWriter:
                 "tokens": report.own_tokens,
                 "learning_rate": learning_rate,
                 "grad_norm": report.grad_norm,
-                **measured.scalars,
+                **metrics.scalars,
             }
             self._writer.step(
                 step,
                 scalars,
-                measured.wan_bytes,
-                measured.traffic_LC,
-                measured.load_LE,
+                metrics.wan_bytes,
+                metrics.traffic_LC,
+                metrics.load_LE,
                 absent,
-                measured.chosen_LSK,
-            )
+                metrics.chosen_LSK            )
             if self._trackers is not None:
-                self._trackers.step(step, scalars, measured.wan_bytes)
+                self._trackers.step(step, scalars, metrics.wan_bytes)
         if self._progress is not None:
-            reports, found = zip(*self._period, strict=True)
+            reports, period = zip(*self._period, strict=True)
             self._progress.show(
                 step,
                 loss=report.loss,
-                tokens_per_s=sum(one.tokens for one in reports) / sum(one.step_s for one in reports),
-                remote_fraction=remote_fraction(found),
-                wan_bytes=sum(one.sent_bytes for one in found) / len(found),
+                tokens_per_s=sum(item.tokens for item in reports) / sum(item.step_s for item in reports),
+                remote_fraction=remote_fraction(period),
+                wan_bytes=sum(item.sent_bytes for item in period) / len(period),
                 exchange_every=every,
                 missing=self._missing,
             )

@@ -1,4 +1,4 @@
-"""What a cluster did in one step: its ranks' counters and clocks brought together for the run log."""
+"""Aggregates the counters and timers of a cluster's ranks into the metrics of one step."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Measurements:
-    """Sums over the cluster's ranks; times are means."""
+    """A cluster's metrics for one step. Counts are summed over its ranks, and times are averaged."""
 
     scalars: dict[str, float]
     wan_bytes: WanBytes
     traffic_LC: npt.NDArray
     load_LE: npt.NDArray
     chosen_LSK: npt.NDArray | None = None
-    """See `ExpertStatistics`; of all ranks. None for a model that does not say how many experts a token chooses."""
-    seen: torch.Tensor = field(default_factory=lambda: torch.zeros(0))
-    """Sum of what `measure` was given besides."""
+    """`ExpertStatistics.chosen_LSK` summed over the cluster's ranks; None if the model's top-k is unknown."""
+    observations: torch.Tensor = field(default_factory=lambda: torch.zeros(0))
+    """The integrity monitor's observations, with one row per rank."""
 
     @property
     def sent_bytes(self) -> int:
-        """Payload bytes this cluster sent."""
-        return sum(both["sent"] for channels in self.wan_bytes.values() for both in channels.values())
+        """The number of payload bytes that this cluster sent to all peers."""
+        return sum(counts["sent"] for channels in self.wan_bytes.values() for counts in channels.values())
 
 
 def remote_fraction(steps: Sequence[Measurements]) -> float:
-    """Part of the (token, expert) pairs of some steps that were computed elsewhere."""
+    """Return the fraction of (token, expert) pairs in `steps` that other clusters computed."""
     remote, local = (sum(step.scalars[name] for step in steps) for name in ("remote_pairs", "local_pairs"))
     return remote / (remote + local) if remote + local else 0.0
 
@@ -57,19 +57,12 @@ def measure(
     stages: int = 1,
     micro_batches: int = 1,
     exchange_every: int = 1,
-    seen: torch.Tensor | None = None,
+    observations: torch.Tensor | None = None,
 ) -> Measurements:
-    """Bring together what was measured in a step and in the syncs after it; collective over the cluster.
+    """Aggregate the metrics of a step and its outer steps in one all-reduce; collective over the cluster.
 
-    Args:
-        fabric, statistics, report: of this rank.
-        syncs: what was merged after the step.
-        names: of all clusters.
-        codec_loss: of a gradient codec on this rank, see `SyncStrategy.codec_loss`.
-        stages: of the cluster's pipeline; 1 for none.
-        micro_batches: of a step.
-        exchange_every: steps from one in which tokens travel to the next.
-        seen: more numbers of this rank, summed on the way.
+    `names` lists all clusters, and `codec_loss` is this rank's `SyncStrategy.codec_loss`. `observations` is an extra
+    tensor to sum in the same all-reduce.
     """
     waits = [report.step_s, report.wan_wait_s, report.wan_hidden_s, report.local_wait_s, report.sync_s]
     pairs = [
@@ -87,18 +80,18 @@ def measure(
             wan[peer, CHANNELS.index(channel)] = torch.tensor([traffic.sent, traffic.received])
         else:
             framing += traffic.sent
-    own = torch.tensor([1.0, *waits, *pairs, framing, *codec_loss], dtype=torch.float64)
+    local = torch.tensor([1.0, *waits, *pairs, framing, *codec_loss], dtype=torch.float64)
     times_R = _stage_times(fabric, report)
-    parts = [own, wan, statistics.traffic_LC, statistics.load_LE, statistics.chosen_LSK, times_R]
-    seen = torch.zeros(0) if seen is None else seen
-    parts += [torch.tensor(receiving_C), seen]
+    parts = [local, wan, statistics.traffic_LC, statistics.load_LE, statistics.chosen_LSK, times_R]
+    observations = torch.zeros(0) if observations is None else observations
+    parts += [torch.tensor(receiving_C), observations]
     total = fabric.cluster_sum(torch.cat([part.double().reshape(-1) for part in parts]))
-    sums, wan_sum, traffic, load, chosen, times, receiving, seen_sum = total.split(
+    sums, wan_sum, traffic, load, chosen, times, receiving, observed = total.split(
         [part.numel() for part in parts]
     )
     ranks, step_s, wan_wait_s, hidden_s, local_s, sync_s, *pair_sums, rows, framing_sum = sums[:11].tolist()
     local_pairs, remote_pairs, dropped_pairs = pair_sums
-    lost, given, owed, changed = sums[11:].tolist()
+    error, signal, residual, changed = sums[11:].tolist()
     scalars = {
         "step_s": step_s / ranks,
         "compute_s": max(0.0, (step_s - wan_wait_s - local_s) / ranks),
@@ -114,10 +107,10 @@ def measure(
         "framing_bytes": framing_sum,
         **{f"link_{peer}_s": took for peer, took in enumerate(receiving.tolist()) if peer != fabric.cluster},
         **({"exchange_every": exchange_every} if exchange_every > 1 else {}),
-        **({"codec_error": math.sqrt(lost / given)} if given else {}),
-        **({"error_feedback_norm": math.sqrt(owed / changed)} if changed else {}),
-        **_of_stages(times.view(times_R.shape), stages, micro_batches),
-        **_of_merges([sync for sync in syncs if sync.outcome in ("merged", "refused") and not sync.experts]),
+        **({"codec_error": math.sqrt(error / signal)} if signal else {}),
+        **({"error_feedback_norm": math.sqrt(residual / changed)} if changed else {}),
+        **_pipeline_metrics(times.view(times_R.shape), stages, micro_batches),
+        **_outer_step_metrics([sync for sync in syncs if sync.outcome in ("merged", "refused") and not sync.experts]),
     }
     counted = wan_sum.view(wan.shape).long().tolist()
     wan_bytes: WanBytes = {
@@ -134,24 +127,23 @@ def measure(
         traffic.view(statistics.traffic_LC.shape).long().numpy(),
         load.view(statistics.load_LE.shape).long().numpy(),
         chosen.view(statistics.chosen_LSK.shape).long().numpy() if chosen.numel() else None,
-        seen_sum.view(seen.shape),
+        observed.view(observations.shape),
     )
 
 
 def _stage_times(fabric: Fabric, report: StepReport) -> torch.Tensor:
-    """[R, 3]: busy, WAN wait and end of each rank's part of the pipeline; what is not this rank's is 0."""
+    """Return a [ranks, 3] tensor with this rank's pipeline busy time, WAN wait and end time; other rows are zero."""
     times_R = torch.zeros(fabric.local_ranks, 3, dtype=torch.float64)
     if report.stage is not None:
-        own = [report.stage.busy_s, report.wan_wait_s, report.stage.until_s]
-        times_R[fabric.local_rank] = torch.tensor(own, dtype=torch.float64)
+        local = [report.stage.busy_s, report.wan_wait_s, report.stage.until_s]
+        times_R[fabric.local_rank] = torch.tensor(local, dtype=torch.float64)
     return times_R
 
 
-def _of_stages(times_R: torch.Tensor, stages: int, micro_batches: int) -> dict[str, float]:
-    """Bubble of a step, and what each stage waited; nothing without a pipeline.
+def _pipeline_metrics(times_R: torch.Tensor, stages: int, micro_batches: int) -> dict[str, float]:
+    """Return the pipeline bubble fraction and each stage's idle and WAN wait times; empty without a pipeline.
 
-    All ranks begin together. What a stage does not compute, or wait for tokens, until the last of them has run its last
-    backward, it is idle.
+    A stage is idle whenever it neither computes nor waits for tokens, until the last rank ends its last backward.
     """
     if stages == 1:
         return {}
@@ -165,8 +157,8 @@ def _of_stages(times_R: torch.Tensor, stages: int, micro_batches: int) -> dict[s
     }
 
 
-def _of_merges(syncs: Sequence[SyncReport]) -> dict[str, float]:
-    """Means over the trunk's merges of a step; nothing if there was none."""
+def _outer_step_metrics(syncs: Sequence[SyncReport]) -> dict[str, float]:
+    """Average the statistics of the trunk's outer steps; empty if there were none."""
     if not syncs:
         return {}
     fields = {
@@ -175,12 +167,12 @@ def _of_merges(syncs: Sequence[SyncReport]) -> dict[str, float]:
         "trunk_change": "change",
         "trunk_behind": "behind",
     }
-    found = {
+    samples = {
         name: [value for sync in syncs if (value := getattr(sync, attribute)) is not None]
         for name, attribute in fields.items()
     }
     return {
         "trunk_distance": sum(sync.distance for sync in syncs) / len(syncs),
         "trunk_cosine": sum(sync.cosine for sync in syncs) / len(syncs),
-        **{name: sum(values) / len(values) for name, values in found.items() if values},
+        **{name: sum(values) / len(values) for name, values in samples.items() if values},
     }

@@ -65,10 +65,10 @@ class RunLogger(Callback):
             stages=fleet.rank.stages,
             micro_batches=fleet.config.train.accumulation,
             exchange_every=fleet.config.experts.exchange_every,
-            seen=self.integrity.seen(),
+            observations=self.integrity.observe(),
         )
-        metrics.scalars.update(self.integrity.scalars(metrics.seen, step.learning_rate))
-        for change in self.integrity.changes(metrics.seen):
+        metrics.scalars.update(self.integrity.scalars(metrics.observations, step.learning_rate))
+        for change in self.integrity.changes(metrics.observations):
             message = (
                 f"{change['weights']} of rank {change['rank']} changed outside the optimizer in step {number}; "
                 "the rank's memory may be faulty"

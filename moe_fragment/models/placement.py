@@ -13,27 +13,19 @@ from moe_fragment.topology import Topology
 
 
 def experts_of(model: Any) -> dict[str, Any]:
-    """`num_experts` of each MoE layer of a whole model, and which `layers` these are.
-
-    Raises:
-        ConfigError: it has no experts that can be placed.
-    """
+    """Return an unsharded model's `num_experts` per layer and its MoE `layers`. Raises `ConfigError` if it has none."""
     layers = _layers(model)
     return {"num_experts": layers[0].module.num_experts, "layers": [layer.index for layer in layers]}
 
 
 def place_model(model: Any, config: FleetConfig, topology: Topology) -> Placement:
-    """Which cluster holds which expert of the model.
-
-    Raises:
-        ConfigError: the model has no experts that can be placed, or the placement does not fit.
-    """
-    own_routers = routers(model)
-    return config.place(topology, **experts_of(model), top_k=own_routers[0].top_k if own_routers else None)
+    """Assign the model's experts to clusters. Raises `ConfigError` if the placement does not fit the model."""
+    model_routers = routers(model)
+    return config.place(topology, **experts_of(model), top_k=model_routers[0].top_k if model_routers else None)
 
 
 def split_groups(model: Any, placement: Placement) -> str | None:
-    """What there is to say where tokens go to the experts of a few groups only, but clusters hold parts of groups."""
+    """Return a warning if the model uses group-limited routing and the placement splits a group across clusters."""
     config = model.config.get_text_config(decoder=True)
     groups, chosen = (getattr(config, field, None) or 1 for field in ("n_group", "topk_group"))
     if chosen == groups or placement.num_experts % groups:
@@ -43,7 +35,7 @@ def split_groups(model: Any, placement: Placement) -> str | None:
             if splits_groups(experts, placement.num_experts, groups):
                 return (
                     f"tokens choose experts from {chosen} of {groups} groups (model.config.topk_group), but cluster "
-                    f"{cluster} holds only a part of one: they travel to more clusters than if it held whole groups"
+                    f"{cluster} holds only part of a group; place whole groups to reduce dispatch traffic"
                 )
     return None
 

@@ -1,8 +1,7 @@
-"""Who reads how much of a batch, so that unequal clusters finish a step together: `train.shares: auto`.
+"""Straggler-aware batch balancing (`train.shares: auto`), so that heterogeneous clusters finish a step together.
 
-Each cluster tells with every verdict how long it computes for a sequence. A verdict is the same everywhere, so that all
-come to the same shares in the same step. They change when that makes a step clearly shorter, and what was measured
-before is forgotten then: a cluster says nothing until it knows its new pace.
+Each commit vote carries every cluster's compute time per sequence, so all clusters derive the same split in the same
+step. The split changes only if that clearly shortens the step. Clusters then discard their timings and measure again.
 """
 
 from __future__ import annotations
@@ -19,115 +18,103 @@ from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Topology
 
-_STEPS = 4
-"""Measured before a cluster says how fast it is; their median does not mind a pause. Fewer than lie between
-most merges, so that it can say so at the next one."""
-_SURE, _PLAIN = 12, 0.25
-"""Steps before it says so where it is not plainly faster or slower than was known: machines are never quite steady."""
-_WORTH = 0.08
-"""Part of a step that other shares have to save."""
+_MIN_STEPS = 4
+"""Steps to time before reporting a speed: enough for a robust median, and fewer than most sync intervals."""
+_CONFIRM_STEPS, _NOISE_LEVEL = 12, 0.25
+"""A speed change below this relative size may be noise, and is reported only after this many steps."""
+_MIN_SAVING = 0.08
+"""Fraction of the step time that a new batch split must save."""
 
 
 class BatchBalancer:
-    """Shares of one rank's fleet; everything is the same on all ranks.
-
-    Args:
-        config: the run.
-        topology: its fleet.
-        place: of this rank.
-        fabric: carries what clusters say of their pace.
-        position: has the paces that the present shares follow from.
-    """
+    """Splits the global batch over clusters by measured speed. All ranks compute the same split."""
 
     def __init__(
-        self, config: FleetConfig, topology: Topology, place: RankInfo, fabric: Fabric, position: Progress
+        self, config: FleetConfig, topology: Topology, rank: RankInfo, fabric: Fabric, progress: Progress
     ) -> None:
-        self._config, self._topology, self._place = config, topology, place
-        self._fabric, self._position = fabric, position
-        self._measured: deque[float] = deque(maxlen=_SURE)
-        self._follows = config.train.shares == "auto"
+        self._config, self._topology, self._rank = config, topology, rank
+        self._fabric, self._progress = fabric, progress
+        self._timings_s: deque[float] = deque(maxlen=_CONFIRM_STEPS)
+        self._is_enabled = config.train.shares == "auto"
 
-    def shares(self, reading: Collection[int] | None) -> tuple[int, ...]:
-        """Sequences that each cluster reads in a step; `reading` as of `Recipe.batches`."""
-        usual = self._config.batches(self._topology, reading)
-        paces = self._position.paces
-        among = [cluster for cluster in range(len(usual)) if reading is None or cluster in reading]
+    def shares(self, readers: Collection[int] | None) -> tuple[int, ...]:
+        """Return each cluster's number of sequences per step, given the clusters that read data (None for all)."""
+        nominal = self._config.batches(self._topology, readers)
+        paces = self._progress.paces
+        active = [cluster for cluster in range(len(nominal)) if readers is None or cluster in readers]
         if (
-            not self._follows
-            or sum(usual) < len(among)
-            or not all(self._topology.names[cluster] in paces for cluster in among)
+            not self._is_enabled
+            or sum(nominal) < len(active)
+            or not all(self._topology.names[cluster] in paces for cluster in active)
         ):
-            return usual
-        found = spread(
-            sum(usual),
-            tuple(paces[self._topology.names[cluster]] for cluster in among),
-            tuple(self._place.replicas[cluster] for cluster in among),
+            return nominal
+        counts = split_by_speed(
+            sum(nominal),
+            tuple(paces[self._topology.names[cluster]] for cluster in active),
+            tuple(self._rank.replicas[cluster] for cluster in active),
         )
-        shares = dict(zip(among, found, strict=True))
-        return tuple(shares.get(cluster, 0) for cluster in range(len(usual)))
+        shares = dict(zip(active, counts, strict=True))
+        return tuple(shares.get(cluster, 0) for cluster in range(len(nominal)))
 
-    def measured(self, compute_s: float) -> None:
-        """What this cluster computed in the last step, of which it has read its share."""
-        if not self._follows:
+    def record(self, compute_s: float) -> None:
+        """Record this cluster's compute time for the last step, and update the speed that it reports to its peers."""
+        if not self._is_enabled:
             return
-        own = self._place.index
-        if share := self.shares(self._fabric.contributing)[own]:
-            self._measured.append(compute_s / self._rounds(own, share))
-        if len(self._measured) < _STEPS:
+        cluster = self._rank.index
+        if share := self.shares(self._fabric.contributing)[cluster]:
+            self._timings_s.append(compute_s / self._per_rank(cluster, share))
+        if len(self._timings_s) < _MIN_STEPS:
             return
-        known = self._position.paces.get(self._topology.names[own], 0.0)
-        lately = statistics.median([*self._measured][-_STEPS:])
-        if abs(lately - known) < _PLAIN * known:
-            lately = statistics.median(self._measured) if len(self._measured) == _SURE else known
-        self._fabric.sequence_time_s = lately
+        known = self._progress.paces.get(self._topology.names[cluster], 0.0)
+        recent = statistics.median([*self._timings_s][-_MIN_STEPS:])
+        if abs(recent - known) < _NOISE_LEVEL * known:
+            recent = statistics.median(self._timings_s) if len(self._timings_s) == _CONFIRM_STEPS else known
+        self._fabric.sequence_time_s = recent
 
-    def follow(self) -> str:
-        """Change the shares if that is worth it, after clusters may have decided together; returns what has changed."""
-        reading = self._fabric.contributing
+    def rebalance(self) -> str:
+        """Adopt a faster batch split if there is one. Return a log message, or an empty string if nothing changed."""
+        readers = self._fabric.contributing
         paces = {
             cluster: self._fabric.sequence_times_s[cluster]
-            for cluster in reading
+            for cluster in readers
             if cluster < len(self._fabric.sequence_times_s)
         }
-        if not self._follows or len(reading) < 2 or len(paces) < len(reading) or not all(paces.values()):
+        if not self._is_enabled or len(readers) < 2 or len(paces) < len(readers) or not all(paces.values()):
             return ""
-        before, position = self.shares(reading), self._position
-        lasted_s = max(pace * self._rounds(cluster, before[cluster]) for cluster, pace in paces.items())
-        earlier = position.paces
-        position.paces = earlier | {self._topology.names[each]: pace for each, pace in paces.items()}
-        after = self.shares(reading)
-        lasts_s = max(pace * self._rounds(cluster, after[cluster]) for cluster, pace in paces.items())
-        if lasts_s > lasted_s * (1 - _WORTH):
-            position.paces = earlier
+        before, progress = self.shares(readers), self._progress
+        before_s = max(pace * self._per_rank(cluster, before[cluster]) for cluster, pace in paces.items())
+        earlier = progress.paces
+        progress.paces = earlier | {self._topology.names[index]: pace for index, pace in paces.items()}
+        after = self.shares(readers)
+        after_s = max(pace * self._per_rank(cluster, after[cluster]) for cluster, pace in paces.items())
+        if after_s > before_s * (1 - _MIN_SAVING):
+            progress.paces = earlier
             return ""
-        self._measured.clear()
+        self._timings_s.clear()
         self._fabric.sequence_time_s, self._fabric.sequence_times_s = 0.0, ()
-        shares = " and ".join(f"{self._topology.names[each]} {after[each]}" for each in reading)
-        return f"clusters read by their pace from now on: {shares} sequences a step"
+        shares = " and ".join(f"{self._topology.names[index]} {after[index]}" for index in readers)
+        return f"the batch was rebalanced by speed: {shares} sequences per step"
 
-    def _rounds(self, cluster: int, share: int) -> int:
-        """Sequences that its fullest rank computes one after another."""
-        return -(-share // self._place.replicas[cluster])
+    def _per_rank(self, cluster: int, share: int) -> int:
+        """Return the number of sequences on the cluster's busiest data-parallel rank."""
+        return -(-share // self._rank.replicas[cluster])
 
 
 @functools.lru_cache(maxsize=64)
-def spread(total: int, paces: tuple[float, ...], widths: tuple[int, ...]) -> tuple[int, ...]:
-    """So many sequences over clusters, at least one each, such that the last to finish finishes first.
+def split_by_speed(total: int, paces: tuple[float, ...], widths: tuple[int, ...]) -> tuple[int, ...]:
+    """Split `total` sequences over clusters, at least one each, to minimize the time of the slowest cluster.
 
-    Args:
-        total: to be read.
-        paces: of each cluster, seconds for a sequence on one rank.
-        widths: how many it computes at the same time.
+    `paces` holds each cluster's seconds per sequence on one rank, and `widths` its data-parallel size.
     """
-    found = [1] * len(paces)
+    counts = [1] * len(paces)
 
-    def with_one_more(at: int) -> tuple[float, int]:
-        return paces[at] * -(-(found[at] + 1) // widths[at]), at  # of several, the first
+    def with_one_more(index: int) -> tuple[float, int]:
+        return paces[index] * -(-(counts[index] + 1) // widths[index]), index  # ties go to the first cluster
 
-    queue = [with_one_more(at) for at in range(len(paces))]
+    queue = [with_one_more(index) for index in range(len(paces))]
     heapq.heapify(queue)
     for _ in range(total - len(paces)):
-        _, at = queue[0]
-        found[at] += 1
-        heapq.heapreplace(queue, with_one_more(at))
-    return tuple(found)
+        _, index = queue[0]
+        counts[index] += 1
+        heapq.heapreplace(queue, with_one_more(index))
+    return tuple(counts)

@@ -1,7 +1,6 @@
-"""Whether a rank computes on what the topology gives its cluster.
+"""Checks that a rank has the accelerator that the topology specifies for its cluster.
 
-Where DeepSpeed finds no accelerator it takes the CPU without a word: a cluster with a broken driver would train on, a
-hundred times slower, and end well.
+DeepSpeed silently falls back to the CPU, so a cluster with a broken driver would otherwise train 100 times slower.
 """
 
 from __future__ import annotations
@@ -12,42 +11,36 @@ from typing import Any
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster
 
-_CHOICE = "DS_ACCELERATOR"
+_VARIABLE = "DS_ACCELERATOR"
 
 
 class DeviceError(ConfigError):
-    """What a rank lacks; others of its cluster may have it, so that each says it by itself."""
+    """This rank's accelerator is missing or unusable."""
+
+    is_rank_specific = True
+    """Other ranks may not have this error, so every affected rank must report it."""
 
 
-def check_device(cluster: Cluster, accelerator: Any, place: int) -> None:
-    """Refuse to compute on anything else.
-
-    Args:
-        cluster: of this rank.
-        accelerator: DeepSpeed's choice.
-        place: of this rank among those on its host.
-
-    Raises:
-        DeviceError: what is missing, and why as far as torch knows.
-    """
+def check_device(cluster: Cluster, accelerator: Any, device_index: int) -> None:
+    """Raise `DeviceError` if the cluster needs an accelerator and DeepSpeed cannot use the one with this index."""
     if cluster.accelerator == "cpu":
         return
-    needs = f"cluster {cluster.name} trains on {cluster.accelerator} (topology.clusters: accelerator)"
-    cure = "`moe-fragment doctor` says more; to train on the CPU set accelerator: cpu"
+    requirement = f"cluster {cluster.name} trains on {cluster.accelerator} (topology.clusters: accelerator)"
+    advice = "run `moe-fragment doctor` for details, or set accelerator: cpu"
     if accelerator.device_name() == "cpu":
-        raise DeviceError(f"{needs}, and this host has none that torch can use: {_why()}; {cure}")
-    if place >= (found := accelerator.device_count()):
-        raise DeviceError(f"{needs}, one for each rank, and only {found} can be used on this host; {cure}")
+        raise DeviceError(f"{requirement}, but torch finds no usable device on this host: {_unavailable_reason()}; {advice}")
+    if device_index >= (count := accelerator.device_count()):
+        raise DeviceError(f"{requirement} with one device per rank, but this host has only {count}; {advice}")
 
 
-def _why() -> str:
-    """Why there is none, in torch's words."""
-    if os.environ.get(_CHOICE) == "cpu":
-        return f"the environment says {_CHOICE}=cpu"
+def _unavailable_reason() -> str:
+    """Return the reason why no accelerator is available, using torch's error message if there is one."""
+    if os.environ.get(_VARIABLE) == "cpu":
+        return f"the environment sets {_VARIABLE}=cpu"
     import torch
 
     try:
         torch.cuda.init()
-    except Exception as error:  # of its own kind for each reason
+    except Exception as error:  # the type depends on the cause
         return str(error).strip().partition("\n")[0].partition(". ")[0].removesuffix(".")
-    return "DeepSpeed has not found it"
+    return "DeepSpeed did not detect the device"

@@ -29,6 +29,7 @@ from moe_fragment.run_directory import ask_again, asked_again, checkpoint_path, 
 from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.lr_control import LearningRateControl
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
+from moe_fragment.runtime.outer_steps import OuterSteps
 from moe_fragment.runtime.recovery_policy import ContinuePolicy, RollbackPolicy
 from moe_fragment.runtime.step import BatchSource, Ranges, Step
 from moe_fragment.runtime.traffic_budget import Budget
@@ -71,7 +72,8 @@ class TrainLoop:
         self.progress = Progress()
         self.merge_failures = OuterStepFailures(fleet.config.fabric.max_retries)
         self.policy = RollbackPolicy(self) if state.info.pipeline_layers else ContinuePolicy(self)
-        self.save_requested = False
+        self.outer = OuterSteps(fleet, executor, self.policy.admit)
+        self.save_requested = self.has_open_step = self._is_running = False
         self._skipped_in_a_row = 0
         self._route_for_training()
 
@@ -100,23 +102,34 @@ class TrainLoop:
 
     def steps(self) -> Iterator[Step]:
         """Yield the attempts of all remaining steps. The state is saved before a `FleetError` propagates."""
+        self._is_running = True
         try:
             yield from self.policy.run(self._remaining_steps)
             self.fleet.world.watchdog.peers = []  # from here on, a rank that exits has not failed
         except FleetError:
+            self._is_running = False
             self.fleet.world.watchdog.exit_if_evicted(None)  # saving may take long
             try:
-                self._save_once(scheduled=False)
+                self.save_once(scheduled=False)
             except CheckpointError as error:
                 log.error("%s", error)
             raise
         except CheckpointError as error:  # a ConfigError would tell the launcher that a restart is futile
             raise FleetError(str(error)) from None
 
+    def warn_if_unsaved(self) -> None:
+        """Log a warning if the caller left `steps` early and completed steps will be lost. Not collective."""
+        if self._is_running and self._rank.is_first and self.progress.step and not self.is_saved:
+            log.warning(
+                "the training loop ended after step %d, which is not saved; iterate over fleet.steps() to its end, "
+                "or call fleet.save_checkpoint() before leaving it",
+                self.progress.step,
+            )
+
     def _remaining_steps(self) -> Iterator[Step]:
         train = self._config.train
         if self.progress.step == train.steps and not self.executor.sync.ended:
-            self._final_sync(0.0)
+            self.outer.final_sync(0.0)
             self._evaluate()
             self.save()
         while self.progress.step < train.steps:
@@ -128,10 +141,9 @@ class TrainLoop:
                 self._finish_catch_up()
             if is_last or (train.eval_every and self.progress.step % train.eval_every == 0):
                 self._evaluate()
-            is_requested, self.save_requested = self.save_requested, False
-            if is_requested or self._schedule.is_due(
-                self.progress.step, asynchronous=self._config.sync.is_asynchronous
-            ):
+            is_due = self._schedule.is_due(self.progress.step, asynchronous=self._config.sync.is_asynchronous)
+            if is_due or self.save_requested:
+                self.save_requested = False
                 self.save()
             if not is_last:
                 self.stop_if_requested()
@@ -170,6 +182,7 @@ class TrainLoop:
         ranges = self._rank.shares(count, self._config.train.accumulation)
         step = Step(index, learning_rate, self.executor, totals, ranges, partial(self._read, count), scope)
         after_vote.callback(lambda: self._finish_step(step, totals.report))
+        self.has_open_step = True
         return step, totals
 
     def _read(self, count: int, ranges: Ranges) -> list[Any]:
@@ -179,6 +192,7 @@ class TrainLoop:
         return self.logger.integrity.read(partial(self._data.read, self.progress.consumed, count, ranges))
 
     def _finish_step(self, step: Step, report: StepReport | None) -> None:
+        self.has_open_step = False
         if report is None:  # the block raised
             return
         step.report = report
@@ -187,23 +201,27 @@ class TrainLoop:
         self.progress.step += 1
         self.progress.consumed += self.balancer.shares(report.reading)[self._rank.index]
         try:
-            step.report, step.syncs = self._sync(self.policy.cluster_report(report))
+            step.report, step.syncs = self.outer.after_step(self.policy.cluster_report(report))
         except FleetError:  # the step will be saved and never repeated, so it must reach the log
             self.logger.post_step(step)
             raise
-        for callback in self.fleet.callbacks:
-            callback.post_step(step)
+        self.logger.post_step(step)
         self.balancer.measured(step.metrics["compute_s"])
         self._update_progress(report.reading, step.syncs)
+        for callback in self.fleet.callbacks:  # they may save a checkpoint, so the progress must be up to date
+            if callback is not self.logger:
+                callback.post_step(step)
         self._check_skipped(report)
+        self._check_outer_steps(step.syncs)
 
     def _pass_step(self) -> None:
         """Advance without training while this cluster is still receiving the trunk under DiLoCo."""
         self.progress.step += 1
         self.executor.catch_up.wait_for_donor(self.progress.step)
         readers = self._fabric.contributing
-        _, syncs = self._sync(StepReport(OK, math.nan, 0, 0.0))
+        _, syncs = self.outer.after_step(StepReport(OK, math.nan, 0, 0.0))
         self._update_progress(readers, syncs)
+        self._check_outer_steps(syncs)
 
     def _update_progress(self, readers: Sequence[int], syncs: Sequence[SyncReport]) -> None:
         """Advance the data position of every cluster. A position is final once an outer step has included it."""
@@ -222,7 +240,9 @@ class TrainLoop:
             self.fleet.log_event("shares", change)
         if self.executor.budget is not None and (warning := self.executor.budget.complaint()):
             self.fleet.log_event("budget", warning)
-        if progress.step < config.train.steps:  # the final outer step has its own retry loop
+
+    def _check_outer_steps(self, syncs: Sequence[SyncReport]) -> None:
+        if self.progress.step < self._config.train.steps:  # the final outer step has its own retry loop
             self.merge_failures.check(syncs)
 
     def _check_skipped(self, report: StepReport) -> None:
@@ -234,65 +254,22 @@ class TrainLoop:
                 f"{self._skipped_in_a_row} steps in a row were skipped (train.max_skipped_steps), last: {report.reason}"
             )
 
-    def _sync(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
-        """Run the outer steps that are due, and add their time to the step's report."""
-        started_s, step, executor = time.monotonic(), self.progress.step, self.executor
-        self._fabric.clock.reset()
-        tokens = report.own_tokens * (report.outcome == OK)
-        if step == self._config.train.steps:
-            syncs = self._final_sync(tokens)
-        else:
-            syncs = executor.sync.after_step(
-                step, tokens, consumed=self.progress.consumed, on_reports=self._report_syncs
-            )
-            merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
-            if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
-                executor.balance.merge(step)  # on failure, the next outer step tries again
-        executor.catch_up.after_step(step, synced=bool(syncs))
-        return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
-
-    def _final_sync(self, tokens: float) -> list[SyncReport]:
-        """Synchronize all fragments after the last step, with retries."""
-        syncs: list[SyncReport] = []
-        attempts = self._config.fabric.max_retries + 1
-        for _ in range(attempts):
-            self.wait_for_peers(last=True)
-            reports = self.executor.sync.after_step(
-                self.progress.step, tokens, last=True, on_reports=self._report_syncs
-            )
-            syncs += reports
-            if not (failures := [sync.reason for sync in reports if sync.outcome == "failed"]):
-                return syncs
-            tokens = 0.0
-        raise FleetError(f"the final outer step failed {attempts} times (fabric.max_retries): {failures[0]}")
-
-    def _report_syncs(self, reports: Sequence[SyncReport]) -> None:
-        for callback in self.fleet.callbacks if reports else ():
-            callback.post_sync(reports)
-
-    def wait_for_peers(self, *, last: bool = False) -> None:
-        """Wait until all asynchronous clusters have reached this step, and admit clusters that rejoin meanwhile."""
-        while not self.executor.sync.barrier(self.progress.step, last=last):
-            if self._fabric.should_stop(alone=True):
-                raise FleetError(
-                    f"the run was stopped while this cluster waited for its peers at step {self.progress.step}"
-                )
-            self.policy.admit()
-
     def _evaluate(self) -> None:
         config, backend = self._config, self.executor.engine
         if self.progress.step == config.train.steps or config.sync.is_asynchronous:  # their only rendezvous
-            self._average_router_biases()
+            self.outer.average_router_biases()
         # Evaluation routes to all experts even if training does not.
         has_all_experts = config.experts.exchange == "local" and self.state.placement.is_fully_replicated
         backend.fragmented.route_locally(has_all_experts or config.chain is not None)
         modes = {module: module.training for module in backend.module.modules()}
         backend.module.eval()
-        for callback in self.fleet.callbacks:
-            callback.evaluate()
-        for module, mode in modes.items():
-            module.training = mode
-        self._route_for_training()
+        try:
+            for callback in self.fleet.callbacks:
+                callback.evaluate()
+        finally:  # a pipeline that loses a stage here rolls back and trains on
+            for module, mode in modes.items():
+                module.training = mode
+            self._route_for_training()
 
     def _route_for_training(self) -> None:
         is_local = self._config.experts.exchange == "local" or self._config.chain is not None
@@ -300,19 +277,6 @@ class TrainLoop:
             self.executor.engine.fragmented.route_locally(is_local)
         except ValueError as error:
             raise ConfigError(f"experts.exchange: local: {error}") from None
-
-    def _average_router_biases(self) -> None:
-        if not self.executor.balance.drifts:
-            return
-        step, attempts = self.progress.step, self._config.fabric.max_retries + 1
-        for _ in range(attempts):
-            self.wait_for_peers()
-            if self.executor.balance.merge(step):
-                return
-        raise FleetError(
-            f"averaging the router biases after step {step} failed {attempts} times in a row: "
-            f"{self._fabric.failure_reason()}"
-        )
 
     def _finish_catch_up(self) -> None:
         """Complete the state of rejoined clusters before a checkpoint that all clusters must have."""
@@ -329,11 +293,11 @@ class TrainLoop:
         if self.fleet.stop_requested():
             if self._config.sync.is_gradient:
                 self._finish_catch_up()
-            self._save_once(scheduled=self.executor.meets)
+            self.save_once(scheduled=self.executor.meets)
             self._stop("stopped", f"stopped after step {step}, as requested")
         if self._should_leave():
             self._fabric.leave()  # first, so that the peers train on while this cluster saves
-            self._save_once(scheduled=False)
+            self.save_once(scheduled=False)
             self._stop("left", f"left after step {step}, as requested")
         if lost := self._failover.agreed():
             if self._rank.is_first:
@@ -352,12 +316,13 @@ class TrainLoop:
         return urgency == NOW or self.progress.merged_by == self.progress.consumed_by
 
     def _restart(self, reason: str) -> NoReturn:
-        self._save_once(scheduled=self.executor.meets)
+        self.save_once(scheduled=self.executor.meets)
         if self._rank.is_first:
             ask_again(self.fleet.directory, reason)
         self._stop("stopped", f"stopped after step {self.progress.step} to restart: {reason}")
 
     def _stop(self, kind: str, message: str) -> NoReturn:
+        self._is_running = False
         self.fleet.log_event(kind, message)
         self.fleet.world.watchdog.peers = []
         raise TrainingStopped(0)
@@ -367,7 +332,7 @@ class TrainLoop:
         """Whether this cluster has a checkpoint of the current step."""
         return self.progress.step in saved_steps(self.fleet.directory)
 
-    def _save_once(self, *, scheduled: bool) -> None:
+    def save_once(self, *, scheduled: bool) -> None:
         if not self.is_saved:
             self.save(scheduled=scheduled)
 

@@ -25,7 +25,11 @@ class LearningRateControl:
                 "scheduler that depends only on the step"
             )
         self._schedule, self._shards = schedule, shards
-        self._step = 0
+        self._step, self._expected_counter = 0, self._counter()
+
+    def _counter(self) -> int | None:
+        """Return the step counter of a torch or DeepSpeed scheduler."""
+        return getattr(self._schedule, "last_epoch", getattr(self._schedule, "last_batch_iteration", None))
 
     def seek(self, step: int) -> float:
         """Set and return the learning rate of the step with this zero-based index."""
@@ -33,9 +37,14 @@ class LearningRateControl:
             rate = float(self._schedule(step))
             self._shards.set_learning_rate(rate)
             return rate
+        if self._counter() != self._expected_counter:
+            raise ConfigError(
+                "lr_scheduler was advanced outside FleetManager, which steps and restores it; remove "
+                "scheduler.step() from the loop, and do not pass the scheduler in prepare(state=...)"
+            )
         while self._schedule is not None and self._step < step:
             with warnings.catch_warnings():  # torch warns if the optimizer has not stepped yet
                 warnings.filterwarnings("ignore", r".*`optimizer\.step\(\)`")
                 self._schedule.step()
-            self._step += 1
+            self._step, self._expected_counter = self._step + 1, self._counter()
         return self._shards.learning_rate

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import importlib.metadata
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict
@@ -18,7 +17,7 @@ from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.checkpoint.user_state import Stateful
 from moe_fragment.data.batch import Batch
 from moe_fragment.data.loader import SeekableLoader
-from moe_fragment.fabric import Fabric, connect
+from moe_fragment.fabric import Fabric, FleetError, connect
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
 from moe_fragment.launch.startup_phases import tell
@@ -26,6 +25,7 @@ from moe_fragment.models.fragment import fragment
 from moe_fragment.models.placement import place_model
 from moe_fragment.models.router import routers
 from moe_fragment.run_directory import (
+    CheckpointError,
     adopted_by,
     ask_again,
     check_cluster_list,
@@ -40,14 +40,15 @@ from moe_fragment.runtime.setup import (
     as_backend,
     build_executor,
     build_state,
+    check_types,
     describe_model,
+    shared_settings,
 )
 from moe_fragment.runtime.step import BatchSource, Step
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.fleet import FleetConfig
 
-_PACKAGES = ("moe_fragment", "torch", "transformers", "deepspeed")
 
 
 class FleetManager:
@@ -96,11 +97,11 @@ class FleetManager:
         self._prepared: TrainLoop | None = None
         self._loading, self._cleanup = ExitStack(), ExitStack()
         check_cluster_list(config.run_directory, names)
-        rates = config.copy_rates(name)
+        rates = config.backup_rates(name)
         self._backup = ExpertBackup(self.directory, names, rates) if rates and self.rank.is_first else None
-        config = config.adopting({*config.placement.adopted, *adopted_by(self.directory)})
+        config = config.with_failover({*config.placement.adopted, *adopted_by(self.directory)})
         self.fabric = self._connect(config, facts or {})
-        self.config = config.adopting(self.fabric.failed_over)
+        self.config = config.with_failover(self.fabric.failed_over)
         self._cleanup.callback(self.fabric.close)
         if self._backup is not None:
             self._cleanup.callback(self._backup.close)
@@ -121,23 +122,18 @@ class FleetManager:
 
     def _connect(self, config: FleetConfig, facts: Mapping[str, Any]) -> Fabric:
         world, watchdog = self.world, self.world.watchdog
-        # Builds for other devices, such as torch's `+cpu`, count as the same version.
-        versions = {
-            f"version of {name}": importlib.metadata.version(name).partition("+")[0] for name in _PACKAGES
-        }
         tell("meeting the other clusters")
         fabric = connect(
             self.topology,
-            config.fabric.model_copy(update={"min_clusters": config.least_clusters}),
+            config.fabric.model_copy(update={"min_clusters": config.min_clusters}),
             cluster=world.cluster,
             coordinator=world.coordinator,
-            facts={**config.facts(), **versions, **facts},
+            facts={**shared_settings(config), **facts},
             adopted=config.placement.adopted,
             side=not config.sync.only_mixes,
             copies=self._backup.meet if self._backup is not None else None,
-            stages=self.rank.stages
-            if config.chain is None
-            else 1,  # across clusters, rails belong to no stage
+            # The rails of a cross-cluster pipeline belong to no stage.
+            stages=self.rank.stages if config.chain is None else 1,
             address=world.address,
         )
         fabric.sequence_time_s = 0.0 if config.train.shares == "auto" else None
@@ -194,7 +190,7 @@ class FleetManager:
             gradient_accumulation_steps: micro-batches per rank and step. Default: the DeepSpeed engine's, or 1.
             sequence_length: rough number of tokens per sample. It scales gradients until the exact count is known.
             lr_scheduler: a scheduler, which the manager steps, or a function from the step index to the learning
-                rate. Default: the DeepSpeed engine's scheduler, if any.
+                rate of all parameter groups. Default: the DeepSpeed engine's scheduler, if any.
             max_grad_norm: threshold for gradient clipping. Default: the DeepSpeed engine's, or no clipping.
             tokenizer: saved beside the checkpoints for `moe-fragment export`.
             state: further objects to checkpoint, by name, each with `state_dict` and `load_state_dict`. They are not
@@ -209,6 +205,7 @@ class FleetManager:
         if self._prepared is not None:
             raise RuntimeError("FleetManager.prepare() was already called; a manager trains one model once")
         self._loading.close()
+        check_types(data, lr_scheduler, callbacks)
         with self.local_work(loading=True):
             backend = as_backend(model, optimizer, gradient_accumulation_steps)
             if global_batch_size is None:
@@ -238,6 +235,7 @@ class FleetManager:
         for callback in self.callbacks:
             callback.fleet = self
         self._loop.start(self._cleanup)
+        self._cleanup.callback(self._loop.warn_if_unsaved)
         if self.rank.is_first and self.config.script is not None:
             write_total_steps(self.directory, steps)
         if not self.config.train.only_measure:
@@ -293,8 +291,15 @@ class FleetManager:
 
     def save_checkpoint(self) -> None:
         """Save the current step between two steps, unless it is already saved. No older checkpoint is removed."""
-        if not self._loop.is_saved:
-            self._loop.save(scheduled=False)
+        if self._loop.has_open_step:
+            raise RuntimeError(
+                "save_checkpoint() was called during a step; call it after the `with step:` block, or use "
+                "request_checkpoint()"
+            )
+        try:
+            self._loop.save_once(scheduled=False)
+        except CheckpointError as error:  # a ConfigError would tell the launcher that a restart is futile
+            raise FleetError(str(error)) from None
 
     def request_checkpoint(self) -> None:
         """Add the current step to the checkpoint schedule. It is saved before the next step, with retention."""
@@ -324,7 +329,7 @@ class FleetManager:
 
     def wait_for_peers(self) -> None:
         """Wait in `Callback.evaluate` until all clusters of an asynchronous strategy have reached this step."""
-        self._loop.wait_for_peers()
+        self._loop.outer.wait_for_peers()
 
     def check_arithmetic(self, batch: Batch) -> None:
         """Compute the same batch on all ranks during an evaluation, so that `diagnose` can detect faulty hardware."""

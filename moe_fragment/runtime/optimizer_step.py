@@ -1,26 +1,23 @@
-"""One optimizer step of one rank, from micro-batches to the fleet's commit.
+"""One distributed optimizer step, from the micro-batches to the commit vote.
 
-The order, the same on every rank of every cluster:
+Every rank of every cluster follows the same order:
 
-1. begin with the other clusters, and meet them first if the last step failed;
-2. forward and backward of all micro-batches, tokens exchanged in every MoE layer; DeepSpeed reduces inside the cluster;
-3. under a gradient strategy, sum the trunk's gradient over the clusters, as far as that has not begun in 2
-   (`sync.early`); meanwhile, experts' gradients are completed;
-4. verdict: outcome, token counts, losses and squared norms of every cluster;
-5. all step, or all discard: a failed step is run again with the same data, a
-   step with non-finite numbers (or without a single loss-bearing token) is given up.
+1. Begin the step, with a rendezvous if the previous attempt failed.
+2. Run all forward and backward passes. MoE layers dispatch tokens; the back end reduces gradients inside the cluster.
+3. With gradient sync, finish all-reducing the trunk's gradients across clusters while expert gradients are completed.
+4. Hold the commit vote, which also carries each cluster's token count, loss and squared gradient norms.
+5. Apply or discard the step everywhere. A failed step is retried; one that is non-finite or has no targets is skipped.
 
-Nothing between 1 and 5 raises because of another cluster, so DeepSpeed's engine is always at a boundary afterwards.
+A peer's failure never raises between 1 and 5, so the back end always ends at a gradient accumulation boundary.
 
-Under a gradient strategy the fleet has one objective, the mean over all its tokens, and clips by the norm of the
-whole model. Under a parameter strategy each cluster's trunk, and experts that all clusters hold, follow the mean over
-its own tokens, other experts the mean over all tokens, and each cluster clips by the norm of what it holds. If tokens
-stay where they are as well (`exchange: local`), steps are nobody else's business: there is no meeting and no verdict.
+With gradient sync, the objective is the mean over the fleet's tokens, and clipping uses the whole model's norm. With
+parameter sync such as DiLoCo, the trunk and fully replicated experts use the mean over the cluster's tokens, other
+experts the mean over all tokens, and each cluster clips its own parameters. If routing is also local, clusters step
+independently, without rendezvous or vote.
 
-Under `exchange_every: k` tokens travel in the steps 0, k, 2k, ... and use the experts of their own cluster in the
-others. The fleet step alone says which it is, so that ranks, tries of a failed step, newcomers and later lives agree.
-Clusters decide about the steps between together as well: an expert's gradient is over the fleet's tokens in all of
-them, and its moments are of one scale.
+With `exchange_every: k`, tokens are dispatched in steps 0, k, 2k, ... and routed locally otherwise. Only the step index
+decides this, so retries, resumes and rejoining clusters agree. The local steps are voted on too, so that expert
+gradients are always normalized by the fleet's token count and optimizer moments keep one scale.
 """
 
 from __future__ import annotations
@@ -34,8 +31,6 @@ from dataclasses import dataclass, replace
 import torch
 
 from moe_fragment.backends.base import Backend, StageTimes
-from moe_fragment.backends.deepspeed.delayed_wgrad import DelayedWgradReducer
-from moe_fragment.backends.deepspeed.overlapped_reduce import OverlappedReducer
 from moe_fragment.fabric import FAILED, OK, OVERFLOW, CommitScope, Fabric, VoteResult, WaitClock
 from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
@@ -49,37 +44,33 @@ from moe_fragment.sync.strategies import build_sync_strategy
 
 @dataclass(frozen=True)
 class StepReport:
-    """What a step did; the same on every rank unless said otherwise.
-
-    Where clusters step without meeting, fleet means this cluster.
-    """
+    """The outcome and timings of a step. If clusters step independently, fleet-wide values cover only this cluster."""
 
     outcome: int
     loss: float
-    """Mean cross-entropy per token over the fleet, nats."""
+    """Mean cross-entropy over the fleet, in nats per token."""
     tokens: int
-    """Loss-bearing tokens of the fleet."""
+    """Number of target tokens in the fleet's batch."""
     grad_norm: float
-    """Norm before clipping of what is clipped together: the whole model (trunk once, each expert once) under a gradient
-    strategy, this cluster's part of it under a parameter strategy."""
+    """Gradient norm before clipping: of the whole model with gradient sync, else of this cluster's parameters."""
     own_tokens: int = 0
-    """Loss-bearing tokens of this cluster; `own_loss` is its loss."""
+    """Number of target tokens in this cluster's batch. `cluster_loss` is their mean loss."""
     own_loss: float = math.nan
     reason: str = ""
     step_s: float = 0.0
-    """Time of this rank, like the waits."""
+    """Wall-clock duration of the step on this rank. The wait times below are also per rank."""
     wan_wait_s: float = 0.0
     wan_hidden_s: float = 0.0
     local_wait_s: float = 0.0
     sync_s: float = 0.0
-    """Time of the syncs after it; part of step_s."""
+    """Time spent in the outer steps that followed this step; included in `step_s`."""
     stage: StageTimes | None = None
-    """Times of this rank, in a pipeline. What it waited between its micro-batches is a local wait."""
-    reading: tuple[int, ...] = ()
-    """Indices of the clusters whose data is in it; see `Fabric.contributing`."""
+    """Pipeline timings of this rank, if any. Idle time between micro-batches counts towards `local_wait_s`."""
+    contributors: tuple[int, ...] = ()
+    """Indices of the clusters that contributed data to this step."""
 
     def plus(self, sync_s: float, clock: WaitClock) -> StepReport:
-        """The same report with a sync's time."""
+        """Return a copy that includes the duration and wait times of the outer steps."""
         return replace(
             self,
             step_s=self.step_s + sync_s,
@@ -100,20 +91,14 @@ class StepTotals:
 
 
 class StepExecutor:
-    """Runs steps of a cluster's engine.
+    """Synchronizes, votes on, clips and applies the gradients that a back end computes.
 
     Args:
-        engine: from `build_engine`.
-        fabric: of this rank.
-        expected_tokens: about how many tokens the fleet's step has; only keeps gradients in a sane range before the
-            division by the true number.
-        clip_norm: largest gradient norm of the whole model, 0 for none.
-        sync: how trunk copies stay together.
-        exchange_tokens: whether tokens meet other clusters' experts, whichever of them travel.
-        exchange_every: steps from one in which they do to the next.
-        router_bias_update_rate: see `RouterBalance`.
-        defer: layers whose experts may put off their weights' gradients (`experts.defer`); not under ZeRO-3 or
-            in a pipeline.
+        expected_tokens: approximate tokens per step in the fleet. It scales gradients until the exact count is known.
+        clip_norm: threshold for gradient clipping; 0 disables it.
+        exchange_tokens: whether tokens use the experts of other clusters.
+        exchange_every: interval, in steps, at which they do.
+        defer: number of layers with delayed weight gradients. Needs ZeRO-1 or ZeRO-2 without a pipeline.
     """
 
     def __init__(
@@ -136,32 +121,38 @@ class StepExecutor:
         fragmented = engine.fragmented
         sync = sync or SyncConfig()
         self.shards = engine.sharded_state(fabric.cluster_gather, equal_copies=sync.is_gradient)
-        self._late = DelayedWgradReducer(self.shards, fabric.clock, defer) if defer else None
+        self._delayed_wgrad = None
+        if defer:
+            from moe_fragment.backends.deepspeed.delayed_wgrad import DelayedWgradReducer
+
+            self._delayed_wgrad = DelayedWgradReducer(self.shards, fabric.clock, defer)
         self.statistics = fragmented.statistics
         self.expected_tokens = max(1, expected_tokens)
         self._clip_norm = clip_norm
         self._exchange_every = exchange_every
         self.sync = build_sync_strategy(sync, self.shards, fabric)
-        parts = self.sync.buckets
-        self._early = OverlappedReducer(engine, parts, self.sync.send_bucket) if parts else None
+        self._overlapped_reduce = None
+        if self.sync.buckets:
+            from moe_fragment.backends.deepspeed.overlapped_reduce import OverlappedReducer
+
+            self._overlapped_reduce = OverlappedReducer(engine, self.sync.buckets, self.sync.send_bucket)
         self.meets = exchange_tokens or self.sync.reduces_gradients
-        """Whether clusters decide about every step together."""
+        """Whether all clusters vote on every step."""
         self.catch_up = build_catch_up(self.sync)
         self.budget: Budget | None = None
-        """What tokens may take of the links; None for all."""
+        """The limit on cross-cluster dispatch traffic, or None if there is no limit."""
         self._holders = expert_holders(self.shards)
-        visited = {name for name, among in self._holders.items() if among != fabric.all_clusters}
-        self._normed: list[Shard] = []
-        """Experts whose gradient this cluster counts in the fleet's norm, as the first present of those who hold them;
-        in a chain its layers too."""
+        pinned = {name for name, holders in self._holders.items() if holders != fabric.all_clusters}
+        self._norm_shards: list[Shard] = []
+        """The experts and pipeline layers that this cluster adds to the global norm, as their first live holder."""
         self._present: tuple[int, ...] = ()
-        """Clusters that `_normed` counts on."""
-        self._visited = [shard for shard in self.shards.shards if shard.name in visited]
-        """Experts that other clusters' tokens may come to."""
-        self._own = [shard for shard in self.shards.shards if shard.name not in visited]
+        """The live clusters for which `_norm_shards` was computed."""
+        self._pinned = [shard for shard in self.shards.shards if shard.name in pinned]
+        """Shards of the experts that may receive tokens from other clusters."""
+        self._replicated = [shard for shard in self.shards.shards if shard.name not in pinned]
         held = [*self.shards.shards, *self.shards.mirrors]
-        self._of_trunk = {shard.flat for shard in held if not is_expert(shard.name)}
-        """Flat buffers in which this rank has some of the trunk."""
+        self._trunk_flats = {shard.flat for shard in held if not is_expert(shard.name)}
+        """Indices of this rank's flat buffers that contain trunk parameters."""
         self.balance = RouterBalance(
             engine.module,
             fabric,
@@ -192,42 +183,42 @@ class StepExecutor:
         self.fabric.clock.reset()
         with self.fabric.commit_scope(number) if self.meets else self.fabric.local_commit_scope() as scope:
             self.catch_up.begin_step(number)
-            self._look_who_is_present()
+            self._update_membership()
             if self._exchange_every > 1:
                 self.engine.fragmented.route_locally(number % self._exchange_every != 0)
             if self.budget is not None:
                 self.budget.begin()
             self.balance.begin_step()
             with (
-                nullcontext() if self._late is None else self._late.filling_waits(),
-                nullcontext() if self._early is None else self._early.sending(number),
+                nullcontext() if self._delayed_wgrad is None else self._delayed_wgrad.filling_waits(),
+                nullcontext() if self._overlapped_reduce is None else self._overlapped_reduce.sending(number),
             ):
                 yield totals
             flats, trunk, experts = self._sync_and_measure(number)
             load_LE = self.balance.fleet_load()
-            of_links = [] if self.budget is None else self.budget.numbers()
-            own_sums = torch.tensor(
-                [totals.tokens, float(totals.loss), experts, *of_links], dtype=torch.float64
+            traffic = [] if self.budget is None else self.budget.vote_values()
+            rank_sums = torch.tensor(
+                [totals.tokens, float(totals.loss), experts, *traffic], dtype=torch.float64
             )
-            numbers = self.fabric.cluster_sum(own_sums).tolist()
-            reading = self.fabric.contributing
-            verdict = self._verdict(scope, [numbers[0], numbers[1], trunk, *numbers[2:]])
-        own = verdict.values_CV[self.fabric.cluster]
-        tokens, own_tokens = sum(row[0] for row in verdict.values_CV), own[0]
+            sums = self.fabric.cluster_sum(rank_sums).tolist()
+            contributors = self.fabric.contributing
+            values = [sums[0], sums[1], trunk, *sums[2:]]
+            vote = self.catch_up.vote(scope, OK if all(map(math.isfinite, values)) else OVERFLOW, values)
+        local = vote.values_CV[self.fabric.cluster]
+        tokens, own_tokens = sum(row[0] for row in vote.values_CV), local[0]
         if self.sync.reduces_gradients:
-            # The trunk's norm is taken from the first cluster, bit for bit: every cluster must clip alike.
+            # All clusters use the first cluster's trunk norm, so that clipping is bit-identical.
             squares = (
-                verdict.values_CV[verdict.present[0]][2],
-                sum(row[3] for row in verdict.values_CV),
-            )
+                vote.values_CV[vote.present[0]][2],
+                sum(row[3] for row in vote.values_CV))
             trunk_scale = expert_scale = self.expected_tokens / tokens if tokens else 0.0
         else:
-            squares = own[2], own[3]
+            squares = local[2], local[3]
             trunk_scale = self.expected_tokens / own_tokens if own_tokens else 0.0
             expert_scale = self.expected_tokens / tokens if tokens else 0.0
         square = squares[0] * trunk_scale**2 + squares[1] * expert_scale**2
         norm = math.sqrt(square) if square >= 0 else math.nan
-        outcome, reason = verdict.outcome, ""
+        outcome, reason = vote.outcome, ""
         if outcome == OK and not math.isfinite(norm):
             outcome = OVERFLOW
         if outcome == OVERFLOW:
@@ -235,7 +226,7 @@ class StepExecutor:
         elif outcome == FAILED:
             reason = self.fabric.failure_reason() or "another cluster's exchange failed"
         elif not tokens:
-            outcome, reason = OVERFLOW, "no token bears a loss"
+            outcome, reason = OVERFLOW, "the batch has no target tokens"
         if outcome == OK:
             clip = self._clip_factor(norm)
             self._scale(flats, trunk_scale * clip, expert_scale * clip)
@@ -243,7 +234,7 @@ class StepExecutor:
             self.shards.step()
             self.balance.update(load_LE)
             if self.budget is not None:
-                self.budget.hear(verdict, first=4)
+                self.budget.hear(vote, first=4)
         else:
             self.shards.discard_step()
         self.sync.finish_step(outcome == OK)
@@ -253,81 +244,75 @@ class StepExecutor:
         clock, stage = self.fabric.clock.reset(), self.engine.times
         totals.report = StepReport(
             outcome=outcome,
-            loss=sum(row[1] for row in verdict.values_CV) / tokens if tokens else math.nan,
+            loss=sum(row[1] for row in vote.values_CV) / tokens if tokens else math.nan,
             tokens=int(tokens),
             grad_norm=norm,
             own_tokens=int(own_tokens),
-            own_loss=own[1] / own_tokens if own_tokens else math.nan,
+            own_loss=local[1] / own_tokens if own_tokens else math.nan,
             reason=reason,
             step_s=elapsed,
             wan_wait_s=clock.exposed_s,
             wan_hidden_s=clock.hidden_s,
             local_wait_s=clock.local_s + (stage.until_s - stage.busy_s if stage is not None else 0.0),
             stage=stage,
-            reading=reading,
+            contributors=contributors,
         )
 
-    def _look_who_is_present(self) -> None:
+    def _update_membership(self) -> None:
         if self._present == self.fabric.present:
             return
         self._present = self.fabric.present
         self.engine.fragmented.set_present_clusters(self._present)
         first = {
             name
-            for name, among in self._holders.items()
-            if self.fabric.filter_present(among)[:1] == (self.fabric.cluster,)
+            for name, holders in self._holders.items()
+            if self.fabric.filter_present(holders)[:1] == (self.fabric.cluster,)
         }
         first |= self.shards.sizes(experts=False).keys() - self.sync.layout.groups[0].sizes.keys()
-        self._normed = [shard for shard in self.shards.shards if shard.name in first]
+        self._norm_shards = [shard for shard in self.shards.shards if shard.name in first]
 
-    def _verdict(self, scope: CommitScope, values: list[float]) -> VoteResult:
-        outcome = OK if all(map(math.isfinite, values)) else OVERFLOW
-        return self.catch_up.vote(scope, outcome, values)
 
-    def _summed(self, flat: int) -> torch.Tensor:
-        """A buffer of gradients, as a sum over the cluster's ranks."""
+    def _summed_gradient(self, flat: int) -> torch.Tensor:
+        """Return the gradients of one flat buffer as a sum, not a mean, over the cluster's ranks."""
         gradient, width = self.shards.gradient(flat), self.engine.width
         is_mean = flat < self.shards.num_zero_flats and width > 1
         return gradient.mul_(width) if is_mean else gradient
 
     def _sync_and_measure(self, number: int) -> tuple[list[torch.Tensor], float, float]:
-        """Gradients, and squared norms: of the whole trunk after its sum over the fleet, and of this rank's expert
-        elements. Under a parameter strategy: of what only this cluster's tokens train, and of this rank's elements of
-        the rest.
+        """Reduce the gradients, and return them with the squared norms of the trunk and of this rank's expert shards.
 
-        The link is idle until the trunk leaves, and after it has come: experts are seen to between.
+        With parameter sync, fully replicated experts count as trunk. Expert gradients are completed during the trunk's
+        transfer, so that the link does not wait for them.
         """
         flats = [
-            self._summed(flat) if flat in self._of_trunk else master[:0]
+            self._summed_gradient(flat) if flat in self._trunk_flats else master[:0]
             for flat, master in enumerate(self.shards.masters())
         ]
         experts: float | None = None
 
-        def complete() -> None:
+        def complete_experts() -> None:
             for flat in range(len(flats)):
-                if flat not in self._of_trunk:
-                    flats[flat] = self._summed(flat)
-            if self._late is not None:
-                self._late.add_to(flats)
+                if flat not in self._trunk_flats:
+                    flats[flat] = self._summed_gradient(flat)
+            if self._delayed_wgrad is not None:
+                self._delayed_wgrad.add_to(flats)
 
-        def meanwhile() -> None:
+        def during_transfer() -> None:
             nonlocal experts
-            complete()
-            if (
-                len(self.sync.layout.groups) == 1 and self.engine.shared is None
-            ):  # no sum changes them any more
-                experts = _square(flats, self._normed)
+            complete_experts()
+            if len(self.sync.layout.groups) == 1 and self.engine.shared is None:  # the gradients are final
+                experts = _squared_norm(flats, self._norm_shards)
 
         if not self.sync.reduces_gradients:
-            self.sync.reduce(flats, step=number, overlap=complete)
-            own = torch.tensor([_square(flats, self._own)], dtype=torch.float64)
-            return flats, float(self.fabric.cluster_sum(own)), _square(flats, self._visited)
+            self.sync.reduce(flats, step=number, overlap=complete_experts)
+            local = torch.tensor([_squared_norm(flats, self._replicated)], dtype=torch.float64)
+            return flats, float(self.fabric.cluster_sum(local)), _squared_norm(flats, self._pinned)
         intervals = torch.zeros(len(self.fabric.gateways), dtype=torch.float64)
-        square = self.sync.reduce(flats, step=number, overlap=meanwhile)
+        square = self.sync.reduce(flats, step=number, overlap=during_transfer)
         if self.fabric.is_gateway:
             intervals[self.fabric.lane.layout.rail] = square
         trunk = sum(self.fabric.cluster_sum(intervals).tolist())
-        return flats, trunk, _square(flats, self._normed) if experts is None else experts
+        return flats, trunk, _squared_norm(flats, self._norm_shards) if experts is None else experts
 
     def _clip_factor(self, norm: float) -> float:
         return min(1.0, self._clip_norm / (norm + 1e-6)) if self._clip_norm > 0 else 1.0
@@ -337,13 +322,13 @@ class StepExecutor:
             for flat in flats:
                 flat.mul_(trunk)
             return
-        for shards, factor in (([*self._own, *self.shards.mirrors], trunk), (self._visited, experts)):
+        for shards, factor in (([*self._replicated, *self.shards.mirrors], trunk), (self._pinned, experts)):
             for shard in shards:
                 flats[shard.flat][shard.position : shard.position + shard.size].mul_(factor)
 
 
-def _square(flats: list[torch.Tensor], shards: list[Shard]) -> float:
-    """Squared L2 norm of what the shards hold, in fp64."""
+def _squared_norm(flats: list[torch.Tensor], shards: list[Shard]) -> float:
+    """Return the squared L2 norm of the shards' gradients, accumulated in fp64."""
     parts = [
         flats[shard.flat][shard.position : shard.position + shard.size].double().square().sum()
         for shard in shards

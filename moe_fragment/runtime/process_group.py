@@ -1,11 +1,11 @@
-"""Which cluster this process belongs to, and the intra-cluster world it must join.
+"""Determines the cluster of this process and initializes that cluster's process group.
 
-Two ways to be started by the deepspeed launcher: one launcher per cluster (`--cluster NAME`), then its environment is
-the cluster's world already; or one launcher for the whole fleet, then this process's place in the launcher's world says
-which cluster it is in, and the environment is rewritten to that cluster's own world before DeepSpeed looks at it.
+With one deepspeed launcher per cluster (`--cluster NAME`), the environment already describes the cluster's group. With
+one launcher for the fleet, the global rank selects the cluster, and the environment is rewritten before DeepSpeed reads
+it.
 
-Inside a cluster nobody has to prove anything: torch's store, gloo and NCCL talk to whoever calls. They listen on
-loopback when all ranks of the cluster are on one host, and else at the address that its other hosts call.
+Traffic inside a cluster is not authenticated. torch's store, gloo and NCCL therefore listen on loopback if the cluster
+has one host, and otherwise on the address that its other hosts use.
 """
 
 from __future__ import annotations
@@ -48,10 +48,11 @@ class WorldError(ConfigError):
 
 @dataclass
 class World:
-    """This process's place: cluster name, rank in the cluster, its size, and the coordinator's address.
+    """A process's cluster, its rank in that cluster, the cluster's size and the coordinator's address.
 
-    Under one launcher also the launcher-wide store, the number of ranks in it, whether this process hosts it, and the
-    coordinator if it hosts that. `address` is where other clusters come in, if the topology names a network for that.
+    If one launcher runs the fleet, `store` connects all its `ranks`, `hosts` says whether this process serves the
+    store, and `hosted` is the coordinator that it runs, if any. `address` is this host's address in the cluster's
+    `outer_network`, if that is set.
     """
 
     cluster: str
@@ -67,7 +68,7 @@ class World:
     watchdog: Watchdog = field(init=False, repr=False, compare=False)
 
     def leave(self) -> None:
-        """End of a run: whoever hosts something waits until all the others are done with it."""
+        """Sign off at the end of a run. The rank that serves the store and coordinator waits for all other ranks."""
         if self.store is None:
             return
         self.store.add("left", 1)
@@ -99,7 +100,7 @@ def init_world(config: FleetConfig, *, cluster: str | None = None, coordinator: 
     world = find_world(
         topology,
         cluster=cluster,
-        coordinator=coordinator or config.meeting_place,
+        coordinator=coordinator or config.object_store_path,
         heartbeat_timeout_s=config.fabric.heartbeat_timeout_s,
     )
     world.watchdog = Watchdog(world.cluster, world.local_rank)
@@ -133,17 +134,12 @@ def find_world(
     heartbeat_timeout_s: float,
     environment: MutableMapping[str, str] = os.environ,
 ) -> World:
-    """Read the launcher's environment; under one launcher for the fleet, rewrite it to this cluster's world.
+    """Read the launcher's environment. If `cluster` is None, rewrite it to describe this rank's cluster only.
 
-    Args:
-        topology: the fleet.
-        cluster: from the command line; None when one launcher runs the fleet.
-        coordinator: address from the command line, or the run's folder in a store; default the topology's.
-        heartbeat_timeout_s: for a coordinator started here.
-        environment: read and changed.
+    `coordinator` defaults to the topology's. `heartbeat_timeout_s` applies if this process starts the coordinator.
 
     Raises:
-        WorldError: not started by a launcher, a wrong number of ranks, or no coordinator known.
+        WorldError: no launcher started this process, the number of ranks is wrong, or the coordinator is unknown.
     """
     missing = [
         name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in environment
@@ -158,20 +154,21 @@ def find_world(
         index = topology.index(cluster)
         if size != topology.sizes[index]:
             raise WorldError(
-                f"cluster {cluster} was started with {size} ranks, the topology gives it {topology.sizes[index]}"
+                f"cluster {cluster} was started with {size} ranks, but the topology gives it "
+                f"{topology.sizes[index]}; check the launcher's hostfile"
             )
         if address is None:
             raise WorldError(
                 f"cluster {cluster} does not know where the coordinator is; give --coordinator host:port or set "
                 f"topology.coordinator (start one with `moe-fragment coordinator`)"
             )
-        own = topology.clusters[index]
-        _use_network(own, environment)
-        return World(cluster, rank, size, address, address=address_in(own, "outer_network"))
+        hardware = topology.clusters[index]
+        _use_network(hardware, environment)
+        return World(cluster, rank, size, address, address=address_in(hardware, "outer_network"))
     if size != topology.world_size:
         raise WorldError(
             f"one launcher was started with {size} ranks, the topology has {topology.world_size} "
-            f"({' + '.join(map(str, topology.sizes))}); for one cluster of it give --cluster NAME"
+            f"({' + '.join(map(str, topology.sizes))}); to run a single cluster, pass --cluster NAME"
         )
     return _split_world(topology, rank, address, heartbeat_timeout_s, environment)
 
@@ -190,8 +187,8 @@ def _split_world(
         index += 1
     name, local_rank = topology.names[index], rank - first
     hosted = None
-    alone = _is_on_one_host(environment)
-    host, port = _LOOPBACK if alone else environment["MASTER_ADDR"], int(environment["MASTER_PORT"])
+    is_single_host = _is_on_one_host(environment)
+    host, port = _LOOPBACK if is_single_host else environment["MASTER_ADDR"], int(environment["MASTER_PORT"])
     if rank == 0:
         store = host_store(host, port)
     else:
@@ -199,7 +196,7 @@ def _split_world(
             host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=120)
         )
     _check_launcher(store, rank, port)
-    if not environment.get(SECRET_FILE):  # ranks of one launcher share its secret, or get one
+    if not environment.get(SECRET_FILE):  # use the launcher's secret, or generate one for all ranks
         store.compare_set("secret", "", environment.get(SECRET) or secrets.token_hex(16))
         environment[SECRET] = store.get("secret").decode()
     if address is None:
@@ -207,14 +204,14 @@ def _split_world(
             hosted = Coordinator(len(topology.names), host=host, heartbeat_timeout_s=heartbeat_timeout_s)
             store.set("coordinator", hosted.address)
         address = store.get("coordinator").decode()
-    elif is_store(address):  # a folder for this start alone, which may have a secret of its own
+    elif is_store(address):  # each attempt gets a new folder, because its secret may differ
         store.compare_set("coordinator", "", f"{address}/{secrets.token_hex(8)}")
         address = store.get("coordinator").decode()
-    here = topology.sizes[index]
-    if not alone:
+    local_size = topology.sizes[index]
+    if not is_single_host:
         store.set(f"host/{rank}", socket.gethostname())
-        hosts = store.multi_get([f"host/{other}" for other in range(first, first + here)])
-        here = hosts.count(socket.gethostname().encode())
+        hosts = store.multi_get([f"host/{other}" for other in range(first, first + local_size)])
+        local_size = hosts.count(socket.gethostname().encode())
     if local_rank == 0:
         own_address = address_in(topology.clusters[index], "inner_network") or address_towards(host)
         store.set(f"rendezvous/{name}", f"{own_address}:{free_port()}")
@@ -222,33 +219,24 @@ def _split_world(
     environment.update(
         RANK=str(local_rank),
         WORLD_SIZE=str(topology.sizes[index]),
-        LOCAL_SIZE=str(here),
+        LOCAL_SIZE=str(local_size),
         MASTER_ADDR=master,
         MASTER_PORT=master_port,
     )
     _use_network(topology.clusters[index], environment)
-    return World(
-        name,
-        local_rank,
-        topology.sizes[index],
-        address,
-        store,
-        topology.world_size,
-        rank == 0,
-        hosted,
-        address=address_in(topology.clusters[index], "outer_network"),
-    )
+    size, outer = topology.sizes[index], address_in(topology.clusters[index], "outer_network")
+    return World(name, local_rank, size, address, store, topology.world_size, rank == 0, hosted, outer)
 
 
 def _is_on_one_host(environment: Mapping[str, str]) -> bool:
-    """Whether all ranks of a launcher's world are certain to be."""
+    """Return whether all ranks of the launcher are known to run on this host."""
     return environment["WORLD_SIZE"] == environment.get("LOCAL_SIZE", "1")
 
 
 def _check_launcher(store: dist.TCPStore, rank: int, port: int) -> None:
-    """Refuse the store of another run: that the port is taken only rank 0 notices, and the others must not join there.
+    """Raise `WorldError` if the store belongs to another run, which shows in its ranks' parent process.
 
-    Ranks of one launcher on one host are children of one process.
+    Only rank 0 notices that the port is taken; without this check, the other ranks would join the wrong run.
     """
     host, launcher = socket.gethostname(), os.getppid()
     if rank == 0:
@@ -264,12 +252,10 @@ def _check_launcher(store: dist.TCPStore, rank: int, port: int) -> None:
 
 
 def host_store(host: str, port: int) -> dist.TCPStore:
-    """A store that listens where other processes find `host` on this machine, and nowhere else.
-
-    Whoever opens another one on this port in this process, as torch does for its default group, gets the same.
+    """Start a `TCPStore` that listens only on `host`. torch's default process group reuses it.
 
     Raises:
-        WorldError: the port is taken.
+        WorldError: the port is in use.
     """
     try:
         listener = listen(host, port)
@@ -289,34 +275,28 @@ def host_store(host: str, port: int) -> dist.TCPStore:
     )
 
 
-def _use_network(own: Cluster, environment: MutableMapping[str, str]) -> None:
-    """Have gloo and NCCL listen where the other hosts of a cluster reach this one.
+def _use_network(hardware: Cluster, environment: MutableMapping[str, str]) -> None:
+    """Select the network interface for gloo and NCCL in a cluster with several hosts.
 
-    NCCL finds networks by itself, and may use several, unless the topology names one. gloo would take that of the
-    host's own name, which often is loopback.
-
-    Raises:
-        ConfigError: this host is not in the network that the topology names.
+    NCCL chooses its own interfaces unless `inner_network` is set. gloo would resolve the host name, which often gives
+    loopback. Raises `ConfigError` if this host is not in `inner_network`.
     """
     if _is_on_one_host(environment):
-        return  # see `init_cluster`
-    if address := address_in(own, "inner_network"):
+        return  # `init_cluster` selects loopback
+    if address := address_in(hardware, "inner_network"):
         environment["NCCL_SOCKET_IFNAME"] = f"={interface_of(address)}"
     elif environment.get(_INTERFACE):
         return
-    with contextlib.suppress(OSError):  # who cannot be reached is named when ranks meet
+    with contextlib.suppress(OSError):  # the rendezvous reports unreachable hosts
         environment[_INTERFACE] = interface_of(address or address_towards(environment["MASTER_ADDR"]))
 
 
 def init_cluster(backend: str) -> None:
-    """Join the cluster's own process group through DeepSpeed; nothing is compiled for it.
-
-    On CPUs DeepSpeed would first compile shared-memory collectives, which only its inference uses.
-    """
+    """Initialize the cluster's process group through DeepSpeed, without compiling its CPU inference collectives."""
     if _is_on_one_host(os.environ):
-        # Every group that anybody makes from now on looks here for its interface.
+        # Process groups that are created later read these variables too.
         os.environ.update({_INTERFACE: _LOOPBACK_INTERFACE, "MASTER_ADDR": _LOOPBACK})
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={_LOOPBACK_INTERFACE}")
     if os.environ["RANK"] == "0" and not os.environ.get("TORCHELASTIC_USE_AGENT_STORE"):  # torchrun has one
-        _kept_until_torch_has_it = host_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+        _keep_alive = host_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
     init_distributed(backend)

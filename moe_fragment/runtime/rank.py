@@ -1,4 +1,4 @@
-"""Where a rank is in the fleet, and which of its cluster's sequences are its own."""
+"""A rank's position in the fleet, and its part of the cluster's batch."""
 
 from __future__ import annotations
 
@@ -7,47 +7,43 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class RankInfo:
-    """The place of one rank."""
+    """Identifies one rank: its cluster, its rank within that cluster, and the sizes of all clusters."""
 
     cluster: str
-    index: int
-    """Number of the cluster, in topology order."""
+    cluster_index: int
+    """Index of this rank's cluster in the topology."""
     rank: int
-    """Number of the rank in its cluster."""
+    """Rank within the cluster's process group."""
     sizes: tuple[int, ...]
-    """Ranks of each cluster."""
+    """Number of ranks in each cluster."""
     stages: int = 1
-    """Stages of the pipeline in this cluster, which all others have too unless they are a chain; 1 for none."""
+    """Number of pipeline stages in this cluster. Clusters can differ in it only in a cross-cluster pipeline."""
 
     @property
     def is_first(self) -> bool:
-        """Whether this rank writes what its cluster writes once."""
+        """Whether this is rank 0 of its cluster, which writes the cluster's logs and shared files."""
         return self.rank == 0
 
     @property
     def replicas(self) -> tuple[int, ...]:
-        """How many copies of the model each cluster has: its ranks, or a pipeline's width."""
+        """The data-parallel size of each cluster."""
         return tuple(size // self.stages for size in self.sizes)
 
     @property
     def replica(self) -> int:
-        """Which of the cluster's copies of the model this rank is part of: those that read data of their own."""
-        return self.rank % self.replicas[self.index]
+        """The data-parallel rank within the cluster."""
+        return self.rank % self.replicas[self.cluster_index]
 
-    def shares(self, count: int, accumulation: int) -> list[tuple[int, int]]:
-        """First and end of each of this rank's micro-batches among the cluster's sequences of a step.
+    def micro_batch_ranges(self, count: int, accumulation: int) -> list[tuple[int, int]]:
+        """Split the cluster's `count` samples, and return the (start, end) of each of this rank's micro-batches.
 
-        All ranks have as many, some of them empty if need be. Of a pipeline, all stages read the same.
-
-        Args:
-            count: sequences of the cluster in the step.
-            accumulation: micro-batches of a rank.
+        Every rank gets `accumulation` ranges, which may be empty. All stages of a pipeline get the same ranges.
         """
-        replicas = self.replicas[self.index]
-        cells = accumulation * replicas
-        mine = [micro * replicas + self.replica for micro in range(accumulation)]
-        return [(count * cell // cells, count * (cell + 1) // cells) for cell in mine]
+        replicas = self.replicas[self.cluster_index]
+        num_slots = accumulation * replicas
+        slots = [micro * replicas + self.replica for micro in range(accumulation)]
+        return [(count * slot // num_slots, count * (slot + 1) // num_slots) for slot in slots]
 
     def largest_share(self, count: int, accumulation: int) -> int:
-        """Sequences in the largest micro-batch of the cluster, at least 1."""
-        return max(1, -(-count // (accumulation * self.replicas[self.index])))
+        """Return the size of the largest micro-batch when the cluster reads `count` samples; at least 1."""
+        return max(1, -(-count // (accumulation * self.replicas[self.cluster_index])))

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import math
+from collections.abc import Sequence
+from torch.utils.data import DataLoader
+from moe_fragment.callbacks.base import Callback
+from moe_fragment.settings.spelling import standard_path, standard_value
 from typing import TYPE_CHECKING, Any
 
 from moe_fragment.backends import wrap
@@ -18,6 +23,31 @@ from moe_fragment.sync.health import slow_sync_warning
 
 if TYPE_CHECKING:
     from moe_fragment.runtime.manager import FleetManager
+
+
+def shared_settings(config: FleetConfig) -> dict[str, Any]:
+    """Return the settings and package versions that clusters compare on joining, keyed by their name in an error."""
+    settings = {}
+    for key, value in config.facts().items():
+        path = key.removeprefix("recipe ")
+        settings[f"recipe {standard_path(path)}"] = standard_value(path, value)
+    for package in ("moe_fragment", "torch", "transformers", "deepspeed"):
+        # Builds for other devices, such as torch's `+cpu`, count as the same version.
+        settings[f"version of {package}"] = importlib.metadata.version(package).partition("+")[0]
+    return settings
+
+
+def check_types(data: object, scheduler: object, callbacks: Sequence[object]) -> None:
+    """Raise `ConfigError` for arguments of `FleetManager.prepare` that would otherwise fail during training."""
+    is_source = isinstance(data, DataLoader) or (hasattr(data, "read") and hasattr(data, "fingerprint"))
+    is_schedule = callable(scheduler) or hasattr(scheduler, "step")
+    for value, is_valid, rule in (
+        (data, data is None or is_source, "data must be a DataLoader or a BatchSource"),
+        (scheduler, scheduler is None or is_schedule, "lr_scheduler must be a scheduler or a function"),
+        *((item, isinstance(item, Callback), "callbacks must be Callback instances") for item in callbacks),
+    ):
+        if not is_valid:
+            raise ConfigError(f"FleetManager.prepare: {rule}, got {type(value).__name__}")
 
 
 def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:

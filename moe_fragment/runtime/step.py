@@ -98,7 +98,7 @@ class Step:
         return True
 
     def batches(self) -> Iterator[Any]:
-        """Yield this rank's micro-batches. A retried step yields the same samples.
+        """Yield this rank's micro-batches; run each before taking the next. A retry yields the same samples.
 
         A rank without samples gets a placeholder batch, whose loss `backward` ignores. The rank must still run the
         forward and backward passes, because its experts serve the other clusters.
@@ -133,6 +133,8 @@ class Step:
 
         Pipeline parallelism and communication overlap need this method. The data must yield `data.batch.Batch` objects.
         """
+        if self._backwards or not self._is_open:
+            raise RuntimeError("step.forward_backward() runs all micro-batches; call it once, inside `with step:`")
         self._totals.tokens, self._totals.loss = self._backend.run(
             self._read(self._ranges), self._expected_tokens
         )

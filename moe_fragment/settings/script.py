@@ -42,6 +42,10 @@ def reject_trainer_fields(data: Mapping[str, Any]) -> None:
                 raise FieldError(
                     standard_path(path), f"has no effect with a script, because {reason}; remove it"
                 )
+    if str(given.get("experts.exchange")).lower() == "weights":
+        raise FieldError(
+            "experts.exchange", "weights is not supported with a script; remove it, or use the recipe trainer"
+        )
     for path, off in _TRAINER_FEATURES.items():
         if given.get(path, off) != off:
             raise FieldError(

@@ -1,4 +1,4 @@
-"""The recipe trainer: DeepSpeed engines, training steps, checkpoints, fault tolerance and export."""
+"""The recipe trainer: builds the data and model of a recipe and trains them through `FleetManager`."""
 
 from functools import partial
 

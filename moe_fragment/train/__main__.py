@@ -1,4 +1,4 @@
-"""`python -m moe_fragment.train`: one rank, as the launcher of its cluster starts it; see `main`."""
+"""Runs one rank of the recipe trainer. The deepspeed launcher starts it as `python -m moe_fragment.train`."""
 
 from moe_fragment.import_speedup import heavy_imports
 

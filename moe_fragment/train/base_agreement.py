@@ -1,4 +1,4 @@
-"""Agreeing with the other clusters on the base model.
+"""Ensures that all clusters fine-tune the same base model.
 
 This happens after connecting, so that a cluster that downloads weights can report progress to those that wait. The
 coordinator keeps both exchanges for clusters that join later.
@@ -34,16 +34,16 @@ def agree_on_base(recipe: Recipe, fabric: Fabric) -> Pretrained | None:
     with fabric.busy(recipe.fabric.load_timeout_s, loading=True):
         is_recorded, base = has_checkpoint(recipe), open_base(recipe)
         assert base is not None
-        own = {**_describe(base, fabric), "is_recorded": is_recorded}
-        reports = fabric.gather("base revision", own, kept=True)
+        local = {**_describe(base, fabric), "is_recorded": is_recorded}
+        reports = fabric.gather("base revision", local, kept=True)
         if not is_recorded:
             recorded = [report for report in reports if report["is_recorded"]]
             base = _reopen(base, recorded + (reports if fabric.is_late_joiner else []))
-        own = {**_describe(base, fabric), "content": _content(base)}
+        local = {**_describe(base, fabric), "content": _content(base)}
         check_same_base(recipe, base)
         # A late cluster may finish its download first. It must not make the others wait for absent clusters.
         among = [report["cluster"] for report in reports]
-        fabric.run_on_all_ranks(_compare, own, fabric.gather("base model", own, kept=True, among=among))
+        fabric.run_on_all_ranks(_compare, local, fabric.gather("base model", local, kept=True, among=among))
     return base
 
 
@@ -70,7 +70,7 @@ def _reopen(base: Pretrained, reports: Sequence[_Report]) -> Pretrained:
 
 
 def _content(base: Pretrained) -> dict[str, str]:
-    """What must be equal on all clusters, by its name in an error. Downloads a hub model."""
+    """Return the properties that must match on all clusters, by their name in an error. Downloads a hub model."""
     return {
         "the weights": f"fingerprint {base.fingerprint}",
         **{
@@ -81,15 +81,15 @@ def _content(base: Pretrained) -> dict[str, str]:
     }
 
 
-def _compare(own: _Report, reports: Sequence[_Report]) -> None:
+def _compare(local: _Report, reports: Sequence[_Report]) -> None:
     # A rejoining cluster also receives its own earlier report; prefer naming another cluster.
-    for other in sorted(reports, key=lambda report: report["cluster"] == own["cluster"]):
-        for key in own["content"] | other["content"]:
-            ours, theirs = own["content"].get(key), other["content"].get(key)
+    for other in sorted(reports, key=lambda report: report["cluster"] == local["cluster"]):
+        for key in local["content"] | other["content"]:
+            ours, theirs = local["content"].get(key), other["content"].get(key)
             if ours != theirs:
                 raise FleetError(
-                    f"clusters {own['cluster']} and {other['cluster']} differ in {key} of model.pretrained: "
-                    f"{ours} ({_origin(own)}) against {theirs} ({_origin(other)}); set model.pretrained to a copy "
+                    f"clusters {local['cluster']} and {other['cluster']} differ in {key} of model.pretrained: "
+                    f"{ours} ({_origin(local)}) against {theirs} ({_origin(other)}); set model.pretrained to a copy "
                     "of the same model on both"
                 )
 

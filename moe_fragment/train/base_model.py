@@ -19,7 +19,7 @@ from moe_fragment.settings.recipe import Recipe
 
 
 def open_base(recipe: Recipe) -> Pretrained | None:
-    """The recipe's pretrained model. Once the run has a checkpoint, a hub model is pinned to its recorded revision."""
+    """Open the recipe's pretrained model, if any. A hub model is pinned to the revision in the run's checkpoints."""
     name = recipe.model.pretrained
     if not name:
         return None
@@ -32,7 +32,7 @@ def open_base(recipe: Recipe) -> Pretrained | None:
 
 
 def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
-    """What a checkpoint records about its base model."""
+    """Build the record that identifies the base model and the LoRA and freezing settings in a checkpoint."""
     return BaseRecord(
         name=base.source.name,
         revision=base.source.revision,
@@ -46,17 +46,14 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
 
 
 def has_checkpoint(recipe: Recipe) -> bool:
-    """Whether `open_base` finds a checkpoint on this host to take the revision and the layout from."""
+    """Return whether `open_base` finds a checkpoint on this host to take the revision and the layout from."""
     return any(_latest_manifests(recipe))
 
 
 def check_same_base(recipe: Recipe, base: Pretrained | None) -> None:
-    """Refuse to resume with other base weights, or with other LoRA or freezing settings.
+    """Raise `CheckpointError` if the run's checkpoints used other base weights, LoRA or freezing settings.
 
     Weights that are not downloaded yet are not compared.
-
-    Raises:
-        CheckpointError: names the first difference.
     """
     for path, manifest in _latest_manifests(recipe):
         if difference := _difference(manifest.base, recipe.model, base):
@@ -86,7 +83,7 @@ def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained
 
 
 def _settings(lora: dict[str, Any] | None, freeze: list[str]) -> dict[str, Any]:
-    """The settings that define the meaning of a checkpoint's tensors. Dropout and the order of lists do not."""
+    """Return the settings that define the meaning of a checkpoint's tensors. Dropout and the order of lists do not."""
     settings: dict[str, Any] = {"lora": "off" if lora is None else "on", "freeze": freeze}
     settings |= {f"lora.{field}": value for field, value in (lora or {}).items() if field != "lora_dropout"}
     return {
@@ -95,7 +92,7 @@ def _settings(lora: dict[str, Any] | None, freeze: list[str]) -> dict[str, Any]:
 
 
 def _latest_manifests(recipe: Recipe) -> Iterator[tuple[Path, Manifest]]:
-    """The latest readable manifest of each cluster whose run directory is on this host."""
+    """Yield the latest readable manifest of each cluster whose run directory is on this host."""
     for cluster in recipe.fleet().names:
         directory = recipe.run_directory / cluster
         for step in reversed(saved_steps(directory)):

@@ -1,4 +1,4 @@
-"""Opening a cluster's data, and agreeing with the other clusters on what no cluster knows alone.
+"""Opens a cluster's data, checks it against the other clusters' copies, and derives the number of steps.
 
 Clusters exchange a hash and a sequence count per domain, never its contents. The coordinator keeps that exchange, so a
 cluster that joins later derives the same number of steps.
@@ -57,15 +57,15 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
     """
     if data.is_site_local or bos_prefix(data.tokenizer):
         earlier = DataRecord.read(recipe.run_directory / data.cluster).domains
-        own = {
+        local = {
             "cluster": data.cluster,
             "add_bos": data.add_bos,
             "default_template": data.uses_default_template,
             "domains": {name: record.model_dump() for name, record in data.records.items()},
             "earlier": {name: record.model_dump() for name, record in earlier.items()},
         }
-        reports = fabric.gather("data", own, kept=True)
-        _compare_copies([*reports, own])
+        reports = fabric.gather("data", local, kept=True)
+        _compare_copies([*reports, local])
         if data.add_bos and not all(report["add_bos"] for report in reports):
             data = open_data(recipe, data.cluster, add_bos=False)  # this cluster has lost its checkpoints
         if any(report["default_template"] for report in reports):

@@ -42,7 +42,7 @@ class HeldOutEvaluator(Callback):
             replica=rank.replica,
             filler=data.tokenizer.eos_token_id,
             retries=recipe.fabric.max_retries,
-            come_together=fleet.wait_for_peers,
+            wait_for_peers=fleet.wait_for_peers,
             shares=shares,
             recompute=fleet.check_arithmetic if recipe.chain is None else None,  # stages share no layers
         )
@@ -53,7 +53,7 @@ def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: i
     """Return the sequences per forward: no more than in any cluster's training micro-batch, unless they are tiny."""
     trained = min(
         math.ceil(batch / (recipe.train.accumulation * max(1, count)))
-        # In a chain, which sizes its own batches, the count of another cluster can be 0.
+        # In a cross-cluster pipeline, which sizes its own batches, the count of another cluster can be 0.
         for batch, count in zip(recipe.batches(recipe.fleet()), replicas, strict=True)
     )
     return min(_MAX_BATCH, max(1, trained, _SMALL_LOGITS // (recipe.data.sequence_length * vocabulary)))
@@ -69,7 +69,7 @@ def evaluate(
     replica: int,
     filler: int,
     retries: int,
-    come_together: Callable[[], None] = lambda: None,
+    wait_for_peers: Callable[[], None] = lambda: None,
     shares: Sequence[tuple[int, int]] | None = None,
     recompute: Callable[[Batch], None] | None = None,
     batch_size: int = _MAX_BATCH,
@@ -78,16 +78,14 @@ def evaluate(
     """Return the mean cross-entropy (nats per token) and the number of tokens; collective over the fleet.
 
     Args:
-        engine: of this rank.
-        fabric: of this rank.
         sequences: int64 [n, S + 1] that every cluster has, or the result of `ClusterData.held_out`.
-        step: number for the exchanges.
+        step: the number of completed steps.
         replicas: data-parallel size of each cluster.
         replica: data-parallel index of this rank in its cluster.
-        filler, layout: see `Batch.of`.
-        retries: how often a failed exchange is tried again.
-        come_together: called before each attempt, for clusters that may be at different steps.
-        shares: first and end of each of this rank's batches, where every cluster runs all sequences.
+        filler, layout: the padding token and batch layout for `Batch.of`.
+        retries: maximum number of retries after a failed exchange.
+        wait_for_peers: called before each attempt, for clusters that may be at different steps.
+        shares: (start, end) of each of this rank's batches, if every cluster runs all sequences.
         recompute: called on every rank with the same sequence, while tokens can be dispatched.
         batch_size: sequences per forward, the same on all ranks.
 
@@ -97,19 +95,19 @@ def evaluate(
     groups = [HeldOut(fabric.all_clusters, sequences)] if isinstance(sequences, torch.Tensor) else sequences
     common = [group.sequences for group in groups if group.clusters == fabric.all_clusters]
     for _ in range(retries + 1):
-        come_together()
+        wait_for_peers()
         sizes = [len(group.sequences) for group in groups]
         if len(common) < len(groups):  # the number of forwards depends on data that only other clusters have
             with fabric.commit_scope(step) as scope:
-                verdict = scope.vote(OK, list(map(float, sizes)))
-            if verdict.outcome == FAILED:
+                vote = scope.vote(OK, list(map(float, sizes)))
+            if vote.outcome == FAILED:
                 continue
-            sizes = [int(max(column)) for column in zip(*verdict.values_CV, strict=True)]
+            sizes = [int(max(column)) for column in zip(*vote.values_CV, strict=True)]
         with fabric.commit_scope(step) as scope:
             engine.fragmented.set_present_clusters(scope.present)
             if shares is None:
-                own, most = _assign(groups, sizes, fabric, replicas, replica)
-                parts = [own[first : first + batch_size] for first in range(0, max(1, most), batch_size)]
+                local, max_count = _assign(groups, sizes, fabric, replicas, replica)
+                parts = [local[first : first + batch_size] for first in range(0, max(1, max_count), batch_size)]
             else:
                 parts = [common[0][first:end] for first, end in shares]
             batches = [Batch.of(part, filler, layout) for part in parts]
@@ -117,9 +115,9 @@ def evaluate(
             if recompute is not None:
                 synthetic = torch.arange(min(_PROBE_TOKENS, groups[0].sequences.shape[1])) % max(2, filler)
                 recompute(Batch.of(common[0][:1] if common else synthetic[None], filler, layout))
-            verdict = scope.vote(OK, fabric.cluster_sum(sums).tolist())
-        if verdict.outcome != FAILED:
-            tokens, total = (sum(row[part] for row in verdict.values_CV) for part in (0, 1))
+            vote = scope.vote(OK, fabric.cluster_sum(sums).tolist())
+        if vote.outcome != FAILED:
+            tokens, total = (sum(row[part] for row in vote.values_CV) for part in (0, 1))
             return total / tokens if tokens else math.nan, int(tokens)
     raise FleetError(
         f"the evaluation after step {step} failed {retries + 1} times in a row: {fabric.failure_reason()}"
@@ -134,7 +132,7 @@ def _assign(
     Sequences go round-robin to the ranks that have them. Each rank then sees every domain of its cluster, which matters
     where trunk replicas differ.
     """
-    own, counts = [groups[0].sequences[:0]], [0] * len(replicas)
+    local, counts = [groups[0].sequences[:0]], [0] * len(replicas)
     for group, size in zip(groups, sizes, strict=True):
         readers = [cluster for cluster in fabric.contributing if cluster in group.clusters]
         ranks = sum(replicas[cluster] for cluster in readers)
@@ -142,5 +140,5 @@ def _assign(
             counts[cluster] += math.ceil(size / ranks)
         if fabric.cluster in readers:
             rank = sum(replicas[cluster] for cluster in readers if cluster < fabric.cluster) + replica
-            own.append(group.sequences[rank:size:ranks])
-    return torch.cat(own), max(counts)
+            local.append(group.sequences[rank:size:ranks])
+    return torch.cat(local), max(counts)

@@ -1,4 +1,4 @@
-"""What clusters must agree on before they train together."""
+"""Names the data fingerprints that clusters compare before they train together."""
 
 from __future__ import annotations
 

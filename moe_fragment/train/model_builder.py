@@ -1,4 +1,4 @@
-"""The model of a run: built from a transformers configuration, the same on every cluster, or loaded."""
+"""Builds and validates a recipe's model, either from a transformers configuration or from pretrained weights."""
 
 from __future__ import annotations
 
@@ -28,22 +28,14 @@ from moe_fragment.train.base_model import check_same_base, open_base
 
 
 def configuration_of(recipe: Recipe) -> Any:
-    """The transformers configuration of a recipe's model, new or pretrained.
-
-    Raises:
-        ConfigError: see `model_configuration` and `Pretrained`.
-    """
+    """Return the transformers configuration of a recipe's model. Raises `ConfigError` if it is invalid."""
     if (base := open_base(recipe)) is not None:
         return base.config
     return model_configuration(recipe.model, load_tokenizer(recipe.data.tokenizer))
 
 
 def model_configuration(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
-    """The transformers configuration of a new model.
-
-    Raises:
-        ConfigError: unknown model type or field, or a value the architecture refuses.
-    """
+    """Build a new model's transformers configuration. Raises `ConfigError` for an invalid type, field or value."""
     tokens = {
         "vocab_size": len(tokenizer),
         "bos_token_id": tokenizer.bos_token_id,
@@ -56,20 +48,12 @@ def model_configuration(config: ModelConfig, tokenizer: PreTrainedTokenizerBase)
     check_fields(family, config.config)
     try:
         return family(**{**tokens, **deepcopy(config.config)})
-    except Exception as error:  # whatever a family's own checks raise
+    except Exception as error:  # the type depends on the architecture
         raise ConfigError(f"model.config: {str(error).strip().splitlines()[-1].strip()}") from None
 
 
 def build_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
-    """The whole model with all its experts, in fp32, on the CPU; for a rank, `draft_model` does without the whole.
-
-    Args:
-        config: the `model` section.
-        tokenizer: gives vocabulary size and special tokens to a new model.
-
-    Raises:
-        ConfigError: see `model_configuration` and `load_weights`.
-    """
+    """Build the unsharded model in fp32 on the CPU. A new model takes its vocabulary from `tokenizer`."""
     if config.pretrained:
         model = load_weights(config.pretrained, attention=config.attention, overrides=config.config)
     else:
@@ -83,14 +67,9 @@ def build_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
 def draft_model(
     config: ModelConfig, tokenizer: PreTrainedTokenizerBase, base: Pretrained | None = None
 ) -> tuple[Any, Weights | None]:
-    """What `build_model` builds, its large tensors on the meta device, and where their values are; None if it has them.
+    """Build the model with its large tensors on the meta device, and return it with the source of their values.
 
-    Args:
-        config, tokenizer: see there.
-        base: the result of `open_base`; default the latest revision of `config.pretrained`.
-
-    Raises:
-        ConfigError: see there.
+    `base` is the result of `open_base`, and defaults to the latest revision of `config.pretrained`.
     """
     weights: Weights | None
     if config.pretrained:
@@ -98,9 +77,9 @@ def draft_model(
         model, weights = stored.model, stored
     else:
         torch.manual_seed(config.seed)
-        with DeferredInit() as drawing:
+        with DeferredInit() as deferred:
             model = _new_model(config, tokenizer)
-        weights = DeferredWeights(model, drawing)
+        weights = DeferredWeights(model, deferred)
     if config.activation_checkpointing:
         recompute_layers(model)
     return model, weights
@@ -113,10 +92,10 @@ def _new_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
 
 
 def outline(configuration: Any, attention: str) -> Any:
-    """The model that a transformers configuration describes, without memory for its weights.
+    """Build a model entirely on the meta device, to inspect its structure.
 
     Raises:
-        ConfigError: transformers cannot build it as a causal language model, or not with this attention.
+        ConfigError: transformers cannot build it as a causal language model with this attention implementation.
     """
 
     def build(attention: str) -> Any:
@@ -125,7 +104,7 @@ def outline(configuration: Any, attention: str) -> Any:
 
     try:
         return build(attention)
-    except Exception as error:  # whatever a family's own code raises
+    except Exception as error:  # the type depends on the architecture
         reason = str(error).strip().partition("\n")[0].partition(". ")[0].removesuffix(".")
     try:
         plain = build("eager")
@@ -134,7 +113,7 @@ def outline(configuration: Any, attention: str) -> Any:
             f"model.architecture: transformers cannot build {configuration.model_type} as a causal language model: "
             f"{reason}"
         ) from None
-    experts_of(plain)  # no attention helps a model that cannot be spread
+    experts_of(plain)  # report unsupported experts first, since eager attention would not help
     raise ConfigError(f"model.attention: {attention}: {reason}; use eager")
 
 
@@ -155,11 +134,12 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
     vocabulary = configuration.get_text_config(decoder=True).vocab_size
     if len(tokenizer) > vocabulary:
         raise ConfigError(
-            f"data.tokenizer: has {len(tokenizer)} tokens, but the model's vocabulary only {vocabulary}"
+            f"data.tokenizer: has {len(tokenizer)} tokens, but the model's vocabulary only {vocabulary}; use the "
+            "model's tokenizer, or raise model.config.vocab_size"
         )
     model = outline(configuration, recipe.model.attention)
     if recipe.chain is not None:
-        _check_chain(model, recipe, topology)
+        _check_cross_cluster_pipeline(model, recipe, topology)
     elif recipe.stages > 1:
         from moe_fragment.backends.deepspeed.pipeline.partition import partition
 
@@ -171,18 +151,18 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
         check_packing(configuration)
     if recipe.experts.home_bias and not routers(model):
         raise ConfigError(
-            f"experts.home_bias: only the routers of moe_fragment take it, not those of {type(model).__name__}"
+            f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove it"
         )
     select_trainable(model, recipe.model)
     if base is not None and not base.source.needs_download:
         base.open_weights()
 
 
-def _check_chain(model: Any, recipe: Recipe, topology: Topology) -> None:
-    layers = len(pipeline_layers(model, "chain")) - 3
+def _check_cross_cluster_pipeline(model: Any, recipe: Recipe, topology: Topology) -> None:
+    layers = len(pipeline_layers(model, "cross_cluster_pipeline")) - 3
     if recipe.given_layers is not None and (given := sum(recipe.given_layers.values())) != layers:
-        raise ConfigError(f"chain.layers: expected the model's {layers} decoder layers in all, got {given}")
+        raise ConfigError(f"cross_cluster_pipeline.layers: must add up to the model's {layers} decoder layers, got {given}")
     if (stages := sum(map(recipe.stages_of, topology.names))) > layers:
         raise ConfigError(
-            f"chain: expected a decoder layer for each of the clusters' {stages} stages, the model has {layers}"
+            f"cross_cluster_pipeline: {stages} stages exceed the model's {layers} decoder layers; use fewer stages"
         )

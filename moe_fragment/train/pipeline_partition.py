@@ -1,11 +1,10 @@
-"""How the clusters that begin a run come to one `ClusterPartition`.
+"""Chooses the layers of each cluster in a cross-cluster pipeline.
 
-Each times every piece of the model on its first rank and tells the others, so that all work out the same: the cut whose
-slowest cluster is fastest, of those that fit every cluster's memory, with as much cover for the links as there is room
-for. Layers stay where the newest checkpoint has them as long as the same clusters take part: measurements differ each
-time, and moving layers takes long.
+Each cluster times every pipeline layer on its first rank and shares the results, so all clusters choose the same
+partition: the fastest that fits in memory, with as many warm-up micro-batches to hide link latency as fit. While
+membership is unchanged, the latest checkpoint's partition is kept, because timings vary and moving layers is slow.
 
-Legend: C clusters of the chain, N pieces.
+Shape suffixes: C clusters in the pipeline, N pipeline layers.
 """
 
 from __future__ import annotations
@@ -39,200 +38,184 @@ from moe_fragment.settings.recipe import Recipe
 
 
 class NoLayersError(FleetError):
-    """Others hold all layers."""
+    """The pipeline started without this cluster, so all layers are already assigned."""
 
 
 @dataclass(frozen=True)
-class Offer:
-    """What a cluster tells the others."""
+class ClusterProfile:
+    """The layer costs, memory and checkpoint state that a cluster reports for partitioning."""
 
     cluster: int
     costs_N: Sequence[Cost]
-    """On one rank; none where the recipe leaves nothing to decide."""
+    """Cost of each pipeline layer on one rank; empty if the recipe fixes both the partition and the warm-up."""
     memory_bytes: float | None
-    """Of a rank; None where nobody knows."""
+    """Device memory of one rank, or None if it is unknown."""
     saved: tuple[int, Mapping[str, int]] | None
-    """Step and `Manifest.chain` of its newest checkpoint."""
+    """The step and the layers per cluster in this cluster's latest checkpoint, if it has one."""
 
 
-def agree(
+def agree_on_partition(
     model: Any, weights: Weights | None, recipe: Recipe, fabric: Fabric
 ) -> tuple[ClusterPartition, str]:
-    """The cut of this life of the fleet, and a warning about it if there is one; collective over the fleet.
+    """Return the partition of the unsharded `model`, and a memory warning if any; collective over the fleet.
 
-    A cluster that comes later hears what was said at the beginning.
-
-    Args:
-        model: whole.
-        weights: where those are that it has on the meta device.
-        recipe: with a chain.
-        fabric: of this rank.
-
-    Raises:
-        NoLayersError: this cluster has come to a chain that began without it.
+    A rejoining cluster gets the profiles from the fleet's start. If they lack this cluster, `NoLayersError` is raised.
     """
-    own = None
+    local = None
     if fabric.local_rank == 0 and not fabric.is_late_joiner:
-        own = asdict(_offer(model, weights, recipe, fabric.cluster))
-    offers = [
-        Offer(**{**said, "costs_N": [Cost(**cost) for cost in said["costs_N"]]})
-        for said in fabric.gather("chain", own, kept=True)
-        if said is not None
+        local = asdict(_profile_cluster(model, weights, recipe, fabric.cluster))
+    profiles = [
+        ClusterProfile(**{**report, "costs_N": [Cost(**cost) for cost in report["costs_N"]]})
+        for report in fabric.gather("chain", local, kept=True)
+        if report is not None
     ]
-    if all(offer.cluster != fabric.cluster for offer in offers):
-        raise NoLayersError(f"the chain has begun without cluster {fabric.names[fabric.cluster]}")
+    if all(profile.cluster != fabric.cluster for profile in profiles):
+        raise NoLayersError(f"the pipeline started without cluster {fabric.names[fabric.cluster]}")
     text = model.config.get_text_config(decoder=True)
-    return decide(offers, recipe, layers=len(model.base_model.layers), hidden_size=text.hidden_size)
+    return choose_partition(profiles, recipe, layers=len(model.base_model.layers), hidden_size=text.hidden_size)
 
 
-def _offer(model: Any, weights: Weights | None, recipe: Recipe, cluster: int) -> Offer:
+def _profile_cluster(model: Any, weights: Weights | None, recipe: Recipe, cluster: int) -> ClusterProfile:
     topology, chain = recipe.fleet(), recipe.chain
     assert chain is not None
-    own = topology.clusters[cluster]
+    local = topology.clusters[cluster]
     costs: list[Cost] = []
     if recipe.given_layers is None or chain.cover is None:
-        width = own.size // recipe.stages_of(own.name)
+        width = local.size // recipe.stages_of(local.name)
         sequences = math.ceil(recipe.train.batch / recipe.train.accumulation / width)
         costs = measure_costs(
             model,
-            recipe.deepspeed_config(own.name),
-            place_experts([own.name], **experts_of(model)),
+            recipe.deepspeed_config(local.name),
+            place_experts([local.name], **experts_of(model)),
             0,
             weights=weights,
             width=width,
             sample=(sequences, recipe.data.sequence_length),
         )
-    memory_bytes = own.memory_bytes
-    if memory_bytes is None and own.accelerator != "cpu":
+    memory_bytes = local.memory_bytes
+    if memory_bytes is None and local.accelerator != "cpu":
         memory_bytes = get_accelerator().total_memory()
-    return Offer(cluster, costs, memory_bytes, _newest(recipe.run_directory / own.name))
+    return ClusterProfile(cluster, costs, memory_bytes, _saved_partition(recipe.run_directory / local.name))
 
 
-def _newest(directory: Path) -> tuple[int, Mapping[str, int]] | None:
+def _saved_partition(directory: Path) -> tuple[int, Mapping[str, int]] | None:
     for step in reversed(saved_steps(directory)):
-        with contextlib.suppress(CheckpointError):  # which whoever takes it up will say
+        with contextlib.suppress(CheckpointError):  # resuming reports damaged checkpoints
             return step, Checkpoint(checkpoint_path(directory, step)).manifest.chain
     return None
 
 
-def decide(
-    offers: Sequence[Offer], recipe: Recipe, *, layers: int, hidden_size: int
+def choose_partition(
+    profiles: Sequence[ClusterProfile], recipe: Recipe, *, layers: int, hidden_size: int
 ) -> tuple[ClusterPartition, str]:
-    """The cut for these clusters, and a warning if it does not seem to fit their memory.
-
-    Args:
-        offers: of the members, in order.
-        recipe: with a chain.
-        layers: decoder layers of the model.
-        hidden_size: its width.
-    """
+    """Partition `layers` decoder layers over the profiled clusters. Also return a warning if memory may not suffice."""
     assert recipe.chain is not None
-    choice = _Choice(offers, recipe, layers)
-    covers = [recipe.chain.cover or 0] * (len(offers) - 1)
-    if not offers[0].costs_N:
-        return choice.cut(choice.settled or choice.by_ranks(), covers), ""
+    search = _Search(profiles, recipe, layers)
+    warmups = [recipe.chain.cover or 0] * (len(profiles) - 1)
+    if not profiles[0].costs_N:
+        return search.partition(search.fixed or search.by_ranks(), warmups), ""
     if recipe.chain.cover is None:
-        period_s = choice.period_s(choice.fitting(covers) or choice.roomiest(covers))
-        covers = [_cover(recipe, pair, period_s, hidden_size) for pair in pairwise(choice.names)]
-        while any(covers) and choice.fitting(covers) is None:
-            covers = [count // 2 for count in covers]
-    bounds = choice.fitting(covers)
+        period_s = search.period_s(search.fitting(warmups) or search.least_memory(warmups))
+        warmups = [_warmup_for_link(recipe, pair, period_s, hidden_size) for pair in pairwise(search.names)]
+        while any(warmups) and search.fitting(warmups) is None:
+            warmups = [count // 2 for count in warmups]
+    bounds = search.fitting(warmups)
     if bounds is not None:
-        return choice.cut(bounds, covers), ""
-    bounds = choice.roomiest(covers)
-    filled, name = max(
-        (choice.filled(at, bounds[at], bounds[at + 1], covers), name) for at, name in enumerate(choice.names)
+        return search.partition(bounds, warmups), ""
+    bounds = search.least_memory(warmups)
+    utilization, name = max(
+        (search.utilization(at, bounds[at], bounds[at + 1], warmups), name) for at, name in enumerate(search.names)
     )
     warning = (
-        f"its layers may not fit cluster {name}: they take about {filled:.0%} of the memory that a rank can use; a "
-        f"higher train.accumulation or model.activation_checkpointing needs less"
+        f"the layers of cluster {name} may not fit: they need about {utilization:.0%} of a rank's usable memory; raise "
+        "train.gradient_accumulation_steps or set model.activation_checkpointing"
     )
-    return choice.cut(bounds, covers), warning
+    return search.partition(bounds, warmups), warning
 
 
-class _Choice:
-    """Cuts among which to choose, as bounds in decoder layers; see `decide` for the arguments."""
+class _Search:
+    """Searches over partitions, each represented by its boundaries in decoder layers."""
 
-    def __init__(self, offers: Sequence[Offer], recipe: Recipe, layers: int) -> None:
-        self._offers, self._layers, self._micro_batches = offers, layers, recipe.train.accumulation
+    def __init__(self, profiles: Sequence[ClusterProfile], recipe: Recipe, layers: int) -> None:
+        self._profiles, self._layers, self._micro_batches = profiles, layers, recipe.train.accumulation
         self._topology = recipe.fleet()
-        self.names = [self._topology.names[offer.cluster] for offer in offers]
+        self.names = [self._topology.names[profile.cluster] for profile in profiles]
         self._stages_C = [recipe.stages_of(name) for name in self.names]
         _, stored = max(
-            (offer.saved for offer in offers if offer.saved), key=lambda it: it[0], default=(0, {})
+            (profile.saved for profile in profiles if profile.saved), key=lambda saved: saved[0], default=(0, {})
         )
-        self.settled: list[int] | None = None
-        """What the recipe says, else the newest checkpoint, if that is about these clusters."""
+        self.fixed: list[int] | None = None
+        """Boundaries fixed by the recipe or else by the latest checkpoint, if they match the current clusters."""
         for given in (stored, recipe.given_layers or {}):
             counts = [given.get(name, 0) for name in self.names]
             if sum(counts) == layers and all(map(operator.ge, counts, self._stages_C)):
-                self.settled = [0, *accumulate(counts)]
+                self.fixed = [0, *accumulate(counts)]
 
-    def cut(self, bounds: Sequence[int], covers: Sequence[int]) -> ClusterPartition:
-        more = (min(count, self._micro_batches - 1) for count in warmup_counts(self._stages_C, covers))
+    def partition(self, bounds: Sequence[int], warmups: Sequence[int]) -> ClusterPartition:
+        extra = (min(count, self._micro_batches - 1) for count in warmup_counts(self._stages_C, warmups))
         counts = tuple(high - low for low, high in pairwise(bounds))
-        return ClusterPartition(tuple(offer.cluster for offer in self._offers), counts, tuple(more))
+        return ClusterPartition(tuple(profile.cluster for profile in self._profiles), counts, tuple(extra))
 
     def period_s(self, bounds: Sequence[int]) -> float:
-        """What a micro-batch takes on the slowest stage."""
+        """Return the time per micro-batch on the slowest stage."""
         return max(self._seconds(at, low, high) for at, (low, high) in enumerate(pairwise(bounds)))
 
-    def fitting(self, covers: Sequence[int]) -> list[int] | None:
-        """The fastest that fits; None if none does."""
+    def fitting(self, warmups: Sequence[int]) -> list[int] | None:
+        """Return the fastest partition that fits in memory, or None."""
         seconds, bounds = self._best(
             lambda at, low, high: (
-                self._seconds(at, low, high) if self.filled(at, low, high, covers) <= 1 else math.inf
+                self._seconds(at, low, high) if self.utilization(at, low, high, warmups) <= 1 else math.inf
             )
         )
         return bounds if seconds < math.inf else None
 
-    def roomiest(self, covers: Sequence[int]) -> list[int]:
-        """That whose fullest cluster is least full."""
-        return self._best(lambda at, low, high: self.filled(at, low, high, covers))[1]
+    def least_memory(self, warmups: Sequence[int]) -> list[int]:
+        """Return the partition with the lowest peak memory utilization."""
+        return self._best(lambda at, low, high: self.utilization(at, low, high, warmups))[1]
 
     def by_ranks(self) -> list[int]:
-        """Without measurements."""
-        sizes = [self._topology.sizes[offer.cluster] for offer in self._offers]
+        """Return a partition in proportion to the clusters' rank counts, for use without measurements."""
+        sizes = [self._topology.sizes[profile.cluster] for profile in self._profiles]
         return self._best(lambda at, low, high: (high - low) / sizes[at])[1]
 
-    def filled(self, at: int, low: int, high: int, covers: Sequence[int]) -> float:
-        """Part of what a rank of a cluster's first stage can use of its memory."""
-        memory_bytes, stages = self._offers[at].memory_bytes, self._stages_C[at]
+    def utilization(self, at: int, low: int, high: int, warmups: Sequence[int]) -> float:
+        """Return the memory utilization of a rank in the first stage of a cluster that holds layers `low` to `high`."""
+        memory_bytes, stages = self._profiles[at].memory_bytes, self._stages_C[at]
         if memory_bytes is None:
             return 0.0
-        flying = min(stages + warmup_counts(self._stages_C, covers)[at], self._micro_batches)
-        taken = sum(cost.state_bytes + flying * cost.activation_bytes for cost in self._costs(at, low, high))
-        return taken / stages / (USABLE_SHARE * memory_bytes)
+        in_flight = min(stages + warmup_counts(self._stages_C, warmups)[at], self._micro_batches)
+        used = sum(cost.state_bytes + in_flight * cost.activation_bytes for cost in self._costs(at, low, high))
+        return used / stages / (USABLE_SHARE * memory_bytes)
 
     def _seconds(self, at: int, low: int, high: int) -> float:
         return sum(cost.seconds for cost in self._costs(at, low, high)) / self._stages_C[at]
 
     def _costs(self, at: int, low: int, high: int) -> Sequence[Cost]:
-        own = to_pipeline_layers(range(low, high), self._layers)
-        return self._offers[at].costs_N[own.start : own.stop]
+        local = to_pipeline_layers(range(low, high), self._layers)
+        return self._profiles[at].costs_N[local.start : local.stop]
 
     def _best(self, cost: Callable[[int, int, int], float]) -> tuple[float, list[int]]:
-        if self.settled is not None:
-            return max(cost(at, *held) for at, held in enumerate(pairwise(self.settled))), self.settled
+        if self.fixed is not None:
+            return max(cost(at, *held) for at, held in enumerate(pairwise(self.fixed))), self.fixed
         return minimax_partition(
             self._layers,
-            len(self._offers),
+            len(self._profiles),
             lambda at, low, high: cost(at, low, high) if high - low >= self._stages_C[at] else math.inf,
         )
 
 
-def _cover(recipe: Recipe, pair: tuple[str, str], period_s: float, hidden_size: int) -> int:
-    """Of the link between two neighbours."""
+def _warmup_for_link(recipe: Recipe, pair: tuple[str, str], period_s: float, hidden_size: int) -> int:
+    """Return the number of extra warm-up micro-batches that hide the link between two adjacent clusters."""
     assert recipe.chain is not None
     topology = recipe.fleet()
-    there, back = topology.link(*pair), topology.link(*reversed(pair))
+    outbound, inbound = topology.link(*pair), topology.link(*reversed(pair))
     rows = math.ceil(recipe.train.batch / recipe.train.accumulation) * recipe.data.sequence_length
     item_bytes = 2 if is_bf16(recipe.deepspeed_config(pair[0])) else 4
     forward, backward = ROW_LEVELS[recipe.chain.rows].row_bytes(hidden_size, item_bytes)
     needed = link_warmup(
         period_s=period_s,
-        there_s=rows * forward / there.bandwidth_bytes_per_s,
-        back_s=rows * backward / back.bandwidth_bytes_per_s,
-        rtt_s=there.one_way_s + there.jitter_s + back.one_way_s + back.jitter_s,
+        there_s=rows * forward / outbound.bandwidth_bytes_per_s,
+        back_s=rows * backward / inbound.bandwidth_bytes_per_s,
+        rtt_s=outbound.one_way_s + outbound.jitter_s + inbound.one_way_s + inbound.jitter_s,
     )
     return min(needed, recipe.train.accumulation)

@@ -43,7 +43,7 @@ def link_checkpoints(recipe: Recipe, world: World) -> None:
                     write_adopted(target, failed_over)
     except OSError as error:
         raise ConfigError(
-            f"train.replay.of: cannot link or copy the checkpoints of {source} ({error})"
+            f"train.replay.run: cannot link or copy the checkpoints of {source} ({error})"
         ) from None
     dist.barrier()
 

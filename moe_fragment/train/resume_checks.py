@@ -31,31 +31,23 @@ class ScheduleCheck(Callback):
 
 
 def rate_changed(directory: Path, train: TrainConfig, step: int) -> str | None:
-    """What to say where a run goes on with another learning rate than its schedule would have had before.
-
-    Args:
-        directory: run directory of a cluster, which still has the recipe of the life before.
-        train: of this life.
-        step: that it goes on from.
-    """
+    """Return a warning if `train` gives another learning rate at `step` than the recipe saved in `directory`."""
     try:
         before = TrainConfig(**load_yaml(directory / "recipe.yaml")["train"])
     except (ConfigError, ValidationError, KeyError, TypeError):
         return None
     if before.epochs:
         before = before.model_copy(update={"steps": DataRecord.read(directory).steps or train.steps})
-    there, here = learning_rate(before, step), learning_rate(train, step)
-    if step >= train.steps or math.isclose(there, here, rel_tol=1e-6):
+    old_rate, new_rate = learning_rate(before, step), learning_rate(train, step)
+    if step >= train.steps or math.isclose(old_rate, new_rate, rel_tol=1e-6):
         return None
     changed = [
         f"train.{field} was {getattr(before, field)} and is {getattr(train, field)}"
         for field in ("steps", "schedule", "learning_rate", "min_learning_rate", "warmup_steps")
         if getattr(before, field) != getattr(train, field)
     ]
-    why = ", ".join(changed)
-    said = f"the learning rate goes on at {here:.3g}, where it would have been {there:.3g} before ({why})"
-    if here < there:
-        return said
-    return (
-        f"{said}; a lower train.learning_rate makes that jump smaller, and train.schedule: constant has none"
-    )
+    changes = ", ".join(changed)
+    warning = f"the learning rate resumes at {new_rate:.3g} instead of {old_rate:.3g} ({changes})"
+    if new_rate < old_rate:
+        return warning
+    return f"{warning}; lower train.learning_rate to reduce the jump, or use train.schedule: constant"

@@ -20,7 +20,7 @@ from moe_fragment.train.base_model import record_base
 from moe_fragment.train.data_agreement import data_notes
 from moe_fragment.train.generation_config import generation_config
 from moe_fragment.train.model_builder import draft_model
-from moe_fragment.train.pipeline_partition import agree
+from moe_fragment.train.pipeline_partition import agree_on_partition
 
 
 def build_backend(
@@ -42,7 +42,7 @@ def build_backend(
         if recipe.chain is None:
             placement = place_model(model, recipe, topology)
         else:
-            partition, warning = agree(model, weights, recipe, fabric)
+            partition, warning = agree_on_partition(model, weights, recipe, fabric)
             placement = partition.placement(topology.names, **experts_of(model))
             if rank.index == partition.members[0]:
                 for message in filter(None, (partition.outline(topology.names), warning)):

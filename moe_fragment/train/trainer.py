@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from functools import partial
 
-from moe_fragment import ConfigError, FleetManager, Recipe, Step, TrainingStopped, World
+from moe_fragment import ConfigError, FleetError, FleetManager, Recipe, Step, TrainingStopped, World
 from moe_fragment.optim.lr_schedule import learning_rate
 from moe_fragment.train.batches import RecipeBatches
 from moe_fragment.train.data_agreement import agree_on_data, open_data, record_data
@@ -33,14 +33,14 @@ class RecipeTrainer:
     def prepare(self) -> None:
         """Build the model, then start from scratch, resume or rejoin."""
         fleet = self.fleet
-        recipe = self.recipe.adopting(fleet.config.placement.adopted)
+        recipe = self.recipe.with_failover(fleet.config.placement.adopted)
         recipe, self.data = agree_on_data(recipe, self.data, fleet.fabric)
         try:
             backend, info = build_backend(recipe, self.data, fleet.rank, fleet.fabric, fleet.log_event)
         except NoLayersError as error:  # the cross-cluster pipeline has started without this cluster
             if fleet.rank.cluster in self.recipe.placement.adopted:
                 raise ConfigError(
-                    f"placement.adopted: {error}; remove the cluster from that list and restart all clusters"
+                    f"placement.failed_over: {error}; remove the cluster from that list and restart all clusters"
                 ) from None
             fleet.request_restart(str(error))
             raise TrainingStopped(0) from None
@@ -88,4 +88,8 @@ def train_recipe(recipe: Recipe, world: World) -> None:
     trainer = RecipeTrainer(recipe, world)
     with trainer.fleet, contextlib.suppress(TrainingStopped):
         trainer.prepare()
-        trainer.train()
+        try:
+            trainer.train()
+        except ConfigError as error:  # the input was accepted, so a restart may help, e.g. after a full disk
+            raise FleetError(str(error)) from None
+        world.watchdog.peers = []  # from here on, a rank that exits has not failed

@@ -1,7 +1,4 @@
-"""Where people look besides the run log: TensorBoard, Weights & Biases, Prometheus.
-
-Each cluster tells its own scalars. The run log stays the record, and training goes on whatever becomes of a tracker.
-"""
+"""Experiment trackers: TensorBoard, Weights & Biases and Prometheus. Each cluster reports its own scalars."""
 
 from moe_fragment.callbacks.trackers.tracker import TrackerContext, Trackers
 

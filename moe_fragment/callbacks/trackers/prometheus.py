@@ -1,4 +1,4 @@
-"""A cluster's newest scalars on a page that Prometheus reads: http://HOST:PORT/metrics."""
+"""Serves a cluster's latest scalars to Prometheus at http://HOST:PORT/metrics."""
 
 from __future__ import annotations
 
@@ -10,19 +10,15 @@ from moe_fragment.callbacks.trackers.tracker import TrackerContext
 from moe_fragment.observe.writer import WanBytes
 
 
-class Exporter:
-    """Serves from when it is made; clusters of one machine take ports one after another.
+class PrometheusTracker:
+    """Serves metrics on the configured port plus the cluster's index, so that clusters can share a machine."""
 
-    Args:
-        story: the run.
-    """
-
-    def __init__(self, story: TrackerContext) -> None:
+    def __init__(self, context: TrackerContext) -> None:
         from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server
 
-        host, _, port = str(story.config.train.trackers.prometheus).rpartition(":")
+        host, _, port = str(context.config.train.trackers.prometheus).rpartition(":")
         self._registry = CollectorRegistry()
-        self._labels = {"run": story.config.name, "cluster": story.cluster}
+        self._labels = {"run": context.config.name, "cluster": context.cluster}
         self._gauge, self._gauges = Gauge, dict[str, Gauge]()
         self._sent = Counter(
             "moe_fragment_sent_bytes",
@@ -30,11 +26,11 @@ class Exporter:
             [*self._labels, "channel"],
             registry=self._registry,
         )
-        at = story.config.fleet().index(story.cluster)
-        self._server, self._thread = start_http_server(int(port) + at, host or "localhost", self._registry)
+        index = context.config.fleet().index(context.cluster)
+        self._server, self._thread = start_http_server(int(port) + index, host or "localhost", self._registry)
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """See `Tracker`."""
+        """Update the gauges and the byte counters with a step's metrics."""
         for name, value in {"step": step, "last_step_time": time.time(), **scalars}.items():
             self._set(name, value)
         for name, size in sent_bytes(wan_bytes).items():
@@ -42,19 +38,19 @@ class Exporter:
             self._sent.labels(**self._labels, channel=channel).inc(size)
 
     def evaluation(self, step: int, loss: float) -> None:
-        """See `Tracker`."""
+        """Update the gauge of the held-out loss."""
         self._set("evaluation_loss", loss)
 
     def _set(self, name: str, value: float) -> None:
         if name not in self._gauges:
             full = f"moe_fragment_{name.removesuffix('_s')}{'_seconds' if name.endswith('_s') else ''}"
             self._gauges[name] = self._gauge(
-                full, f"{name} of the run log", [*self._labels], registry=self._registry
+                full, f"Latest {name} in the run log", [*self._labels], registry=self._registry
             )
         self._gauges[name].labels(**self._labels).set(value)
 
     def close(self) -> None:
-        """See `Tracker`."""
+        """Stop the HTTP server."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()

@@ -1,7 +1,6 @@
-"""A cluster's scalars as TensorBoard events beside its run log, written by TensorBoard's own library.
+"""Writes a cluster's scalars as TensorBoard events. Arrays, such as expert loads, are only in the run log.
 
-`tensorboard --logdir runs/NAME` shows each cluster as a run. The run log stays the record; arrays (who sends tokens
-where, loads of experts) are only there.
+`tensorboard --logdir runs/NAME` shows each cluster as a run.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from pathlib import Path
 from moe_fragment.observe.writer import WanBytes
 
 _FLUSH_S = 5
-"""Seconds until a scalar can be seen; TensorBoard itself looks as often."""
+"""Flush interval in seconds, equal to TensorBoard's reload interval."""
 _GROUPS = (
     (r".*_s", "time"),
     (r"trunk_.*|codec_error|error_feedback_norm", "sync"),
@@ -23,55 +22,49 @@ _GROUPS = (
     (r"framing_bytes", "wan"),
     (r"data_surprise|data_order|applied_learning_rate", "evidence"),
 )
-"""Names of scalars and the section of TensorBoard that shows them; others are at the top, such as `loss`."""
+"""Patterns of scalar names, each with its TensorBoard section. Other scalars, such as `loss`, have no section."""
 
 
 def tag(name: str) -> str:
-    """Name under which TensorBoard shows a scalar of the run log."""
+    """Return the TensorBoard tag of a run log scalar."""
     group = next((group for pattern, group in _GROUPS if re.fullmatch(pattern, name)), "")
     return f"{group}/{name}" if group else name
 
 
 def sent_bytes(wan_bytes: WanBytes) -> dict[str, int]:
-    """Payload bytes sent to all peers, by name of the channel as TensorBoard shows it."""
+    """Return the payload bytes sent to all peers, keyed by each channel's TensorBoard tag."""
     sent: dict[str, int] = {}
     for channels in wan_bytes.values():
-        for channel, both in channels.items():
+        for channel, counts in channels.items():
             name = f"wan/{channel}_sent_bytes"
-            sent[name] = sent.get(name, 0) + both["sent"]
+            sent[name] = sent.get(name, 0) + counts["sent"]
     return sent
 
 
-class Board:
-    """Writes until `close`.
-
-    Args:
-        directory: the cluster's run directory.
-        resumed: step that this life goes on from, beyond which TensorBoard forgets what earlier ones wrote; None for
-            a new run.
-    """
+class TensorBoardTracker:
+    """Writes TensorBoard events to `directory`. On a resume, existing events after step `resumed` are purged."""
 
     def __init__(self, directory: Path, resumed: int | None) -> None:
-        from torch.utils.tensorboard import SummaryWriter  # a second, and only of those who ask for it
+        from torch.utils.tensorboard import SummaryWriter  # optional, and slow to import
 
         purge_step = None if resumed is None else resumed + 1
         self._writer = SummaryWriter(str(directory), purge_step=purge_step, flush_secs=_FLUSH_S)
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """The scalars of a committed step, and the payload bytes it sent to all peers, by channel."""
+        """Log a step's scalars and its sent bytes per channel."""
         for name, value in scalars.items():
             self._add(tag(name), value, step)
         for name, count in sent_bytes(wan_bytes).items():
             self._add(name, count, step)
 
     def evaluation(self, step: int, loss: float) -> None:
-        """A held-out loss."""
+        """Log a held-out loss as `eval/loss`."""
         self._add("eval/loss", loss, step)
 
     def close(self) -> None:
-        """Leave the events complete."""
+        """Flush and close the event file."""
         self._writer.close()
 
     def _add(self, name: str, value: float, step: int) -> None:
-        if math.isfinite(value):  # what was not measured is left out, as it is in the log
+        if math.isfinite(value):  # NaN means not measured
             self._writer.add_scalar(name, value, step)

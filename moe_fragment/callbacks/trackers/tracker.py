@@ -1,9 +1,10 @@
-"""What every tracker is told, and those that a recipe asks for."""
+"""The interface of experiment trackers, and the dispatcher that feeds the configured ones."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,83 +15,81 @@ from moe_fragment.settings.fleet import FleetConfig
 
 @dataclass(frozen=True)
 class TrackerContext:
-    """Whose scalars they are."""
+    """Identifies the run and the cluster whose metrics a tracker receives."""
 
     config: FleetConfig
     cluster: str
     directory: Path
     """The cluster's run directory."""
     resumed: int | None
-    """Step that this life goes on from; None for a new run."""
+    """The step that the run resumes from; None for a new run."""
 
 
 class Tracker(Protocol):
-    """Takes what a cluster measures, until `close`."""
+    """A destination for the metrics of one cluster."""
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """A committed step: its finite scalars, and what it sent to each peer and got from it, by channel."""
+        """Log a step's finite scalars, and the bytes sent to and received from each peer by channel."""
 
     def evaluation(self, step: int, loss: float) -> None:
-        """A held-out loss."""
+        """Log the held-out loss after `step`."""
 
     def close(self) -> None:
-        """Leave it complete."""
+        """Flush pending metrics and release resources."""
 
 
 class Trackers:
-    """All that a recipe asks for; none that fails disturbs the run.
+    """Forwards metrics to all configured trackers. One that raises is disabled and reported through `warn`."""
 
-    Args:
-        story: of this life.
-        complain: told, in a sentence, of one that is not used any more.
-    """
-
-    def __init__(self, story: TrackerContext, complain: Callable[[str], None]) -> None:
-        self._complain = complain
+    def __init__(self, context: TrackerContext, warn: Callable[[str], None]) -> None:
+        self._warn = warn
         self._open: dict[str, Tracker] = {}
-        for name, begin in _wanted(story).items():
-            self._try(name, lambda name=name, begin=begin: self._open.update({name: begin(story)}))  # type: ignore[misc]
+        for name, factory in _factories(context).items():
+            with self._disable_on_error(name):
+                self._open[name] = factory(context)
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """See `Tracker`."""
+        """Send a step's finite scalars and byte counts to every tracker."""
         finite = {name: value for name, value in scalars.items() if math.isfinite(value)}
-        self._tell(lambda tracker: tracker.step(step, finite, wan_bytes))
+        self._for_each(lambda tracker: tracker.step(step, finite, wan_bytes))
 
     def evaluation(self, step: int, loss: float) -> None:
-        """See `Tracker`."""
-        self._tell(lambda tracker: tracker.evaluation(step, loss))
+        """Send a held-out loss to every tracker."""
+        self._for_each(lambda tracker: tracker.evaluation(step, loss))
 
     def close(self) -> None:
-        """See `Tracker`."""
-        self._tell(lambda tracker: tracker.close())
+        """Flush and close every tracker."""
+        self._for_each(lambda tracker: tracker.close())
         self._open.clear()
 
-    def _tell(self, what: Callable[[Tracker], None]) -> None:
+    def _for_each(self, call: Callable[[Tracker], None]) -> None:
         for name, tracker in [*self._open.items()]:
-            self._try(name, lambda tracker=tracker: what(tracker))  # type: ignore[misc]
+            with self._disable_on_error(name):
+                call(tracker)
 
-    def _try(self, name: str, act: Callable[[], Any]) -> None:
+    @contextmanager
+    def _disable_on_error(self, name: str) -> Iterator[None]:
         try:
-            act()
-        except Exception as error:  # whatever a library of others raises
+            yield
+        except Exception as error:  # a tracker's library must never stop training
             self._open.pop(name, None)
             reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-            self._complain(f"{name} is not told any more: {reason}")
+            self._warn(f"{name} failed and is disabled: {reason}")
 
 
-def _wanted(story: TrackerContext) -> dict[str, Callable[[TrackerContext], Tracker]]:
-    """By name; what needs a library imports it when it begins."""
-    train, wanted = story.config.train, dict[str, Callable[[TrackerContext], Tracker]]()
+def _factories(context: TrackerContext) -> dict[str, Callable[[TrackerContext], Tracker]]:
+    """Return a factory for each configured tracker, by display name."""
+    train, factories = context.config.train, dict[str, Callable[[TrackerContext], Tracker]]()
     if train.tensorboard:
-        from moe_fragment.callbacks.trackers.tensorboard import Board
+        from moe_fragment.callbacks.trackers.tensorboard import TensorBoardTracker
 
-        wanted["TensorBoard"] = lambda story: Board(story.directory, story.resumed)
+        factories["TensorBoard"] = lambda context: TensorBoardTracker(context.directory, context.resumed)
     if train.trackers.wandb is not None:
-        from moe_fragment.callbacks.trackers.wandb import WandbRun
+        from moe_fragment.callbacks.trackers.wandb import WandbTracker
 
-        wanted["Weights & Biases"] = WandbRun
+        factories["Weights & Biases"] = WandbTracker
     if train.trackers.prometheus is not None:
-        from moe_fragment.callbacks.trackers.prometheus import Exporter
+        from moe_fragment.callbacks.trackers.prometheus import PrometheusTracker
 
-        wanted["Prometheus"] = Exporter
-    return wanted
+        factories["Prometheus"] = PrometheusTracker
+    return factories

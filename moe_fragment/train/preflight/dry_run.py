@@ -168,10 +168,10 @@ def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidat
         layers=tuple(given[name] for name in topology.names) if given else (),
         engines=_engines(recipe),
     )
-    cuts = Partitioner(job, _planner_fleet(recipe, job), layout, Layouts(job))
+    partitioner = Partitioner(job, _planner_fleet(recipe, job), layout, Layouts(job))
     if cover is None:
-        return next(cuts.fitting(), replace(cuts.fastest, cover=0))
-    return cuts.with_warmup(cover) or replace(cuts.fastest, cover=cover)
+        return next(partitioner.fitting(), replace(partitioner.fastest, cover=0))
+    return partitioner.with_warmup(cover) or replace(partitioner.fastest, cover=cover)
 
 
 def _planner_fleet(recipe: Recipe, job: Job) -> Fleet:

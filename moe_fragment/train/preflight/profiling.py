@@ -23,7 +23,7 @@ from moe_fragment.run_directory import write_profile
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
 
-WARM, STEPS = 2, 5
+WARMUP_STEPS, STEPS = 2, 5
 """Numbers of warm-up steps and of measured steps."""
 _SIZES = (1 << 20, 1 << 24)
 """Message sizes, in bytes, at which cross-cluster bandwidth is measured."""
@@ -41,11 +41,11 @@ def profile(recipe: Recipe, fleet: FleetManager, step: Callable[[], float]) -> N
 
     `step` runs one training step and returns its compute time in seconds.
     """
-    place, fabric, device = fleet.rank, fleet.fabric, fleet.backend.device
-    computed_s = [step() for _ in range(WARM + STEPS)][WARM:]
-    share = recipe.batches(recipe.fleet())[place.index]
-    tokens = share * recipe.data.sequence_length / place.replicas[place.index]
-    dtype = "bf16" if is_bf16(recipe.deepspeed_config(place.cluster)) else "fp32"
+    rank, fabric, device = fleet.rank, fleet.fabric, fleet.backend.device
+    computed_s = [step() for _ in range(WARMUP_STEPS + STEPS)][WARMUP_STEPS:]
+    share = recipe.batches(recipe.fleet())[rank.index]
+    tokens = share * recipe.data.sequence_length / rank.replicas[rank.index]
+    dtype = "bf16" if is_bf16(recipe.deepspeed_config(rank.cluster)) else "fp32"
     results = {
         "as_of": datetime.date.today().isoformat(),
         "dtype": dtype,
@@ -58,7 +58,7 @@ def profile(recipe: Recipe, fleet: FleetManager, step: Callable[[], float]) -> N
         "local_bytes_per_s": _reduce(fabric, device) if fabric.local_ranks > 1 else None,
         "links": _links(fabric),
     }
-    if place.is_first:
+    if rank.is_first:
         write_profile(fleet.directory, results)
 
 
