@@ -50,11 +50,11 @@ class Evaluator(Callback):
         """Return the token count and the summed loss of this rank's batches."""
         rank, readers = self.fleet.rank, self.fleet.fabric.contributing
         world_size = sum(rank.sizes[cluster] for cluster in readers)
-        slot = rank.rank + sum(rank.sizes[cluster] for cluster in readers if cluster < rank.index)
+        slot = rank.rank + sum(rank.sizes[cluster] for cluster in readers if cluster < rank.cluster_index)
         sums, batches = torch.zeros(2, dtype=torch.float64), iter(self._batches)
         while group := list(islice(batches, world_size)):
             # A rank without a batch still runs a forward, because its experts serve the other ranks.
-            has_batch = rank.index in readers and slot < len(group)
+            has_batch = rank.cluster_index in readers and slot < len(group)
             with self.fleet.backend.fragmented.micro_batch(0, counted=False):
                 loss, tokens = self._loss_fn(group[slot if has_batch else 0])
             if has_batch and tokens:

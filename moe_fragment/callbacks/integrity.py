@@ -34,7 +34,7 @@ _WARMUP_STEPS = 5
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-class UsualText:
+class BigramModel:
     """A hashed model of token bigram frequencies, which detects batches that are unlike the earlier data."""
 
     def __init__(self) -> None:
@@ -88,7 +88,7 @@ class IntegrityMonitor:
         self._shards, self._engine, self._fabric = executor.shards, executor.engine, fabric
         self._parameters = dict(executor.engine.module.named_parameters())
         self._kept_equal = executor.sync.reduces_gradients
-        self._bigrams = UsualText()
+        self._bigrams = BigramModel()
         self._read_s = 0.0
         self._batches: Sequence[Batch] = ()
         self._checksums: list[int] | None = None
@@ -106,7 +106,7 @@ class IntegrityMonitor:
         return read
 
     def observe(self) -> torch.Tensor:
-        """Return an fp64 [ranks, 5] tensor with this rank's row filled in, to be summed over the cluster after a step."""
+        """Return the step's observations as this rank's row of an fp64 [ranks, 5] tensor; other rows are zero."""
         self._verify_checksums()  # a skipped step has not verified them yet
         local = [self._read_s, *self._bigrams.surprise(self._batches), self._rate, len(self._changes)]
         self._read_s, self._batches, self._rate = 0.0, (), math.nan

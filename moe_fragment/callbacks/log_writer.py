@@ -141,8 +141,8 @@ class LogWriter:
         self._missing = {name: self._missing.get(name, step) for name in absent}
         if self._writer is not None:
             scalars = {
-                "loss": report.own_loss,
-                "tokens": report.own_tokens,
+                "loss": report.cluster_loss,
+                "tokens": report.cluster_tokens,
                 "learning_rate": learning_rate,
                 "grad_norm": report.grad_norm,
                 **metrics.scalars,
@@ -154,7 +154,8 @@ class LogWriter:
                 metrics.traffic_LC,
                 metrics.load_LE,
                 absent,
-                metrics.chosen_LSK            )
+                metrics.chosen_LSK,
+            )
             if self._trackers is not None:
                 self._trackers.step(step, scalars, metrics.wan_bytes)
         if self._progress is not None:

@@ -30,7 +30,7 @@ class Measurements:
     traffic_LC: npt.NDArray
     load_LE: npt.NDArray
     chosen_LSK: npt.NDArray | None = None
-    """`ExpertStatistics.chosen_LSK` summed over the cluster's ranks; None if the model's top-k is unknown."""
+    """Expert ids, plus 1, that a sample of tokens selected in each layer; None if the model's top-k is unknown."""
     observations: torch.Tensor = field(default_factory=lambda: torch.zeros(0))
     """The integrity monitor's observations, with one row per rank."""
 
@@ -110,7 +110,9 @@ def measure(
         **({"codec_error": math.sqrt(error / signal)} if signal else {}),
         **({"error_feedback_norm": math.sqrt(residual / changed)} if changed else {}),
         **_pipeline_metrics(times.view(times_R.shape), stages, micro_batches),
-        **_outer_step_metrics([sync for sync in syncs if sync.outcome in ("merged", "refused") and not sync.experts]),
+        **_outer_step_metrics(
+            [sync for sync in syncs if sync.outcome in ("merged", "refused") and not sync.experts]
+        ),
     }
     counted = wan_sum.view(wan.shape).long().tolist()
     wan_bytes: WanBytes = {

@@ -50,7 +50,7 @@ class RunLogger(Callback):
             emulated=fleet.fabric.emulated,
             **self._shape,
         )
-        if fleet.rank.index == 0 and not config.train.is_trial:
+        if fleet.rank.cluster_index == 0 and not config.train.is_diagnostic:
             self._writer.show_progress(config.train.steps, config.name, emulated=fleet.fabric.emulated)
 
     def post_step(self, step: Step) -> None:

@@ -21,10 +21,12 @@ def experts_of(model: Any) -> dict[str, Any]:
 def place_model(model: Any, config: FleetConfig, topology: Topology) -> Placement:
     """Assign the model's experts to clusters. Raises `ConfigError` if the placement does not fit the model."""
     model_routers = routers(model)
-    return config.place(topology, **experts_of(model), top_k=model_routers[0].top_k if model_routers else None)
+    return config.place(
+        topology, **experts_of(model), top_k=model_routers[0].top_k if model_routers else None
+    )
 
 
-def split_groups(model: Any, placement: Placement) -> str | None:
+def split_group_warning(model: Any, placement: Placement) -> str | None:
     """Return a warning if the model uses group-limited routing and the placement splits a group across clusters."""
     config = model.config.get_text_config(decoder=True)
     groups, chosen = (getattr(config, field, None) or 1 for field in ("n_group", "topk_group"))

@@ -60,7 +60,7 @@ class BatchBalancer:
         """Record this cluster's compute time for the last step, and update the speed that it reports to its peers."""
         if not self._is_enabled:
             return
-        cluster = self._rank.index
+        cluster = self._rank.cluster_index
         if share := self.shares(self._fabric.contributing)[cluster]:
             self._timings_s.append(compute_s / self._per_rank(cluster, share))
         if len(self._timings_s) < _MIN_STEPS:

@@ -28,7 +28,9 @@ def check_device(cluster: Cluster, accelerator: Any, device_index: int) -> None:
     requirement = f"cluster {cluster.name} trains on {cluster.accelerator} (topology.clusters: accelerator)"
     advice = "run `moe-fragment doctor` for details, or set accelerator: cpu"
     if accelerator.device_name() == "cpu":
-        raise DeviceError(f"{requirement}, but torch finds no usable device on this host: {_unavailable_reason()}; {advice}")
+        raise DeviceError(
+            f"{requirement}, but torch finds no usable device on this host: {_unavailable_reason()}; {advice}"
+        )
     if device_index >= (count := accelerator.device_count()):
         raise DeviceError(f"{requirement} with one device per rank, but this host has only {count}; {advice}")
 

@@ -32,7 +32,7 @@ from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTo
 from moe_fragment.runtime.outer_steps import OuterSteps
 from moe_fragment.runtime.recovery_policy import ContinuePolicy, RollbackPolicy
 from moe_fragment.runtime.step import BatchSource, Ranges, Step
-from moe_fragment.runtime.traffic_budget import Budget
+from moe_fragment.runtime.traffic_budget import TrafficBudget
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync import SyncReport
 from moe_fragment.sync.health import OuterStepFailures
@@ -86,7 +86,9 @@ class TrainLoop:
         self.balancer = BatchBalancer(config, fleet.topology, self._rank, fabric, self.progress)
         if config.experts.is_limited and len(fabric.names) > 1:
             fragmented = self.executor.engine.fragmented
-            self.executor.budget = Budget(config.experts, fleet.topology, fabric, fragmented, self.progress)
+            self.executor.budget = TrafficBudget(
+                config.experts, fleet.topology, fabric, fragmented, self.progress
+            )
         self._preemption = Notice(fleet.directory)
         if self._rank.is_first:
             self._preemption.begin()
@@ -119,10 +121,10 @@ class TrainLoop:
 
     def warn_if_unsaved(self) -> None:
         """Log a warning if the caller left `steps` early and completed steps will be lost. Not collective."""
-        if self._is_running and self._rank.is_first and self.progress.step and not self.is_saved:
+        if self._is_running and self.progress.step and not self.is_saved:
             log.warning(
-                "the training loop ended after step %d, which is not saved; iterate over fleet.steps() to its end, "
-                "or call fleet.save_checkpoint() before leaving it",
+                "the training loop ended after step %d, which is not saved; to leave it on purpose, call "
+                "fleet.save_checkpoint() first",
                 self.progress.step,
             )
 
@@ -150,7 +152,7 @@ class TrainLoop:
 
     def attempts(self) -> Iterator[Step]:
         """Yield attempts at the next step until one is applied or skipped."""
-        if self._rank.index in self._fabric.catching_up and not self.executor.meets:
+        if self._rank.cluster_index in self._fabric.catching_up and not self.executor.lockstep:
             self._pass_step()
             return
         index, rng, attempts = self.progress.step, random_state(), self._config.fabric.max_retries + 1
@@ -178,8 +180,8 @@ class TrainLoop:
         learning_rate = self._lr.seek(index)
         after_vote = scope.enter_context(ExitStack())
         totals = scope.enter_context(self.executor.open_step(index))
-        count = self.fleet.batch_shares()[self._rank.index]
-        ranges = self._rank.shares(count, self._config.train.accumulation)
+        count = self.fleet.batch_shares()[self._rank.cluster_index]
+        ranges = self._rank.micro_batch_ranges(count, self._config.train.accumulation)
         step = Step(index, learning_rate, self.executor, totals, ranges, partial(self._read, count), scope)
         after_vote.callback(lambda: self._finish_step(step, totals.report))
         self.has_open_step = True
@@ -199,16 +201,18 @@ class TrainLoop:
         if report.outcome == FAILED:
             return
         self.progress.step += 1
-        self.progress.consumed += self.balancer.shares(report.reading)[self._rank.index]
+        self.progress.consumed += self.balancer.shares(report.contributors)[self._rank.cluster_index]
         try:
             step.report, step.syncs = self.outer.after_step(self.policy.cluster_report(report))
         except FleetError:  # the step will be saved and never repeated, so it must reach the log
             self.logger.post_step(step)
             raise
         self.logger.post_step(step)
-        self.balancer.measured(step.metrics["compute_s"])
-        self._update_progress(report.reading, step.syncs)
-        for callback in self.fleet.callbacks:  # they may save a checkpoint, so the progress must be up to date
+        self.balancer.record(step.metrics["compute_s"])
+        self._update_progress(report.contributors, step.syncs)
+        for (
+            callback
+        ) in self.fleet.callbacks:  # they may save a checkpoint, so the progress must be up to date
             if callback is not self.logger:
                 callback.post_step(step)
         self._check_skipped(report)
@@ -236,9 +240,9 @@ class TrainLoop:
             progress.merged_by = dict(consumed)
             if not config.sync.is_asynchronous:
                 self.checkpointer.confirm_step(progress.step)
-        if change := self.balancer.follow():
+        if change := self.balancer.rebalance():
             self.fleet.log_event("shares", change)
-        if self.executor.budget is not None and (warning := self.executor.budget.complaint()):
+        if self.executor.budget is not None and (warning := self.executor.budget.new_warning()):
             self.fleet.log_event("budget", warning)
 
     def _check_outer_steps(self, syncs: Sequence[SyncReport]) -> None:
@@ -293,7 +297,7 @@ class TrainLoop:
         if self.fleet.stop_requested():
             if self._config.sync.is_gradient:
                 self._finish_catch_up()
-            self.save_once(scheduled=self.executor.meets)
+            self.save_once(scheduled=self.executor.lockstep)
             self._stop("stopped", f"stopped after step {step}, as requested")
         if self._should_leave():
             self._fabric.leave()  # first, so that the peers train on while this cluster saves
@@ -310,13 +314,13 @@ class TrainLoop:
 
         Inner steps since the last outer step would be lost, so the cluster waits for the next one if it has the time.
         """
-        if not self._fabric.should_leave(alone=not self.executor.meets):
+        if not self._fabric.should_leave(alone=not self.executor.lockstep):
             return False
         urgency = self._fabric.cluster_min(self._preemption.read() if self._rank.is_first else AFTER_A_MERGE)
         return urgency == NOW or self.progress.merged_by == self.progress.consumed_by
 
     def _restart(self, reason: str) -> NoReturn:
-        self.save_once(scheduled=self.executor.meets)
+        self.save_once(scheduled=self.executor.lockstep)
         if self._rank.is_first:
             ask_again(self.fleet.directory, reason)
         self._stop("stopped", f"stopped after step {self.progress.step} to restart: {reason}")
@@ -338,7 +342,7 @@ class TrainLoop:
 
     def save(self, *, scheduled: bool = True) -> None:
         """Save, back up and log a checkpoint unless the state is incomplete; collective over the cluster only."""
-        if not self.policy.has_valid_state or self._rank.index not in self._fabric.contributing:
+        if not self.policy.has_valid_state or self._rank.cluster_index not in self._fabric.contributing:
             return
         started_s, step = time.monotonic(), self.progress.step
         self.write_checkpoint(scheduled=scheduled)

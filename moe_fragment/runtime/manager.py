@@ -40,7 +40,7 @@ from moe_fragment.runtime.setup import (
     as_backend,
     build_executor,
     build_state,
-    check_types,
+    check_arguments,
     describe_model,
     shared_settings,
 )
@@ -48,7 +48,6 @@ from moe_fragment.runtime.step import BatchSource, Step
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.fleet import FleetConfig
-
 
 
 class FleetManager:
@@ -130,7 +129,7 @@ class FleetManager:
             coordinator=world.coordinator,
             facts={**shared_settings(config), **facts},
             adopted=config.placement.adopted,
-            side=not config.sync.only_mixes,
+            side=not config.sync.is_pairwise,
             copies=self._backup.meet if self._backup is not None else None,
             # The rails of a cross-cluster pipeline belong to no stage.
             stages=self.rank.stages if config.chain is None else 1,
@@ -205,7 +204,7 @@ class FleetManager:
         if self._prepared is not None:
             raise RuntimeError("FleetManager.prepare() was already called; a manager trains one model once")
         self._loading.close()
-        check_types(data, lr_scheduler, callbacks)
+        check_arguments(data, lr_scheduler, callbacks, state or {})
         with self.local_work(loading=True):
             backend = as_backend(model, optimizer, gradient_accumulation_steps)
             if global_batch_size is None:
@@ -235,8 +234,8 @@ class FleetManager:
         for callback in self.callbacks:
             callback.fleet = self
         self._loop.start(self._cleanup)
-        self._cleanup.callback(self._loop.warn_if_unsaved)
         if self.rank.is_first and self.config.script is not None:
+            self._cleanup.callback(self._loop.warn_if_unsaved)
             write_total_steps(self.directory, steps)
         if not self.config.train.only_measure:
             tell("taking the first step")
@@ -249,7 +248,9 @@ class FleetManager:
                 "raise its batch share or global_batch_size"
             )
         seed = self.config.train.seed if seed is None else seed
-        source = SeekableLoader(loader, shares=shares, cluster=self.rank.index, seed=seed, shard=shard)
+        source = SeekableLoader(
+            loader, shares=shares, cluster=self.rank.cluster_index, seed=seed, shard=shard
+        )
         self._cleanup.callback(source.close)
         return source
 
@@ -318,7 +319,7 @@ class FleetManager:
 
     def stop_requested(self) -> bool:
         """Return whether the launcher has asked the fleet to stop. `steps` checks this itself."""
-        return self.fabric.should_stop(alone=not self._loop.executor.meets)
+        return self.fabric.should_stop(alone=not self._loop.executor.lockstep)
 
     def request_restart(self, reason: str) -> None:
         """Announce this cluster to a running fleet without training, and ask its launcher for a restart."""

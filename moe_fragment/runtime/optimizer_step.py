@@ -31,11 +31,11 @@ from dataclasses import dataclass, replace
 import torch
 
 from moe_fragment.backends.base import Backend, StageTimes
-from moe_fragment.fabric import FAILED, OK, OVERFLOW, CommitScope, Fabric, VoteResult, WaitClock
+from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, WaitClock
 from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
-from moe_fragment.runtime.traffic_budget import Budget
+from moe_fragment.runtime.traffic_budget import TrafficBudget
 from moe_fragment.sync import SyncConfig
 from moe_fragment.sync.replicas import expert_holders
 from moe_fragment.sync.sharded_state import Shard, is_expert
@@ -53,9 +53,9 @@ class StepReport:
     """Number of target tokens in the fleet's batch."""
     grad_norm: float
     """Gradient norm before clipping: of the whole model with gradient sync, else of this cluster's parameters."""
-    own_tokens: int = 0
+    cluster_tokens: int = 0
     """Number of target tokens in this cluster's batch. `cluster_loss` is their mean loss."""
-    own_loss: float = math.nan
+    cluster_loss: float = math.nan
     reason: str = ""
     step_s: float = 0.0
     """Wall-clock duration of the step on this rank. The wait times below are also per rank."""
@@ -136,10 +136,10 @@ class StepExecutor:
             from moe_fragment.backends.deepspeed.overlapped_reduce import OverlappedReducer
 
             self._overlapped_reduce = OverlappedReducer(engine, self.sync.buckets, self.sync.send_bucket)
-        self.meets = exchange_tokens or self.sync.reduces_gradients
+        self.lockstep = exchange_tokens or self.sync.reduces_gradients
         """Whether all clusters vote on every step."""
         self.catch_up = build_catch_up(self.sync)
-        self.budget: Budget | None = None
+        self.budget: TrafficBudget | None = None
         """The limit on cross-cluster dispatch traffic, or None if there is no limit."""
         self._holders = expert_holders(self.shards)
         pinned = {name for name, holders in self._holders.items() if holders != fabric.all_clusters}
@@ -158,7 +158,7 @@ class StepExecutor:
             fabric,
             router_bias_update_rate,
             exclusive_layers=engine.shared is not None,
-            local_steps=not self.meets,
+            local_steps=not self.lockstep,
         )
 
     def step(self, number: int, batches: Sequence[Batch], *, learning_rate: float) -> StepReport:
@@ -181,7 +181,7 @@ class StepExecutor:
         totals = StepTotals()
         started = time.monotonic()
         self.fabric.clock.reset()
-        with self.fabric.commit_scope(number) if self.meets else self.fabric.local_commit_scope() as scope:
+        with self.fabric.commit_scope(number) if self.lockstep else self.fabric.local_commit_scope() as scope:
             self.catch_up.begin_step(number)
             self._update_membership()
             if self._exchange_every > 1:
@@ -205,16 +205,14 @@ class StepExecutor:
             values = [sums[0], sums[1], trunk, *sums[2:]]
             vote = self.catch_up.vote(scope, OK if all(map(math.isfinite, values)) else OVERFLOW, values)
         local = vote.values_CV[self.fabric.cluster]
-        tokens, own_tokens = sum(row[0] for row in vote.values_CV), local[0]
+        tokens, cluster_tokens = sum(row[0] for row in vote.values_CV), local[0]
         if self.sync.reduces_gradients:
             # All clusters use the first cluster's trunk norm, so that clipping is bit-identical.
-            squares = (
-                vote.values_CV[vote.present[0]][2],
-                sum(row[3] for row in vote.values_CV))
+            squares = (vote.values_CV[vote.present[0]][2], sum(row[3] for row in vote.values_CV))
             trunk_scale = expert_scale = self.expected_tokens / tokens if tokens else 0.0
         else:
             squares = local[2], local[3]
-            trunk_scale = self.expected_tokens / own_tokens if own_tokens else 0.0
+            trunk_scale = self.expected_tokens / cluster_tokens if cluster_tokens else 0.0
             expert_scale = self.expected_tokens / tokens if tokens else 0.0
         square = squares[0] * trunk_scale**2 + squares[1] * expert_scale**2
         norm = math.sqrt(square) if square >= 0 else math.nan
@@ -234,7 +232,7 @@ class StepExecutor:
             self.shards.step()
             self.balance.update(load_LE)
             if self.budget is not None:
-                self.budget.hear(vote, first=4)
+                self.budget.update(vote, first=4)
         else:
             self.shards.discard_step()
         self.sync.finish_step(outcome == OK)
@@ -247,8 +245,8 @@ class StepExecutor:
             loss=sum(row[1] for row in vote.values_CV) / tokens if tokens else math.nan,
             tokens=int(tokens),
             grad_norm=norm,
-            own_tokens=int(own_tokens),
-            own_loss=local[1] / own_tokens if own_tokens else math.nan,
+            cluster_tokens=int(cluster_tokens),
+            cluster_loss=local[1] / cluster_tokens if cluster_tokens else math.nan,
             reason=reason,
             step_s=elapsed,
             wan_wait_s=clock.exposed_s,
@@ -271,7 +269,6 @@ class StepExecutor:
         first |= self.shards.sizes(experts=False).keys() - self.sync.layout.groups[0].sizes.keys()
         self._norm_shards = [shard for shard in self.shards.shards if shard.name in first]
 
-
     def _summed_gradient(self, flat: int) -> torch.Tensor:
         """Return the gradients of one flat buffer as a sum, not a mean, over the cluster's ranks."""
         gradient, width = self.shards.gradient(flat), self.engine.width
@@ -279,7 +276,7 @@ class StepExecutor:
         return gradient.mul_(width) if is_mean else gradient
 
     def _sync_and_measure(self, number: int) -> tuple[list[torch.Tensor], float, float]:
-        """Reduce the gradients, and return them with the squared norms of the trunk and of this rank's expert shards.
+        """Reduce the gradients, and return them with the squared norms of the trunk and this rank's experts.
 
         With parameter sync, fully replicated experts count as trunk. Expert gradients are completed during the trunk's
         transfer, so that the link does not wait for them.

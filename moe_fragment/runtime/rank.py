@@ -44,6 +44,6 @@ class RankInfo:
         slots = [micro * replicas + self.replica for micro in range(accumulation)]
         return [(count * slot // num_slots, count * (slot + 1) // num_slots) for slot in slots]
 
-    def largest_share(self, count: int, accumulation: int) -> int:
+    def max_micro_batch_size(self, count: int, accumulation: int) -> int:
         """Return the size of the largest micro-batch when the cluster reads `count` samples; at least 1."""
         return max(1, -(-count // (accumulation * self.replicas[self.cluster_index])))

@@ -171,9 +171,11 @@ class RollbackPolicy(RecoveryPolicy):
 
     def cluster_report(self, report: StepReport) -> StepReport:
         """Give every stage the loss, which only the last one computes, and an equal part of the tokens."""
-        parts = split_batch(report.tokens, [1] * len(report.reading))
+        parts = split_batch(report.tokens, [1] * len(report.contributors))
         return replace(
-            report, own_tokens=parts[report.reading.index(self._fabric.cluster)], own_loss=report.loss
+            report,
+            cluster_tokens=parts[report.contributors.index(self._fabric.cluster)],
+            cluster_loss=report.loss,
         )
 
     def _lost_stages(self) -> list[str]:

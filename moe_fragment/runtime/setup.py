@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import importlib.metadata
 import math
-from collections.abc import Sequence
-from torch.utils.data import DataLoader
-from moe_fragment.callbacks.base import Callback
-from moe_fragment.settings.spelling import standard_path, standard_value
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
+
+from torch.utils.data import DataLoader
 
 from moe_fragment.backends import wrap
 from moe_fragment.backends.base import Backend
+from moe_fragment.callbacks.base import Callback
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
-from moe_fragment.models.placement import split_groups
+from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.spelling import standard_path, standard_value
 from moe_fragment.sync.health import slow_sync_warning
 
 if TYPE_CHECKING:
@@ -37,8 +38,15 @@ def shared_settings(config: FleetConfig) -> dict[str, Any]:
     return settings
 
 
-def check_types(data: object, scheduler: object, callbacks: Sequence[object]) -> None:
+def check_arguments(
+    data: object, scheduler: object, callbacks: Sequence[object], state: Mapping[str, object]
+) -> None:
     """Raise `ConfigError` for arguments of `FleetManager.prepare` that would otherwise fail during training."""
+    for name, value in state.items():
+        if value is scheduler:
+            raise ConfigError(
+                f"FleetManager.prepare: the manager restores lr_scheduler; remove {name!r} from state"
+            )
     is_source = isinstance(data, DataLoader) or (hasattr(data, "read") and hasattr(data, "fingerprint"))
     is_schedule = callable(scheduler) or hasattr(scheduler, "step")
     for value, is_valid, rule in (
@@ -105,7 +113,7 @@ def build_executor(
     if config.sync.outer.fit:
         values = f"learning rate {sync.outer.learning_rate:g} and momentum {sync.outer.momentum:g}"
         fleet.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
-    if warning := split_groups(backend.module, backend.fragmented.placement):
+    if warning := split_group_warning(backend.module, backend.fragmented.placement):
         fleet.log_event("groups", warning)
     executor = StepExecutor(
         backend,
@@ -142,6 +150,6 @@ def build_state(
         shapes={name: shape for shapes in by_rank for name, shape in shapes.items() if name in trained},
         tokenizer=tokenizer,
         data_fingerprint=data_fingerprint,
-        lockstep=executor.meets,
+        lockstep=executor.lockstep,
         saves_buffers=fleet.rank.replica == 0,
     )

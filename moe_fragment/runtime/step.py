@@ -134,7 +134,9 @@ class Step:
         Pipeline parallelism and communication overlap need this method. The data must yield `data.batch.Batch` objects.
         """
         if self._backwards or not self._is_open:
-            raise RuntimeError("step.forward_backward() runs all micro-batches; call it once, inside `with step:`")
+            raise RuntimeError(
+                "step.forward_backward() runs all micro-batches; call it once, inside `with step:`"
+            )
         self._totals.tokens, self._totals.loss = self._backend.run(
             self._read(self._ranges), self._expected_tokens
         )

@@ -34,7 +34,7 @@ _DEBT_BOUNDS = (-1.0, 5.0)
 """Bounds of the accumulated excess traffic, in step budgets. A step thus aims at 50 to 110 % of its budget."""
 
 
-class Budget:
+class TrafficBudget:
     """Adjusts the token dropping thresholds to meet the traffic budget. All ranks compute the same thresholds."""
 
     def __init__(
@@ -43,7 +43,7 @@ class Budget:
         topology: Topology,
         fabric: Fabric,
         fragmented: Fragmented,
-        progress: Progress
+        progress: Progress,
     ) -> None:
         self._config, self._topology, self._fabric = config, topology, fabric
         self._progress = progress
@@ -73,7 +73,7 @@ class Budget:
         )
 
     def vote_values(self) -> list[float]:
-        """Return this rank's values for the commit vote: step time, bytes sent to each cluster, and score histograms."""
+        """Return this rank's values for the commit vote: step time, bytes sent per cluster and score histograms."""
         sent = self._fabric.meter.sent(_CHANNELS)
         bytes_C = [
             sent.get(peer, 0) - self._sent_before.get(peer, 0) for peer in range(self._fabric.clusters)
@@ -83,7 +83,7 @@ class Budget:
         return [mean_s / self._fabric.local_ranks, *bytes_C, *scores]
 
     def update(self, vote: VoteResult, first: int) -> None:
-        """Update the thresholds after a committed step. `first` is the offset of `vote_values` in each cluster's vote."""
+        """Update the thresholds after a committed step. `first` is the offset of `vote_values` in each vote."""
         clusters = self._fabric.clusters
         reports = {cluster: vote.values_CV[cluster][first:] for cluster in vote.present}
         last_s = max(values[0] for values in reports.values())
@@ -125,7 +125,10 @@ class Budget:
 
     def new_warning(self) -> str:
         """Return a warning about cluster pairs that newly cannot meet their budget, or an empty string."""
-        new_pairs, self._reported = [pair for pair in self._over_budget if pair not in self._reported], self._over_budget
+        new_pairs, self._reported = (
+            [pair for pair in self._over_budget if pair not in self._reported],
+            self._over_budget,
+        )
         if not new_pairs:
             return ""
         return (

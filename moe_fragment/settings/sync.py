@@ -164,7 +164,7 @@ class SyncConfig(RecipeSection):
             raise FieldError("divide_by", "has no effect without a sparsifier in the codec")
         for mode, why in (
             (self.is_gradient, "every: 1, which sums gradients"),
-            (self.only_mixes, "rounds: one, which keeps no global parameters"),
+            (self.is_pairwise, "rounds: one, which keeps no global parameters"),
         ):
             for field in ("weights", "guard", "check_every"):
                 if mode and field in self.model_fields_set:
@@ -219,7 +219,7 @@ class SyncConfig(RecipeSection):
         return self.traits.asynchronous
 
     @property
-    def only_mixes(self) -> bool:
+    def is_pairwise(self) -> bool:
         """Whether clusters only average in pairs (`rounds: one`), so that no global parameters exist."""
         return self.rounds == "one"
 

@@ -128,7 +128,7 @@ class TrainConfig(RecipeSection):
         return self.checkpoint_every is None or self.checkpoint_interval_s is not None
 
     @property
-    def is_trial(self) -> bool:
+    def is_diagnostic(self) -> bool:
         """Whether the run only profiles or replays, and therefore finishes without a final step and checkpoint."""
         return self.only_measure or self.replay is not None
 

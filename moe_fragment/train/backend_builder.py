@@ -19,7 +19,7 @@ from moe_fragment.train.base_agreement import agree_on_base
 from moe_fragment.train.base_model import record_base
 from moe_fragment.train.data_agreement import data_notes
 from moe_fragment.train.generation_config import generation_config
-from moe_fragment.train.model_builder import draft_model
+from moe_fragment.train.model_builder import build_deferred_model
 from moe_fragment.train.pipeline_partition import agree_on_partition
 
 
@@ -32,7 +32,7 @@ def build_backend(
     for kind, message in data_notes(recipe, data):
         log_event(kind, message)
     with fabric.busy(recipe.fabric.load_timeout_s, loading=True):
-        model, weights = draft_model(recipe.model, data.tokenizer, base)
+        model, weights = build_deferred_model(recipe.model, data.tokenizer, base)
         if (adapters := select_trainable(model, recipe.model)) is not None:
             weights = AdaptedWeights(weights, adapters, recipe.model.seed)
         frozen_routers = recipe.model.is_partly_frozen and not has_trainable_routers(model)
@@ -44,7 +44,7 @@ def build_backend(
         else:
             partition, warning = agree_on_partition(model, weights, recipe, fabric)
             placement = partition.placement(topology.names, **experts_of(model))
-            if rank.index == partition.members[0]:
+            if rank.cluster_index == partition.members[0]:
                 for message in filter(None, (partition.outline(topology.names), warning)):
                     log_event("chain", message)
         bias_rate = recipe.model.router_bias_update_rate
@@ -56,7 +56,9 @@ def build_backend(
             generation_config=None if base is None else generation_config(base, data),
             pipeline_layers={} if partition is None else partition.by_name(topology.names),
         )
-        micro_batch_size = rank.largest_share(recipe.batches(topology)[rank.index], train.accumulation)
+        micro_batch_size = rank.max_micro_batch_size(
+            recipe.batches(topology)[rank.cluster_index], train.accumulation
+        )
         hidden_size = model.config.get_text_config(decoder=True).hidden_size
         for message in recipe.deepspeed_notes([rank.cluster], hidden_size):
             log_event("deepspeed", message)
@@ -83,5 +85,5 @@ def build_backend(
         )
     if engine.outline is not None:
         log_event("stages", engine.outline)
-    seed_everything(train.seed, rank.index, rank.rank)
+    seed_everything(train.seed, rank.cluster_index, rank.rank)
     return engine, info

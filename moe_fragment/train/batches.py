@@ -24,10 +24,10 @@ class RecipeBatches:
         fleet, data, replay = self._fleet, self._data, self._recipe.train.replay
         if replay is not None and replay.elsewhere and fleet.progress.step + 1 == replay.step:
             shares = fleet.batch_shares()
-            peer = (fleet.rank.index + 1) % len(shares)
+            peer = (fleet.rank.cluster_index + 1) % len(shares)
             data = data.of(fleet.topology.names[peer])
             start = fleet.progress.position_of(data.cluster, share=shares[peer], own_share=count)
-            ranges = fleet.rank.shares(shares[peer], len(ranges))
+            ranges = fleet.rank.micro_batch_ranges(shares[peer], len(ranges))
         elif self._mixtures:
             return self._read_global_batch(len(ranges))
         return [data.collate(data.sequences(start + first, end - first)) for first, end in ranges]
@@ -41,5 +41,5 @@ class RecipeBatches:
                 for mixture, share in zip(self._mixtures, self._recipe.batches(fleet.topology), strict=True)
             ]
         )
-        ranges = fleet.rank.shares(len(sequences), micro_batches)
+        ranges = fleet.rank.micro_batch_ranges(len(sequences), micro_batches)
         return [self._data.collate(sequences[first:end]) for first, end in ranges]

@@ -30,7 +30,9 @@ class HeldOutEvaluator(Callback):
         shares = None
         if recipe.chain is not None:  # micro-batches of the training size are known to fit in memory
             count = len(data.evaluation())
-            shares = rank.shares(count, math.ceil(count * recipe.train.accumulation / recipe.train.batch))
+            shares = rank.micro_batch_ranges(
+                count, math.ceil(count * recipe.train.accumulation / recipe.train.batch)
+            )
         loss, tokens = evaluate(
             fleet.backend,
             fleet.fabric,
@@ -107,7 +109,9 @@ def evaluate(
             engine.fragmented.set_present_clusters(scope.present)
             if shares is None:
                 local, max_count = _assign(groups, sizes, fabric, replicas, replica)
-                parts = [local[first : first + batch_size] for first in range(0, max(1, max_count), batch_size)]
+                parts = [
+                    local[first : first + batch_size] for first in range(0, max(1, max_count), batch_size)
+                ]
             else:
                 parts = [common[0][first:end] for first, end in shares]
             batches = [Batch.of(part, filler, layout) for part in parts]

@@ -33,7 +33,9 @@ def arguments() -> argparse.ArgumentParser:
         help="coordinator address, or the run's folder in an object store (default: from the recipe)",
     )
     parser.add_argument("--local_rank", type=int, default=0, help=argparse.SUPPRESS)
-    parser.add_argument("overrides", nargs="*", metavar="section.field=value", help="recipe fields to override")
+    parser.add_argument(
+        "overrides", nargs="*", metavar="section.field=value", help="recipe fields to override"
+    )
     return parser
 
 
@@ -59,7 +61,9 @@ def main(argv: list[str] | None = None) -> None:
         _exit("moe-fragment: interrupted", 130, None)
     except Exception as error:
         location = f"cluster {world.cluster}, rank {world.local_rank}" if world else "before joining"
-        summary = f"{type(error).__name__}: {error}".splitlines()[0]  # the line that `moe-fragment launch` shows
+        summary = f"{type(error).__name__}: {error}".splitlines()[
+            0
+        ]  # the line that `moe-fragment launch` shows
         _exit(f"moe-fragment: {location}: {summary}\n{traceback.format_exc()}", 1, world)
     # Skip interpreter shutdown, which can crash gloo's native threads.
     with contextlib.suppress(OSError):  # the log's disk may be full

@@ -64,7 +64,7 @@ def build_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
     return model
 
 
-def draft_model(
+def build_deferred_model(
     config: ModelConfig, tokenizer: PreTrainedTokenizerBase, base: Pretrained | None = None
 ) -> tuple[Any, Weights | None]:
     """Build the model with its large tensors on the meta device, and return it with the source of their values.
@@ -91,7 +91,7 @@ def _new_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
     )
 
 
-def outline(configuration: Any, attention: str) -> Any:
+def build_meta_model(configuration: Any, attention: str) -> Any:
     """Build a model entirely on the meta device, to inspect its structure.
 
     Raises:
@@ -137,7 +137,7 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
             f"data.tokenizer: has {len(tokenizer)} tokens, but the model's vocabulary only {vocabulary}; use the "
             "model's tokenizer, or raise model.config.vocab_size"
         )
-    model = outline(configuration, recipe.model.attention)
+    model = build_meta_model(configuration, recipe.model.attention)
     if recipe.chain is not None:
         _check_cross_cluster_pipeline(model, recipe, topology)
     elif recipe.stages > 1:
@@ -161,7 +161,9 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
 def _check_cross_cluster_pipeline(model: Any, recipe: Recipe, topology: Topology) -> None:
     layers = len(pipeline_layers(model, "cross_cluster_pipeline")) - 3
     if recipe.given_layers is not None and (given := sum(recipe.given_layers.values())) != layers:
-        raise ConfigError(f"cross_cluster_pipeline.layers: must add up to the model's {layers} decoder layers, got {given}")
+        raise ConfigError(
+            f"cross_cluster_pipeline.layers: must add up to the model's {layers} decoder layers, got {given}"
+        )
     if (stages := sum(map(recipe.stages_of, topology.names))) > layers:
         raise ConfigError(
             f"cross_cluster_pipeline: {stages} stages exceed the model's {layers} decoder layers; use fewer stages"

@@ -72,7 +72,9 @@ def agree_on_partition(
     if all(profile.cluster != fabric.cluster for profile in profiles):
         raise NoLayersError(f"the pipeline started without cluster {fabric.names[fabric.cluster]}")
     text = model.config.get_text_config(decoder=True)
-    return choose_partition(profiles, recipe, layers=len(model.base_model.layers), hidden_size=text.hidden_size)
+    return choose_partition(
+        profiles, recipe, layers=len(model.base_model.layers), hidden_size=text.hidden_size
+    )
 
 
 def _profile_cluster(model: Any, weights: Weights | None, recipe: Recipe, cluster: int) -> ClusterProfile:
@@ -124,7 +126,8 @@ def choose_partition(
         return search.partition(bounds, warmups), ""
     bounds = search.least_memory(warmups)
     utilization, name = max(
-        (search.utilization(at, bounds[at], bounds[at + 1], warmups), name) for at, name in enumerate(search.names)
+        (search.utilization(at, bounds[at], bounds[at + 1], warmups), name)
+        for at, name in enumerate(search.names)
     )
     warning = (
         f"the layers of cluster {name} may not fit: they need about {utilization:.0%} of a rank's usable memory; raise "
@@ -142,7 +145,9 @@ class _Search:
         self.names = [self._topology.names[profile.cluster] for profile in profiles]
         self._stages_C = [recipe.stages_of(name) for name in self.names]
         _, stored = max(
-            (profile.saved for profile in profiles if profile.saved), key=lambda saved: saved[0], default=(0, {})
+            (profile.saved for profile in profiles if profile.saved),
+            key=lambda saved: saved[0],
+            default=(0, {}),
         )
         self.fixed: list[int] | None = None
         """Boundaries fixed by the recipe or else by the latest checkpoint, if they match the current clusters."""
@@ -184,7 +189,9 @@ class _Search:
         if memory_bytes is None:
             return 0.0
         in_flight = min(stages + warmup_counts(self._stages_C, warmups)[at], self._micro_batches)
-        used = sum(cost.state_bytes + in_flight * cost.activation_bytes for cost in self._costs(at, low, high))
+        used = sum(
+            cost.state_bytes + in_flight * cost.activation_bytes for cost in self._costs(at, low, high)
+        )
         return used / stages / (USABLE_SHARE * memory_bytes)
 
     def _seconds(self, at: int, low: int, high: int) -> float:

@@ -26,11 +26,13 @@ class ScheduleCheck(Callback):
             return
         if train.epochs and not fleet.fabric.is_late_joiner:
             check_resumable(self._recipe, fleet.directory, resumed_step)
-        if fleet.rank.index == 0 and (warning := rate_changed(fleet.directory, train, resumed_step)):
+        if fleet.rank.cluster_index == 0 and (
+            warning := learning_rate_warning(fleet.directory, train, resumed_step)
+        ):
             fleet.log_event("learning_rate", warning)
 
 
-def rate_changed(directory: Path, train: TrainConfig, step: int) -> str | None:
+def learning_rate_warning(directory: Path, train: TrainConfig, step: int) -> str | None:
     """Return a warning if `train` gives another learning rate at `step` than the recipe saved in `directory`."""
     try:
         before = TrainConfig(**load_yaml(directory / "recipe.yaml")["train"])

@@ -8,6 +8,7 @@ from functools import partial
 
 from moe_fragment import ConfigError, FleetError, FleetManager, Recipe, Step, TrainingStopped, World
 from moe_fragment.optim.lr_schedule import learning_rate
+from moe_fragment.train.backend_builder import build_backend
 from moe_fragment.train.batches import RecipeBatches
 from moe_fragment.train.data_agreement import agree_on_data, open_data, record_data
 from moe_fragment.train.evaluation import HeldOutEvaluator
@@ -17,7 +18,6 @@ from moe_fragment.train.pipeline_partition import NoLayersError
 from moe_fragment.train.preflight.profiling import profile
 from moe_fragment.train.replay import link_checkpoints, replay
 from moe_fragment.train.resume_checks import ScheduleCheck
-from moe_fragment.train.train_module import build_backend
 
 
 class RecipeTrainer:

@@ -1,4 +1,4 @@
-"""What a cluster writes about others that are missing, and about itself when it comes back."""
+"""Logging absent clusters, and reopening a damaged run directory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from moe_fragment.launch.preemption import NOW, STAY, Notice
 from moe_fragment.observe import RunLog
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
-from moe_fragment.train.resume_checks import rate_changed
+from moe_fragment.train.resume_checks import learning_rate_warning
 from tests.damage import DAMAGES, damage, ran
 from tests.train.runs import load, recipe_for
 
@@ -24,24 +24,24 @@ NAMES = ("ada", "bob")
 SHAPE: dict[str, Any] = {"layers": 1, "experts": 2, "emulated": False}
 
 
-def test_who_takes_no_part_is_written_and_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_absent_clusters_are_logged_and_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     measured = Measurements(
         {"remote_pairs": 1.0, "local_pairs": 1.0}, {}, np.ones((1, 2), np.int64), np.ones((1, 2), np.int64)
     )
-    report = StepReport(OK, 2.0, 10, 1.0, own_tokens=5, own_loss=2.0, step_s=0.5)
-    journal = LogWriter(tmp_path / "ada", "ada", NAMES)
-    journal.open(None, {}, **SHAPE)
-    journal.show_progress(4, "demo", emulated=False)
+    report = StepReport(OK, 2.0, 10, 1.0, cluster_tokens=5, cluster_loss=2.0, step_s=0.5)
+    writer = LogWriter(tmp_path / "ada", "ada", NAMES)
+    writer.open(None, {}, **SHAPE)
+    writer.show_progress(4, "demo", emulated=False)
     for step, absent in ((1, ()), (2, ("bob",)), (3, ("bob",)), (4, ("bob",))):
-        journal.step(step, report, measured, 0.1, absent)
-    journal.close()
+        writer.step(step, report, measured, 0.1, absent)
+    writer.close()
     assert RunLog(tmp_path).absent["step"].tolist() == [2, 3, 4]
     assert "step 4 of 4, without bob since 2" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("how", DAMAGES)
-def test_what_a_life_finds_in_its_directory(tmp_path: Path, how: str) -> None:
-    """It writes the same files itself, so only what cannot be written ends it, by name."""
+def test_resume_with_damaged_files(tmp_path: Path, how: str) -> None:
+    """Damaged files are rewritten. Only an unwritable file is an error, which names the file."""
     files = {
         "recipe.yaml": "train: {batch: 1, learning_rate: 0.1}\n",
         "topology.yaml": "clusters: 2\n",
@@ -50,23 +50,23 @@ def test_what_a_life_finds_in_its_directory(tmp_path: Path, how: str) -> None:
     recipe = load(recipe_for(tmp_path, steps=9))
     for name in (*files, "schema.json", "notice"):
         directory = tmp_path / name
-        journal, notice = LogWriter(directory, "ada", NAMES), Notice(directory)
-        journal.open(None, files, **SHAPE)
-        journal.close()
+        writer, notice = LogWriter(directory, "ada", NAMES), Notice(directory)
+        writer.open(None, files, **SHAPE)
+        writer.close()
         notice.begin()
         notice.give(NOW)
         damage(directory / name, how)
         assert not recipe.is_in(directory / "recipe.yaml")
-        assert rate_changed(directory, recipe.train, 3) is None or name != "recipe.yaml"
+        assert learning_rate_warning(directory, recipe.train, 3) is None or name != "recipe.yaml"
         assert notice.read() == (STAY if name == "notice" and how != "huge numbers" else NOW)
         if how == "directory":
-            begin = notice.begin if name == "notice" else partial(journal.open, 3, files, **SHAPE)
+            begin = notice.begin if name == "notice" else partial(writer.open, 3, files, **SHAPE)
             with pytest.raises(ConfigError, match=str(directory / name)):
                 begin()
-            journal.close()
+            writer.close()
             continue
-        journal.open(3, files, **SHAPE)
-        journal.close()
+        writer.open(3, files, **SHAPE)
+        writer.close()
         notice.begin()
         assert notice.read() == STAY
         assert {file: (directory / file).read_text() for file in files} == files

@@ -1,4 +1,4 @@
-"""Scalars as TensorBoard itself reads them back; those of a fleet are in `tests/fleet/recovery/test_resume.py`."""
+"""TensorBoard reads back the logged scalars. `tests/fleet/recovery/test_resume.py` covers a whole fleet."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.callbacks.trackers import TrackerContext, Trackers
-from moe_fragment.callbacks.trackers.tensorboard import Board, tag
+from moe_fragment.callbacks.trackers.tensorboard import TensorBoardTracker, tag
 from moe_fragment.fabric import OK
 from moe_fragment.observe import SCALARS, RunLog
 from moe_fragment.runtime.optimizer_step import StepReport
@@ -26,13 +26,13 @@ WAN = {
 }
 
 
-def test_later_life_takes_the_place_of_the_earlier(tmp_path: Path) -> None:
-    first = Board(tmp_path, None)
+def test_resume_purges_later_events(tmp_path: Path) -> None:
+    first = TensorBoardTracker(tmp_path, None)
     for step in range(1, 7):
         first.step(step, {"loss": 6.0 - step, "step_s": 0.5, "codec_error": math.nan}, WAN)
     first.evaluation(6, 4.0)
     first.close()
-    second = Board(tmp_path, 3)
+    second = TensorBoardTracker(tmp_path, 3)
     second.step(4, {"loss": 1.5, "step_s": 0.5}, WAN)
     second.close()
     shown = shown_by_tensorboard(tmp_path)
@@ -40,25 +40,27 @@ def test_later_life_takes_the_place_of_the_earlier(tmp_path: Path) -> None:
     assert shown["time/step_s"] == dict.fromkeys(range(1, 5), 0.5)
     assert shown["wan/dispatch_sent_bytes"] == dict.fromkeys(range(1, 5), 11.0)
     assert shown["wan/trunk_sent_bytes"][4] == 1.0
-    assert shown.get("eval/loss", {}) == {}  # of a step that was taken back
+    assert shown.get("eval/loss", {}) == {}  # its step was rolled back
     assert "sync/codec_error" not in shown
 
 
-def test_a_cluster_says_the_same_to_its_log_and_to_tensorboard(tmp_path: Path) -> None:
-    """Of two lives, the second resumed from step 2; and nothing for TensorBoard unless it is asked for."""
+def test_tensorboard_matches_the_run_log(tmp_path: Path) -> None:
+    """The second attempt resumes from step 2. Events are written only if TensorBoard is enabled."""
     measured = Measurements(
         {"remote_pairs": 1.0, "local_pairs": 1.0}, {}, np.ones((1, 2), np.int64), np.ones((1, 2), np.int64)
     )
     shape = {"layers": 1, "experts": 2, "emulated": True}
     for resumed, steps, loss in ((None, range(1, 5), 3.0), (2, range(3, 4), 2.0)):
-        journal = LogWriter(tmp_path / "ada", "ada", ("ada", "bob"))
-        story = TrackerContext(load(recipe_for(tmp_path, tensorboard=True)), "ada", tmp_path / "ada", resumed)
-        journal.open(resumed, {}, trackers=partial(Trackers, story), **shape)
+        writer = LogWriter(tmp_path / "ada", "ada", ("ada", "bob"))
+        context = TrackerContext(
+            load(recipe_for(tmp_path, tensorboard=True)), "ada", tmp_path / "ada", resumed
+        )
+        writer.open(resumed, {}, trackers=partial(Trackers, context), **shape)
         for step in steps:
-            report = StepReport(OK, loss, 10, 1.0, own_tokens=5, own_loss=loss, step_s=0.5)
-            journal.step(step, report, measured, 0.1)
-        journal.evaluation(steps[-1], loss / 2, 10, 0)
-        journal.close()
+            report = StepReport(OK, loss, 10, 1.0, cluster_tokens=5, cluster_loss=loss, step_s=0.5)
+            writer.step(step, report, measured, 0.1)
+        writer.evaluation(steps[-1], loss / 2, 10, 0)
+        writer.close()
     shown, log = shown_by_tensorboard(tmp_path / "ada"), RunLog(tmp_path / "ada")
     assert shown["loss"] == dict(zip(log.steps["step"], log.steps["loss"], strict=True)) == {1: 3, 2: 3, 3: 2}
     assert shown["eval/loss"] == {3: 1.0}

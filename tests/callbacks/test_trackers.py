@@ -1,4 +1,4 @@
-"""Weights & Biases and Prometheus are told what the run log says, and cannot harm a run."""
+"""Weights & Biases and Prometheus receive the run log's scalars, and their failures never stop a run."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ WAN = {
 
 
 def trackers(home: Path, cluster: str = "ada", **trackers: Any) -> tuple[Trackers, list[str]]:
-    complaints: list[str] = []
+    warnings: list[str] = []
     recipe = load(recipe_for(home, name="told", trackers=trackers))
-    return Trackers(TrackerContext(recipe, cluster, home / cluster, None), complaints.append), complaints
+    return Trackers(TrackerContext(recipe, cluster, home / cluster, None), warnings.append), warnings
 
 
 def free_ports() -> int:
-    """The first of two."""
+    """Return the first of two consecutive free ports."""
     while True:
         with socket.create_server(("localhost", 0)) as one:
             port = one.getsockname()[1]
@@ -41,10 +41,10 @@ def free_ports() -> int:
 def test_prometheus_reads_each_cluster_at_its_port(tmp_path: Path) -> None:
     port = free_ports()
     both = [trackers(tmp_path, name, prometheus=port) for name in ("ada", "bob")]
-    for told, _ in both:
+    for tracker, _ in both:
         for step, loss in ((1, 3.5), (2, 2.5)):
-            told.step(step, {"loss": loss, "step_s": 0.5, "codec_error": float("nan")}, WAN)
-        told.evaluation(2, 2.25)
+            tracker.step(step, {"loss": loss, "step_s": 0.5, "codec_error": float("nan")}, WAN)
+        tracker.evaluation(2, 2.25)
     for name, at in (("ada", port), ("bob", port + 1)):
         with urllib.request.urlopen(f"http://localhost:{at}/metrics") as page:
             lines = page.read().decode().splitlines()
@@ -58,33 +58,33 @@ def test_prometheus_reads_each_cluster_at_its_port(tmp_path: Path) -> None:
         ):
             assert line in lines
         assert not [line for line in lines if "codec_error" in line]
-    for told, complaints in both:
-        told.close()
-        assert not complaints
+    for tracker, warnings in both:
+        tracker.close()
+        assert not warnings
     with socket.create_server(("localhost", port)):
         pass
 
 
-def test_a_tracker_that_fails_is_left_out(tmp_path: Path) -> None:
+def test_failing_tracker_is_disabled(tmp_path: Path) -> None:
     with socket.create_server(("localhost", 0)) as taken:
-        told, complaints = trackers(tmp_path, prometheus=taken.getsockname()[1])
-    told.step(1, {"loss": 1.0}, WAN)
-    told.close()
-    (complaint,) = complaints
-    assert complaint.startswith("Prometheus is not told any more: ")
-    assert "in use" in complaint
+        tracker, warnings = trackers(tmp_path, prometheus=taken.getsockname()[1])
+    tracker.step(1, {"loss": 1.0}, WAN)
+    tracker.close()
+    (warning,) = warnings
+    assert warning.startswith("Prometheus failed and is disabled: ")
+    assert "in use" in warning
 
 
 def test_weights_and_biases_gets_a_run_of_each_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Offline, as it is on machines without internet; its own tool sends it on later."""
+    """W&B runs in offline mode, as on a machine without internet access."""
     monkeypatch.setenv("WANDB_MODE", "offline")
-    told, complaints = trackers(tmp_path, wandb="fragments")
-    told.step(1, {"loss": 1.0, "step_s": 0.5}, WAN)
-    told.evaluation(1, 0.5)
-    told.close()
-    assert not complaints
+    tracker, warnings = trackers(tmp_path, wandb="fragments")
+    tracker.step(1, {"loss": 1.0, "step_s": 0.5}, WAN)
+    tracker.evaluation(1, 0.5)
+    tracker.close()
+    assert not warnings
     (written,) = (tmp_path / "ada").glob("wandb/offline-run-*/*.wandb")
     data = written.read_bytes()
     for word in (b"fragments", b"told ada", b"time/step_s", b"eval/loss", b"wan/dispatch_sent_bytes"):
@@ -92,6 +92,6 @@ def test_weights_and_biases_gets_a_run_of_each_cluster(
 
 
 @pytest.mark.parametrize("port", [0, 70000, "nowhere", "localhost:"])
-def test_a_port_that_is_none(tmp_path: Path, port: object) -> None:
+def test_invalid_port(tmp_path: Path, port: object) -> None:
     with pytest.raises(ConfigError, match=r"train.trackers.prometheus: .*expected a port such as 9464"):
         Recipe.from_dict(recipe_for(tmp_path, trackers={"prometheus": port}))

@@ -1,4 +1,4 @@
-"""A cluster that is to train on accelerators never trains on the CPU instead."""
+"""An accelerator cluster never falls back to the CPU."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tests.patience import patient
 from tests.train.runs import recipe_for
 
 
-def chosen(name: str, count: int) -> Any:
-    """What DeepSpeed has chosen."""
+def accelerator(name: str, count: int) -> Any:
+    """Return a fake DeepSpeed accelerator."""
     return SimpleNamespace(device_name=lambda: name, device_count=lambda: count)
 
 
@@ -34,40 +34,40 @@ def test_a_broken_driver_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(
         DeviceError, match="cluster ada trains on h100 .*: The NVIDIA driver on your system is too old"
     ):
-        check_device(cluster, chosen("cpu", 1), 0)
-    check_device(cluster, chosen("cuda", 1), 0)
-    check_device(Cluster(name="ada", processes=1), chosen("cpu", 1), 0)
+        check_device(cluster, accelerator("cpu", 1), 0)
+    check_device(cluster, accelerator("cuda", 1), 0)
+    check_device(Cluster(name="ada", processes=1), accelerator("cpu", 1), 0)
 
 
-def test_each_rank_needs_one_of_its_own() -> None:
+def test_each_rank_needs_a_device() -> None:
     cluster = Cluster(name="ada", processes=2, accelerator="h100")
-    check_device(cluster, chosen("cuda", 1), 0)
-    with pytest.raises(DeviceError, match="one for each rank, and only 1 can be used on this host"):
-        check_device(cluster, chosen("cuda", 1), 1)
+    check_device(cluster, accelerator("cuda", 1), 0)
+    with pytest.raises(DeviceError, match="one device per rank, but this host has only 1"):
+        check_device(cluster, accelerator("cuda", 1), 1)
 
 
 @pytest.mark.usefixtures("warm_starts")
-def test_the_rank_ends_with_2(tmp_path: Path) -> None:
-    """Also one that is not the cluster's first: the others may have what it lacks."""
+def test_missing_device_exits_with_code_2(tmp_path: Path) -> None:
+    """Any rank reports the error, because the other ranks may have working devices."""
     recipe = recipe_for(tmp_path, sizes=(2, 1))
     recipe["topology"]["clusters"][0]["accelerator"] = "h100"
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe))
-    place = {
+    environment = {
         "RANK": "1",
         "LOCAL_RANK": "1",
         "WORLD_SIZE": "2",
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": "1",
     }
-    words = ["--recipe", str(path), "--cluster", "ada", "--coordinator", "127.0.0.1:1"]
-    found = subprocess.run(
-        [sys.executable, "-m", "moe_fragment.train", *words],
+    arguments = ["--recipe", str(path), "--cluster", "ada", "--coordinator", "127.0.0.1:1"]
+    result = subprocess.run(
+        [sys.executable, "-m", "moe_fragment.train", *arguments],
         capture_output=True,
         text=True,
         timeout=patient(60),
-        env={**os.environ, "DS_ACCELERATOR": "cpu", **place},
+        env={**os.environ, "DS_ACCELERATOR": "cpu", **environment},
     )
-    assert found.returncode == 2
-    assert "moe-fragment: cluster ada trains on h100" in found.stderr
-    assert "the environment says DS_ACCELERATOR=cpu" in found.stderr
+    assert result.returncode == 2
+    assert "moe-fragment: cluster ada trains on h100" in result.stderr
+    assert "the environment sets DS_ACCELERATOR=cpu" in result.stderr

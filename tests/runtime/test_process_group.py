@@ -35,7 +35,7 @@ def environment(rank: int, size: int, port: int = 1) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(
-    ("launcher", "options", "sentence"),
+    ("launcher", "options", "message"),
     [
         (
             {},
@@ -45,13 +45,13 @@ def environment(rank: int, size: int, port: int = 1) -> dict[str, str]:
         (
             environment(0, 2),
             {},
-            r"one launcher was started with 2 ranks, the topology has 3 \(2 \+ 1\); for one clus",
+            r"one launcher was started with 2 ranks, the topology has 3 \(2 \+ 1\); to run a single",
         ),
         (environment(0, 8), {}, "one launcher was started with 8 ranks, the topology has 3"),
         (
             environment(0, 1),
             {"cluster": "ada"},
-            "cluster ada was started with 1 ranks, the topology gives it 2",
+            "cluster ada was started with 1 ranks, but the topology gives it 2",
         ),
         (
             environment(0, 1),
@@ -60,9 +60,9 @@ def environment(rank: int, size: int, port: int = 1) -> dict[str, str]:
         ),
     ],
 )
-def test_wrong_environment(launcher: dict[str, str], options: dict[str, Any], sentence: str) -> None:
+def test_wrong_environment(launcher: dict[str, str], options: dict[str, Any], message: str) -> None:
     """DeepSpeedExamples#575: a hostfile that was not found gives one host's ranks, which is noticed here."""
-    with pytest.raises(WorldError, match=f"^{sentence}"):
+    with pytest.raises(WorldError, match=f"^{message}"):
         find(launcher, **options)
 
 
@@ -80,7 +80,7 @@ def test_one_launcher_per_cluster_keeps_its_environment() -> None:
 
 
 def test_ranks_on_several_hosts_use_the_network_that_joins_them() -> None:
-    """By default that of the first host; one that the topology names holds for NCCL too."""
+    """The default interface is the one that reaches the first host. `inner_network` also applies to NCCL."""
     launcher = {**environment(1, 2), "LOCAL_SIZE": "1"}
     find(launcher, cluster="ada", coordinator="host:5")
     assert launcher["GLOO_SOCKET_IFNAME"] == "lo"
@@ -106,15 +106,15 @@ def test_ranks_on_several_hosts_use_the_network_that_joins_them() -> None:
 
 
 def test_port_of_another_run() -> None:
-    """pytorch#126510: the second run on a machine is told what to give, not EADDRINUSE alone."""
+    """pytorch#126510: the second run on a machine gets advice, not EADDRINUSE alone."""
     with socket.socket() as other:
         other.bind(("", 0))
         other.listen()
         port = other.getsockname()[1]
-        sentence = (
+        message = (
             f"port {port} of 127.0.0.1 is taken, perhaps by another run; give the deepspeed launcher another"
         )
-        with pytest.raises(WorldError, match=f"^{sentence} --master_port"):
+        with pytest.raises(WorldError, match=f"^{message} --master_port"):
             find(environment(0, 3, port))
 
 

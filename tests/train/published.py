@@ -23,7 +23,7 @@ from moe_fragment.models.trainable import select_trainable
 from moe_fragment.placement import Placement
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.base_model import open_base, record_base
-from moe_fragment.train.model_builder import draft_model
+from moe_fragment.train.model_builder import build_deferred_model
 from tests.train.runs import load, recipe_for
 
 TOKENS = torch.arange(3, 27).view(1, -1)
@@ -111,7 +111,7 @@ def finetune(home: Path, base: Path | str, **model: Any) -> Any:
 def checkpoint_with_noise(recipe: Recipe) -> Any:
     """Add noise to the trainable parameters, save them as the checkpoint of one cluster, and return the model."""
     base, tokenizer = open_base(recipe), byte_tokenizer()
-    model, weights = draft_model(recipe.model, tokenizer, base)
+    model, weights = build_deferred_model(recipe.model, tokenizer, base)
     if adapters := select_trainable(model, recipe.model):
         weights = AdaptedWeights(weights, adapters, seed=0)
     materialize(model, weights, device=torch.device("cpu"), dtype=torch.float32)

@@ -1,4 +1,4 @@
-"""Whole runs (`RecipeTrainer`) on a shared test fleet, and what they left on disk."""
+"""Helpers that run `RecipeTrainer` on a shared test fleet and read its output. Those that take `rank` run per rank."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ EVERYWHERE: dict[str, dict[str, Any]] = {
     "placement": {"policy": "replicated", "table": None},
     "experts": {"exchange": "local"},
 }
-"""Sections of a recipe whose clusters train apart, each with all experts."""
+"""Recipe sections for fully replicated experts with local routing."""
 PLACEMENT = {"policy": "manual", "table": {"ada": [0, 2, 5], "bob": [1, 3, 4]}}
 
 
@@ -67,17 +67,9 @@ def recipe_for(
     sections: dict[str, dict[str, Any]] | None = None,
     **train: Any,
 ) -> dict[str, Any]:
-    """A recipe as a dictionary; its data is a text written under `home`, its run directory `home/name`.
+    """Return a tiny recipe as a dictionary, with its data under `home` and the run directory `home/name`.
 
-    Args:
-        home: directory of this recipe's files.
-        name: of the run.
-        sizes: ranks of clusters ada and bob.
-        model: key of `MODELS`.
-        zero: DeepSpeed configuration.
-        config: changes to the model's configuration.
-        sections: changes to other sections.
-        train: fields of the `train` section.
+    `config` overrides the model's configuration, `train` the `train` section, and `sections` any other section.
     """
     text = home / "text.txt"
     if not text.exists():
@@ -112,7 +104,7 @@ def recipe_for(
 
 
 def story() -> str:
-    """A few thousand words, the same everywhere."""
+    """Return a deterministic text of 3,000 words."""
     words = ("the", "expert", "tokens", "wander", "over", "slow", "links", "home", "again", "and", "learn")
     generator = torch.Generator().manual_seed(7)
     chosen = torch.randint(0, len(words), (3000,), generator=generator).tolist()
@@ -120,7 +112,7 @@ def story() -> str:
 
 
 def load(recipe: dict[str, Any]) -> Any:
-    """The recipe, checked; files inlined as `Recipe.load` does."""
+    """Inline the DeepSpeed configuration and validate the recipe."""
     import json
 
     from moe_fragment.settings.recipe import Recipe
@@ -131,7 +123,7 @@ def load(recipe: dict[str, Any]) -> Any:
     return Recipe.from_dict(data)
 
 
-_lives = itertools.count()
+_attempts = itertools.count()
 
 
 @contextlib.contextmanager
@@ -141,15 +133,15 @@ def shared_world(rank: Rank) -> Iterator[Any]:
     from moe_fragment.runtime import manager as running
     from moe_fragment.runtime.process_group import World
 
-    fabric, number = rank.fabric, next(_lives)
+    fabric, number = rank.fabric, next(_attempts)
     gather = fabric.gather
 
     def gather_anew(key: str, value: Any, **options: Any) -> list[Any]:
-        """The coordinator remembers some answers: every life of a run needs names of its own."""
+        """Prefix the key per attempt, because the coordinator caches some results."""
         return gather(f"life {number} {key}", value, **options)
 
-    def meet(*_: Any, adopted: Sequence[str], **__: Any) -> Any:
-        """`connect`, where all are there and know the same."""
+    def connect(*_: Any, adopted: Sequence[str], **__: Any) -> Any:
+        """Replace `connect` for a fleet that is already connected."""
         fabric.failed_over = tuple(adopted)
         return fabric
 
@@ -159,7 +151,7 @@ def shared_world(rank: Rank) -> Iterator[Any]:
         this=Peer.this(cluster, rank.place.rank), peers=[], exit_if_evicted=lambda *_: None
     )
     with (
-        mock.patch.object(running, "connect", meet),
+        mock.patch.object(running, "connect", connect),
         mock.patch.object(fabric, "gather", gather_anew),
         mock.patch.object(fabric, "close"),
     ):
@@ -183,7 +175,7 @@ def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
 
 
 def train(rank: Rank, recipe: dict[str, Any]) -> int:
-    """Case: train until the recipe's last step; returns the step at which this life began."""
+    """Train to the last step, and return the step that the attempt started from."""
     with run_on(rank, recipe) as run:
         began: int = run.fleet.progress.step
         run.train()
@@ -191,22 +183,22 @@ def train(rank: Rank, recipe: dict[str, Any]) -> int:
 
 
 def train_at_paces(rank: Rank, recipe: dict[str, Any], seconds: list[float]) -> int:
-    """Case: train as if each cluster computed so many seconds for a sequence; returns where this life began."""
+    """Train with simulated compute times per sequence, and return the starting step."""
     with run_on(rank, recipe) as run:
         began: int = run.fleet.progress.step
         cluster, balancer = rank.place.cluster, run.fleet._loop.balancer
-        record = balancer.measured
+        record = balancer.record
 
         def timed(_compute_s: float) -> None:
             record(seconds[cluster] * run.fleet.batch_shares()[cluster])
 
-        with mock.patch.object(balancer, "measured", timed):
+        with mock.patch.object(balancer, "record", timed):
             run.train()
     return began
 
 
 def train_unevenly(rank: Rank, recipe: dict[str, Any], rests: list[float]) -> tuple[int, list[float]]:
-    """Case: train, and rest after every step for so many times the quickest; where it began, when each step ended."""
+    """Sleep `rests` times the fastest step after each step. Return the starting step and each step's end time."""
     ended, took_s = [], []
     with run_on(rank, recipe) as run:
         began = run.fleet.progress.step
@@ -216,7 +208,7 @@ def train_unevenly(rank: Rank, recipe: dict[str, Any], rests: list[float]) -> tu
             began_s = time.monotonic()
             yield from attempts()
             ended.append(time.monotonic())
-            took_s.append(ended[-1] - began_s)  # with the rest of ranks that it waited for, but for the first
+            took_s.append(ended[-1] - began_s)  # includes the peers' sleep, except in the first step
             time.sleep(rests[rank.place.cluster] * min(took_s))
 
         run.fleet._loop.attempts = slowly
@@ -225,7 +217,7 @@ def train_unevenly(rank: Rank, recipe: dict[str, Any], rests: list[float]) -> tu
 
 
 def refused(rank: Rank, recipe: dict[str, Any]) -> str:
-    """Case: what a run that cannot begin is refused with."""
+    """Train, and return the resulting error as text."""
     try:
         with run_on(rank, recipe) as run:
             run.train()
@@ -235,7 +227,7 @@ def refused(rank: Rank, recipe: dict[str, Any]) -> str:
 
 
 def train_to(rank: Rank, recipe: dict[str, Any], last: int) -> int:
-    """Case: train, and save, up to step `last` only, as if interrupted then; returns where this life began."""
+    """Train and save each step up to `last`, as if interrupted there. Return the starting step."""
     with run_on(rank, recipe) as run:
         began: int = run.fleet.progress.step
         while run.fleet.progress.step < last:
@@ -245,10 +237,7 @@ def train_to(rank: Rank, recipe: dict[str, Any], last: int) -> int:
 
 
 def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
-    """Case: the disk of this rank of the first cluster is full when the last checkpoint, the second, is written.
-
-    Rank 0 notices it at the tokenizer.
-    """
+    """Fill the disk of the first cluster's rank `full` at the second checkpoint. Rank 0 fails on the tokenizer."""
     from moe_fragment.checkpoint import format as checkpoint
     from moe_fragment.data.tokenizer import PreTrainedTokenizerFast
 
@@ -272,7 +261,7 @@ def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
 
 
 def heal_on_a_full_disk(rank: Rank, recipe: dict[str, Any]) -> str:
-    """Case: the last cluster is to receive a checkpoint, and its disk is full."""
+    """Restore a checkpoint from a peer onto a full disk."""
     from moe_fragment.fault_tolerance import peer_restore as heal
 
     def no_space(*_: Any) -> None:
@@ -283,7 +272,7 @@ def heal_on_a_full_disk(rank: Rank, recipe: dict[str, Any]) -> str:
 
 
 def moved_halfway(rank: Rank, recipe: dict[str, Any]) -> str:
-    """Case: experts move, and the last cluster dies just before its new checkpoint takes the place of the old one."""
+    """Move experts, and fail the last cluster just before its new checkpoint replaces the old one."""
     from moe_fragment.fault_tolerance import peer_restore as heal
 
     def die(*_: Any) -> None:
@@ -296,7 +285,7 @@ def moved_halfway(rank: Rank, recipe: dict[str, Any]) -> str:
 
 
 def restore_weights(rank: Rank, recipe: dict[str, Any]) -> tuple[list[str], bool, int]:
-    """Case: kinds of tensors read, whether the weights came back, and how much optimizer state there is."""
+    """Restore weights only. Return the tensor kinds read, whether the weights match, and the number of moments."""
     from moe_fragment.checkpoint.canonical_state import restore
     from moe_fragment.checkpoint.format import Checkpoint, checkpoint_path
 
@@ -304,7 +293,7 @@ def restore_weights(rank: Rank, recipe: dict[str, Any]) -> tuple[list[str], bool
     with run_on(rank, recipe) as run:
         shards, last = (
             run.fleet._loop.executor.shards,
-            Checkpoint(checkpoint_path(run.saver.directory, run.fleet.progress.step)),
+            Checkpoint(checkpoint_path(run.fleet.directory, run.fleet.progress.step)),
         )
         masters = [master.clone() for master in shards.masters()]
         for flat, master in enumerate(shards.masters()):
@@ -327,17 +316,17 @@ def restore_weights(rank: Rank, recipe: dict[str, Any]) -> tuple[list[str], bool
 
 
 def train_poisoned(rank: Rank, recipe: dict[str, Any], poisoned: tuple[int, ...]) -> str:
-    """Case: in these steps one gradient of the last cluster's first rank is not a number; returns how it ended."""
+    """Inject a NaN gradient on the last cluster in the given steps, and return the outcome as text."""
     try:
         with run_on(rank, recipe) as run:
             shards = run.fleet._loop.executor.shards
             gradient = shards.gradient
 
             def poison(flat: int) -> torch.Tensor:
-                found: torch.Tensor = gradient(flat)
+                result: torch.Tensor = gradient(flat)
                 if flat == 0 and rank.place.cluster == 1 and run.fleet.progress.step in poisoned:
-                    found[0] = float("nan")
-                return found
+                    result[0] = float("nan")
+                return result
 
             with mock.patch.object(shards, "gradient", poison):
                 run.train()
@@ -347,7 +336,7 @@ def train_poisoned(rank: Rank, recipe: dict[str, Any], poisoned: tuple[int, ...]
 
 
 def train_unmerged(rank: Rank, recipe: dict[str, Any]) -> str:
-    """Case: every transfer of the last merge fails on the last cluster; returns how the run ended."""
+    """Fail every transfer of the final outer step on the last cluster, and return the outcome as text."""
     try:
         with run_on(rank, recipe) as run:
             send = rank.fabric.collective
@@ -367,7 +356,7 @@ def train_unmerged(rank: Rank, recipe: dict[str, Any]) -> str:
 
 
 def sync_state(rank: Rank, recipe: dict[str, Any]) -> dict[tuple[str, str], torch.Tensor]:
-    """Case: what the sync of a run that has just begun holds on this rank, by kind and parameter."""
+    """Return this rank's sync state right after a start, by kind and parameter."""
     with run_on(rank, recipe) as run:
         return {
             (kind, name): values.clone()
@@ -376,22 +365,22 @@ def sync_state(rank: Rank, recipe: dict[str, Any]) -> dict[tuple[str, str], torc
 
 
 def merged_by(rank: Rank, recipe: dict[str, Any]) -> dict[str, int]:
-    """Case: how many sequences of each cluster a run that has just begun takes for learnt for good."""
+    """Return each cluster's data position at the last outer step, right after a start."""
     with run_on(rank, recipe) as run:
         merged: dict[str, int] = run.fleet.progress.merged_by
         return merged
 
 
 def sequences_read(rank: Rank, recipe: dict[str, Any], last: int) -> list[int]:
-    """Case: train and save up to step `last`; returns the numbers of the sequences this rank trained on."""
+    """Train to step `last` and save. Return the indices of the sequences that this rank read."""
     numbers: list[int] = []
     with run_on(rank, recipe) as run:
         read = run.data.sequences
 
         def watch(start: int, count: int) -> torch.Tensor:
             numbers.extend(range(start, start + count))
-            found: torch.Tensor = read(start, count)
-            return found
+            result: torch.Tensor = read(start, count)
+            return result
 
         with mock.patch.object(run.data, "sequences", watch):
             while run.fleet.progress.step < last:
@@ -400,11 +389,8 @@ def sequences_read(rank: Rank, recipe: dict[str, Any], last: int) -> list[int]:
     return numbers
 
 
-# -- what is on disk ---------------------------------------------------------------------------------------------
-
-
 def state_of(home: Path, recipe: dict[str, Any], step: int) -> dict[str, torch.Tensor]:
-    """Everything a checkpoint of all clusters holds, under keys in which no layout appears.
+    """Return the contents of all clusters' checkpoints, under keys that are independent of the rank layout.
 
     Weights and moments by canonical name (the trunk once per cluster), the sync's state, router biases, random states,
     step counts and the data position.
@@ -413,25 +399,25 @@ def state_of(home: Path, recipe: dict[str, Any], step: int) -> dict[str, torch.T
     from moe_fragment.checkpoint.format import Checkpoint, checkpoint_path
     from moe_fragment.sync.state import FEEDBACK, IN_FLIGHT, LOST, OUTER, VELOCITY
 
-    found: dict[str, torch.Tensor] = {}
+    result: dict[str, torch.Tensor] = {}
     for cluster in recipe["train"]["shares"]:
         checkpoint = Checkpoint(checkpoint_path(home / recipe["name"] / cluster, step))
         manifest = checkpoint.manifest
         for name, size in manifest.sizes.items():
             for kind in KINDS:
                 if checkpoint.holds(kind, name) or manifest.optimizer == "adamw":
-                    found[f"{cluster} {kind} {name}"] = checkpoint.read(kind, name, 0, size)
-            found[f"{cluster} steps {name}"] = torch.tensor(manifest.steps[name])
+                    result[f"{cluster} {kind} {name}"] = checkpoint.read(kind, name, 0, size)
+            result[f"{cluster} steps {name}"] = torch.tensor(manifest.steps[name])
         for kind in (OUTER, VELOCITY, FEEDBACK, LOST, IN_FLIGHT):
             for name in checkpoint.names(kind):
-                found[f"{cluster} {kind} {name}"] = checkpoint.read(kind, name, 0, manifest.sizes[name])
+                result[f"{cluster} {kind} {name}"] = checkpoint.read(kind, name, 0, manifest.sizes[name])
         for kind in ("buffer", "random"):
             for name in checkpoint.names(kind):
                 extra = checkpoint.extra(f"{kind}|{name}|0")
                 assert extra is not None
-                found[f"{cluster} {kind} {name}"] = extra
-        found[f"{cluster} consumed"] = torch.tensor(manifest.consumed)
-    return found
+                result[f"{cluster} {kind} {name}"] = extra
+        result[f"{cluster} consumed"] = torch.tensor(manifest.consumed)
+    return result
 
 
 def losses_of(home: Path, recipe: dict[str, Any]) -> dict[tuple[str, int], float]:

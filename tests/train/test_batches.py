@@ -1,4 +1,4 @@
-"""Which sequences a rank's micro-batches hold: every sequence of the cluster's step once, whatever cuts it up."""
+"""Micro-batches cover each sequence of a step exactly once, for any number of ranks and accumulation steps."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ class Numbers:
 
 
 def batches(count: int, ranks: int, rank: int, accumulation: int, consumed: int = 0) -> list[Batch]:
-    place, data = RankInfo("ada", 0, rank, (ranks,)), Numbers()
-    shares = place.shares(count, accumulation)
+    info, data = RankInfo("ada", 0, rank, (ranks,)), Numbers()
+    shares = info.micro_batch_ranges(count, accumulation)
     return [Batch.of(data.sequences(consumed + first, end - first), FILLER) for first, end in shares]
 
 
 def ids(batch: Batch) -> list[int]:
-    """Numbers of the sequences that bear a loss."""
+    """Return the indices of the sequences that have targets."""
     return batch.input_ids[batch.labels[:, 0] != IGNORED, 0].tolist()
 
 
@@ -56,13 +56,13 @@ def test_every_sequence_once(count: int, ranks: int, accumulation: int, consumed
 
 @pytest.mark.parametrize("count", [4, 8])
 def test_same_micro_batches_for_ranks_and_for_accumulation(count: int) -> None:
-    """Two ranks once, or one rank twice: the same cells, so that another rank count resumes the same run."""
+    """Two ranks read the same micro-batches as one rank that accumulates twice, so a resume may change ranks."""
     two = [batches(count, 2, rank, 1)[0] for rank in range(2)]
     one = batches(count, 1, 0, 2)
     assert [ids(batch) for batch in two] == [ids(batch) for batch in one]
 
 
-def test_nothing_to_do_is_one_token_without_loss() -> None:
+def test_empty_range_gives_a_placeholder() -> None:
     (batch,) = batches(0, 1, 0, 1)
     assert batch.input_ids.tolist() == [[FILLER]]
     assert batch.tokens == 0
@@ -87,7 +87,7 @@ def test_steps_follow_one_another() -> None:
         (4, [0, 2, 2], (0, 2, 2)),
     ],
 )
-def test_batch_is_shared_out_whole(total: int, weights: list[float], expected: tuple[int, ...]) -> None:
+def test_split_preserves_the_total(total: int, weights: list[float], expected: tuple[int, ...]) -> None:
     assert split_batch(total, weights) == expected
 
 
@@ -95,7 +95,7 @@ def test_batch_is_shared_out_whole(total: int, weights: list[float], expected: t
     ("keeps", "reading", "expected"),
     [(False, None, (4, 2, 2)), (False, {0, 2}, (4, 0, 2)), (True, {0, 2}, (5, 0, 3)), (True, {1}, (0, 8, 0))],
 )
-def test_who_reads_what_a_missing_cluster_does_not(
+def test_shares_with_an_absent_cluster(
     tmp_path: Path, keeps: bool, reading: set[int] | None, expected: tuple[int, ...]
 ) -> None:
     file = tmp_path / "recipe.yaml"

@@ -1,4 +1,4 @@
-"""Who holds which layers of a chain, and what a recipe with one may say."""
+"""Partitioning and validation of a cross-cluster pipeline."""
 
 from __future__ import annotations
 
@@ -9,77 +9,77 @@ from moe_fragment.planning.pipeline_partition import link_warmup, step_s, warmup
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.model_builder import check_model
-from moe_fragment.train.pipeline_partition import Offer, decide
+from moe_fragment.train.pipeline_partition import ClusterProfile, choose_partition
 
 LAYERS = 6
 GB = 1e9
 
 
-def offer(cluster, seconds=1.0, memory=None, saved=None, head_s=0.0):
-    """Layers of 1 GB each, which keep a tenth of that for each micro-batch."""
+def profile(cluster, seconds=1.0, memory=None, saved=None, head_s=0.0):
+    """Build a profile whose layers need 1 GB each, plus 0.1 GB of activations per micro-batch."""
     nothing = Cost(0.0, 0.0, 0.0)
     costs = [nothing, *[Cost(seconds, GB, 0.1 * GB)] * LAYERS, nothing, Cost(head_s, 0.0, 0.0)]
-    return Offer(cluster, costs, memory and memory * GB / 0.9, saved)
+    return ClusterProfile(cluster, costs, memory and memory * GB / 0.9, saved)
 
 
-def cut_of(offers, *overrides):
-    return decide(offers, Recipe.load("chain", overrides), layers=LAYERS, hidden_size=128)
+def choose(profiles, *overrides):
+    return choose_partition(profiles, Recipe.load("chain", overrides), layers=LAYERS, hidden_size=128)
 
 
 @pytest.mark.parametrize(
-    ("offers", "layers"),
+    ("profiles", "layers"),
     [
-        ([offer(0), offer(1), offer(2)], (2, 2, 2)),
-        ([offer(0, 3.0), offer(1, 1.5), offer(2)], (1, 2, 3)),
-        ([offer(0), offer(1, 100.0), offer(2, 1.5)], None),
-        ([offer(0), offer(2, head_s=2.0)], (4, 2)),
-        ([offer(0, 0.1, memory=2.5), offer(1), offer(2, 1.5)], (1, 3, 2)),
+        ([profile(0), profile(1), profile(2)], (2, 2, 2)),
+        ([profile(0, 3.0), profile(1, 1.5), profile(2)], (1, 2, 3)),
+        ([profile(0), profile(1, 100.0), profile(2, 1.5)], None),
+        ([profile(0), profile(2, head_s=2.0)], (4, 2)),
+        ([profile(0, 0.1, memory=2.5), profile(1), profile(2, 1.5)], (1, 3, 2)),
     ],
     ids=["equal", "by speed", "one at least", "the head counts", "by memory"],
 )
-def test_layers_follow_speed_and_memory(offers, layers):
-    cut, warning = cut_of(offers)
+def test_layers_follow_speed_and_memory(profiles, layers):
+    partition, warning = choose(profiles)
     assert not warning
-    assert cut.members == tuple(each.cluster for each in offers)
-    assert cut.layers == layers if layers else cut.layers[1] == 1
+    assert partition.members == tuple(each.cluster for each in profiles)
+    assert partition.layers == layers if layers else partition.layers[1] == 1
 
 
 def test_a_cluster_has_a_layer_for_each_of_its_stages():
     two = ("topology=two-by-two", "deepspeed=pipeline2-zero1-fp32")
-    assert cut_of([offer(0, 100.0), offer(1)], *two)[0].layers == (2, 4)
+    assert choose([profile(0, 100.0), profile(1)], *two)[0].layers == (2, 4)
 
 
 def test_layers_stay_where_the_newest_checkpoint_has_them():
     old, new = (5, {"campus": 1, "metro": 1, "spot": 4}), (9, {"campus": 4, "metro": 1, "spot": 1})
-    offers = [offer(0, saved=old), offer(1, saved=new), offer(2)]
-    assert cut_of(offers)[0].layers == (4, 1, 1)
-    assert cut_of(offers, "chain.layers={campus: 1, metro: 3, spot: 2}")[0].layers == (1, 3, 2)
-    assert cut_of(offers[:2])[0].layers == (3, 3)
+    profiles = [profile(0, saved=old), profile(1, saved=new), profile(2)]
+    assert choose(profiles)[0].layers == (4, 1, 1)
+    assert choose(profiles, "chain.layers={campus: 1, metro: 3, spot: 2}")[0].layers == (1, 3, 2)
+    assert choose(profiles[:2])[0].layers == (3, 3)
 
 
-def test_without_one_of_the_clusters_that_a_recipe_names_layers_follow_ranks():
-    unmeasured = [Offer(cluster, [], None, None) for cluster in (0, 2)]
-    cut, _ = cut_of(
+def test_absent_cluster_falls_back_to_rank_counts():
+    unmeasured = [ClusterProfile(cluster, [], None, None) for cluster in (0, 2)]
+    partition, _ = choose(
         unmeasured, "chain.layers={campus: 1, metro: 1, spot: 4}", "cross_cluster_pipeline.cover=2"
     )
-    assert (cut.layers, cut.behind) == ((3, 3), (3, 0))
+    assert (partition.layers, partition.behind) == ((3, 3), (3, 0))
 
 
-def test_links_are_covered_as_far_as_there_is_room():
+def test_warmup_is_limited_by_memory():
     """A micro-batch takes 10 ms; round trips are 4 and 25 ms, transfers 0.5 and 1.8 ms."""
-    quick = [offer(cluster, 0.005) for cluster in range(3)]
-    assert cut_of(quick)[0].behind == (2 + 1 + 3, 1 + 3, 0)
-    assert cut_of(quick, "chain.cover=0")[0].behind == (2, 1, 0)
-    assert cut_of(quick, "train.accumulation=4")[0].behind == (3, 3, 0)
-    tight = [offer(cluster, 0.005, memory=memory) for cluster, memory in enumerate((2.9, 2.9, 2.3))]
-    cut, warning = cut_of(tight)
-    assert (cut.layers, cut.behind, warning) == ((2, 2, 2), (3, 2, 0), "")
+    quick = [profile(cluster, 0.005) for cluster in range(3)]
+    assert choose(quick)[0].behind == (2 + 1 + 3, 1 + 3, 0)
+    assert choose(quick, "chain.cover=0")[0].behind == (2, 1, 0)
+    assert choose(quick, "train.accumulation=4")[0].behind == (3, 3, 0)
+    tight = [profile(cluster, 0.005, memory=memory) for cluster, memory in enumerate((2.9, 2.9, 2.3))]
+    partition, warning = choose(tight)
+    assert (partition.layers, partition.behind, warning) == ((2, 2, 2), (3, 2, 0), "")
 
 
-def test_what_does_not_seem_to_fit_is_said():
-    cut, warning = cut_of([offer(0, memory=1.3), offer(1, memory=2.4), offer(2, memory=1.5)])
-    assert cut.behind == (2, 1, 0)
-    assert "may not fit cluster metro: they take about 150% of the memory" in warning
+def test_memory_warning():
+    partition, warning = choose([profile(0, memory=1.3), profile(1, memory=2.4), profile(2, memory=1.5)])
+    assert partition.behind == (2, 1, 0)
+    assert "cluster metro may not fit: they need about 150% of a rank's usable memory" in warning
 
 
 @pytest.mark.parametrize("stages", [2, 3, 5])
@@ -91,13 +91,13 @@ def test_the_formula_has_the_bubble_of_equal_stages(stages, micro_batches):
     )
 
 
-def test_a_link_that_is_slower_than_the_stages_needs_no_more_cover_for_that():
+def test_bandwidth_bound_link_needs_no_extra_warmup():
     assert link_warmup(period_s=0.001, there_s=1.0, back_s=1.0, rtt_s=0.1) == 3
     assert link_warmup(period_s=1.0, there_s=0.0, back_s=0.0, rtt_s=0.0) == 0
 
 
 @pytest.mark.parametrize(
-    ("override", "sentence"),
+    ("override", "message"),
     [
         (
             "experts.rows=half",
@@ -115,14 +115,14 @@ def test_a_link_that_is_slower_than_the_stages_needs_no_more_cover_for_that():
         ),
         (
             "chain.layers={campus: 2, metro: 2, spot: 1}",
-            "chain.layers: expected the model's 6 decoder layers in all",
+            "cross_cluster_pipeline.layers: must add up to the model's 6 decoder layers",
         ),
         ("chain.layers={campus: 0, metro: 3, spot: 3}", "cross_cluster_pipeline.layers.campus: expected"),
         ("chain.layers=even", "cross_cluster_pipeline.layers: expected"),
         ("chain.cover=-1", "cross_cluster_pipeline.warmup_micro_batches: expected"),
         (
             "model.config.num_hidden_layers=2",
-            "chain: expected a decoder layer for each of the clusters' 3 stages",
+            "cross_cluster_pipeline: 3 stages exceed the model's 2 decoder layers",
         ),
         (
             "topology={clusters: [{name: only, processes: 1}]}",
@@ -130,10 +130,10 @@ def test_a_link_that_is_slower_than_the_stages_needs_no_more_cover_for_that():
         ),
     ],
 )
-def test_what_makes_no_sense_is_refused(override, sentence):
+def test_invalid_settings_are_refused(override, message):
     def check():
         recipe = Recipe.load("chain", [override])
         check_model(recipe, recipe.fleet())
 
-    with pytest.raises(ConfigError, match=sentence):
+    with pytest.raises(ConfigError, match=message):
         check()

@@ -27,8 +27,8 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 from moe_fragment.topology.measurements import MeasuredCompute
 from moe_fragment.train.preflight.data_preview import preview
-from moe_fragment.train.preflight.planner_inputs import job_of
-from moe_fragment.train.preflight.validate import accept
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.validate import validate_recipe
 
 
 def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
@@ -42,9 +42,9 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     """
     recipe = Recipe.load(path, overrides)
     topology = recipe.fleet()
-    devices = place_ranks(topology, accept(path, overrides))
+    devices = place_ranks(topology, validate_recipe(path, overrides))
     data = preview(recipe)
-    job = job_of(recipe)
+    job = job_from_recipe(recipe)
     notes = recipe.deepspeed_notes(topology.names, job.model.hidden_size)
     if recipe.train.overlap == "auto":
         notes.append(f"with train.overlap: auto, the run uses {describe_overlap(recipe)}")

@@ -25,7 +25,7 @@ def with_pretrained(recipe: Recipe, pretrained: str) -> Recipe:
     return Recipe.from_dict(written, where=recipe.name)
 
 
-def job_of(recipe: Recipe, topology: Topology | None = None) -> Job:
+def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
     """Build the planner's job for a recipe. `topology` replaces the recipe's when resolving `bf16.enabled: auto`.
 
     Raises:

@@ -60,7 +60,7 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
             from moe_fragment.data.shared_cache import cache_folder
             from moe_fragment.train.model_builder import check_model, configuration_of
             from moe_fragment.train.preflight.data_preview import data_errors
-            from moe_fragment.train.preflight.requirements import needs
+            from moe_fragment.train.preflight.requirements import estimate_requirements
     except Exception as error:  # doctor reports this line, and the model as not checked
         sys.exit(f"{type(error).__name__}: {_first_line(error)}")
     try:
@@ -88,7 +88,7 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
         "notes": recipe.deepspeed_notes(clusters, hidden_size),
     }
     try:
-        return {**result, "needs": needs(recipe, clusters)}
+        return {**result, "needs": estimate_requirements(recipe, clusters)}
     except Exception as error:  # a model that the planner cannot describe can still be trained
         return {**result, "needs": {}, "why": _first_line(error)}
 

@@ -43,8 +43,8 @@ def profile(recipe: Recipe, fleet: FleetManager, step: Callable[[], float]) -> N
     """
     rank, fabric, device = fleet.rank, fleet.fabric, fleet.backend.device
     computed_s = [step() for _ in range(WARMUP_STEPS + STEPS)][WARMUP_STEPS:]
-    share = recipe.batches(recipe.fleet())[rank.index]
-    tokens = share * recipe.data.sequence_length / rank.replicas[rank.index]
+    share = recipe.batches(recipe.fleet())[rank.cluster_index]
+    tokens = share * recipe.data.sequence_length / rank.replicas[rank.cluster_index]
     dtype = "bf16" if is_bf16(recipe.deepspeed_config(rank.cluster)) else "fp32"
     results = {
         "as_of": datetime.date.today().isoformat(),

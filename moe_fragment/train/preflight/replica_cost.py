@@ -11,20 +11,20 @@ from moe_fragment.planning.simulator.sync import payloads
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.dry_run import candidate_of
-from moe_fragment.train.preflight.planner_inputs import job_of
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 
 
-def copy_cost(recipe: Recipe) -> CopyCost:
+def estimate_replica_cost(recipe: Recipe) -> CopyCost:
     """Estimate the memory and sync traffic of each additional expert replica.
 
     Raises:
         ConfigError: the planner cannot describe the model, or the sync strategy cannot keep replicas equal.
     """
-    if recipe.sync.only_mixes:
+    if recipe.sync.is_pairwise:
         raise ConfigError(
             f"{recipe.name}: sync.rounds: one round per sync does not work with expert replicas; leave out --copies"
         )
-    job, topology = job_of(recipe), recipe.fleet()
+    job, topology = job_from_recipe(recipe), recipe.fleet()
     candidate, parameters = candidate_of(recipe, job), count(job.model).one_expert
     memory_bytes, muon_share = [], float(job.optimizer == "muon")
     for name, ranks in zip(topology.names, topology.sizes, strict=True):

@@ -12,7 +12,7 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.layout import cluster_partition, stages
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.dry_run import candidate_of
-from moe_fragment.train.preflight.planner_inputs import job_of
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 
 
 def _checkpoint_bytes(parameters: float, *, muon_share: float = 0.0) -> float:
@@ -20,7 +20,7 @@ def _checkpoint_bytes(parameters: float, *, muon_share: float = 0.0) -> float:
     return (MASTER_BYTES + moments_bytes(muon_share)) * parameters
 
 
-def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
+def estimate_requirements(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
     """Estimate the memory and disk bytes that a validated recipe needs on each of the named clusters.
 
     Per rank, `states` covers weights, gradients and optimizer state, `accelerator` is the peak device memory, `host`
@@ -30,7 +30,7 @@ def needs(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]
     Raises:
         ValueError: the planner cannot describe the model.
     """
-    job, topology = job_of(recipe), recipe.fleet()
+    job, topology = job_from_recipe(recipe), recipe.fleet()
     candidate, tied = candidate_of(recipe, job), not count(job.model).head
     synced = count_synced(job.model, candidate.replicated)
     estimates = {}

@@ -16,7 +16,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 
 
-def accept(path: Path, overrides: Sequence[str] = ()) -> int:
+def validate_recipe(path: Path, overrides: Sequence[str] = ()) -> int:
     """Validate a recipe's model and placement, and return this machine's GPU count. Raises `ConfigError`."""
     recipe = Recipe.load(path, overrides)
     with heavy_imports():
@@ -32,7 +32,7 @@ def accept(path: Path, overrides: Sequence[str] = ()) -> int:
 
 if __name__ == "__main__":
     try:
-        gpus = accept(Path(sys.argv[1]), sys.argv[2:])
+        gpus = validate_recipe(Path(sys.argv[1]), sys.argv[2:])
     except ConfigError as error:
         sys.stderr.write(f"{error}\n")
         sys.exit(2)

@@ -11,8 +11,8 @@ from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.dry_run import dry_run_report
-from moe_fragment.train.preflight.planner_inputs import job_of
-from moe_fragment.train.preflight.requirements import needs
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.requirements import estimate_requirements
 from tests.train.runs import recipe_for
 
 
@@ -78,8 +78,8 @@ def test_heterogeneous_cross_cluster_pipeline(tmp_path: Path) -> None:
 
 def test_pipeline_checkpoints_hold_the_model_once(tmp_path: Path) -> None:
     recipe = Recipe.load(write_pipeline_recipe(tmp_path), ["chain.layers={ada: 2, bob: 4}"])
-    ada, bob = needs(recipe, ["ada", "bob"]).values()
-    assert ada["checkpoint"] + bob["checkpoint"] == 12 * count(job_of(recipe).model).total
+    ada, bob = estimate_requirements(recipe, ["ada", "bob"]).values()
+    assert ada["checkpoint"] + bob["checkpoint"] == 12 * count(job_from_recipe(recipe).model).total
     assert ada["checkpoint"] < bob["checkpoint"]
 
 
@@ -88,7 +88,9 @@ def test_memory_follows_each_clusters_engine(tmp_path: Path) -> None:
     offloading = "{zero_optimization: {stage: 3, offload_optimizer: {device: cpu}}}"
 
     def needed(*changes: str) -> dict[str, dict[str, float]]:
-        return needs(Recipe.load(path, ["experts.local_parallel=false", *changes]), ["ada", "bob"])
+        return estimate_requirements(
+            Recipe.load(path, ["experts.local_parallel=false", *changes]), ["ada", "bob"]
+        )
 
     plain, both = needed(), needed(f"deepspeed.config={offloading}")
     assert both["ada"]["accelerator"] < plain["ada"]["accelerator"]
@@ -109,9 +111,10 @@ def test_overlapped_reduce_needs_bucket_memory(tied: bool) -> None:
         )
 
     more = (
-        needs(recipe(True), ["alpha"])["alpha"]["states"] - needs(recipe(False), ["alpha"])["alpha"]["states"]
+        estimate_requirements(recipe(True), ["alpha"])["alpha"]["states"]
+        - estimate_requirements(recipe(False), ["alpha"])["alpha"]["states"]
     )
-    model = job_of(recipe(True)).model
+    model = job_from_recipe(recipe(True)).model
     attention, router, norms = 2 * 64 * (64 + 32), 64 * 64, 3 * 64 + 2 * 16
     assert more == 4 * (attention + router + norms + (not tied) * model.vocab_size * 64)
 

@@ -1,0 +1,81 @@
+"""Runs the synchronization that follows optimizer steps: outer steps and the averaging of router biases."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from moe_fragment.fabric import OK, FleetError
+from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
+from moe_fragment.sync import SyncReport
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.manager import FleetManager
+
+
+class OuterSteps:
+    """Drives the sync strategy between steps; collective over the fleet. `admit` lets waiting clusters rejoin."""
+
+    def __init__(self, fleet: FleetManager, executor: StepExecutor, admit: Callable[[], object]) -> None:
+        self._fleet, self._executor, self._admit = fleet, executor, admit
+        self._config, self._fabric = fleet.config, fleet.fabric
+
+    def after_step(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
+        """Run the outer steps that are due, and add their time to the step's report."""
+        started_s, step, executor = time.monotonic(), self._fleet.progress.step, self._executor
+        self._fabric.clock.reset()
+        tokens = report.cluster_tokens * (report.outcome == OK)
+        if step == self._config.train.steps:
+            syncs = self.final_sync(tokens)
+        else:
+            syncs = executor.sync.after_step(
+                step, tokens, consumed=self._fleet.progress.consumed, on_reports=self._report_syncs
+            )
+            merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
+            if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
+                executor.balance.merge(step)  # on failure, the next outer step tries again
+        executor.catch_up.after_step(step, synced=bool(syncs))
+        return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
+
+    def final_sync(self, tokens: float) -> list[SyncReport]:
+        """Synchronize all fragments after the last step, with retries."""
+        syncs: list[SyncReport] = []
+        attempts = self._config.fabric.max_retries + 1
+        for _ in range(attempts):
+            self.wait_for_peers(last=True)
+            reports = self._executor.sync.after_step(
+                self._fleet.progress.step, tokens, last=True, on_reports=self._report_syncs
+            )
+            syncs += reports
+            if not (failures := [sync.reason for sync in reports if sync.outcome == "failed"]):
+                return syncs
+            tokens = 0.0
+        raise FleetError(f"the final outer step failed {attempts} times (fabric.max_retries): {failures[0]}")
+
+    def _report_syncs(self, reports: Sequence[SyncReport]) -> None:
+        for callback in self._fleet.callbacks if reports else ():
+            callback.post_sync(reports)
+
+    def wait_for_peers(self, *, last: bool = False) -> None:
+        """Wait until all asynchronous clusters have reached this step, and admit clusters that rejoin meanwhile."""
+        while not self._executor.sync.barrier(self._fleet.progress.step, last=last):
+            if self._fabric.should_stop(alone=True):
+                raise FleetError(
+                    f"the run was stopped while this cluster waited for its peers at step {self._fleet.progress.step}"
+                )
+            self._admit()
+
+    def average_router_biases(self) -> None:
+        """Average the router biases if they drift apart between clusters, with retries."""
+        if not self._executor.balance.drifts:
+            return
+        step, attempts = self._fleet.progress.step, self._config.fabric.max_retries + 1
+        for _ in range(attempts):
+            self.wait_for_peers()
+            if self._executor.balance.merge(step):
+                return
+        raise FleetError(
+            f"averaging the router biases after step {step} failed {attempts} times in a row: "
+            f"{self._fabric.failure_reason()}"
+        )

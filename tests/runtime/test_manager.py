@@ -1,0 +1,67 @@
+"""`FleetManager` refuses or reports mistakes that would silently change a run."""
+
+from itertools import chain
+from unittest import mock
+
+import pytest
+
+from moe_fragment import Callback, ConfigError, FleetConfig
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.run_directory import checkpoint_path
+from moe_fragment.runtime import loop
+from moe_fragment.runtime.setup import check_arguments, shared_settings
+from tests.fleet.harness import topology_of
+from tests.fleet.train.test_manager import SIZES, loss_and_tokens, prepared
+
+
+def script_config(**experts):
+    topology = topology_of(SIZES).to_dict()
+    return FleetConfig.from_dict(
+        {"name": "run", "script": __file__, "topology": topology, "experts": experts}
+    )
+
+
+def test_weight_exchange_is_refused():
+    with pytest.raises(ConfigError, match="experts.exchange: weights is not supported with a script"):
+        script_config(exchange="weights")
+
+
+def test_joining_compares_settings_in_the_standard_spelling():
+    assert shared_settings(script_config(rows="half"))["recipe experts.dispatch_quantization"] == "int8"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (([1], None, [], {}), "data must be a DataLoader or a BatchSource, got list"),
+        ((None, 0.1, [], {}), "lr_scheduler must be a scheduler or a function, got float"),
+        ((None, None, [Callback], {}), "callbacks must be Callback instances, got type"),
+        ((None, float, [], {"schedule": float}), "remove 'schedule' from state"),
+    ],
+)
+def test_invalid_arguments(arguments, message):
+    with pytest.raises(ConfigError, match=message):
+        check_arguments(*arguments)
+
+
+def save_from_callback(rank, home):
+    with mock.patch.object(loop.log, "warning") as warning, prepared(rank, home, {}) as (fleet, model):
+        fleet.callbacks[-1].post_step = lambda step: step.index < 2 and fleet.save_checkpoint()
+        for step in fleet.steps():
+            with pytest.raises(RuntimeError, match="called during a step"):
+                fleet.save_checkpoint()
+            with pytest.raises(RuntimeError, match="call it once, inside"):
+                step.forward_backward()
+            with step:
+                for batch in step.batches():
+                    step.backward(*loss_and_tokens(model, batch))
+            if step.index == 0:
+                manifest = Checkpoint(checkpoint_path(fleet.directory, 1)).manifest
+                assert manifest.consumed_by == {"ada": 8, "bob": 4}
+            if step.index == 2:
+                break
+    return [call.args[1] for call in warning.call_args_list]
+
+
+def test_manual_checkpoints_are_consistent_and_unsaved_steps_are_reported(fleets, tmp_path):
+    assert [*chain(*fleets(*SIZES).run(save_from_callback, tmp_path))] == [[3], [], [3]]
