@@ -12,7 +12,7 @@ import warnings
 
 from moe_fragment import ConfigError, FleetError, Recipe, World, init_world
 from moe_fragment.import_speedup import heavy_imports
-from moe_fragment.launch.startup_phases import tell, write_log
+from moe_fragment.launch.startup_phases import announce_phase, write_log
 
 _PEER_EXIT_S = 1.0
 """Time to wait for a failing rank to exit after its connections have closed."""
@@ -50,7 +50,7 @@ def main(argv: list[str] | None = None) -> None:
         with heavy_imports():
             world = init_world(recipe, cluster=options.cluster, coordinator=options.coordinator)
             from moe_fragment.train.trainer import train_recipe
-        tell("reading the text")
+        announce_phase("loading the data")
         train_recipe(recipe, world)
         world.leave()
     except ConfigError as error:

@@ -12,7 +12,7 @@ import pytest
 from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.fabric import OK
-from moe_fragment.launch.preemption import NOW, STAY, Notice
+from moe_fragment.launch.preemption import NOW, STAY, PreemptionNotice
 from moe_fragment.observe import RunLog
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
@@ -50,11 +50,11 @@ def test_resume_with_damaged_files(tmp_path: Path, how: str) -> None:
     recipe = load(recipe_for(tmp_path, steps=9))
     for name in (*files, "schema.json", "notice"):
         directory = tmp_path / name
-        writer, notice = LogWriter(directory, "ada", NAMES), Notice(directory)
+        writer, notice = LogWriter(directory, "ada", NAMES), PreemptionNotice(directory)
         writer.open(None, files, **SHAPE)
         writer.close()
         notice.begin()
-        notice.give(NOW)
+        notice.write(NOW)
         damage(directory / name, how)
         assert not recipe.is_in(directory / "recipe.yaml")
         assert learning_rate_warning(directory, recipe.train, 3) is None or name != "recipe.yaml"
