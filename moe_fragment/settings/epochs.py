@@ -11,12 +11,14 @@ import os
 from collections.abc import Iterable, Mapping
 from fractions import Fraction
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
 from moe_fragment.schema import ConfigError, load_yaml
-from moe_fragment.settings.recipe import Recipe
+
+if TYPE_CHECKING:
+    from moe_fragment.settings.recipe import Recipe
 
 _RECORD = "data.json"
 
@@ -136,7 +138,7 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
         ConfigError: the earlier steps sampled a domain at another rate, or the run is already past its last step.
     """
     try:
-        previous = Recipe.from_dict(load_yaml(directory / "recipe.yaml"))
+        previous = recipe.from_dict(load_yaml(directory / "recipe.yaml"))
     except ConfigError:
         previous = recipe  # this cluster has lost its disk; the others check
     advice = (

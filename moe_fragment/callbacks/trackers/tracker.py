@@ -1,10 +1,8 @@
-"""The interface of experiment trackers, and the dispatcher that feeds the configured ones."""
+"""The interface of experiment trackers."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -36,60 +34,3 @@ class Tracker(Protocol):
 
     def close(self) -> None:
         """Flush pending metrics and release resources."""
-
-
-class Trackers:
-    """Forwards metrics to all configured trackers. One that raises is disabled and reported through `warn`."""
-
-    def __init__(self, context: TrackerContext, warn: Callable[[str], None]) -> None:
-        self._warn = warn
-        self._open: dict[str, Tracker] = {}
-        for name, factory in _factories(context).items():
-            with self._disable_on_error(name):
-                self._open[name] = factory(context)
-
-    def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """Send a step's finite scalars and byte counts to every tracker."""
-        finite = {name: value for name, value in scalars.items() if math.isfinite(value)}
-        self._for_each(lambda tracker: tracker.step(step, finite, wan_bytes))
-
-    def evaluation(self, step: int, loss: float) -> None:
-        """Send a held-out loss to every tracker."""
-        self._for_each(lambda tracker: tracker.evaluation(step, loss))
-
-    def close(self) -> None:
-        """Flush and close every tracker."""
-        self._for_each(lambda tracker: tracker.close())
-        self._open.clear()
-
-    def _for_each(self, call: Callable[[Tracker], None]) -> None:
-        for name, tracker in [*self._open.items()]:
-            with self._disable_on_error(name):
-                call(tracker)
-
-    @contextmanager
-    def _disable_on_error(self, name: str) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:  # a tracker's library must never stop training
-            self._open.pop(name, None)
-            reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-            self._warn(f"{name} failed and is disabled: {reason}")
-
-
-def _factories(context: TrackerContext) -> dict[str, Callable[[TrackerContext], Tracker]]:
-    """Return a factory for each configured tracker, by display name."""
-    train, factories = context.config.train, dict[str, Callable[[TrackerContext], Tracker]]()
-    if train.tensorboard:
-        from moe_fragment.callbacks.trackers.tensorboard import TensorBoardTracker
-
-        factories["TensorBoard"] = lambda context: TensorBoardTracker(context.directory, context.resumed)
-    if train.trackers.wandb is not None:
-        from moe_fragment.callbacks.trackers.wandb import WandbTracker
-
-        factories["Weights & Biases"] = WandbTracker
-    if train.trackers.prometheus is not None:
-        from moe_fragment.callbacks.trackers.prometheus import PrometheusTracker
-
-        factories["Prometheus"] = PrometheusTracker
-    return factories
