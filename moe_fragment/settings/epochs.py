@@ -18,16 +18,10 @@ from pydantic import BaseModel
 from moe_fragment.schema import ConfigError, load_yaml
 
 if TYPE_CHECKING:
-    from moe_fragment.settings.recipe import Recipe
+    from moe_fragment.settings.data import DomainRecord
+from moe_fragment.settings.recipe import Recipe
 
 _RECORD = "data.json"
-
-
-class DomainRecord(BaseModel):
-    """The fingerprint and sequence count of a dataset, which clusters share with each other."""
-
-    fingerprint: str
-    sequences: int
 
 
 class DataRecord(BaseModel):
