@@ -111,7 +111,7 @@ def time_the_evidence(rank: Rank, recipe: dict[str, Any]) -> tuple[float, float,
 
     with run_on(rank, recipe) as run:
         witness, shards = run.fleet._loop.logger.integrity, run.fleet._loop.executor.shards
-        witness.seen, shards.before_step = timed(witness.seen), timed(shards.before_step)
+        witness.observe, shards.before_step = timed(witness.observe), timed(shards.before_step)
         for _ in range(recipe["train"]["steps"]):
             spent_s[0], began_s = 0.0, time.thread_time()
             run.step()

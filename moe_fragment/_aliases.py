@@ -243,7 +243,7 @@ _MOVED = {
     "train.trackers.tensorboard": "callbacks.trackers.tensorboard",
     "train.trackers.tracker": "callbacks.trackers.tracker",
     "train.trackers.wandb": "callbacks.trackers.wandb",
-    "train.trained": "train.train_module",
+    "train.trained": "train.backend_builder",
     "train.turning": "optim.distributed_muon",
     "train.view": "launch.monitor",
     "train.witness": "callbacks.integrity",

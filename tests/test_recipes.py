@@ -18,7 +18,7 @@ from moe_fragment.launch import fleet
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
-from moe_fragment.train.preflight.validate import accept
+from moe_fragment.train.preflight.validate import validate_recipe
 from tests.patience import patient
 from tests.train.runs import ROOT, recipe_for
 
@@ -39,7 +39,7 @@ def refuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
             monkeypatch.setattr(fleet, start, None)
         # Validate in this process, to avoid importing torch for every case.
         monkeypatch.setattr(
-            fleet, "validate_recipe", lambda path, overrides, _meanwhile: accept(path, overrides)
+            fleet, "validate_recipe", lambda path, overrides, _meanwhile: validate_recipe(path, overrides)
         )
         monkeypatch.setattr(sys, "argv", ["moe-fragment", "launch", str(path), *overrides])
         with pytest.raises(SystemExit) as ended:
@@ -263,7 +263,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "preferred experts of a stock model": (
         {"experts": {"home_bias": 1}, "model": {"architecture": "qwen3_moe", "config": {"num_experts": 6}}},
-        "experts.home_bias: only the routers of moe_fragment take it, not those of Qwen3MoeForCausalLM",
+        "experts.locality_bias needs a FragmentMoe model, got Qwen3MoeForCausalLM",
     ),
     "groups with too few experts": (
         {"model": {"config": {"num_experts": 8, "num_experts_per_tok": 3, "n_group": 4}}},
@@ -398,7 +398,7 @@ def test_bad_recipe_is_refused_within_seconds(tmp_path: Path) -> None:
         f"{cut}: deepspeed: pipeline.partition: type:Convolution: matches none of Embedding, FragmentMoeDecoderLayer, "
         "FragmentMoeRMSNorm, Linear": ["moe-fragment", "launch", str(cut)],
         f"{tmp_path}/nowhere.yaml: no such file": [*pretrain, f"{tmp_path}/nowhere.yaml"],
-        "one launcher was started with 4 ranks, the topology has 3 (2 + 1); for one cluster of it give --cluster "
+        "one launcher was started with 4 ranks, the topology has 3 (2 + 1); to run a single cluster, pass --cluster "
         "NAME": [*pretrain, str(path)],
     }  # fmt: skip
     beside = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"

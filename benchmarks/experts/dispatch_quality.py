@@ -24,7 +24,7 @@ from moe_fragment.models.materialize import AdaptedWeights, materialize
 from moe_fragment.models.placement import experts_of
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
-from moe_fragment.train.model_builder import draft_model
+from moe_fragment.train.model_builder import build_deferred_model
 
 SETTINGS = (("exact", 1.0), ("safe", 1.0), ("half", 1.0), ("deep", 1.0), ("exact", 0.85), ("exact", 0.65))
 """Pairs of dispatch quantization and the fraction of dispatches allowed. The first is the baseline."""
@@ -42,7 +42,7 @@ def load(rank: Rank, overrides: list[str], sequences: int, length: int) -> None:
     """Build this cluster's part of the model, and select its text."""
     recipe = Recipe.load("finetune", overrides)
     tokenizer = load_tokenizer(recipe.data.tokenizer)
-    model, weights = draft_model(recipe.model, tokenizer)
+    model, weights = build_deferred_model(recipe.model, tokenizer)
     weights = AdaptedWeights(weights, select_trainable(model, recipe.model), seed=0)
     fragment(model, place_experts(rank.topology, **experts_of(model)), rank.fabric)
     materialize(model, weights, device=torch.device("cpu"), dtype=torch.float32)

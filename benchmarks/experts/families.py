@@ -30,7 +30,7 @@ from moe_fragment.models.load_balancing import balancing_method
 from moe_fragment.models.loss import Batch, micro_batch_losses
 from moe_fragment.models.moe_layers import placeable_layers
 from moe_fragment.topology import Topology
-from moe_fragment.train.model_builder import outline
+from moe_fragment.train.model_builder import build_meta_model
 
 CLUSTERS = ("ada", "bob")
 TOLERANCE = 1e-5
@@ -164,7 +164,7 @@ def compare(family: str) -> Result:
     """Compare a small model of a family with its sharded version."""
     configuration = small(family)
     try:
-        layers = placeable_layers(outline(configuration, "eager"))
+        layers = placeable_layers(build_meta_model(configuration, "eager"))
     except ValueError as error:
         return Result(family, refused=str(error))
     torch.manual_seed(0)

@@ -40,8 +40,8 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import to_internal
 from moe_fragment.shipped import shipped
 from moe_fragment.topology import Topology
-from moe_fragment.train.preflight.planner_inputs import job_of
-from moe_fragment.train.preflight.validate import accept
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.validate import validate_recipe
 from tests.fleet.commands import Command
 from tests.fleet.harness import NAMES, Fleets
 from tests.train.runs import train
@@ -112,7 +112,7 @@ def base_recipe(topology: str, model: str) -> Recipe:
 def rows_of(topology: str, model: str, *, as_written: bool = False) -> Iterator[Row]:
     """Yield every plan with its recipe, or with `as_written` only the best multi-cluster plan at full model size."""
     recipe = base_recipe(topology, model)
-    query = PlanQuery().with_recipe(job_of(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
+    query = PlanQuery().with_recipe(job_from_recipe(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
     rows = query.plan(objective="fastest").rows
     launched = next(row for row in rows if len(row.clusters) > 1)
     for row in [launched] if as_written else rows:
@@ -182,7 +182,7 @@ def trained(row: Row, fleets: Fleets, home: Path) -> None:
         launch = Command(home, "moe-fragment", "launch", path, "--quiet")
         assert launch.ends(LAUNCH_S) == 0, launch.said
     else:
-        accept(path)
+        validate_recipe(path)
         fleets(*loaded.fleet().sizes, stages=1 if loaded.chain else loaded.stages).run(train, recipe)
     steps = RunLog(loaded.run_directory).steps
     last = steps[steps.step == loaded.train.steps].set_index("cluster").loss

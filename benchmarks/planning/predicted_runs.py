@@ -41,7 +41,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
     from moe_fragment.models.activation_checkpointing import recompute_layers
     from moe_fragment.placement import place_experts
     from moe_fragment.runtime.optimizer_step import StepExecutor
-    from moe_fragment.runtime.traffic_budget import Budget
+    from moe_fragment.runtime.traffic_budget import TrafficBudget
     from moe_fragment.settings.deepspeed import load_deepspeed_config
     from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
     from moe_fragment.settings.sections import ExpertsConfig
@@ -94,7 +94,9 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
             link_share=work.link_share,
             exchange_every=work.exchange_every,
         )
-        rank.keep["stepper"].budget = Budget(limit, rank.topology, rank.fabric, model.fragmented, Progress())
+        rank.keep["stepper"].budget = TrafficBudget(
+            limit, rank.topology, rank.fabric, model.fragmented, Progress()
+        )
     model.fragmented.route_locally(exchange == "local")
     return parameters
 
@@ -177,7 +179,7 @@ def steps(rank: Rank, work: Workload, first: int, count: int, attempt: int) -> d
         if report.outcome != OK:
             raise RuntimeError(f"step {step}: {report.reason}")
         rank.fabric.clock.reset()
-        for sync in stepper.sync.after_step(step + 1, report.own_tokens):
+        for sync in stepper.sync.after_step(step + 1, report.cluster_tokens):
             if sync.outcome != "merged":
                 raise RuntimeError(f"sync of step {step + 1} is {sync.outcome}: {sync.reason}")
         waits.append(report.wan_wait_s + rank.fabric.clock.reset().exposed_s)

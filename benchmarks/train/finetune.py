@@ -21,7 +21,7 @@ from benchmarks.fleet import Rank, Wiring, answer, command_line, peak_bytes, say
 from moe_fragment import Recipe
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.train.data_agreement import open_data
-from moe_fragment.train.model_builder import configuration_of, outline
+from moe_fragment.train.model_builder import build_meta_model, configuration_of
 
 COLUMNS = {
     "trainer": "{trainer}",
@@ -41,7 +41,7 @@ def reference_model(recipe: Recipe) -> Any:
     if config.lora is None:
         select_trainable(model, config)
         return model
-    adapters = select_trainable(outline(configuration_of(recipe), "eager"), config)
+    adapters = select_trainable(build_meta_model(configuration_of(recipe), "eager"), config)
     state = {}
     for adapter in adapters.by_weight.values():
         state |= adapter.to_peft(
@@ -104,7 +104,7 @@ def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
     """Train one cluster; return the CPU clock after each step, the tokens of each step, and the last loss."""
     from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.runtime.rank import RankInfo
-    from moe_fragment.train.train_module import build_backend
+    from moe_fragment.train.backend_builder import build_backend
 
     fleet = recipe.fleet()
     name, size = fleet.names[rank.cluster], recipe.batches(fleet)[rank.cluster]

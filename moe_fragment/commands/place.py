@@ -77,6 +77,6 @@ def _cost(path: Path) -> CopyCost:
 
     with heavy_imports():
         from moe_fragment.settings.recipe import Recipe
-        from moe_fragment.train.preflight.replica_cost import copy_cost
+        from moe_fragment.train.preflight.replica_cost import estimate_replica_cost
 
-    return copy_cost(Recipe.load(path))
+    return estimate_replica_cost(Recipe.load(path))

@@ -268,14 +268,14 @@ def plan(
 def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
     """Load the recipe, apply a pretrained `--model` to it, and complete the question from it."""
     from moe_fragment.settings.recipe import Recipe
-    from moe_fragment.train.preflight.planner_inputs import job_of, with_pretrained
+    from moe_fragment.train.preflight.planner_inputs import job_from_recipe, with_pretrained
 
     recipe = Recipe.load(path, overrides)
     if recipe.model.is_partly_frozen:
         query = query.with_weights()
     if query.pretrained is not None:
         recipe = with_pretrained(recipe, query.pretrained)
-    job = job_of(recipe, query.full_topology() if query.topology else None)
+    job = job_from_recipe(recipe, query.full_topology() if query.topology else None)
     query = query.with_recipe(job, recipe.fleet(), emulated=recipe.fabric.emulate)
     return replace(query, streams=query.streams or recipe.fabric.streams), recipe
 

@@ -209,7 +209,7 @@ class _ClusterSupervisor:
         finally:
             shutdown.graceful_stop = None
             self._terminate(launchers[0])
-        if shutdown.requested_at_s is None and not (self.is_complete or config.train.is_trial):
+        if shutdown.requested_at_s is None and not (self.is_complete or config.train.is_diagnostic):
             if reason := pop_restart_request(self._directory):
                 self._report(f"{reason}; restarting all clusters")
                 return True

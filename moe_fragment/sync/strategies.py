@@ -40,7 +40,7 @@ def build_sync_strategy(config: SyncConfig, shards: ShardedState, fabric: Fabric
     layout = ReplicaLayout(fabric, shards, replica_groups(fabric, shards))
     if config.is_gradient:
         return AllReduceStrategy(config, layout)
-    if config.only_mixes:
+    if config.is_pairwise:
         return GossipStrategy(config, layout)
     try:
         return AsyncStrategy(config, layout) if config.is_asynchronous else DiLoCoStrategy(config, layout)

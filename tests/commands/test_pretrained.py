@@ -19,7 +19,7 @@ from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.preflight.requirements import needs
+from moe_fragment.train.preflight.requirements import estimate_requirements
 from tests.planning.test_command import FLEET
 
 TINY = {
@@ -113,7 +113,7 @@ def test_init_recipe_trains_and_saves_the_predicted_size(run: Run, monkeypatch: 
     cluster = Path("runs/run/alpha")
     final = checkpoint_path(cluster, saved_steps(cluster)[-1])
     saved = sum(path.stat().st_size for path in final.rglob("*.safetensors"))
-    predicted = needs(Recipe.load("../run"), ["alpha"])["alpha"]["checkpoint"]
+    predicted = estimate_requirements(Recipe.load("../run"), ["alpha"])["alpha"]["checkpoint"]
     assert 0 <= saved - predicted < 30_000  # headers and random state
 
 
@@ -160,7 +160,10 @@ def test_init_refuses_bad_input_and_writes_nothing(run: Run, option: str, messag
 def test_checkpoint_estimate_counts_only_adapters(run: Run, zero: str) -> None:
     run(*INIT)
     recipe = Recipe.load("run", [f"deepspeed.config.zero_optimization={zero}", "sync.strategy=diloco"])
-    assert needs(recipe, ["beta"])["beta"]["checkpoint"] == 20 * LORA_TRUNK + 12 * 2 * LORA_EXPERT
+    assert (
+        estimate_requirements(recipe, ["beta"])["beta"]["checkpoint"]
+        == 20 * LORA_TRUNK + 12 * 2 * LORA_EXPERT
+    )
 
 
 @pytest.mark.parametrize("recipe", [(), ("demo", "fabric.emulate=true", "--dtype", "BF16")])

@@ -14,7 +14,7 @@ from moe_fragment.experts.all_to_all import Exchange
 from moe_fragment.fabric import OK, Fabric
 from moe_fragment.models.fragment import fragment
 from moe_fragment.placement import Placement
-from moe_fragment.runtime.traffic_budget import Budget
+from moe_fragment.runtime.traffic_budget import TrafficBudget
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats, RowLevel
 from moe_fragment.settings.sections import ExpertsConfig
 from tests.experts.test_cross_cluster import LAYOUTS, fragments
@@ -198,12 +198,12 @@ def test_quantization_with_traffic_budget_sends_a_twelfth() -> None:
                     budget.begin()
                 model.model.layers[0].mlp(hidden.requires_grad_())[0].sum().backward()
                 sent = sum(fabric.meter.sent(("dispatch", "combine")).values())
-                verdict = scope.vote(OK, budget.numbers() if budget else [sent])
+                verdict = scope.vote(OK, budget.vote_values() if budget else [sent])
             if budget:
-                budget.hear(verdict, first=0)
+                budget.update(verdict, first=0)
             else:
                 limit = ExpertsConfig(link_bytes=f"{0.85 * verdict.values_CV[0][0]:.0f} B")
-                budget = Budget(limit, topology_of((1, 1)), fabric, model.fragmented, Progress())
+                budget = TrafficBudget(limit, topology_of((1, 1)), fabric, model.fragmented, Progress())
         return sent
 
     flat = 2 * tokens * 4 * (4 * 2 * width + 10)

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from moe_fragment.experts.token_dropping import TokenDropper
-from moe_fragment.models.placement import split_groups
+from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.router import FragmentMoeRouter
 from moe_fragment.placement import Placement
 from tests.models.conftest import MakeModel
@@ -54,10 +54,10 @@ def test_rerouting_respects_group_limit(config: Any) -> None:
 def test_clusters_that_hold_parts_of_groups_are_named(make_model: MakeModel) -> None:
     def warning_for(*held: list[int], **options: int) -> str | None:
         placement = Placement(clusters=("ada", "bob"), num_experts=8, layers={0: held, 1: held})
-        return split_groups(make_model(**{**GROUPS, **options}), placement)
+        return split_group_warning(make_model(**{**GROUPS, **options}), placement)
 
     assert warning_for([0, 1, 4, 5], [2, 3, 6, 7]) is None
     assert warning_for([0, 1, 2], [3, 4, 5, 6, 7], topk_group=4) is None, "which limits nothing"
     warning = warning_for([0, 1, 4, 5, 2, 3], [2, 6, 7])
     assert warning is not None
-    assert "cluster bob holds only a part of one" in warning
+    assert "cluster bob holds only part of a group" in warning

@@ -18,7 +18,7 @@ from moe_fragment.models.placement import experts_of
 from moe_fragment.models.trainable import has_trainable_routers, select_trainable
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
-from moe_fragment.train.model_builder import outline
+from moe_fragment.train.model_builder import build_meta_model
 
 
 def select(model, **fields):
@@ -96,7 +96,7 @@ def test_logits_gradients_and_merge_match_peft(family, lora, tmp_path):
 
 
 def test_default_targets_are_attention_shared_and_routed_experts():
-    model = outline(small("qwen2_moe", num_hidden_layers=1), "eager")
+    model = build_meta_model(small("qwen2_moe", num_hidden_layers=1), "eager")
     adapted = {name.removeprefix("model.layers.0.") for name in select(model, lora={}).by_weight}
     assert adapted == {
         *(f"self_attn.{name}_proj.weight" for name in "qkvo"),
@@ -109,7 +109,7 @@ def test_default_targets_are_attention_shared_and_routed_experts():
 
 
 def test_initial_factors_do_not_depend_on_placement():
-    adapters = select(outline(small("mixtral"), "eager"), lora={})
+    adapters = select(build_meta_model(small("mixtral"), "eager"), lora={})
     adapter = adapters.by_weight["model.layers.1.mlp.experts.gate_up_proj"]
     a = adapters.initial_factor(adapter.a, seed=1)
     assert torch.equal(adapters.initial_factor(adapter.a, seed=1, experts=[5, 2]), a[[5, 2]])
@@ -119,7 +119,7 @@ def test_initial_factors_do_not_depend_on_placement():
 
 
 def test_freeze_patterns_match_whole_name_components():
-    model = outline(small("mixtral", num_hidden_layers=12, tie_word_embeddings=True), "eager")
+    model = build_meta_model(small("mixtral", num_hidden_layers=12, tie_word_embeddings=True), "eager")
     everything = trainable(model)
     select(model, freeze=["layers.1", "lm_head", "layers.[23].*.gate"])
     assert everything - trainable(model) == {
@@ -145,7 +145,7 @@ def test_freeze_patterns_match_whole_name_components():
 )
 def test_bad_targets_are_refused(fields, message):
     with pytest.raises(ConfigError, match=message):
-        select(outline(small("mixtral"), "eager"), **fields)
+        select(build_meta_model(small("mixtral"), "eager"), **fields)
 
 
 @pytest.mark.parametrize(

@@ -8,13 +8,13 @@ import torch
 from benchmarks.experts.families import small
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.selection_bias import selection_biases
-from moe_fragment.train.model_builder import outline
+from moe_fragment.train.model_builder import build_meta_model
 
 
 @pytest.mark.parametrize("family", ["ernie4_5_moe", "deepseek_v3"])
 def test_a_bias_is_a_buffer_that_follows_the_load(family: str) -> None:
     """Ernie registers its bias as a parameter, which requires grad after loading."""
-    model = outline(small(family), "eager").to_empty(device="cpu").requires_grad_(True)
+    model = build_meta_model(small(family), "eager").to_empty(device="cpu").requires_grad_(True)
     names = set(model.state_dict())
     biases = selection_biases(model, expert_layers(model), 8)
     assert set(model.state_dict()) == names

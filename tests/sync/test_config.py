@@ -25,7 +25,7 @@ def test_defaults_by_strategy() -> None:
     assert (streaming.overlap, streaming.mix, streaming.outer.learning_rate) == (1, 0.5, 0.4)
     teleport = SyncConfig(strategy="teleport")
     assert teleport.guard is not None
-    assert SyncConfig(strategy="butterfly", rounds="one", every=4).only_mixes
+    assert SyncConfig(strategy="butterfly", rounds="one", every=4).is_pairwise
     decoupled = SyncConfig(strategy="decoupled")
     assert decoupled.is_asynchronous
     assert (decoupled.every, decoupled.overlap, decoupled.quorum, decoupled.merge) == (24, 2, 1, "rda")

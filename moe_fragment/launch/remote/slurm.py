@@ -96,7 +96,7 @@ def run_jobs(
                 )
             if not state.startswith(("COMPLETED", "TIMEOUT", "PREEMPTED", "NODE_FAIL")):
                 raise LaunchError(f"Slurm job {job} ended ({state}); {directory}/slurm.log says why")
-            if config.train.is_trial and state.startswith("COMPLETED"):
+            if config.train.is_diagnostic and state.startswith("COMPLETED"):
                 return
 
 

@@ -167,7 +167,7 @@ def test_a_step_without_loss_bearing_tokens_is_skipped(fleets: Fleets, zero: str
     silent = trails_of(fleets, scenario, ((0, None), (1, Silence()), (2, None)))
     clean = trails_of(fleets, scenario, ((0, None), (2, None)))
     assert silent.outcomes == [OK, OVERFLOW, OK]
-    assert silent.reasons[1] == "no token bears a loss"
+    assert silent.reasons[1] == "the batch has no target tokens"
     assert silent.states[1] == silent.states[0]
     assert silent.committed() == clean.committed()
 

@@ -76,7 +76,7 @@ def test_a_cluster_leaves_when_told_and_comes_back(home: Path) -> None:
     (gone,) = events(home, "joined", "gone")
     assert (gone["step"], gone["message"]) == (
         left,
-        "cluster bob is gone (it has left); the others go on without it",
+        "cluster bob is gone (it has left); training continues without it",
     )
     assert not events(home, "joined", STEP_DISCARDED)
 

@@ -377,5 +377,5 @@ def test_another_model_of_the_same_sizes_a_held_directory_and_fewer_steps_are_re
     held.release()
     fleet.run(train, {**recipe, "train": {**recipe["train"], "steps": 4}})
     (said,) = RunLog(tmp_path / "whole").events.query("kind == 'learning_rate'")["message"]
-    changed = "goes on at 0.0025, where it would have been 0 before (train.steps was 2 and is 4)"
+    changed = "resumes at 0.0025 instead of 0 (train.steps was 2 and is 4)"
     assert said.startswith(f"the learning rate {changed}; ")

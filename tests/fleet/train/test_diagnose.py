@@ -78,8 +78,8 @@ def unwitnessed(rank: Rank, recipe: dict[str, Any]) -> None:
     from moe_fragment.callbacks import integrity as witness
 
     with (
-        mock.patch.object(witness, "seal", lambda tensors: [0] * len(tensors)),
-        mock.patch.object(witness.UsualText, "surprise", return_value=(0.0, 0.0)),
+        mock.patch.object(witness, "checksums", lambda tensors: [0] * len(tensors)),
+        mock.patch.object(witness.BigramModel, "surprise", return_value=(0.0, 0.0)),
         mock.patch.object(witness.IntegrityMonitor, "recompute"),
     ):
         train_with(rank, recipe)

@@ -59,7 +59,7 @@ def build(kind, base, home, fleet=None, **overrides):
         trainer_class, options["fleet"] = type("FleetTrainer", (FleetTrainerMixin, trainer_class), {}), fleet
     model, dataset = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32), Dataset.from_dict(rows)
     config = config_class(str(home / "output"), **arguments)
-    set_seed(config.seed + (fleet.rank.index if fleet else 0))
+    set_seed(config.seed + (fleet.rank.cluster_index if fleet else 0))
     return trainer_class(model=model, args=config, train_dataset=dataset, eval_dataset=dataset, **options)
 
 

@@ -18,7 +18,7 @@ from moe_fragment.planning.search.result import make_row
 from moe_fragment.planning.simulator import predict
 from moe_fragment.sweep import Sweep
 from moe_fragment.train.preflight.dry_run import candidate_of
-from moe_fragment.train.preflight.planner_inputs import job_of
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from moe_fragment.viz.data.dispatch import savings
 from tests.planning.search.fleets import fleet, site
 
@@ -43,7 +43,7 @@ def test_bytes_and_loss_of_the_recorded_runs() -> None:
     for run in savings(dispatch_cost.LOSSES).runs:
         if run.means == "locality bias":  # what it saves depends on the router's scores
             continue
-        job = job_of(recipes[run.name])
+        job = job_from_recipe(recipes[run.name])
         candidate = candidate_of(recipes[run.name], job)
         predicted = (
             2 * dispatch_cost.link_bytes(job, candidate) / (candidate.exchange_every * job.tokens_per_step)

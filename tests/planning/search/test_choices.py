@@ -15,7 +15,7 @@ from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.preflight.planner_inputs import job_of
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from tests.planning.search.fleets import fleet, job, site
 
 TOKENS = 1e10
@@ -115,7 +115,7 @@ def test_checkpointing_and_offload_are_written_to_the_recipe(tmp_path: Path, cho
     recipe = Recipe.load("demo", other + ([] if chosen else ["deepspeed=zero3-offload-fp32"]))
     sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
     row = plan(
-        job_of(recipe), sites, exchange=["local"], launchable=True, recompute=chosen, offload=chosen
+        job_from_recipe(recipe), sites, exchange=["local"], launchable=True, recompute=chosen, offload=chosen
     ).best
     written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
     assert written.model.activation_checkpointing is chosen

@@ -14,14 +14,14 @@ from moe_fragment.planning.search.result import make_row
 from moe_fragment.planning.simulator import predict
 from moe_fragment.settings.recipe import Recipe, split_batch
 from moe_fragment.topology import Topology
-from moe_fragment.train.preflight.planner_inputs import job_of
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from tests.planning.search.fleets import fleet, site
 
 
 @pytest.mark.parametrize(("exchange", "rows"), [("tokens", "half"), ("local", "exact")])
 def test_quantization_is_kept_with_token_dispatch(tmp_path: Path, exchange: Any, rows: str) -> None:
     recipe = Recipe.load("demo", ["experts.rows=half"])
-    topology, job = recipe.fleet(), job_of(recipe)
+    topology, job = recipe.fleet(), job_from_recipe(recipe)
     sites = fleet(*(site(name, ranks=1) for name in topology.names))
     held = [job.model.num_experts // len(topology.names)] * len(topology.names)
     config = Candidate(
@@ -40,7 +40,9 @@ def test_quantization_is_kept_with_token_dispatch(tmp_path: Path, exchange: Any,
 def test_dispatch_options_are_kept_with_token_dispatch(tmp_path: Path, exchange: Any, setting: str) -> None:
     recipe = Recipe.load("many-experts", [f"experts.{setting}"])
     sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
-    row = plan(job_of(recipe), sites, strategies=["allreduce"], exchange=[exchange], together=True).best
+    row = plan(
+        job_from_recipe(recipe), sites, strategies=["allreduce"], exchange=[exchange], together=True
+    ).best
     written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
     like, field = recipe if exchange == "tokens" else Recipe.load("many-experts"), setting.partition("=")[0]
     assert getattr(written.experts, field) == getattr(like.experts, field)
@@ -50,7 +52,7 @@ def test_dispatch_options_are_kept_with_token_dispatch(tmp_path: Path, exchange:
 def test_overlapped_reduce_is_kept_if_supported(tmp_path: Path, strategy: str, kept: bool) -> None:
     recipe = Recipe.load("many-experts", ["sync.early=true"])
     sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
-    row = plan(job_of(recipe), sites, strategies=[strategy], together=True).best
+    row = plan(job_from_recipe(recipe), sites, strategies=[strategy], together=True).best
     assert (
         Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe)).sync.early == kept
     )
@@ -69,7 +71,7 @@ def test_delayed_wgrad_is_kept_only_if_it_fits(defer: int, kept: int) -> None:
 @pytest.mark.parametrize("clusters", [1, 3])
 def test_a_recipe_that_requires_all_clusters_still_does(tmp_path: Path, clusters: int) -> None:
     recipe, topology = Recipe.load("demo", ["fabric.min_clusters=2"]), Topology.load("three-local")
-    job, sites = job_of(recipe), fleet(*(site(name, ranks=1) for name in topology.names[:clusters]))
+    job, sites = job_from_recipe(recipe), fleet(*(site(name, ranks=1) for name in topology.names[:clusters]))
     batches = split_batch(job.batch, [1] * clusters)
     config = Candidate(
         strategy="allreduce", batches=batches, pinned=(0,) * clusters, replicated=8, exchange="local"
