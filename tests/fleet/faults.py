@@ -1,4 +1,4 @@
-"""Steps that go wrong on purpose, and what the fleet makes of them."""
+"""Fault injection for single training steps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.fleet.training import Scenario, canonical, cluster_bias, digest, star
 
 @dataclass(frozen=True)
 class Drop:
-    """The connections of one gateway close just before exchange `index` (from 0) of the step, on one of its rails."""
+    """Closes one rail of a gateway just before the step's exchange number `index` (from 0)."""
 
     index: int
     cluster: int = 0
@@ -25,7 +25,7 @@ class Drop:
 
 @dataclass(frozen=True)
 class Unheard:
-    """The gateways of one cluster hear the others' verdict, and their connections close before anybody hears theirs."""
+    """Lets one cluster receive its peers' commit votes, then disconnects it without sending its own."""
 
     cluster: int = 0
 
@@ -40,27 +40,27 @@ class Poison:
 
 @dataclass(frozen=True)
 class Silence:
-    """No token of the fleet bears a loss."""
+    """Masks every label in the fleet, so that no token contributes to the loss."""
 
 
 Event = Drop | Unheard | Poison | Silence
 Script = tuple[tuple[int, Event | None], ...]
-"""Data step and what happens in it, in order."""
+"""A sequence of (data step, fault to inject)."""
 
 
 @dataclass
 class Trail:
-    """What every attempt of a run came to: outcomes, reasons, losses; and hashes of all state after it."""
+    """The outcome, failure reason, loss and resulting state hash of every attempted step."""
 
     outcomes: list[int] = field(default_factory=list)
     reasons: list[str] = field(default_factory=list)
     losses: list[float] = field(default_factory=list)
     states: list[str] = field(default_factory=list)
     kinds: list[str] = field(default_factory=list)
-    """Of the exchanges of the last attempt, on a gateway."""
+    """The kind of each exchange in the last attempted step. Only gateways record it."""
 
     def committed(self) -> list[tuple[float, str]]:
-        """Loss and state of the committed steps."""
+        """Return the loss and state hash of each committed step."""
         from moe_fragment.fabric import OK
 
         rows = zip(self.outcomes, self.losses, self.states, strict=True)
@@ -68,30 +68,30 @@ class Trail:
 
 
 def run_script(rank: Rank, scenario: Scenario, script: Script) -> Trail:
-    """Case: run the script's steps; a failed one is tried again without its event, as a run would."""
+    """Run the script on this rank, retrying a failed step once without its fault."""
     from moe_fragment.fabric import FAILED
 
     stepper = start(rank, scenario)
-    trail = Trail()
+    trace = Trail()
     for step, event in script:
         for happens in (event, None):
             batches = scenario.batches(step, scenario.reader(rank.place))
             if isinstance(happens, Silence):
                 batches = [replace(batch, labels=torch.full_like(batch.labels, -100)) for batch in batches]
-            with dropped(rank, happens, trail), _poisoned(rank, stepper.engine.module, happens):
+            with dropped(rank, happens, trace), _poisoned(rank, stepper.engine.module, happens):
                 report = stepper.step(rank.next_step(), batches, learning_rate=scenario.learning_rate)
-            trail.outcomes.append(report.outcome)
-            trail.reasons.append(report.reason)
-            trail.losses.append(report.loss)
-            trail.states.append(_state_digest(rank, stepper))
+            trace.outcomes.append(report.outcome)
+            trace.reasons.append(report.reason)
+            trace.losses.append(report.loss)
+            trace.states.append(_state_digest(rank, stepper))
             if report.outcome != FAILED:
                 break
     stepper.engine.destroy()
-    return trail
+    return trace
 
 
 def _state_digest(rank: Rank, stepper: Any) -> str:
-    """Hash of this cluster's weights, Adam moments and router biases."""
+    """Hash this cluster's weights, Adam moments and router biases."""
     shards = stepper.shards
     state = canonical(rank, stepper, shards.masters())
     for moment in ("exp_avg", "exp_avg_sq"):
@@ -105,7 +105,7 @@ def _state_digest(rank: Rank, stepper: Any) -> str:
 
 
 @contextmanager
-def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
+def dropped(rank: Rank, event: Event | None, trace: Trail) -> Iterator[None]:
     rail = rank.fabric._side if isinstance(event, Drop) and event.side else rank.fabric._rail
     if rail is None:
         yield
@@ -113,12 +113,12 @@ def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
     original = rail.post
     here = isinstance(event, Drop) and (event.cluster, event.rank) == (rank.place.cluster, rank.place.rank)
     unheard = isinstance(event, Unheard) and event.cluster == rank.place.cluster
-    trail.kinds.clear()
+    trace.kinds.clear()
 
     def watched(kind: str, *arguments: Any, **options: Any) -> Any:
-        if here and isinstance(event, Drop) and len(trail.kinds) == event.index:
+        if here and isinstance(event, Drop) and len(trace.kinds) == event.index:
             rail.drop()
-        trail.kinds.append(kind)
+        trace.kinds.append(kind)
         if unheard and kind == "verdict":
             options["to"] = ()
         return original(kind, *arguments, **options)

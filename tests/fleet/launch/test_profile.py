@@ -1,4 +1,4 @@
-"""`moe-fragment profile` measures a fleet and writes it into its topology, remarks and all."""
+"""`moe-fragment profile` writes measurements into the topology file and preserves its comments."""
 
 from __future__ import annotations
 
@@ -32,29 +32,29 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(180)
-def test_what_is_measured_is_what_is_there(home: Path) -> None:
+def test_measurements_match_the_emulated_fleet(home: Path) -> None:
     recipe = write(home, "fleet", fabric={"emulate": True})
     (home / "topology.yaml").write_text(FLEET)
     words = (recipe, "topology=topology.yaml")
     command = Command(home, "moe-fragment", "profile", *words, "--write", "--json")
     assert command.ends() == 0, command.said
     text = (home / "topology.yaml").read_text()
-    for remark in ("# Ours since spring.", "# the old ones", "# Leased."):
-        assert remark in text
-    found = Topology.load(home / "topology.yaml")
-    assert found == Topology.from_dict(command.json)
-    assert (found.names, found.sizes) == (("ada", "bob"), (2, 1))
-    ada, bob = found.clusters
+    for comment in ("# Ours since spring.", "# the old ones", "# Leased."):
+        assert comment in text
+    actual = Topology.load(home / "topology.yaml")
+    assert actual == Topology.from_dict(command.json)
+    assert (actual.names, actual.sizes) == (("ada", "bob"), (2, 1))
+    ada, bob = actual.clusters
     for cluster in (ada, bob):
         assert cluster.measured is not None
         assert cluster.measured.step_s_per_token is not None
         assert cluster.measured.matmul_tflops is not None
     assert ada.node_bytes_per_s is not None
     assert bob.node_bytes_per_s is None
-    for link in found.links:
+    for link in actual.links:
         assert link.bandwidth_bytes_per_s == 25e6
         assert link.measured is not None
-        # Emulated links are never quicker than they say; a busy machine is slower.
+        # An emulated link never exceeds its configured speed, but may be slower on a busy machine.
         assert 0.03 <= (link.measured.rtt_s or 0) < 0.3
         large = link.measured.bandwidth[-1]
         assert (large.size_bytes, large.streams) == (1 << 24, 1)

@@ -1,4 +1,4 @@
-"""Tokens that travel in every k-th step only, and use the experts of their own cluster in the others."""
+"""Cross-cluster dispatch on every k-th step, with local routing on the other steps."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.train.runs import losses_of, recipe_for, state_of, train
 CASES = {
     "2-fragment": Scenario(model="fragment", accumulation=2, checkpointing=True, exchange_every=2),
     "2-biases-of-a-stock-family": Scenario(model="glm4", exchange_every=2),
-    "3-stock-one-expert-at-home": Scenario(
+    "3-stock-one-local-expert": Scenario(
         sizes=(2, 1), zero="zero3-fp32", layout="uneven", checkpointing=True, exchange_every=3
     ),
     "3-pipeline": Scenario(
@@ -28,15 +28,13 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
-    """The first step exchanges, the last does not: gradients of both, norms, losses, and loads that are compared among
-    the experts of a cluster where tokens stay.
-    """
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
+    """The first step dispatches and the last routes locally, where load is balanced within each cluster."""
     check_same_as_one_process(fleets, CASES[name], f"exchange every {name}")
 
 
-def test_a_run_goes_on_and_sends_what_was_predicted(fleets: Fleets, tmp_path: Path) -> None:
-    """Interrupted in the middle of a period. Every token chooses an expert on each cluster, so that bytes are exact."""
+def test_run_resumes_and_traffic_matches_prediction(fleets: Fleets, tmp_path: Path) -> None:
+    """The run stops mid-period. Every token selects an expert on each cluster, so byte counts are exact."""
     recipe = recipe_for(
         tmp_path,
         sizes=(1, 1),
@@ -49,10 +47,10 @@ def test_a_run_goes_on_and_sends_what_was_predicted(fleets: Fleets, tmp_path: Pa
         keep_checkpoints=6,
     )
     assert fleets(1, 1).run(train, recipe) == [[0], [0]]
-    life = cut(tmp_path, recipe, 4, "resumed")
-    assert fleets(1, 1).run(train, life) == [[4], [4]]
-    assert losses_of(tmp_path, life) == losses_of(tmp_path, recipe)
-    assert_same_bits(state_of(tmp_path, life, 6), state_of(tmp_path, recipe, 6))
+    attempt = cut(tmp_path, recipe, 4, "resumed")
+    assert fleets(1, 1).run(train, attempt) == [[4], [4]]
+    assert losses_of(tmp_path, attempt) == losses_of(tmp_path, recipe)
+    assert_same_bits(state_of(tmp_path, attempt, 6), state_of(tmp_path, recipe, 6))
 
     log = RunLog(tmp_path / "run")
     sent = log.wan_bytes()[..., 0]

@@ -1,4 +1,4 @@
-"""Files of a run are damaged between two of its lives: it goes on from what is whole, and all else is as before."""
+"""A run whose files are corrupted between attempts resumes from the intact ones with unchanged results."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ FILES = (
     "ada/placement.json",
 )
 SHIFTS = (0, 4, 7)
-"""Between the damage of one file and that of the next; each file by itself has every kind in tests of its reader."""
+"""Offsets between the corruption kinds of successive files. Each reader's own tests cover every kind."""
 
 
 @pytest.mark.timeout(240)
-def test_whatever_becomes_of_the_files_of_a_run(fleets: Fleets, tmp_path: Path) -> None:
+def test_run_resumes_despite_corrupt_files(fleets: Fleets, tmp_path: Path) -> None:
     recipe = recipe_for(tmp_path, name="whole", steps=4, checkpoint_every=1, keep_checkpoints=4)
     fleet = fleets(2, 1)
     fleet.run(train, recipe)
     expected = state_of(tmp_path, recipe, 4)
     kinds = [how for how in DAMAGES if how != "directory"]
     for shift in SHIFTS:
-        life = cut(tmp_path, recipe, 4, f"damaged-{shift}")
+        attempt = cut(tmp_path, recipe, 4, f"damaged-{shift}")
         for number, file in enumerate(FILES):
-            damage(tmp_path / life["name"] / file, kinds[(number + shift) % len(kinds)])
+            damage(tmp_path / attempt["name"] / file, kinds[(number + shift) % len(kinds)])
         for cached in (tmp_path / "cache").glob("*.npy"):
             damage(cached, kinds[shift])
-        assert fleet.run(train, life) == [[2, 2], [2]]
-        assert_same_bits(state_of(tmp_path, life, 4), expected)
-        log = RunLog(tmp_path / life["name"])
-        (said, _) = log.events.query("kind == 'went_back'")["message"]
-        assert all(f"{life['name']}/{file}: " in said for file in FILES[:2])
+        assert fleet.run(train, attempt) == [[2, 2], [2]]
+        assert_same_bits(state_of(tmp_path, attempt, 4), expected)
+        log = RunLog(tmp_path / attempt["name"])
+        (output, _) = log.events.query("kind == 'went_back'")["message"]
+        assert all(f"{attempt['name']}/{file}: " in output for file in FILES[:2])
         assert log.summary()["last_step"] == 4
     assert not ran(tmp_path)
