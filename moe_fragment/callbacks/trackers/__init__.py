@@ -1,8 +1,6 @@
-"""Where people look besides the run log: TensorBoard, Weights & Biases, Prometheus.
+"""Experiment trackers: TensorBoard, Weights & Biases and Prometheus. Each cluster reports its own scalars."""
 
-Each cluster tells its own scalars. The run log stays the record, and training goes on whatever becomes of a tracker.
-"""
-
-from moe_fragment.callbacks.trackers.tracker import TrackerContext, Trackers
+from moe_fragment.callbacks.trackers.dispatcher import Trackers
+from moe_fragment.callbacks.trackers.tracker import TrackerContext
 
 __all__ = ["TrackerContext", "Trackers"]

@@ -386,5 +386,5 @@ def test_different_model_locked_directory_and_fewer_steps_are_rejected(
     held.release()
     fleet.run(train, {**recipe, "train": {**recipe["train"], "steps": 4}})
     (output,) = RunLog(tmp_path / "whole").events.query("kind == 'learning_rate'")["message"]
-    changed = "goes on at 0.0025, where it would have been 0 before (train.steps was 2 and is 4)"
+    changed = "resumes at 0.0025 instead of 0 (train.steps was 2 and is 4)"
     assert output.startswith(f"the learning rate {changed}; ")
