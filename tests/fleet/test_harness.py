@@ -1,4 +1,4 @@
-"""The harness itself: a failing rank and a hanging one are reported, nothing survives; and nothing is compiled."""
+"""The harness reports failing and hanging ranks, leaks no processes and compiles no extensions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from tests.fleet.harness import Fleet, FleetFailure, Fleets, Rank
-from tests.patience import patient
+from tests.patience import scale_timeout
 
 
 def who(rank: Rank) -> tuple[str, int, int]:
@@ -46,7 +46,7 @@ def compiled(_rank: Rank) -> bool:
 
 
 def test_nothing_is_compiled(fleets: Fleets) -> None:
-    """DeepSpeed would, for its inference: minutes on a busy machine, a lock for all starts after a killed one."""
+    """Compiling DeepSpeed's inference extension takes minutes, and a killed build leaves a lock behind."""
     assert fleets(2, 1).run(compiled) == [[False, False], [False]]
 
 
@@ -66,7 +66,7 @@ def test_hanging_rank_shows_its_stack() -> None:
     fleet = Fleet((1, 1))
     pids = _pids(fleet)
     with pytest.raises(
-        FleetFailure, match=f"cluster ada rank 0 did not answer within {patient(2):g} s"
+        FleetFailure, match=f"cluster ada rank 0 did not answer within {scale_timeout(2):g} s"
     ) as failure:
         fleet.run(hang_on, 0, timeout_s=2.0)
     assert "in hang_on" in str(failure.value)

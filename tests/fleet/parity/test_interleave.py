@@ -1,4 +1,4 @@
-"""What fills waits: parts of a micro-batch, forwards beside backwards, gradients of weights that are put off."""
+"""Overlap options: micro-batch interleaving, forward/backward overlap and delayed weight gradients."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from moe_fragment.fabric import OK
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.parity.test_parity import check_same_as_one_process
+from tests.fleet.parity.test_parity import assert_matches_single_process
 from tests.fleet.recovery.test_resume import assert_same_bits
 from tests.fleet.single_process import gradients_of
 from tests.fleet.training import EXPECTED_TOKENS, LAYOUTS, Pieces, Scenario, engine_of
@@ -33,14 +33,14 @@ CASES = {
     "1-stock-shared-experts-zero3": Scenario(
         sizes=(2, 1), model="glm4", zero="zero3-fp32", checkpointing=True
     ),
-    "2-spread-experts": Scenario(sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), interleave=2),
-    "2-ahead": Scenario(model="fragment", accumulation=4, ahead=True),
-    "2-ahead-of-nothing": Scenario(ahead=True),
-    "2-ahead-zero2": Scenario(sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, ahead=True),
-    "2-ahead-recomputed-parts": Scenario(
+    "2-expert-parallel": Scenario(sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), interleave=2),
+    "2-overlap": Scenario(model="fragment", accumulation=4, ahead=True),
+    "2-overlap-one-micro-batch": Scenario(ahead=True),
+    "2-overlap-zero2": Scenario(sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, ahead=True),
+    "2-overlap-recomputed-parts": Scenario(
         model="glm4", accumulation=2, checkpointing=True, interleave=2, ahead=True
     ),
-    "4-ahead-with-fillers": Scenario(
+    "4-overlap-with-fillers": Scenario(
         sizes=(2, 2),
         model="fragment",
         zero="zero2-fp32",
@@ -49,42 +49,42 @@ CASES = {
         interleave=4,
         ahead=True,
     ),
-    "2-ahead-spread-experts": Scenario(
+    "2-overlap-expert-parallel": Scenario(
         sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, interleave=2, ahead=True
     ),
-    "2-deferred": Scenario(
+    "2-delayed-wgrad": Scenario(
         model="fragment", accumulation=2, interleave=2, ahead=True, defer=2, sync={"strategy": "butterfly"}
     ),
-    "2-deferred-zero2-recomputed": Scenario(
+    "2-delayed-wgrad-zero2-recomputed": Scenario(
         sizes=(2, 1), zero="zero2-fp32", layout="uneven", accumulation=3, checkpointing=True, defer=1
     ),
-    "2-deferred-starved": Scenario(sizes=(2, 2), share="idle", steered="starved", defer=9),
-    "2-deferred-no-experts": Scenario(sizes=(2, 1), layout="none", defer=1),
-    "2-deferred-spread-experts": Scenario(
+    "2-delayed-wgrad-starved": Scenario(sizes=(2, 2), share="idle", steered="starved", defer=9),
+    "2-delayed-wgrad-no-experts": Scenario(sizes=(2, 1), layout="none", defer=1),
+    "2-delayed-wgrad-expert-parallel": Scenario(
         sizes=(2, 2), parallel=((1.0, 1.0), (1.0, 1.0)), accumulation=2, ahead=True, defer=1
     ),
 }
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
-    check_same_as_one_process(fleets, CASES[name], f"interleave {name}")
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
+    assert_matches_single_process(fleets, CASES[name], f"interleave {name}")
 
 
 def unpartitioned(rank: Rank, scenario: Scenario) -> tuple[float, Pieces]:
-    """Case: this rank's tokens, and its part of their summed loss's gradients, as DeepSpeed has them at stage 0."""
+    """Return this rank's token count and its share of the summed-loss gradients under ZeRO stage 0."""
     engine = engine_of(rank, scenario, zero_optimization={"stage": 0})
     with rank.fabric.commit_scope(rank.next_step()) as scope:
         tokens, _ = engine.run(scenario.batches(0, rank.place), EXPECTED_TOKENS)
         scope.vote(OK, [tokens])
-    found = {name: EXPECTED_TOKENS * parameter.grad for name, parameter in engine.module.named_parameters()}
+    actual = {name: EXPECTED_TOKENS * parameter.grad for name, parameter in engine.module.named_parameters()}
     engine.destroy()
-    return tokens, found
+    return tokens, actual
 
 
 @pytest.mark.parametrize("ahead", [False, True])
-def test_at_stage_0_too(fleets: Fleets, ahead: bool) -> None:
-    """In a loop of one's own: `launch` needs every parameter to be one rank's."""
+def test_zero_stage_0(fleets: Fleets, ahead: bool) -> None:
+    """Uses a custom loop, because `launch` requires each parameter to have one owning rank."""
     scenario = Scenario(sizes=(2, 1), accumulation=3, interleave=2, ahead=ahead)
     clusters = fleets(2, 1).run(unpartitioned, scenario)
     tokens = sum(own for ranks in clusters for own, _ in ranks)
@@ -98,7 +98,7 @@ def test_at_stage_0_too(fleets: Fleets, ahead: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("zero", "exchange", "said"),
+    ("zero", "exchange", "output"),
     [
         ("zero3-fp32", "tokens", "ZeRO-3 or a pipeline"),
         ("pipeline2-zero1-fp32", "tokens", "ZeRO-3 or a pipeline"),
@@ -106,18 +106,18 @@ def test_at_stage_0_too(fleets: Fleets, ahead: bool) -> None:
     ],
 )
 @pytest.mark.parametrize(("field", "value"), [("overlap_forward_backward", True), ("delay_wgrad", 2)])
-def test_where_the_order_of_work_is_not_ours(
-    tmp_path: Path, zero: str, exchange: str, said: str, field: str, value: int
+def test_overlap_is_rejected_when_deepspeed_controls_the_schedule(
+    tmp_path: Path, zero: str, exchange: str, output: str, field: str, value: int
 ) -> None:
     experts = {"exchange": exchange, field: value}
     recipe = recipe_for(tmp_path, sizes=(2, 2), zero=zero, sections={"experts": experts}, accumulation=2)
     (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
-    with pytest.raises(ConfigError, match=f"experts.{field}: .*{said}"):
+    with pytest.raises(ConfigError, match=f"experts.{field}: .*{output}"):
         Recipe.load(tmp_path / "recipe.yaml")
 
 
-def test_ahead_changes_no_bit(fleets: Fleets, tmp_path: Path) -> None:
-    """Of a whole run in bf16, with a budget, rounded rows, recomputed layers and steps in which tokens stay."""
+def test_forward_backward_overlap_is_bit_identical(fleets: Fleets, tmp_path: Path) -> None:
+    """Uses bf16, a traffic budget, dispatch quantization, activation checkpointing and local-routing steps."""
     states = []
     for ahead in (False, True):
         experts = {"ahead": ahead, "rows": "half", "link_bytes": "4 kB", "exchange_every": 2}
@@ -136,8 +136,8 @@ def test_ahead_changes_no_bit(fleets: Fleets, tmp_path: Path) -> None:
     assert_same_bits(*states)
 
 
-def test_no_bit_depends_on_when_deferred_gradients_are_computed(fleets: Fleets, tmp_path: Path) -> None:
-    """Of a launched step in bf16 with an encoded trunk; the moments are those of one that puts off nothing."""
+def test_delayed_wgrad_is_bit_identical(fleets: Fleets, tmp_path: Path) -> None:
+    """With bf16 and a trunk codec, the optimizer moments match those of a step without delayed gradients."""
     states = []
     for defer in (0, 1, 9):
         sections = {"experts": {"defer": defer, "ahead": True}, "sync": {"codec": "int8"}}

@@ -1,4 +1,4 @@
-"""Muon trains as one process does that has every matrix whole, however ranks hold them."""
+"""Distributed Muon matches single-process Muon under every sharding."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import torch
 
 from moe_fragment.fabric import OK
 from moe_fragment.observe import RunLog
-from moe_fragment.optim import distributed_muon as turning
+from moe_fragment.optim import distributed_muon
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.moves import Layout, check_moves
-from tests.fleet.parity.test_parity import check_agreement, check_same_as_one_process
+from tests.fleet.moves import Layout, check_resume_across_layouts
+from tests.fleet.parity.test_parity import assert_matches_single_process, check_agreement
 from tests.fleet.single_process import PlainMuon, reference
-from tests.fleet.sync import test_diloco as test_apart
+from tests.fleet.sync import test_diloco
 from tests.fleet.sync.test_diloco import DILOCO
 from tests.fleet.training import ADAM, EXPECTED_TOKENS, History, Scenario, engine_of, train
 from tests.train.runs import recipe_for, state_of
@@ -42,7 +42,7 @@ CASES = {
 }
 
 
-APART = {
+LOCAL_UPDATES = {
     "tokens-zero3": Scenario(sizes=(2, 1), sync=DILOCO, zero="zero3-fp32", steps=10),
     "local-replicated": Scenario(
         sizes=(2, 1), sync=DILOCO, layout="replicated", exchange="local", model="mixtral", steps=10
@@ -51,17 +51,19 @@ APART = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
-    check_same_as_one_process(fleets, replace(CASES[name], optimizer="muon"), f"muon {name}")
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
+    assert_matches_single_process(fleets, replace(CASES[name], optimizer="muon"), f"muon {name}")
 
 
-@pytest.mark.parametrize("name", APART)
-def test_clusters_that_train_apart(fleets: Fleets, name: str) -> None:
-    test_apart.check_same_as_one_process(fleets, replace(APART[name], optimizer="muon"), f"muon {name}")
+@pytest.mark.parametrize("name", LOCAL_UPDATES)
+def test_diloco_matches_single_process(fleets: Fleets, name: str) -> None:
+    test_diloco.assert_matches_single_process(
+        fleets, replace(LOCAL_UPDATES[name], optimizer="muon"), f"muon {name}"
+    )
 
 
 def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
-    """Case: how far steps at stage 0 leave each matrix's master from where plain Muon does, of the way it goes."""
+    """Return each master matrix's error against reference Muon at ZeRO stage 0, relative to its update."""
     engine = engine_of(rank, scenario, zero_optimization={"stage": 0}, data_types={})
     named = dict(engine.module.named_parameters())
     inner = engine.deepspeed.optimizer
@@ -81,15 +83,15 @@ def errors_without_zero(rank: Rank, scenario: Scenario) -> dict[str, float]:
         optimizer.step()
     errors = {}
     for name in (name for name in named if "_proj" in name):
-        found, expected = masters[name].detach(), plain[name].detach()
-        errors[name] = float((found - expected).norm() / (expected - first[name]).norm())
+        actual, expected = masters[name].detach(), plain[name].detach()
+        errors[name] = float((actual - expected).norm() / (expected - first[name]).norm())
     engine.destroy()
     return errors
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero1-bf16"], ids=["fp32", "bf16"])
-def test_at_stage_0_too(fleets: Fleets, zero: str) -> None:
-    """DeepSpeed#8438: its own Muon is silently not used there."""
+def test_zero_stage_0(fleets: Fleets, zero: str) -> None:
+    """DeepSpeed#8438: DeepSpeed silently ignores its own Muon at stage 0."""
     scenario = Scenario(sizes=(2, 1), zero=zero, optimizer="muon", steps=3)
     for ranks in fleets(2, 1).run(errors_without_zero, scenario):
         for errors in ranks:
@@ -98,46 +100,48 @@ def test_at_stage_0_too(fleets: Fleets, zero: str) -> None:
 
 
 def train_in_rounds(rank: Rank, scenario: Scenario, elements: int) -> History:
-    """Case: train where a rank turns so many numbers at once."""
-    with mock.patch.object(turning, "ROUND_ELEMENTS", elements):
+    """Train while orthogonalizing at most `elements` values per rank at a time."""
+    with mock.patch.object(distributed_muon, "ROUND_ELEMENTS", elements):
         return train(rank, scenario)
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero3-fp32"])
-def test_no_layout_and_no_round_changes_a_bit_of_the_trunk(fleets: Fleets, zero: str) -> None:
-    """So that clusters of unequal hardware keep equal copies, as under AdamW."""
+def test_trunk_is_bit_identical_across_layouts_and_chunk_sizes(fleets: Fleets, zero: str) -> None:
+    """Heterogeneous clusters must keep identical replicas, as they do under AdamW."""
     scenario = Scenario(sizes=(2, 1), zero=zero, optimizer="muon", steps=3)
     first, *others = (fleets(2, 1).run(train_in_rounds, scenario, elements) for elements in (2**24, 3000, 1))
     hashes = first[0][0].trunk_hashes
     assert len(set(hashes)) == 3
-    assert all(history.trunk_hashes == hashes for found in others for ranks in found for history in ranks)
+    assert all(history.trunk_hashes == hashes for actual in others for ranks in actual for history in ranks)
 
 
 @pytest.mark.parametrize("zero", ["zero1-bf16", "zero2-bf16", "zero3-bf16"])
 def test_bf16_trains_like_fp32(fleets: Fleets, zero: str) -> None:
     scenario = Scenario(sizes=(2, 1), zero=zero, optimizer="muon", accumulation=2, steps=4)
     fleet = check_agreement(fleets(2, 1).run(train, scenario), scenario.steps)
-    alone = reference(replace(scenario, zero="zero1-fp32"))
-    errors = [abs(one - other) for one, other in zip(fleet.losses, alone.losses, strict=True)]
+    baseline = reference(replace(scenario, zero="zero1-fp32"))
+    errors = [abs(one - other) for one, other in zip(fleet.losses, baseline.losses, strict=True)]
     print(f"BF16 muon {zero} loss {max(errors):.1e}")
     assert max(errors) < 0.03
 
 
 @pytest.mark.timeout(240)
-def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path) -> None:
-    """And a run goes on to the bit where it was."""
+def test_resume_across_layouts(fleets: Fleets, tmp_path: Path) -> None:
+    """Resuming in the same layout is also bit-identical."""
     layouts = (
         Layout((2, 1), "zero1-fp32"),
         Layout((2, 2), "zero3-fp32", spread={"ada": [1, 5], "bob": [2, 1]}),
         Layout((2, 2), "pipeline2-zero1-fp32"),
         Layout((1, 1), "zero2-fp32"),
     )
-    check_moves(fleets, tmp_path, layouts, optimizer="muon")
+    check_resume_across_layouts(fleets, tmp_path, layouts, optimizer="muon")
 
 
 @pytest.mark.parametrize(("before", "after"), [("adamw", "muon"), ("muon", "adamw")])
-def test_another_optimizer_begins_anew(fleets: Fleets, tmp_path: Path, before: str, after: str) -> None:
-    """With the weights that there are, and a word about it."""
+def test_changing_the_optimizer_resets_its_state(
+    fleets: Fleets, tmp_path: Path, before: str, after: str
+) -> None:
+    """The weights are kept, and the reset is reported."""
     recipe = recipe_for(tmp_path, sizes=(2, 1), steps=3, optimizer=before)
     fleets(2, 1).run(train_run, recipe)
     recipe["train"] = {**recipe["train"], "steps": 5, "optimizer": after}

@@ -1,4 +1,4 @@
-"""An optimizer in host memory trains as one beside the model does. On a CPU both memories are one."""
+"""Optimizer offload does not change training. On CPU, host and device memory are the same."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import torch
 from moe_fragment.fabric import FAILED, OK, OVERFLOW
 from tests.fleet.faults import Drop, Poison
 from tests.fleet.harness import Fleets
-from tests.fleet.parity.test_parity import check_same_as_one_process
-from tests.fleet.recovery.test_faults import check_as_if_not, trails_of
+from tests.fleet.parity.test_parity import assert_matches_single_process
+from tests.fleet.recovery.test_faults import assert_faults_have_no_effect, run_and_compare_ranks
 from tests.fleet.training import Scenario
 from tests.settings.test_deepspeed import make_recipe, zero
 from tests.train.runs import load, recipe_for, state_of, train, train_to
@@ -27,12 +27,12 @@ OFFLOADED = Scenario(sizes=(2, 1), zero="zero3-offload-fp32", accumulation=2, st
     [replace(OFFLOADED, checkpointing=True, steered="starved"), replace(OFFLOADED, optimizer="muon")],
     ids=["recomputed", "muon"],
 )
-def test_same_as_one_process(fleets: Fleets, scenario: Scenario) -> None:
-    check_same_as_one_process(fleets, scenario, "offloaded")
+def test_matches_single_process(fleets: Fleets, scenario: Scenario) -> None:
+    assert_matches_single_process(fleets, scenario, "offloaded")
 
 
 def test_a_failed_step_leaves_nothing_in_host_memory(fleets: Fleets) -> None:
-    check_as_if_not(fleets, replace(OFFLOADED, zero="zero3-offload-bf16"), [Drop(9, cluster=1)])
+    assert_faults_have_no_effect(fleets, replace(OFFLOADED, zero="zero3-offload-bf16"), [Drop(9, cluster=1)])
 
 
 HOST = {"device": "cpu"}
@@ -77,7 +77,7 @@ def make_scenario(folder: Path, name: str, **changes: Any) -> Scenario:
 def test_stages_0_to_2_match_one_process(
     fleets: Fleets, tmp_path: Path, name: str, changes: dict[str, Any]
 ) -> None:
-    check_same_as_one_process(fleets, make_scenario(tmp_path, name, **changes), name)
+    assert_matches_single_process(fleets, make_scenario(tmp_path, name, **changes), name)
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,8 @@ def test_stages_0_to_2_match_one_process(
 )
 def test_discarded_steps_leave_no_trace(fleets: Fleets, tmp_path: Path, name: str) -> None:
     scenario = make_scenario(tmp_path, name)
-    disturbed = trails_of(fleets, scenario, ((0, Drop(9, cluster=1)), (1, Poison()), (2, None)))
-    clean = trails_of(fleets, scenario, ((0, None), (2, None)))
+    disturbed = run_and_compare_ranks(fleets, scenario, ((0, Drop(9, cluster=1)), (1, Poison()), (2, None)))
+    clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None)))
     assert disturbed.outcomes == [FAILED, OK, OVERFLOW, OK]
     assert disturbed.committed() == clean.committed()
     assert clean.states[0] != clean.states[1]
@@ -112,12 +112,12 @@ def test_resumed_diloco_run_matches_one_without_offload(fleets: Fleets, tmp_path
     fleets(2, 1).run(train, plain)
     fleets(2, 1).run(train_to, offloaded, 2)
     assert fleets(2, 1).run(train, offloaded) == [[2, 2], [2]]
-    expected, found = (state_of(tmp_path, recipe, 4) for recipe in (plain, offloaded))
-    assert found.keys() == expected.keys()
-    assert all(torch.equal(found[name], expected[name]) for name in expected)
+    expected, actual = (state_of(tmp_path, recipe, 4) for recipe in (plain, offloaded))
+    assert actual.keys() == expected.keys()
+    assert all(torch.equal(actual[name], expected[name]) for name in expected)
 
 
-def test_spread_experts_are_refused_beside_it(tmp_path: Path) -> None:
+def test_offload_with_expert_parallelism_is_rejected(tmp_path: Path) -> None:
     recipe = recipe_for(
         tmp_path, sizes=(2, 2), zero="zero3-offload-fp32", sections={"experts": {"local_parallel": True}}
     )

@@ -1,4 +1,4 @@
-"""Clusters that run a pipeline compute what one process does, and save what any other does."""
+"""Pipeline parallelism within a cluster matches a single process and writes layout-independent checkpoints."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import torch
 
 from moe_fragment.observe import RunLog
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.moves import Layout, check_moves
-from tests.fleet.parity.test_parity import check_agreement, check_same_as_one_process
+from tests.fleet.moves import Layout, check_resume_across_layouts
+from tests.fleet.parity.test_parity import assert_matches_single_process, check_agreement
 from tests.fleet.single_process import reference
 from tests.fleet.training import Scenario, start, train
 from tests.train.runs import recipe_for
@@ -83,45 +83,45 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_same_as_one_process(fleets: Fleets, name: str) -> None:
+def test_matches_single_process(fleets: Fleets, name: str) -> None:
     """DeepSpeed#1522 (a stage with nothing but the embedding), #1942 (expert groups within a stage), first dense layers
     that fill a stage (Megatron-LM v0.11.0), no token on most ranks, tied embeddings.
     """
-    check_same_as_one_process(fleets, CASES[name], f"pipeline {name}")
+    assert_matches_single_process(fleets, CASES[name], f"pipeline {name}")
 
 
 def weights_at_the_ends(rank: Rank, scenario: Scenario) -> dict[str, torch.Tensor]:
-    """Case: train; of the first stage the embedding, of the last the head."""
+    """Train, then return the embedding on the first stage and the head on the last."""
     stepper = start(rank, scenario)
     for step in range(scenario.steps):
         batches = scenario.batches(step, scenario.reader(rank.place))
         stepper.step(rank.next_step(), batches, learning_rate=scenario.learning_rate)
     model = stepper.engine.module
-    found = {
+    actual = {
         name: part.weight.detach().clone()
         for name, part in (("embedding", model.model.embed_tokens), ("head", model.lm_head))
         if hasattr(part, "weight")
     }
     stepper.engine.destroy()
-    return found
+    return actual
 
 
 @pytest.mark.parametrize("zero", ["zero1-fp32", "zero1-bf16"])
-def test_a_tied_embedding_is_one_weight(fleets: Fleets, zero: str) -> None:
-    """piper#13: after 10 steps, embedding and head are equal to the bit on all stages of all clusters."""
+def test_tied_embedding_stays_identical_across_stages(fleets: Fleets, zero: str) -> None:
+    """piper#13: after 10 steps, embedding and head are bit-identical on all stages of all clusters."""
     scenario = Scenario(
         sizes=(2, 2), zero=zero, options=TIED, accumulation=4, partition=(2, 3), steps=10, model="fragment"
     )
     answers = fleets(2, 2, stages=2).run(weights_at_the_ends, scenario)
     first = answers[0][0]["embedding"]
     assert not torch.equal(first, scenario.model_of(first.dtype).model.embed_tokens.weight)
-    assert [sorted(found) for ranks in answers for found in ranks] == [
+    assert [sorted(actual) for ranks in answers for actual in ranks] == [
         ["embedding"],
         ["embedding", "head"],
     ] * 2
     for ranks in answers:
-        for found in ranks:
-            assert all(torch.equal(weight, first) for weight in found.values())
+        for actual in ranks:
+            assert all(torch.equal(weight, first) for weight in actual.values())
 
 
 @pytest.mark.parametrize("partition", [(2, 3), (1, 4)], ids=["", "only-embedding"])
@@ -136,16 +136,16 @@ def test_bf16_trains_like_fp32(fleets: Fleets, partition: tuple[int, ...]) -> No
         steps=5,
     )
     fleet = check_agreement(fleets(2, 2, stages=2).run(train, scenario), scenario.steps)
-    alone = reference(replace(scenario, zero="zero1-fp32"))
-    errors = [abs(one - other) for one, other in zip(fleet.losses, alone.losses, strict=True)]
+    baseline = reference(replace(scenario, zero="zero1-fp32"))
+    errors = [abs(one - other) for one, other in zip(fleet.losses, baseline.losses, strict=True)]
     print(f"BF16 pipeline loss {max(errors):.1e}")
     assert max(errors) < 0.03
 
 
 @pytest.mark.timeout(360)
 @pytest.mark.parametrize("tied", [False, True], ids=["untied", "tied"])
-def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path, tied: bool) -> None:
-    """Pipelines of different width, one process a cluster, experts spread over the ranks of a stage, of a cluster."""
+def test_resume_across_layouts(fleets: Fleets, tmp_path: Path, tied: bool) -> None:
+    """Covers pipelines of different widths, single ranks, and expert parallelism within a stage or a cluster."""
     layouts = (
         Layout((2, 2), "pipeline2-zero1-fp32"),
         Layout((1, 1), "zero3-fp32"),
@@ -153,14 +153,17 @@ def test_state_moves_between_layouts(fleets: Fleets, tmp_path: Path, tied: bool)
         Layout((2, 2), "zero3-fp32", spread=True),
         Layout((2, 2), "pipeline2-zero1-fp32"),
     )
-    check_moves(fleets, tmp_path, layouts, config={"tie_word_embeddings": tied}, accumulation=2)
+    check_resume_across_layouts(
+        fleets, tmp_path, layouts, config={"tie_word_embeddings": tied}, accumulation=2
+    )
 
 
 @pytest.mark.timeout(240)
-def test_measured_cut_and_evaluation(fleets: Fleets, tmp_path: Path) -> None:
-    """Clusters agree on it; where the cut is changes nothing, and evaluations are those of plain ranks too.
+def test_profiled_partition_and_evaluation(fleets: Fleets, tmp_path: Path) -> None:
+    """Clusters agree on the partition, which affects neither training nor evaluation.
 
-    DeepSpeed#1522: by hand, a stage has nothing but the embedding, and DeepSpeed is to compute gradient norms.
+    DeepSpeed#1522: a manual partition leaves one stage only the embedding while DeepSpeed computes gradient
+    norms.
     """
     logs = {}
     for name, method in (("measured", "measured"), ("by-hand", [1, 4]), ("plain", None)):
@@ -178,10 +181,10 @@ def test_measured_cut_and_evaluation(fleets: Fleets, tmp_path: Path) -> None:
     assert "stage 0 runs embed_tokens; stage 1 runs layers.0 to lm_head" in set(by_hand["message"])
     for name in ("measured", "by-hand"):
         for table in ("steps", "evaluations"):
-            found, expected = (
+            actual, expected = (
                 getattr(logs[key], table).groupby("step")["loss"].mean() for key in (name, "plain")
             )
-            assert (found - expected).abs().max() <= 1e-5
+            assert (actual - expected).abs().max() <= 1e-5
         (stages,) = {len(values["stages"]) for values in logs[name].summary()["per_cluster"].values()}
         assert stages == 2
     steps = logs["measured"].steps
@@ -192,26 +195,26 @@ def test_measured_cut_and_evaluation(fleets: Fleets, tmp_path: Path) -> None:
 
 
 def bubbles(rank: Rank, scenario: Scenario) -> list[float]:
-    """Case: what is logged as a pipeline's bubble, step by step, if every stage takes its time."""
+    """Return the logged pipeline bubble of each step, with a fixed delay in every stage."""
     from benchmarks.backends.pipeline_bubble import slow_down
     from moe_fragment.callbacks.metrics import measure
 
     stepper = start(rank, scenario)
     slow_down(stepper.engine.deepspeed.module, forward_s=0.2)
-    found = []
+    actual = []
     for step in range(scenario.steps):
         batches = scenario.batches(step, scenario.reader(rank.place))
         report = stepper.step(rank.next_step(), batches, learning_rate=1e-3)
         counted = stepper.statistics.drain()
         sizes = {"stages": scenario.stages, "micro_batches": scenario.accumulation}
         measured = measure(rank.fabric, counted, report, [], rank.topology.names, **sizes)
-        found.append(measured.scalars["bubble"])
+        actual.append(measured.scalars["bubble"])
     stepper.engine.destroy()
-    return found
+    return actual
 
 
 def test_bubble_of_equal_stages(fleets: Fleets) -> None:
-    """(p - 1) / (m + p - 1) to 10 %, on stages whose time is known; `benchmarks.backends.pipeline_bubble` has more of them."""
+    """The bubble is within 10 % of (p - 1) / (m + p - 1) for p stages and m micro-batches."""
     scenario = Scenario(sizes=(2, 2), accumulation=2, partition=(2, 3), steps=3)
     for ranks in fleets(2, 2, stages=2).run(bubbles, scenario):
         print("BUBBLE", [round(bubble, 3) for bubble in ranks[0]])

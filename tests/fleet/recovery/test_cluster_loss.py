@@ -1,4 +1,4 @@
-"""A cluster is lost while a fleet trains: the others go on, and it comes back while they do."""
+"""Cluster loss during training: the survivors continue, and the lost cluster rejoins."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from tests.damage import DAMAGES, damage
-from tests.fleet.commands import RUN_S, Command, belonging_to, nobody_outlives, until
+from tests.fleet.commands import RUN_S, Command, no_leaked_processes, processes_in, until
 from tests.fleet.launch.test_launch import losses, write
 from tests.patience import limits
 
@@ -28,27 +28,27 @@ FILES = ("schema.json", "wan.bin", "recipe.yaml", "load.bin", "topology.yaml", "
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
 def events(home: Path, name: str, kind: str) -> list[dict[str, Any]]:
-    """Events of a kind in the logs of all clusters."""
+    """Return the events of one kind from all clusters' logs."""
     lines = [line for path in (home / name).glob("*/events.jsonl") for line in path.read_text().splitlines()]
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
 def wait_for(command: Command, ready: Callable[[], Any]) -> None:
-    """Until it is so, while the command runs."""
-    until(lambda: command.process.poll() is not None or ready(), RUN_S, lambda: command.said)
-    assert command.process.poll() is None, command.said
+    """Wait until `ready()` is true, and fail if the command exits first."""
+    until(lambda: command.process.poll() is not None or ready(), RUN_S, lambda: command.output)
+    assert command.process.poll() is None, command.output
 
 
-def strike(home: Path, cluster: str, how: signal.Signals) -> None:
+def signal_cluster(home: Path, cluster: str, how: signal.Signals) -> None:
     """Send a signal to the first rank of a cluster."""
     (rank,) = (
         process.pid
-        for process in belonging_to(home)
+        for process in processes_in(home)
         if process.info["name"] == f"{cluster}0"
         or {"--local_rank=0", cluster} <= set(process.info["cmdline"])
     )
@@ -72,26 +72,27 @@ def strike(home: Path, cluster: str, how: signal.Signals) -> None:
         ((1, 1), "ada", signal.SIGKILL, {"strategy": "diloco", "every": 5}, ""),
     ],
     ids=[
-        "killed, and its disk lost",
-        "killed, where tokens travel in every third step and the trunk leaves early",
-        "frozen, and back in the middle of a cycle of fragments",
-        "killed, where tokens stay",
-        "killed, where each follows its own load with its selection biases",
+        "killed-disk-lost",
+        "killed-periodic-dispatch-overlapped-reduce",
+        "suspended-rejoins-mid-streaming-cycle",
+        "killed-local-routing",
+        "killed-local-router-biases",
     ],
 )
-def test_the_others_go_on_and_it_comes_back(
+def test_survivors_continue_and_lost_cluster_rejoins(
     home: Path, sizes: tuple[int, ...], lost: str, how: signal.Signals, sync: dict[str, Any], keeper: str
 ) -> None:
-    """Nothing that was committed is lost, trunks are equal to the bit again, and everybody knows who has read what.
+    """No committed step is lost, trunks become bit-identical again, and all clusters agree on data positions.
 
-    With a `keeper` the lost cluster has no checkpoints any more, and gets its experts from a copy; other files of its
-    directory are damaged. Without one it has them from the checkpoint before the last, which is damaged; and where
-    trunks are always equal, the other one reads its share of the data too until it has the whole trunk. torchft#206:
-    all merge the same fragments, whenever one comes back.
+    With a `keeper`, the lost cluster's checkpoints are deleted and its other files corrupted, so it restores
+    its experts from a backup. Otherwise its latest checkpoint is corrupt and it uses the previous one. Under
+    per-step sync, the survivor also reads the lost cluster's data until catch-up completes.
+
+    torchft#206: all clusters sync the same fragments regardless of when one rejoins.
     """
     keeps = not keeper and not sync
     stay = sync.get("strategy") == "diloco"
-    biased = stay and len(sizes) == 2  # a third has no experts, which only a stock router does without
+    biased = stay and len(sizes) == 2  # a third cluster has no experts and needs a transformers router
     experts = {"exchange": "local"} if stay else {"exchange_every": 3} if keeps else {}
     recipe = write(
         home,
@@ -108,13 +109,13 @@ def test_the_others_go_on_and_it_comes_back(
         sections={"sync": sync or {"early": keeps}, "experts": experts},
         **({"model": "qwen3"} if stay and not biased else {}),
     )
-    # A launch sees whether its processes stand still, and warm ones are not quite its own.
+    # The launcher detects suspended children, but warm-started processes are not its children.
     command = Command(home, "moe-fragment", "launch", recipe, "--quiet", cold=how == signal.SIGSTOP)
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "lost").get(lost, [])) > 12)
     if keeper:
         wait(lambda: latest_backup(home / "lost" / keeper, lost))
-    strike(home, lost, how)
+    signal_cluster(home, lost, how)
     newest = checkpoint_path(home / "lost" / lost, saved_steps(home / "lost" / lost)[-1])
     if not keeper:
         damage(newest / "rank-00000.safetensors", "noise")
@@ -131,9 +132,9 @@ def test_the_others_go_on_and_it_comes_back(
 
     wait(lambda: common() and common()[-1] > back)
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
 
-    # Of clusters that train apart and are told to end, one may have left before the others look for it.
+    # When DiLoCo clusters are stopped, one may exit before its peers' next rendezvous.
     others = [
         event
         for event in events(home, "lost", "gone")
@@ -155,9 +156,9 @@ def test_the_others_go_on_and_it_comes_back(
         lines = (home / "lost" / "bob" / "metrics.jsonl").read_text().splitlines()
         rows = [row for row in map(json.loads, lines) if "loss" in row]
         usual = rows[0]["tokens"]
-        alone = {row["tokens"] for row in rows if row.get("absent")}
-        assert (alone, rows[-1]["tokens"]) == ({3 * usual}, usual)
-    if biased:  # the checkpoint of the stop may lie between two merges
+        baseline = {row["tokens"] for row in rows if row.get("absent")}
+        assert (baseline, rows[-1]["tokens"]) == ({3 * usual}, usual)
+    if biased:  # the final checkpoint may fall between outer steps
         step = max(step for step in common() if step > back and step % sync["every"] == 0)
         merged = [Checkpoint(checkpoint_path(path, step)) for path in directories]
         biases = [[each.extra(f"buffer|{name}|0") for name in each.names("buffer")] for each in merged]
@@ -184,14 +185,12 @@ def test_the_others_go_on_and_it_comes_back(
         ),
         ("cyd", signal.SIGSTOP, {"strategy": "parameter_server", "every": 4, "staleness": 2}),
     ],
-    ids=["syncer killed", "another with experts of its own frozen"],
+    ids=["syncer killed", "expert owner suspended"],
 )
-def test_asynchronous_clusters_go_on_and_it_comes_back(
+def test_asynchronous_survivors_continue_and_lost_cluster_rejoins(
     home: Path, lost: str, how: signal.Signals, sync: dict[str, Any]
 ) -> None:
-    """Whichever it is; it reads its data from where the others have learnt of it. All are equal at the end of the run,
-    which is stopped and started again before.
-    """
+    """The cluster resumes at the data position that its peers last saw. Replicas end equal despite a restart."""
     recipe = write(
         home,
         "lost",
@@ -216,14 +215,14 @@ def test_asynchronous_clusters_go_on_and_it_comes_back(
         return len(losses(home, "lost").get(cluster, []))
 
     wait(lambda: taken(lost) > 20)
-    strike(home, lost, how)
+    signal_cluster(home, lost, how)
     wait(lambda: len(events(home, "lost", "gone")) == 2)
     done = taken(lost)
     wait(lambda: len(events(home, "lost", "joined")) == 2)
     before = {cluster: taken(cluster) for cluster in ("ada", "bob", "cyd")}
     wait(lambda: all(taken(cluster) > steps + 20 for cluster, steps in before.items()))
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
     (back,) = events(home, "lost", "healed")
     assert back["step"] > min(event["step"] for event in events(home, "lost", "gone"))
     own = home / "lost" / lost
@@ -232,7 +231,7 @@ def test_asynchronous_clusters_go_on_and_it_comes_back(
     directories = sorted(path for path in (home / "lost").iterdir() if path.is_dir())
     last = max(saved_steps(path)[-1] for path in directories) + 5
     command = Command(home, "moe-fragment", "launch", recipe, "--quiet", f"train.steps={last}")
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     saved = [Checkpoint(checkpoint_path(path, last)) for path in directories]
     shared = set.intersection(*(set(checkpoint.manifest.sizes) for checkpoint in saved))
     assert "model.norm.weight" in shared
@@ -243,8 +242,8 @@ def test_asynchronous_clusters_go_on_and_it_comes_back(
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_the_others_take_over_its_experts(home: Path) -> None:
-    """It does not come back in time: they start again without waiting for it, and hold what it alone had."""
+def test_experts_fail_over_to_survivors(home: Path) -> None:
+    """The cluster misses the rejoin deadline, so the survivors restart without it and host its experts."""
     recipe = write(
         home,
         "lost",
@@ -256,18 +255,19 @@ def test_the_others_take_over_its_experts(home: Path) -> None:
         batch=6,
         fabric={**limits(heartbeat=2), "adopt_after": "1 s"},
     )
-    command = Command(home, "moe-fragment", "launch", recipe, cold=True)  # a warm one would be back at once
+    command = Command(home, "moe-fragment", "launch", recipe, cold=True)  # a warm start would rejoin in time
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "lost").get("bob", [])) > 12)
-    strike(home, "bob", signal.SIGKILL)
+    signal_cluster(home, "bob", signal.SIGKILL)
     wait(lambda: len(events(home, "lost", "stopped")) == 2)
     again = events(home, "lost", "stopped")[0]["step"]
     runs = home / "lost"
     wait(lambda: min(saved_steps(runs / name)[-1] for name in ("ada", "cyd")) > again + 5)
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
     assert (
-        "the remaining clusters take over the experts of cluster bob; restarting all clusters" in command.said
+        "the remaining clusters take over the experts of cluster bob; restarting all clusters"
+        in command.output
     )
     held = [Checkpoint(checkpoint_path(runs / name, saved_steps(runs / name)[-1])) for name in ("ada", "cyd")]
     placement = held[0].manifest.placement
@@ -278,8 +278,8 @@ def test_the_others_take_over_its_experts(home: Path) -> None:
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_all_go_back_for_experts_that_are_too_old(home: Path) -> None:
-    """If the recipe says how old they may be."""
+def test_stale_experts_roll_back_the_fleet(home: Path) -> None:
+    """The rollback happens when the recipe limits the age of restored experts."""
     recipe = write(
         home,
         "lost",
@@ -292,13 +292,13 @@ def test_all_go_back_for_experts_that_are_too_old(home: Path) -> None:
     command = Command(home, "moe-fragment", "launch", recipe)
     wait = partial(wait_for, command)
     wait(lambda: len(losses(home, "lost").get("bob", [])) > 12)
-    strike(home, "bob", signal.SIGKILL)
+    signal_cluster(home, "bob", signal.SIGKILL)
     wait(lambda: events(home, "lost", "went_back"))
-    wait(lambda: "restarting all clusters" in command.said)
+    wait(lambda: "restarting all clusters" in command.output)
     back = events(home, "lost", "went_back")[0]
     assert "the unreplicated experts of cluster bob are" in back["message"]
     runs = home / "lost"
     wait(lambda: set(saved_steps(runs / "ada")) & set(saved_steps(runs / "bob")) - {back["step"]})
     command.process.send_signal(signal.SIGTERM)
-    assert command.ends(30.0) == 130
+    assert command.wait(30.0) == 130
     assert not events(home, "lost", "healed")[1:]

@@ -1,4 +1,4 @@
-"""Refused starts, time-based checkpoints, failing merges and lost disks must not lose work silently."""
+"""Refused starts, time-based checkpoints, failing outer steps and lost disks must not lose work silently."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from moe_fragment.run_directory import (
     write_manifest,
 )
 from moe_fragment.schema import ConfigError
-from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.harness import Fleets, Rank
-from tests.fleet.recovery.test_cluster_loss import events, strike, wait_for
+from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
 from tests.fleet.train.test_cross_cluster_pipeline import Case
 from tests.patience import limits
 from tests.train.runs import EVERYWHERE, recipe_for, refused, run_on, train
@@ -85,7 +85,7 @@ def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None
 
 
 def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:
-    """Case: a step takes 20 s by the first cluster's clock, and 8 s by the second's."""
+    """Train with steps that take 20 s on the first cluster's clock and 8 s on the second's."""
     from moe_fragment.checkpoint.schedule import CheckpointSchedule
 
     with run_on(rank, recipe) as run:
@@ -163,7 +163,7 @@ def test_frozen_experts_cause_no_warning_and_no_rollback(fleets: Fleets, tmp_pat
 
 
 def train_with_failing_merges(rank: Rank, recipe: dict[str, Any]) -> str:
-    """Case: no pseudo-gradient arrives."""
+    """Train while dropping every pseudo-gradient."""
     send = rank.fabric.collective
 
     def lose(*arguments: Any, **options: Any) -> Any:
@@ -174,7 +174,7 @@ def train_with_failing_merges(rank: Rank, recipe: dict[str, Any]) -> str:
         return refused(rank, recipe)
 
 
-def test_a_run_saves_and_stops_when_merges_keep_failing(fleets: Fleets, tmp_path: Path) -> None:
+def test_run_saves_and_stops_when_outer_steps_keep_failing(fleets: Fleets, tmp_path: Path) -> None:
     recipe = recipe_for(tmp_path, sizes=(1, 1), model="qwen3", sections=DILOCO, steps=7)
     for (error,) in fleets(1, 1).run(train_with_failing_merges, recipe):
         assert "an outer step failed 4 times in a row (fabric.max_retries), last at step 5" in error
@@ -189,16 +189,16 @@ def test_a_deleted_run_directory_is_restored_from_the_peer(tmp_path: Path, chain
     recipe["fabric"] = {**limits(heartbeat=2), "copy_share": 1.0}
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe))
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         command = Command(tmp_path, "moe-fragment", "launch", path)
         wait_for(command, lambda: (copy := latest_backup(run / "ada", "bob")) and copy.manifest.step)
-        strike(tmp_path, "bob", signal.SIGKILL)
+        signal_cluster(tmp_path, "bob", signal.SIGKILL)
         (run / "bob").rename(tmp_path / "deleted")
         wait_for(command, lambda: events(tmp_path, "run", "healed"))
         (healed,) = events(tmp_path, "run", "healed")
         wait_for(command, lambda: max(saved_steps(run / "bob")) > healed["step"])
         command.process.send_signal(signal.SIGTERM)
-        assert command.ends() == 130, command.said
+        assert command.wait() == 130, command.output
     assert "(backup on cluster ada)" in healed["message"]
     assert healed["fields"]["experts_step"] > 0
     assert report(run)["last_step"] > healed["step"]

@@ -11,7 +11,7 @@ import torch
 from moe_fragment.export import open_checkpoints, whole_state
 from moe_fragment.observe import RunLog
 from tests.fleet.harness import Fleets
-from tests.fleet.recovery.test_resume import cut
+from tests.fleet.recovery.test_resume import copy_run_until
 from tests.train.runs import recipe_for, state_of, train, train_unevenly
 
 STEPS = 24
@@ -51,7 +51,7 @@ PLACEMENTS: dict[str, dict[str, Any]] = {
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("kind", KINDS)
 def test_trains_resumes_and_exports(fleets: Fleets, tmp_path: Path, kind: str) -> None:
-    """All copies are equal to the bit at the end, the loss falls, and a life that was cut short goes on to the end."""
+    """The loss falls, replicas end bit-identical, and an interrupted run resumes to completion."""
     sync, zero = KINDS[kind]
     recipe = recipe_for(
         tmp_path,
@@ -68,7 +68,7 @@ def test_trains_resumes_and_exports(fleets: Fleets, tmp_path: Path, kind: str) -
     fleet = fleets(2, 2, stages=2) if kind == "pipeline" else fleets(2, 1)
     answers = fleet.run(train_unevenly, recipe, [0.0, 5.0])
     fast, slow = answers[0][0][1], answers[1][0][1]
-    middle = STEPS // 2 - 2  # clusters meet for the evaluation after step 12
+    middle = STEPS // 2 - 2  # clusters synchronize for the evaluation after step 12
     if kind != "parameter_server":
         assert slow[middle] > fast[middle + 1], "nobody waited for the slower cluster"
     check_end(tmp_path, recipe)
@@ -79,17 +79,17 @@ def test_trains_resumes_and_exports(fleets: Fleets, tmp_path: Path, kind: str) -
     assert sent.sum() > 0
     assert set(log.events["kind"]) <= {"checkpoint", "evaluation", "resumed", "stages"}
 
-    life = cut(tmp_path, recipe, 16, "resumed")
-    assert {began for ranks in fleet.run(train, life) for began in ranks} == {16}
-    check_end(tmp_path, life)
+    attempt = copy_run_until(tmp_path, recipe, 16, "resumed")
+    assert {began for ranks in fleet.run(train, attempt) for began in ranks} == {16}
+    check_end(tmp_path, attempt)
     resumed = RunLog(tmp_path / "resumed").evaluations.groupby("step")["loss"].mean()
-    # When clusters push and merge is a matter of timing, which differs between the two.
+    # Pushes and outer steps depend on timing, which differs between the two runs.
     assert resumed[STEPS] < losses[12]
     assert resumed[STEPS] == pytest.approx(losses[STEPS], abs=0.2)
 
 
 def check_end(home: Path, recipe: dict[str, Any]) -> None:
-    """Both clusters hold the same trunk, and an export takes it."""
+    """Assert that both clusters and the export have the same trunk."""
     state = state_of(home, recipe, STEPS)
     shared = [name.removeprefix("ada weight ") for name in state if name.startswith("ada weight ")]
     shared = [name for name in shared if f"bob weight {name}" in state]

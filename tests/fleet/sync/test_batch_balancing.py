@@ -1,4 +1,4 @@
-"""`train.shares: auto` in real fleets: all ranks come to the same shares, and every sequence is read once."""
+"""Automatic batch balancing: all ranks agree on the shares, and every sequence is read once."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.fleet.harness import Fleets
 from tests.fleet.recovery.test_cluster_loss import events
 from tests.train.runs import EVERYWHERE, recipe_for, train_at_paces
 
-APART = {"sync": {"strategy": "diloco", "every": 4}, **EVERYWHERE}
+LOCAL_UPDATES = {"sync": {"strategy": "diloco", "every": 4}, **EVERYWHERE}
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("sections", [{}, APART], ids=["all-reduce", "diloco"])
-def test_shares_follow_the_pace_and_outlast_a_life(
+@pytest.mark.parametrize("sections", [{}, LOCAL_UPDATES], ids=["all-reduce", "diloco"])
+def test_shares_follow_throughput_and_survive_a_restart(
     fleets: Fleets, tmp_path: Path, sections: dict[str, Any]
 ) -> None:
     fleet = fleets(2, 1)

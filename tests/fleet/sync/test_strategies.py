@@ -1,4 +1,4 @@
-"""Every trunk sync strategy, whatever way a cluster's ranks hold the model: copies end equal, and it learns."""
+"""Every sync strategy reduces the loss and ends with equal replicas under every parallel layout."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 }
 LAYOUTS: dict[str, dict[str, Any]] = {
     "pipeline": {"zero": "pipeline2-zero1-fp32", "config": {"tie_word_embeddings": True}},
-    "experts spread": {"zero": "zero1-fp32", "sizes": (2, 1)},
+    "expert parallel": {"zero": "zero1-fp32", "sizes": (2, 1)},
 }
 
 
 SPREAD = ("allreduce", "butterfly, parameters", "pursuit", "streaming_diloco", "decoupled")
-"""One of each kind: what a strategy sees of the experts' layout is the same for all that send as it does."""
+"""One strategy per communication pattern, which determines how it interacts with expert parallelism."""
 
 
 @pytest.mark.parametrize(
     ("strategy", "layout"),
-    [*((name, "pipeline") for name in STRATEGIES), *((name, "experts spread") for name in SPREAD)],
+    [*((name, "pipeline") for name in STRATEGIES), *((name, "expert parallel") for name in SPREAD)],
 )
 def test_strategy(fleets: Fleets, tmp_path: Path, strategy: str, layout: str) -> None:
     apart = strategy in ("decoupled", "parameter_server")
     sections: dict[str, Any] = {"sync": STRATEGIES[strategy], **(EVERYWHERE if apart else {})}
-    if layout == "experts spread":
+    if layout == "expert parallel":
         sections["experts"] = {**sections.get("experts", {}), "local_parallel": True}
     changes = {"sizes": (2, 2), **LAYOUTS[layout]}
     recipe = recipe_for(tmp_path, model="qwen3", sections=sections, accumulation=2, steps=STEPS, **changes)
@@ -67,6 +67,6 @@ def test_strategy(fleets: Fleets, tmp_path: Path, strategy: str, layout: str) ->
     shared = {name: tensor for name, tensor in ours.items() if f"bob {name}" in state}
     assert "weight model.norm.weight" in shared
     assert any("#" in name for name in shared) == apart
-    if strategy != "mixing":  # whose copies stay a little apart
+    if strategy != "mixing":  # mixing leaves the replicas slightly different
         differ = [name for name, tensor in shared.items() if not torch.equal(state[f"bob {name}"], tensor)]
         assert differ == []

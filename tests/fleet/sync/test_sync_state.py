@@ -1,4 +1,4 @@
-"""Sync state in checkpoints, and what links cannot change: resumes to the bit, other layouts, any speed and jitter."""
+"""Sync state resumes exactly and across layouts, and results do not depend on link speed or jitter."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from moe_fragment.export import open_checkpoints, whole_state
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import is_final_checkpoint
 from tests.fleet.harness import Fleets
-from tests.fleet.recovery.test_resume import assert_same_bits, cut, worst
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until, max_relative_error
 from tests.fleet.training import Scenario, train_on_links
 from tests.train.runs import (
     EVERYWHERE,
@@ -39,7 +39,7 @@ STREAMING: dict[str, Any] = {
     "outer": {"learning_rate": 0.4},
     "check_every": 1,
 }
-LIVES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
+RESUME_CASES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
     "streaming": (
         {"sync": {**STREAMING, "codec": "int4", "error_feedback": 0.9}},
         "zero3-bf16",
@@ -55,9 +55,9 @@ LIVES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
 }
 
 
-def life_of(home: Path, name: str, **train_fields: Any) -> dict[str, Any]:
-    """A recipe that saves every step."""
-    sections, zero, _ = LIVES[name]
+def checkpointed_recipe(home: Path, name: str, **train_fields: Any) -> dict[str, Any]:
+    """Return a recipe that saves every step."""
+    sections, zero, _ = RESUME_CASES[name]
     return recipe_for(
         home,
         name="whole",
@@ -72,8 +72,8 @@ def life_of(home: Path, name: str, **train_fields: Any) -> dict[str, Any]:
 
 
 @pytest.mark.timeout(240)
-def test_what_waits_for_a_merge_is_known_after_a_restart(fleets: Fleets, tmp_path: Path) -> None:
-    """Else a cluster that is lost before that merge would not read it again."""
+def test_unsynced_data_position_survives_a_restart(fleets: Fleets, tmp_path: Path) -> None:
+    """Otherwise a cluster that is lost before the next outer step would not reread that data."""
     recipe = recipe_for(
         tmp_path,
         sections={"sync": {"strategy": "diloco", "every": 3}},
@@ -87,26 +87,27 @@ def test_what_waits_for_a_merge_is_known_after_a_restart(fleets: Fleets, tmp_pat
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("name", LIVES)
-def test_resumes_to_the_bit(fleets: Fleets, tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", RESUME_CASES)
+def test_resume_is_bit_identical(fleets: Fleets, tmp_path: Path, name: str) -> None:
     """pytorch#75666 (error feedback is saved), pytorch#51427 (compression from the first step).
 
-    Between merges, while a fragment is under way, and with what codecs still owe."""
-    recipe = life_of(tmp_path, name)
+    Resumes between outer steps, with a fragment in flight, and with error-feedback residuals.
+    """
+    recipe = checkpointed_recipe(tmp_path, name)
     fleets(2, 1).run(train, recipe)
     expected, losses = state_of(tmp_path, recipe, STEPS), losses_of(tmp_path, recipe)
     kinds = {key.split()[1] for key in state_of(tmp_path, recipe, STEPS - 1)}
     assert {"outer_weight", "error_feedback"} & kinds or name == "mixing"
     check_export(tmp_path, recipe, expected, name)
-    for step in LIVES[name][2]:
-        life = cut(tmp_path, recipe, step, f"resumed-{step}")
-        assert {began for ranks in fleets(2, 1).run(train, life) for began in ranks} == {step}
-        assert_same_bits(state_of(tmp_path, life, STEPS), expected)
-        assert losses_of(tmp_path, life) == losses
+    for step in RESUME_CASES[name][2]:
+        attempt = copy_run_until(tmp_path, recipe, step, f"resumed-{step}")
+        assert {began for ranks in fleets(2, 1).run(train, attempt) for began in ranks} == {step}
+        assert_same_bits(state_of(tmp_path, attempt, STEPS), expected)
+        assert losses_of(tmp_path, attempt) == losses
 
 
 def check_export(home: Path, recipe: dict[str, Any], last: dict[str, torch.Tensor], name: str) -> None:
-    """Of copies that are apart, an export takes the global one, or their mean if they are only mixed."""
+    """Assert that exporting diverged replicas gives the global weights, or their mean under mixing."""
     middle = whole_state(open_checkpoints(home / recipe["name"], STEPS - 2))["model.norm.weight"]
     state = state_of(home, recipe, STEPS - 2)
     copies = [state[f"{cluster} weight model.norm.weight"] for cluster in ("ada", "bob")]
@@ -125,7 +126,7 @@ def check_export(home: Path, recipe: dict[str, Any], last: dict[str, torch.Tenso
 
 @pytest.mark.timeout(240)
 def test_resumes_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
-    """Outer weights, momentum and a fragment under way go from two ranks and ZeRO-1 to one and ZeRO-3."""
+    """Outer weights, momentum and an in-flight fragment move from two ZeRO-1 ranks to one ZeRO-3 rank."""
     common: dict[str, Any] = {
         "sections": {"sync": STREAMING},
         "steps": STEPS,
@@ -135,31 +136,30 @@ def test_resumes_in_another_layout(fleets: Fleets, tmp_path: Path) -> None:
     }
     wide = recipe_for(tmp_path, name="wide", sizes=(2, 1), zero="zero1-fp32", **common)
     fleets(2, 1).run(train, wide)
-    cut(tmp_path, wide, 5, "narrow")
+    copy_run_until(tmp_path, wide, 5, "narrow")
     assert any(" in_flight " in key for key in state_of(tmp_path, {**wide, "name": "narrow"}, 5))
     narrow = recipe_for(tmp_path, name="narrow", sizes=(1, 1), zero="zero3-fp32", **common)
     fleets(1, 1).run(train, narrow)
-    losses, found = losses_of(tmp_path, wide), losses_of(tmp_path, narrow)
-    loss_error = max(abs(found[key] - value) for key, value in losses.items())
-    state_error = worst(state_of(tmp_path, narrow, STEPS), state_of(tmp_path, wide, STEPS))
+    losses, actual = losses_of(tmp_path, wide), losses_of(tmp_path, narrow)
+    loss_error = max(abs(actual[key] - value) for key, value in losses.items())
+    state_error = max_relative_error(state_of(tmp_path, narrow, STEPS), state_of(tmp_path, wide, STEPS))
     print(f"SYNC RESUME loss {loss_error:.1e} state {state_error:.1e}")
     assert loss_error <= 1e-5
     assert state_error <= 1e-5
 
 
 @pytest.mark.timeout(240)
-def test_what_a_codec_owes_follows_the_parameter(fleets: Fleets, tmp_path: Path) -> None:
-    """pytorch#49418 (not the bucket), DeepSpeed's 1-bit Adam (not the rank count): two rails of two ranks to one of
-    one."""
+def test_error_feedback_is_stored_per_parameter(fleets: Fleets, tmp_path: Path) -> None:
+    """Residuals depend on neither buckets (pytorch#49418) nor the rank count (unlike DeepSpeed's 1-bit Adam)."""
     sync = {**STREAMING, "codec": "int4", "error_feedback": 0.9}
     common: dict[str, Any] = {"sections": {"sync": sync}, "checkpoint_every": 1, "keep_checkpoints": STEPS}
     wide = recipe_for(tmp_path, name="owes", sizes=(2, 2), zero="zero3-fp32", steps=STEPS, **common)
     fleets(2, 2).run(train_to, wide, 5)
     narrow = recipe_for(tmp_path, name="owes", sizes=(1, 1), zero="zero1-fp32", steps=STEPS, **common)
     expected = state_of(tmp_path, wide, 5)
-    found = fleets(1, 1).run(sync_state, narrow)
+    actual = fleets(1, 1).run(sync_state, narrow)
     kinds = set()
-    for cluster, ranks in zip(("ada", "bob"), found, strict=True):
+    for cluster, ranks in zip(("ada", "bob"), actual, strict=True):
         for (kind, name), values in ranks[0].items():
             assert torch.equal(values, expected[f"{cluster} {kind} {name}"])
             kinds.add(kind)
@@ -169,10 +169,10 @@ def test_what_a_codec_owes_follows_the_parameter(fleets: Fleets, tmp_path: Path)
     )
 
 
-def test_another_strategy_is_refused(fleets: Fleets, tmp_path: Path) -> None:
-    recipe = life_of(tmp_path, "sparseloco")
+def test_changing_the_strategy_is_rejected(fleets: Fleets, tmp_path: Path) -> None:
+    recipe = checkpointed_recipe(tmp_path, "sparseloco")
     fleets(2, 1).run(train, {**recipe, "train": {**recipe["train"], "steps": 2}})
-    for sync, sentence in (
+    for sync, message in (
         ({"strategy": "allreduce"}, "the checkpoint was written under another kind of strategy"),
         (
             {"strategy": "streaming_diloco", "every": 9, "fragments": 2},
@@ -180,12 +180,12 @@ def test_another_strategy_is_refused(fleets: Fleets, tmp_path: Path) -> None:
         ),
     ):
         answers = fleets(2, 1).run(refused, {**recipe, "sync": sync})
-        assert all(sentence in answer for ranks in answers for answer in ranks), answers
+        assert all(message in answer for ranks in answers for answer in ranks), answers
 
 
 @pytest.mark.timeout(240)
-def test_copies_that_were_refused_are_not_exported(fleets: Fleets, tmp_path: Path) -> None:
-    """Too far apart at the end: the run says so, keeps each cluster's own, and goes on under another bound and H."""
+def test_diverged_replicas_are_not_exported(fleets: Fleets, tmp_path: Path) -> None:
+    """The run reports the divergence, keeps each replica, and resumes with another bound and sync interval."""
     far: dict[str, Any] = {"strategy": "teleport", "every": 4, "guard": {"warn": 1e-9, "refuse": 1e-8}}
     recipe = recipe_for(tmp_path, name="apart", sections={"sync": far}, steps=4, checkpoint_every=2)
     fleets(2, 1).run(train, recipe)
@@ -202,12 +202,13 @@ def test_copies_that_were_refused_are_not_exported(fleets: Fleets, tmp_path: Pat
 
 
 @pytest.mark.timeout(240)
-def test_a_last_merge_that_failed_is_made_up_for(fleets: Fleets, tmp_path: Path) -> None:
-    """The last checkpoint is there, but the run is not complete: the next life merges, evaluates and saves it again."""
+def test_failed_final_outer_step_is_retried_on_resume(fleets: Fleets, tmp_path: Path) -> None:
+    """The final checkpoint exists but the run is incomplete, so the next attempt syncs, evaluates and saves."""
     sync = {"strategy": "local_sgd", "every": 3}
     recipe = recipe_for(tmp_path, name="unmerged", sections={"sync": sync}, steps=5, checkpoint_every=1)
     assert all(
-        "the final outer step failed 4 times" in said for said in fleets(2, 1).run(train_unmerged, recipe)[0]
+        "the final outer step failed 4 times" in output
+        for output in fleets(2, 1).run(train_unmerged, recipe)[0]
     )
     assert not is_final_checkpoint(tmp_path / "unmerged" / "ada", 5)
     fleets(2, 1).run(train, recipe)
@@ -231,16 +232,14 @@ SPEEDS: dict[str, Scenario] = {
 
 
 @pytest.mark.parametrize("name", SPEEDS)
-def test_links_change_no_bit(fleets: Fleets, tmp_path: Path, name: str) -> None:
-    """Losses and trunks after every step are the same whatever bandwidth, latency and jitter, so whatever the order in
-    which transfers end.
-    """
+def test_results_do_not_depend_on_links(fleets: Fleets, tmp_path: Path, name: str) -> None:
+    """Bandwidth, latency and jitter reorder transfers, but change no step's loss or trunk."""
     scenario = replace(SPEEDS[name], steps=8)
     fleet = fleets(*scenario.sizes)
-    found = [
+    actual = [
         fleet.run(train_on_links, scenario, links, f"{tmp_path.name}-{at}") for at, links in enumerate(LINKS)
     ]
-    for one, other in zip(*found, strict=True):
+    for one, other in zip(*actual, strict=True):
         assert one[0].losses == other[0].losses
         assert one[0].trunk_hashes == other[0].trunk_hashes
         assert one[0].syncs == other[0].syncs
@@ -248,10 +247,8 @@ def test_links_change_no_bit(fleets: Fleets, tmp_path: Path, name: str) -> None:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("sync", [{}, STREAMING], ids=["every step", "streaming"])
-def test_a_cluster_three_times_slower_changes_nothing(
-    fleets: Fleets, tmp_path: Path, sync: dict[str, Any]
-) -> None:
-    """hivemind#676: the others wait for it, and nobody leaves out what it has to give."""
+def test_straggler_does_not_change_results(fleets: Fleets, tmp_path: Path, sync: dict[str, Any]) -> None:
+    """hivemind#676: peers wait for a cluster that is three times slower and include its contribution."""
     recipe = recipe_for(tmp_path, name="even", sections={"sync": sync}, steps=STEPS)
     slowed = {**recipe, "name": "uneven"}
     fleets(2, 1).run(train, recipe)
