@@ -30,7 +30,7 @@ from moe_fragment.models.load_balancing import balancing_method
 from moe_fragment.models.loss import Batch, micro_batch_losses
 from moe_fragment.models.moe_layers import placeable_layers
 from moe_fragment.topology import Topology
-from moe_fragment.train.model_builder import outline
+from moe_fragment.train.model_builder import build_meta_model
 
 CLUSTERS = ("ada", "bob")
 TOLERANCE = 1e-5
@@ -164,7 +164,7 @@ def compare(family: str) -> Result:
     """Compare a small model of a family with its sharded version."""
     configuration = small(family)
     try:
-        layers = placeable_layers(outline(configuration, "eager"))
+        layers = placeable_layers(build_meta_model(configuration, "eager"))
     except ValueError as error:
         return Result(family, refused=str(error))
     torch.manual_seed(0)
@@ -252,7 +252,7 @@ def render(results: Sequence[Result]) -> str:
     """Format the supported and the unsupported families as two Markdown tables."""
     supported = [result for result in results if not result.refused]
     rows = [
-        "| `model.architecture` | class | balanced by | logits | gradients | in stages |",
+        "| `model.architecture` | class | balanced by | logits | gradients | pipelined |",
         "|---|---|---|---|---|---|",
         *(
             f"| `{one.family}` | {one.architecture} | {one.balance or 'nothing'} "
@@ -274,7 +274,7 @@ def main() -> None:
         """  balanced by   load-balancing method: a loss, a selection bias that follows the load, or nothing
   logits        largest difference between sharded and unsharded, relative to the largest logit
   gradients     largest difference of a parameter's gradient, relative to its norm
-  in stages     logit difference under pipeline parallelism; "no" if unsupported""",
+  pipelined     logit difference under pipeline parallelism; "no" if unsupported""",
     )
     parser.add_argument(
         "family", nargs="*", help="model types of transformers; default all that have experts"

@@ -182,10 +182,10 @@ def plan(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Recommend how to train a model on a fleet, without starting a run.
+    """Recommend how to train a model on a fleet.
 
     Searches expert placements, sync strategies and intra-cluster parallelism, and simulates the best candidates.
-    Prints the recommended plan, followed by one line per alternative.
+    Prints the recommended plan, followed by one line per alternative. Does not start a run.
 
     \b
       moe-fragment plan my-run --explain
@@ -266,16 +266,16 @@ def plan(
 
 
 def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
-    """Load the recipe, apply a pretrained `--model` to it, and complete the question from it."""
+    """Load the recipe, apply a pretrained `--model` to it, and use it to fill in the planner query."""
     from moe_fragment.settings.recipe import Recipe
-    from moe_fragment.train.preflight.planner_inputs import job_of, with_pretrained
+    from moe_fragment.train.preflight.planner_inputs import job_from_recipe, with_pretrained
 
     recipe = Recipe.load(path, overrides)
     if recipe.model.is_partly_frozen:
         query = query.with_weights()
     if query.pretrained is not None:
         recipe = with_pretrained(recipe, query.pretrained)
-    job = job_of(recipe, query.full_topology() if query.topology else None)
+    job = job_from_recipe(recipe, query.full_topology() if query.topology else None)
     query = query.with_recipe(job, recipe.fleet(), emulated=recipe.fabric.emulate)
     return replace(query, streams=query.streams or recipe.fabric.streams), recipe
 

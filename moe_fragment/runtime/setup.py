@@ -2,22 +2,60 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import math
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
+
+from torch.utils.data import DataLoader
 
 from moe_fragment.backends import wrap
 from moe_fragment.backends.base import Backend
+from moe_fragment.callbacks.base import Callback
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
-from moe_fragment.models.placement import split_groups
+from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.spelling import standard_path, standard_value
 from moe_fragment.sync.health import slow_sync_warning
 
 if TYPE_CHECKING:
     from moe_fragment.runtime.manager import FleetManager
+
+
+def shared_settings(config: FleetConfig) -> dict[str, Any]:
+    """Return the settings and package versions that clusters compare on joining, keyed by their name in an error."""
+    settings = {}
+    for key, value in config.facts().items():
+        path = key.removeprefix("recipe ")
+        settings[f"recipe {standard_path(path)}"] = standard_value(path, value)
+    for package in ("moe_fragment", "torch", "transformers", "deepspeed"):
+        # Builds for other devices, such as torch's `+cpu`, count as the same version.
+        settings[f"version of {package}"] = importlib.metadata.version(package).partition("+")[0]
+    return settings
+
+
+def check_arguments(
+    data: object, scheduler: object, callbacks: Sequence[object], state: Mapping[str, object]
+) -> None:
+    """Raise `ConfigError` for arguments of `FleetManager.prepare` that would otherwise fail during training."""
+    for name, value in state.items():
+        if value is scheduler:
+            raise ConfigError(
+                f"FleetManager.prepare: the manager restores lr_scheduler; remove {name!r} from state"
+            )
+    is_source = isinstance(data, DataLoader) or (hasattr(data, "read") and hasattr(data, "fingerprint"))
+    is_schedule = callable(scheduler) or hasattr(scheduler, "step")
+    for value, is_valid, rule in (
+        (data, data is None or is_source, "data must be a DataLoader or a BatchSource"),
+        (scheduler, scheduler is None or is_schedule, "lr_scheduler must be a scheduler or a function"),
+        *((item, isinstance(item, Callback), "callbacks must be Callback instances") for item in callbacks),
+    ):
+        if not is_valid:
+            raise ConfigError(f"FleetManager.prepare: {rule}, got {type(value).__name__}")
 
 
 def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:
@@ -75,7 +113,7 @@ def build_executor(
     if config.sync.outer.fit:
         values = f"learning rate {sync.outer.learning_rate:g} and momentum {sync.outer.momentum:g}"
         fleet.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
-    if warning := split_groups(backend.module, backend.fragmented.placement):
+    if warning := split_group_warning(backend.module, backend.fragmented.placement):
         fleet.log_event("groups", warning)
     executor = StepExecutor(
         backend,
@@ -112,6 +150,6 @@ def build_state(
         shapes={name: shape for shapes in by_rank for name, shape in shapes.items() if name in trained},
         tokenizer=tokenizer,
         data_fingerprint=data_fingerprint,
-        lockstep=executor.meets,
+        lockstep=executor.lockstep,
         saves_buffers=fleet.rank.replica == 0,
     )

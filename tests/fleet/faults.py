@@ -24,7 +24,7 @@ class Drop:
 
 
 @dataclass(frozen=True)
-class Unheard:
+class LostVote:
     """Lets one cluster receive its peers' commit votes, then disconnects it without sending its own."""
 
     cluster: int = 0
@@ -39,17 +39,17 @@ class Poison:
 
 
 @dataclass(frozen=True)
-class Silence:
+class MaskedLabels:
     """Masks every label in the fleet, so that no token contributes to the loss."""
 
 
-Event = Drop | Unheard | Poison | Silence
+Event = Drop | LostVote | Poison | MaskedLabels
 Script = tuple[tuple[int, Event | None], ...]
 """A sequence of (data step, fault to inject)."""
 
 
 @dataclass
-class Trail:
+class StepTrace:
     """The outcome, failure reason, loss and resulting state hash of every attempted step."""
 
     outcomes: list[int] = field(default_factory=list)
@@ -67,27 +67,27 @@ class Trail:
         return [(loss, state) for outcome, loss, state in rows if outcome == OK]
 
 
-def run_script(rank: Rank, scenario: Scenario, script: Script) -> Trail:
+def run_script(rank: Rank, scenario: Scenario, script: Script) -> StepTrace:
     """Run the script on this rank, retrying a failed step once without its fault."""
     from moe_fragment.fabric import FAILED
 
     stepper = start(rank, scenario)
-    trail = Trail()
+    trace = StepTrace()
     for step, event in script:
         for happens in (event, None):
             batches = scenario.batches(step, scenario.reader(rank.place))
-            if isinstance(happens, Silence):
+            if isinstance(happens, MaskedLabels):
                 batches = [replace(batch, labels=torch.full_like(batch.labels, -100)) for batch in batches]
-            with dropped(rank, happens, trail), _poisoned(rank, stepper.engine.module, happens):
+            with inject_disconnect(rank, happens, trace), _poisoned(rank, stepper.engine.module, happens):
                 report = stepper.step(rank.next_step(), batches, learning_rate=scenario.learning_rate)
-            trail.outcomes.append(report.outcome)
-            trail.reasons.append(report.reason)
-            trail.losses.append(report.loss)
-            trail.states.append(_state_digest(rank, stepper))
+            trace.outcomes.append(report.outcome)
+            trace.reasons.append(report.reason)
+            trace.losses.append(report.loss)
+            trace.states.append(_state_digest(rank, stepper))
             if report.outcome != FAILED:
                 break
     stepper.engine.destroy()
-    return trail
+    return trace
 
 
 def _state_digest(rank: Rank, stepper: Any) -> str:
@@ -105,20 +105,20 @@ def _state_digest(rank: Rank, stepper: Any) -> str:
 
 
 @contextmanager
-def dropped(rank: Rank, event: Event | None, trail: Trail) -> Iterator[None]:
+def inject_disconnect(rank: Rank, event: Event | None, trace: StepTrace) -> Iterator[None]:
     rail = rank.fabric._side if isinstance(event, Drop) and event.side else rank.fabric._rail
     if rail is None:
         yield
         return
     original = rail.post
     here = isinstance(event, Drop) and (event.cluster, event.rank) == (rank.place.cluster, rank.place.rank)
-    unheard = isinstance(event, Unheard) and event.cluster == rank.place.cluster
-    trail.kinds.clear()
+    unheard = isinstance(event, LostVote) and event.cluster == rank.place.cluster
+    trace.kinds.clear()
 
     def watched(kind: str, *arguments: Any, **options: Any) -> Any:
-        if here and isinstance(event, Drop) and len(trail.kinds) == event.index:
+        if here and isinstance(event, Drop) and len(trace.kinds) == event.index:
             rail.drop()
-        trail.kinds.append(kind)
+        trace.kinds.append(kind)
         if unheard and kind == "verdict":
             options["to"] = ()
         return original(kind, *arguments, **options)

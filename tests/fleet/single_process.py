@@ -18,7 +18,7 @@ from tests.train.runs import load
 
 
 @contextmanager
-def staying(model: Any, held: Sequence[int] | None) -> Iterator[None]:
+def local_routing(model: Any, held: Sequence[int] | None) -> Iterator[None]:
     """Restrict routing to the experts in `held` within the block. None allows all experts.
 
     FragmentMoe routers select among these experts. For transformers routers, other selections are dropped and
@@ -60,7 +60,7 @@ def gradients_of(model: Any, scenario: Scenario, step: int) -> tuple[float, int]
         for batch in scenario.batches(step, place):
             if batch.filler:  # filler batches only keep idle ranks in step
                 continue
-            with staying(model, held and held[place.cluster]):
+            with local_routing(model, held and held[place.cluster]):
                 losses = micro_batch_losses(model, batch)
                 losses.total.backward()
             total += float(losses.cross_entropy.double())
@@ -90,11 +90,13 @@ class PlainMuon:
     """Muon for the projections inside the layers, matrix by matrix, and AdamW for the rest of a whole model."""
 
     def __init__(self, named: Parameters, *, weight_decay: float, **options: Any) -> None:
-        self._turned = {
+        self._muon_parameters = {
             name: parameter for name, parameter in named.items() if re.search(r"_proj(\.weight)?$", name)
         }
-        self._momentum = {name: torch.zeros_like(parameter) for name, parameter in self._turned.items()}
-        rest = {name: parameter for name, parameter in named.items() if name not in self._turned}
+        self._momentum = {
+            name: torch.zeros_like(parameter) for name, parameter in self._muon_parameters.items()
+        }
+        rest = {name: parameter for name, parameter in named.items() if name not in self._muon_parameters}
         self._adamw = adamw(rest, weight_decay=weight_decay, **options)
         self._weight_decay = weight_decay
         self.param_groups = self._adamw.param_groups
@@ -102,7 +104,7 @@ class PlainMuon:
     @torch.no_grad()
     def step(self) -> None:
         rate = self.param_groups[0]["lr"]
-        for name, parameter in self._turned.items():
+        for name, parameter in self._muon_parameters.items():
             momentum = self._momentum[name]
             momentum.mul_(0.95).add_(parameter.grad)
             ahead = parameter.grad + 0.95 * momentum
@@ -112,7 +114,7 @@ class PlainMuon:
         self._adamw.step()
 
     def zero_grad(self) -> None:
-        for parameter in self._turned.values():
+        for parameter in self._muon_parameters.values():
             parameter.grad = None
         self._adamw.zero_grad()
 
@@ -168,12 +170,12 @@ def _reference(scenario: Scenario) -> History:
     return history
 
 
-def losses_alone(recipe: dict[str, Any]) -> dict[tuple[str, int], float]:
+def single_process_losses(recipe: dict[str, Any]) -> dict[tuple[str, int], float]:
     """Return single-process reference losses by cluster and step, for a recipe with exact trunk sync."""
-    return run_alone(recipe)[0]
+    return run_single_process(recipe)[0]
 
 
-def run_alone(
+def run_single_process(
     recipe: dict[str, Any], prepare: Callable[[Any], None] = lambda _: None
 ) -> tuple[dict[tuple[str, int], float], Any, Pieces]:
     """Apply `prepare` to the model and train it. Return the losses, the model and step 1's clipped gradients."""
@@ -191,14 +193,14 @@ def run_alone(
     optimizer = OPTIMIZERS[train.optimizer](
         dict(model.named_parameters()), betas=train.betas, eps=train.eps, weight_decay=train.weight_decay
     )
-    found, first = {}, {}
+    result, first = {}, {}
     for step in range(train.steps):
         tokens = 0
         for own, count in zip(data, loaded.batches(topology), strict=True):
             losses = micro_batch_losses(model, Batch.of(own.sequences(step * count, count), 0))
             losses.total.backward()
             tokens += losses.tokens
-            found[own.cluster, step + 1] = float(losses.cross_entropy) / losses.tokens
+            result[own.cluster, step + 1] = float(losses.cross_entropy) / losses.tokens
         for parameter in model.parameters():
             assert parameter.grad is not None
             parameter.grad /= tokens
@@ -209,7 +211,7 @@ def run_alone(
         optimizer.step()
         optimizer.zero_grad()
         balance(None)
-    return found, model, first
+    return result, model, first
 
 
 def balancer(model: Any) -> Callable[[list[list[int]] | None], None]:

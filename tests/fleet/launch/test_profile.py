@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.topology import Topology
-from tests.fleet.commands import Command, nobody_outlives
+from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.launch.test_launch import write
 
 FLEET = """\
@@ -27,7 +27,7 @@ links:
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    with nobody_outlives(tmp_path):
+    with no_leaked_processes(tmp_path):
         yield tmp_path
 
 
@@ -37,21 +37,21 @@ def test_measurements_match_the_emulated_fleet(home: Path) -> None:
     (home / "topology.yaml").write_text(FLEET)
     words = (recipe, "topology=topology.yaml")
     command = Command(home, "moe-fragment", "profile", *words, "--write", "--json")
-    assert command.ends() == 0, command.said
+    assert command.wait() == 0, command.output
     text = (home / "topology.yaml").read_text()
-    for remark in ("# Ours since spring.", "# the old ones", "# Leased."):
-        assert remark in text
-    found = Topology.load(home / "topology.yaml")
-    assert found == Topology.from_dict(command.json)
-    assert (found.names, found.sizes) == (("ada", "bob"), (2, 1))
-    ada, bob = found.clusters
+    for comment in ("# Ours since spring.", "# the old ones", "# Leased."):
+        assert comment in text
+    actual = Topology.load(home / "topology.yaml")
+    assert actual == Topology.from_dict(command.json)
+    assert (actual.names, actual.sizes) == (("ada", "bob"), (2, 1))
+    ada, bob = actual.clusters
     for cluster in (ada, bob):
         assert cluster.measured is not None
         assert cluster.measured.step_s_per_token is not None
         assert cluster.measured.matmul_tflops is not None
     assert ada.node_bytes_per_s is not None
     assert bob.node_bytes_per_s is None
-    for link in found.links:
+    for link in actual.links:
         assert link.bandwidth_bytes_per_s == 25e6
         assert link.measured is not None
         # An emulated link never exceeds its configured speed, but may be slower on a busy machine.
@@ -60,4 +60,4 @@ def test_measurements_match_the_emulated_fleet(home: Path) -> None:
         assert (large.size_bytes, large.streams) == (1 << 24, 1)
         assert 5e6 < large.bytes_per_s < 26e6
     again = Command(home, "moe-fragment", "plan", *words, "--json")
-    assert again.ends() == 0, again.said
+    assert again.wait() == 0, again.output

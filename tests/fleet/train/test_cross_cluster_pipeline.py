@@ -23,11 +23,11 @@ from moe_fragment.models.loss import Batch, micro_batch_losses
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormat
-from tests.fleet.commands import nobody_outlives
+from tests.fleet.commands import no_leaked_processes
 from tests.fleet.harness import NAMES, Fleets, Rank
-from tests.fleet.recovery.test_resume import assert_same_bits, cut
-from tests.fleet.single_process import run_alone
-from tests.fleet.train.test_diagnose import differing, of_numbers, replayed
+from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until
+from tests.fleet.single_process import run_single_process
+from tests.fleet.train.test_diagnose import differing, non_timing_findings, replayed
 from tests.train.runs import DEEPSPEED, load, losses_of, recipe_for, refused, run_on, state_of, train
 
 STEPS = 3
@@ -88,15 +88,15 @@ CASES = {
         (1, 1, 1), (1, 2, 1), ("zero1",) * 3, config={**TIED, "first_k_dense": 1}
     ),
     "wider first, ZeRO-3": Case((2, 1), (3, 1), ("zero3", "zero1"), model="qwen3", recomputes=True),
-    "experts spread, ranks without a sequence": Case(
+    "expert parallel, ranks without a sequence": Case(
         (2, 2), (2, 1), ("zero2", "zero3"), accumulation=5, spread=True
     ),
     "a pipeline first": Case((2, 1), (3, 1), (PIPELINE, "zero1"), config=TIED, accumulation=7, cover=2),
     "a pipeline last": Case(
         (2, 2), (1, 2), ("zero1", PIPELINE), model="mixtral", config=TIED, recomputes=True
     ),
-    "two, half": Case((2, 1), (1, 2), ("zero2", "zero1"), rows="half"),
-    "three, deep": Case((1, 1, 1), (2, 1, 1), ("zero1",) * 3, rows="deep", model="qwen3"),
+    "two, int8": Case((2, 1), (1, 2), ("zero2", "zero1"), rows="half"),
+    "three, int4": Case((1, 1, 1), (2, 1, 1), ("zero1",) * 3, rows="deep", model="qwen3"),
 }
 
 
@@ -107,7 +107,7 @@ def rounded(vectors_BSD: torch.Tensor, form: RowFormat) -> torch.Tensor:
     )
 
 
-def crossing(case: Case, tokens: int) -> Callable[[Any], None]:
+def quantize_boundaries(case: Case, tokens: int) -> Callable[[Any], None]:
     """Return a function that makes the reference quantize activations and gradients at cluster boundaries."""
     formats = ROW_LEVELS[case.rows]  # type: ignore[index]
 
@@ -130,35 +130,35 @@ def crossing(case: Case, tokens: int) -> Callable[[Any], None]:
 
 def first_gradients(run: Path) -> dict[str, torch.Tensor]:
     """Recover the gradients of step 1 from Adam's first moments."""
-    found = {}
+    actual = {}
     for checkpoint in open_checkpoints(run, 1).values():
         manifest = checkpoint.manifest
         for name, size in manifest.sizes.items():
             kept = 0.1 if checkpoint.holds("exp_avg_sq", name) else 0.05
-            found[name] = checkpoint.read("exp_avg", name, 0, size).view(manifest.shapes[name]) / kept
-    return found
+            actual[name] = checkpoint.read("exp_avg", name, 0, size).view(manifest.shapes[name]) / kept
+    return actual
 
 
-def farthest(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> float:
+def largest_relative_error(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> float:
     """Return the largest relative error of any tensor."""
     distances = []
-    for name, tensor in found.items():
+    for name, tensor in actual.items():
         parameter, _, expert = name.partition("#")
-        alone = expected[parameter][int(expert)] if expert else expected[parameter]
-        distances.append(float((tensor - alone).norm() / alone.norm().clamp(min=1e-6)))
+        baseline = expected[parameter][int(expert)] if expert else expected[parameter]
+        distances.append(float((tensor - baseline).norm() / baseline.norm().clamp(min=1e-6)))
     return max(distances)
 
 
 def fleet_losses(by_cluster: dict[tuple[str, int], float], recipe: dict[str, Any]) -> list[float]:
     loaded = load(recipe)
     shares = dict(zip(loaded.fleet().names, loaded.batches(loaded.fleet()), strict=True))
-    found = []
+    actual = []
     for step in range(1, loaded.train.steps + 1):
         there = {name: share for name, share in shares.items() if (name, step) in by_cluster}
-        found.append(
+        actual.append(
             sum(by_cluster[name, step] * share for name, share in there.items()) / sum(there.values())
         )
-    return found
+    return actual
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -167,15 +167,17 @@ def test_matches_single_process(fleets: Fleets, tmp_path: Path, name: str) -> No
     case = CASES[name]
     recipe = case.recipe(tmp_path)
     fleets(*case.sizes).run(train, recipe)
-    losses, model, gradients = run_alone(recipe, crossing(case, 7 * 16))
-    found = first_gradients(tmp_path / "run")
-    assert {name.partition("#")[0] for name in found} == gradients.keys()
+    losses, model, gradients = run_single_process(recipe, quantize_boundaries(case, 7 * 16))
+    actual = first_gradients(tmp_path / "run")
+    assert {name.partition("#")[0] for name in actual} == gradients.keys()
     own = fleet_losses(losses_of(tmp_path, recipe), recipe)
     if case.rows == "exact":
-        assert farthest(found, gradients) < 1e-5
+        assert largest_relative_error(actual, gradients) < 1e-5
         assert own == pytest.approx(fleet_losses(losses, recipe), abs=1e-5)
     else:  # a last-bit difference may change a quantized value
-        assert farthest(found, gradients) < 0.05 * farthest(found, run_alone(recipe)[2])
+        assert largest_relative_error(actual, gradients) < 0.05 * largest_relative_error(
+            actual, run_single_process(recipe)[2]
+        )
         assert own[0] == pytest.approx(fleet_losses(losses, recipe)[0], abs=1e-5)
     log = RunLog(tmp_path / "run")
     assert log.summary()["tokens"] == STEPS * 7 * 16
@@ -199,7 +201,7 @@ def test_only_activations_and_their_gradients_are_sent(fleets: Fleets, tmp_path:
     assert sent_CC.tolist() == [[0, rows, 0], [rows, 0, rows], [0, rows, 0]]
 
 
-def train_with_a_cut(rank: Rank, recipe: dict[str, Any], cluster: int, message: int) -> None:
+def train_with_disconnect(rank: Rank, recipe: dict[str, Any], cluster: int, message: int) -> None:
     """Train, closing the links of `cluster` just before it sends message number `message`."""
     rail: Any = rank.fabric._rail
     hand, count = rail.send_to, iter(range(10**6))
@@ -216,7 +218,7 @@ def train_with_a_cut(rank: Rank, recipe: dict[str, Any], cluster: int, message: 
 
 @pytest.mark.parametrize(
     ("name", "cluster", "message"),
-    [("three, deep", 1, 11), ("a pipeline last", 0, 6), ("a pipeline last", 0, 12)],
+    [("three, int4", 1, 11), ("a pipeline last", 0, 6), ("a pipeline last", 0, 12)],
 )
 def test_broken_link_does_not_change_results(
     fleets: Fleets, tmp_path: Path, name: str, cluster: int, message: int
@@ -225,7 +227,7 @@ def test_broken_link_does_not_change_results(
     case = CASES[name]
     whole, broken = case.recipe(tmp_path), case.recipe(tmp_path, "broken")
     fleets(*case.sizes).run(train, whole)
-    fleets(*case.sizes).run(train_with_a_cut, broken, cluster, message)
+    fleets(*case.sizes).run(train_with_disconnect, broken, cluster, message)
     assert_same_bits(state_of(tmp_path, broken, STEPS), state_of(tmp_path, whole, STEPS))
     logs = [RunLog(tmp_path / name) for name in ("run", "broken")]
     assert logs[0].summary()["eval_loss"] == logs[1].summary()["eval_loss"]
@@ -240,16 +242,16 @@ def test_resume_with_the_same_another_or_no_partition(fleets: Fleets, tmp_path: 
     run(recipe)
     expected = fleet_losses(losses_of(tmp_path, recipe), recipe)
 
-    measured = {**cut(tmp_path, recipe, 2, "same"), "chain": {"layers": "measured"}}
+    measured = {**copy_run_until(tmp_path, recipe, 2, "same"), "chain": {"layers": "measured"}}
     assert run(measured) == [[2, 2], [2]]
     assert_same_bits(state_of(tmp_path, measured, 4), state_of(tmp_path, recipe, 4))
 
-    other = {**cut(tmp_path, recipe, 1, "other"), "chain": {"layers": {"ada": 3, "bob": 1}}}
+    other = {**copy_run_until(tmp_path, recipe, 1, "other"), "chain": {"layers": {"ada": 3, "bob": 1}}}
     run(other)
     assert Checkpoint(checkpoint_path(tmp_path / "other" / "bob", 4)).manifest.chain == {"ada": 3, "bob": 1}
-    plain = {**cut(tmp_path, other, 2, "plain"), "chain": None}
+    plain = {**copy_run_until(tmp_path, other, 2, "plain"), "chain": None}
     run(plain)
-    again = {**cut(tmp_path, plain, 3, "again"), "chain": recipe["chain"]}
+    again = {**copy_run_until(tmp_path, plain, 3, "again"), "chain": recipe["chain"]}
     run(again)
     assert fleet_losses(losses_of(tmp_path, again), recipe) == pytest.approx(expected, abs=1e-5)
     one, two = (whole_state(open_checkpoints(tmp_path / name)) for name in ("run", "again"))
@@ -261,9 +263,9 @@ def test_lost_disk_without_a_backup_is_reported(fleets: Fleets, tmp_path: Path) 
     recipe = CASES["two"].recipe(tmp_path, steps=1)
     fleets(1, 1).run(train, recipe)
     shutil.rmtree(tmp_path / "run" / "bob")
-    for (said,) in fleets(1, 1).run(refused, {**recipe, "train": {**recipe["train"], "steps": 2}}):
-        assert "cluster bob has no checkpoint" in said
-        assert "fabric.backup_bandwidth_fraction" in said
+    for (output,) in fleets(1, 1).run(refused, {**recipe, "train": {**recipe["train"], "steps": 2}}):
+        assert "cluster bob has no checkpoint" in output
+        assert "fabric.backup_bandwidth_fraction" in output
 
 
 @pytest.mark.parametrize("others_have_its_step", [True, False])
@@ -273,22 +275,22 @@ def test_layers_are_restored_from_the_backup(
     """The fleet rolls back to the backup's step if it can. Otherwise it uses stale layers and rereads no data."""
     recipe = CASES["two"].recipe(tmp_path)
     fleets(1, 1).run(train, recipe)
-    life, run = cut(tmp_path, recipe, 2, "lost"), tmp_path / "lost"
+    attempt, run = copy_run_until(tmp_path, recipe, 2, "lost"), tmp_path / "lost"
     shutil.move(checkpoint_path(run / "bob", 1), checkpoint_path(run / "ada" / "copies" / "bob", 1))
     shutil.rmtree(run / "bob")
     if not others_have_its_step:
         shutil.rmtree(checkpoint_path(run / "ada", 1))
     step = 1 if others_have_its_step else 2
-    assert fleets(1, 1).run(train, life) == [[step], [step]]
-    said = f"resumed from step {step}; its own layers are from step 1 (backup on cluster ada)"
-    assert said in {*RunLog(run).events["message"]}
-    found, expected = state_of(tmp_path, life, STEPS), state_of(tmp_path, recipe, STEPS)
-    assert [found[f"{name} consumed"] for name in NAMES[:2]] == [
+    assert fleets(1, 1).run(train, attempt) == [[step], [step]]
+    output = f"resumed from step {step}; its own layers are from step 1 (backup on cluster ada)"
+    assert output in {*RunLog(run).events["message"]}
+    actual, expected = state_of(tmp_path, attempt, STEPS), state_of(tmp_path, recipe, STEPS)
+    assert [actual[f"{name} consumed"] for name in NAMES[:2]] == [
         expected[f"{name} consumed"] for name in NAMES[:2]
     ]
     if others_have_its_step:
         assert_same_bits(
-            *({key: own[key] for key in own if " random " not in key} for own in (found, expected))
+            *({key: own[key] for key in own if " random " not in key} for own in (actual, expected))
         )
 
 
@@ -296,15 +298,15 @@ def test_layers_are_restored_from_the_backup(
 def test_bf16(fleets: Fleets, tmp_path: Path, name: str) -> None:
     recipe = CASES[name].recipe(tmp_path, dtype="bf16")
     fleets(2, 1).run(train, recipe)
-    expected = fleet_losses(run_alone(recipe)[0], recipe)
+    expected = fleet_losses(run_single_process(recipe)[0], recipe)
     assert fleet_losses(losses_of(tmp_path, recipe), recipe) == pytest.approx(expected, abs=0.02)
 
 
 def test_healthy_run_has_no_findings_and_replays_a_step(fleets: Fleets, tmp_path: Path) -> None:
     case = Case((1, 1), (1, 1), ("zero1", "zero1"), rows="deep", accumulation=2)
     fleets(1, 1).run(train, case.recipe(tmp_path, steps=24, checkpoint_every=8, eval_every=8))
-    assert not of_numbers(tmp_path / "run")
-    with nobody_outlives(tmp_path):
+    assert not non_timing_findings(tmp_path / "run")
+    with no_leaked_processes(tmp_path):
         plain = replayed(tmp_path, 10, "--how", "uncompressed")
     assert (plain["from_step"], plain["parted_at"]) == (8, None)
     assert (10, "grad_norm", "ada") in differing(plain)
