@@ -11,14 +11,12 @@ import os
 from collections.abc import Iterable, Mapping
 from fractions import Fraction
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import BaseModel
 
 from moe_fragment.schema import ConfigError, load_yaml
-
-if TYPE_CHECKING:
-    from moe_fragment.settings.data import DomainRecord
+from moe_fragment.settings.data import DomainRecord
 from moe_fragment.settings.recipe import Recipe
 
 _RECORD = "data.json"
