@@ -39,8 +39,8 @@ class Anomaly:
     """An unusual observation over an inclusive range of steps.
 
     Attributes:
-        kind: a `loss` or gradient `norm` spike, `drift` between trunk replicas, `not_finite` values, a `starving`
-            expert, a cluster that contributes `little`, or `slow` steps.
+        kind: `loss` or `norm` (a loss or gradient norm spike), `drift` (trunk replicas differ), `not_finite` (NaN or
+            inf), `starving` (an almost unused expert), `little` (a cluster contributes little) or `slow` (slow steps).
         clusters: the affected clusters; empty for the whole fleet.
         text: a description with the measured values.
     """

@@ -31,7 +31,8 @@ from moe_fragment.observe.layout import WEIGHTS_CHANGED
 _LOSS_RTOL = {32: 1e-3, 16: 3e-2}
 """Relative tolerance for the loss of the same sequence on different devices, by floating-point width in bits."""
 _MAX_ERROR, _MAX_ERROR_WITH_EF, _MAX_RESIDUAL = 0.5, 0.995, 20.0
-"""Limits on relative codec error and residual. With error feedback, 0.98 and 9 still matched the uncompressed loss."""
+"""Limits on the relative codec error and residual. With error feedback, a run with an error of 0.98 and a residual of 9
+still matched the uncompressed loss."""
 _STALE_ROUNDS, _STALE_STEPS = 4, 16
 _MIN_ORDER_DROP = 0.3
 """Minimum drop in `data_order`, in nats, that indicates shuffled text. Random tokens have no order to lose."""
@@ -140,7 +141,7 @@ def _is_shuffled(surprise: pd.Series, order: pd.Series) -> pd.Series:
 
 
 def recomputations(evidence: Evidence) -> Iterator[tuple[int, dict[tuple[str, int], float], float]]:
-    """Yield (step, loss by cluster and rank, tolerance) for ranks that scored one sequence with identical trunks."""
+    """Yield (step, loss by cluster and rank, tolerance) for ranks with equal trunks that evaluated one sequence."""
     diverged = bool(evidence.events(SYNC_REFUSED))  # expert replicas may differ even if trunks match
     for step, events in groupby(evidence.events("evaluation"), key=lambda event: event.step):
         groups: dict[str, dict[tuple[str, int], float]] = {}

@@ -24,7 +24,7 @@ _SLOW_RATIO, _SLOW_S = 1.5, 0.1
 _MIN_FRACTION, _MIN_LOST_S = 0.05, 1.5
 """Minimum fraction of the run time, and minimum seconds, that a slowdown must cost to be reported."""
 _STALL_RATIO, _STALL_S = 10.0, 5.0
-"""A single step is reported as a stall if it loses both this multiple of the baseline and this many seconds."""
+"""A single step is reported as a stall if it is delayed by both this multiple of the baseline and this many seconds."""
 _UNEXPLAINED_FACTOR = 6.0
 """Factor on the reporting thresholds for slowdowns without a known cause, since every machine has some jitter."""
 _COLD_STEPS = 2

@@ -1,6 +1,6 @@
 """Finds experts that missed training steps because they were restored from an older checkpoint.
 
-The evidence is the event log, which also reaches the launching host when checkpoints stay at their sites. A `healed`
+The check reads the event log, which the launching host receives even if checkpoints stay on the clusters. A `healed`
 event has `experts_step` only if trainable parameters were restored, so frozen experts are never reported.
 """
 
@@ -15,7 +15,7 @@ from typing import Any
 from moe_fragment.observe.layout import EVENTS_FILE
 
 _NEGLIGIBLE_FRACTION = 0.01
-"""Experts that missed less of the run than this, and have been trained since, are not reported."""
+"""Experts that missed less than this fraction of the run's steps, and have been trained since, are not reported."""
 
 
 def stale_expert_warnings(run: Path, step: int) -> list[str]:

@@ -39,7 +39,8 @@ class Candidate:
     fragments: int = 1
     """Number of trunk fragments P, which are synced in turn."""
     overlap: int = 0
-    """Steps (tau) that a fragment's transfer overlaps with training; for `decoupled`, until the reply is awaited."""
+    """Training steps (tau) that overlap with a fragment's transfer. For `decoupled`, the steps between a push and
+    waiting for its reply."""
     codec: str = "fp32"
     """Encoding of sync payloads, in the notation of `cost_model.wire_bytes`."""
     early: bool = False

@@ -63,7 +63,7 @@ class Site:
 
     @property
     def rate(self) -> Literal["measured", "peer", "flat"]:
-        """The basis of the speed estimate: a `measured` step, results of `peer` frameworks, or a `flat` MFU."""
+        """The basis of the speed estimate: `measured` (a timed step), `peer` (other frameworks), `flat` (fixed MFU)."""
         if self.step_s_per_token is not None:
             return "measured"
         return "peer" if self.vector_bytes_per_s < math.inf else "flat"

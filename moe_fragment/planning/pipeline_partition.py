@@ -40,9 +40,9 @@ def step_s(
 ) -> float:
     """Estimate a pipeline's step time, given enough warm-up and links that are faster than the slowest stage.
 
-    A stage starts when the first micro-batch arrives, and its last gradient must return to the first stage. In
-    between it waits twice: for the first gradient, minus its warm-up forwards, and for the last, minus as many
-    backwards. For p equal stages this gives the usual bubble of p - 1 micro-batches.
+    A stage starts when the first micro-batch arrives, and its last gradient must return to the first stage. In between,
+    the stage waits for its first and its last gradient. Warm-up forward passes fill part of the first wait, and equally
+    many backward passes part of the second. For p equal stages this gives the usual bubble of p - 1 micro-batches.
 
     Args:
         passes_C: (forward, backward) seconds per micro-batch on each stage.

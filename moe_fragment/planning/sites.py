@@ -361,7 +361,7 @@ def _measured_delays(measured: MeasuredLink, emulated: bool) -> str:
 
 
 def _nearest(rates: tuple[MeasuredRate, ...], streams: int) -> MeasuredRate:
-    """Pick the measurement whose stream count is closest in ratio. Ties go to fewer streams, then larger messages."""
+    """Pick the measurement nearest to `streams` on a log scale. Ties go to fewer streams, then larger messages."""
 
     def distance(rate: MeasuredRate) -> tuple[float, int, int]:
         return max(rate.streams / streams, streams / rate.streams), rate.streams, -rate.size_bytes

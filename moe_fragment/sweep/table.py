@@ -105,7 +105,7 @@ class _Budgets:
 
     @classmethod
     def over(cls, curves: Sequence[pd.DataFrame]) -> _Budgets:
-        """Choose quarters of the shortest run for steps and seconds, and powers of ten for bytes."""
+        """Set step and time budgets at each quarter of the shortest run, and byte budgets at powers of ten."""
         if not curves:
             return cls((), (), ())
         steps = min(int(frame["step"].max()) for frame in curves)

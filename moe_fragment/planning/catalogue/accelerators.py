@@ -54,7 +54,7 @@ class Accelerator(Entry):
             for kind in ("dense", "measured"):
                 if dtype in self.lacks and getattr(self, f"{dtype}_{kind}_tflops") is not None:
                     raise FieldError(
-                        f"{dtype}_{kind}_tflops", f"must be omitted, because lacks lists {dtype}"
+                        f"{dtype}_{kind}_tflops", f"must be omitted, because {dtype} is listed under `lacks`"
                     )
         if self.bf16_dense_tflops is None and self.fp16_dense_tflops is None:
             raise FieldError("bf16_dense_tflops", "required, or fp16_dense_tflops for a device without bf16")

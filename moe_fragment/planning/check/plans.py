@@ -87,7 +87,7 @@ class WholePlan(_JobInputs):
         result = functools.cache(lambda: self._plan(self.topology, "topology"))
 
         def full_over_asked() -> float:
-            """Return the step time with the suggested full batch, relative to that with the requested batch."""
+            """Return the step time with the batch padded to full micro-batches, relative to the requested batch."""
             best = result().best
             full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
             job = best.job.model_copy(update={"batch": full.sequences})

@@ -89,7 +89,7 @@ class Cells(Tolerance):
 
 @dataclass(frozen=True)
 class Ranking(Tolerance):
-    """Requires only the right order among cases with a common prefix. `check_file` compares the cases."""
+    """Requires only that cases with a common `id` prefix are ranked correctly. `check_file` compares the cases."""
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
         return True

@@ -1,7 +1,7 @@
 """Time and traffic of ring all-reduce (NCCL and gloo), hierarchical all-reduce and parameter servers.
 
 The backends differ in their sensitivity to latency: NCCL keeps many chunks in flight, gloo only two. Fitted
-constants use one measurement each from tc_cluster_setting (allreduce.md), unless stated otherwise.
+constants use one measurement each from BinhangYuan/tc_cluster_setting (allreduce.md), unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ NCCL_DELAYS = 4.5
 nodes, 128 MiB, 10 ms, 1 Gbit/s (1.669 s); the other measurements give 4.2 to 5.6."""
 
 NCCL_WINDOW_BYTES = 5.2e6
-"""Bytes in flight per node of an NCCL ring; no limit below 40 ms RTT at 1 Gbit/s. Fitted on 4 nodes, 256 MB, 50
-ms, 1 Gbit/s (7.57 s; Simulate_DP.md). That time includes training-loop overhead, so the true window may be
+"""Bytes in flight per node of an NCCL ring, which is no bottleneck below 40 ms RTT at 1 Gbit/s. Fitted on 4 nodes, 256
+MB, 50 ms, 1 Gbit/s (7.57 s; Simulate_DP.md). That time includes training-loop overhead, so the true window may be
 larger."""
 
 GLOO_WINDOW_BYTES = 2.01e6
@@ -62,7 +62,7 @@ def ring_time(
 def _gloo_ring_time(size_bytes: float, nodes: int, bandwidth_bytes_per_s: float, one_way_s: float) -> float:
     """Estimate the seconds of gloo's ring all-reduce, which keeps two chunks in flight (`gloo/allreduce.cc`).
 
-    A chunk is requested only after the one before the last has been summed. A pair therefore takes a round trip,
+    Chunk i is requested only after chunk i - 2 has been summed. A pair of chunks therefore takes a round trip,
     one transmission and the summation, or two transmissions if that is longer. Even small tensors have two chunks
     per node. With two nodes, requests queue behind data on the same stream, so nothing overlaps.
     """

@@ -60,9 +60,9 @@ def elastic_goodput(fleet: Fleet, candidate: Candidate, step_s: float, job: Job 
     """Return the goodput if surviving clusters keep training with unchanged batch shares and step time.
 
     The formula is `sum(share / (1 + rate * (recovery + lost + catch_up)))`, divided by `1 + sum(rate * (step / 2 +
-    NOTICE_S + rejoin_stall))`, with sums over clusters. `step / 2` applies only if clusters step in lockstep. With
-    outer steps, catch-up lasts until the next one; with local routing it also starts at one. If `job` is None, the
-    state transfer is free. `simulate` also models the survivors' own speed.
+    NOTICE_S + rejoin_stall))`, with sums over clusters. `step / 2` applies only if clusters step in lockstep. If the
+    strategy has outer steps, catch-up ends at an outer step, and with local routing also starts at one. If `job` is
+    None, the state transfer takes no time. `simulate` also models how the survivors' step time changes.
     """
     if len(fleet.sites) == 1:
         return restart_goodput(fleet, step_s)
@@ -120,7 +120,7 @@ def rejoins_at_outer_step(candidate: Candidate) -> bool:
 
 
 def outer_step_interval(candidate: Candidate) -> float:
-    """Return the steps between the outer steps of consecutive fragments, H / P."""
+    """Return the steps between the outer steps of consecutive fragments: H / P for P fragments."""
     return candidate.every / candidate.fragments
 
 
@@ -150,8 +150,8 @@ def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> f
 def catch_up_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     """Return the seconds that the rejoining cluster `site` needs to receive the trunk and the replicated experts.
 
-    The other clusters keep training. The transfer gets `ARRIVAL_SHARE` of the link's time under all-reduce, and `1
-    - P tau / H` under strategies with outer steps.
+    The other clusters keep training. The transfer gets `ARRIVAL_SHARE` of the link's time under all-reduce, and
+    `1 - P tau / H` under strategies with outer steps, where each of P fragments is in flight for tau steps.
     """
     if (
         len(fleet.sites) == 1

@@ -72,8 +72,7 @@ def local_collectives(
       (`stage3_max_reuse_distance`) is ignored, which overstates gathers up to twofold below 1e9 parameters.
     * Gradients whose cross-cluster all-reduce overlaps with backward need one extra reduction.
     * Fetched expert weights are distributed to all ranks as under ZeRO-3.
-    * Expert parallelism exchanges token counts, then one vector each way per token and rank with any of its
-      experts.
+    * Expert parallelism exchanges token counts, then sends each token to and from every rank with one of its experts.
     """
     shape, counts, item = job.model, count(job.model), ITEM_BYTES[job.dtype]
     width = stage_ranks(site, candidate)
@@ -131,7 +130,7 @@ def _zero(
     trained_parts: Sequence[tuple[int, float]],
     item: int,
 ) -> tuple[float, float]:
-    """Return ZeRO's reduction and gather times per step for a stage of (module count, parameters) `parts`.
+    """Return a stage's ZeRO reduction and gather times per step. `parts` lists (module count, parameters each).
 
     Only ZeRO-3's gathers include frozen weights; all other collectives move `trained_parts`.
     """

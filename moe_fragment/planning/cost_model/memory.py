@@ -90,7 +90,7 @@ class Memory:
     step_workspace: float
     """Temporary memory of the optimizer step, which runs after activations are freed."""
     offloaded: float
-    """Host memory for offloaded master weights, moments and fp32 gradients: 16 bytes each, or 20 under ZeRO-3."""
+    """Host memory for offloaded master weights, moments and fp32 gradients: 16 bytes per parameter, 20 under ZeRO-3."""
     outer_state: float
     """Host memory for the outer optimizer's global weights and momentum."""
     error_feedback: float

@@ -1,6 +1,6 @@
 """Throughput of one uncontended TCP path: header overhead, window limits, slow start and packet loss.
 
-Window sizes depend on the operating system: other hosts moved 0.9 to 3.1 MB per stream and round trip.
+Window sizes depend on the operating system: hosts not used for the fit sent 0.9 to 3.1 MB per stream and round trip.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails:
     """Estimate the sync state of one gateway, which handles `parameters / rails` of the synced parameters.
 
     Persistent state per parameter is 4 bytes for local SGD, 8 for DiLoCo and none for gradient all-reduce.
-    Asynchronous strategies keep 4, and cluster 0, which hosts their server, another 4, or 8 with momentum.
+    Asynchronous strategies keep 4 bytes. Cluster 0 hosts their syncer, which adds 4 bytes, or 8 with momentum.
     """
     if candidate.fragments < 1:
         raise FieldError("fragments", f"expected at least 1, got {candidate.fragments}")

@@ -1,8 +1,8 @@
 """Estimates the cross-cluster traffic of one MoE layer from logged routing decisions.
 
-A token is sent once to each remote cluster that holds any of its experts, so co-selection matters. Run logs record
-the top-k sets of a few tokens per step. Older logs have only expert loads; each (token, expert) pair then counts
-separately.
+A token is sent once to each remote cluster that holds any of its experts, so traffic depends on which experts are
+selected together. Run logs record the top-k sets of a few tokens per step. Older logs have only expert loads; each
+(token, expert) pair then counts separately.
 
 Shape suffixes: N tokens, K experts per token, E experts, C clusters.
 """
@@ -80,7 +80,7 @@ class RoutingSample:
         return self.per_expert(np.broadcast_to(self.weight_N[:, None], self.ids_NK.shape))
 
     def per_expert(self, values_NK: Floats) -> Floats:
-        """Sum one value per (token, expert) pair by expert."""
+        """Return each expert's sum of `values_NK`, which has one value per (token, expert) pair."""
         return _sums(self.ids_NK, values_NK, self.experts)
 
     def counts(self, served_NK: Ints) -> Ints:

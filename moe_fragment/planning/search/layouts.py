@@ -154,7 +154,10 @@ class Layouts:
         return [replace(layout, micro_batches=count) for count in chosen if fits(count)]
 
     def _overflows(self, fleet: Fleet, candidate: Candidate) -> bool:
-        """Return whether model states alone overflow the first full cluster, so more micro-batches cannot help."""
+        """Return whether the first cluster that runs out of memory cannot even hold its model states.
+
+        More micro-batches cannot help in that case.
+        """
         for cluster, site in enumerate(fleet.sites):
             cost = self.cluster_cost(fleet, candidate, cluster)
             if not cost.fits:

@@ -155,7 +155,7 @@ def _launchable_fleet(fleet: Fleet, *, together: bool) -> tuple[Fleet, dict[str,
 
 
 def _subset_bandwidth_notes(fleet: Fleet, best: PlanRow) -> Iterator[str]:
-    """Describe the links of the best plan that gain bandwidth because a small cluster no longer limits the rails."""
+    """Describe the links that gain bandwidth because the best plan omits a small cluster and so has more rails."""
     names = [site.name for site in fleet.sites]
     for (i, j), path in best.fleet.paths.items():
         source, target = best.clusters[i], best.clusters[j]

@@ -132,7 +132,8 @@ def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tupl
             is_other_site = not fleet.is_local and reader in fleet.names and "files" in domain
             if reader not in before[name] and (by_cluster or is_other_site):
                 raise ConfigError(
-                    f"data.domains.{name}: is on {' and '.join(before[name])}, but the best plan reads it on {reader}; "
+                    f"data.domains.{name}: the dataset is on {' and '.join(before[name])}, "
+                    f"but the best plan reads it on {reader}; "
                     "plan with --together and a --strategy other than pipeline, or give that cluster the data"
                 )
         for field in by_cluster:

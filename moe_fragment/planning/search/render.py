@@ -168,7 +168,7 @@ def _print_hanging(console: Console, prefix: str, text: str) -> None:
 
 
 def _listed(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
-    """Return (rank, plan) for the best plan of the first `shown` kinds, plus any baselines that rank lower."""
+    """Return (rank, plan) for the best plan in each of the top `shown` groups by `_kind`, plus other baselines."""
     best: dict[object, tuple[int, PlanRow]] = {}
     for rank, row in enumerate(plan.rows, start=1):
         best.setdefault(_kind(row) if len(plan.fleet.sites) > 1 else rank, (rank, row))

@@ -157,7 +157,7 @@ class PlanRow:
 
     @property
     def usd_per_billion_useful_tokens(self) -> float | None:
-        """Price of 10^9 useful tokens, which is higher by the loss penalty."""
+        """Price of 10^9 tokens plus the extra tokens that make up for the loss penalty."""
         price = self.usd_per_billion_tokens
         return None if price is None else price * self.penalty.tokens_factor
 

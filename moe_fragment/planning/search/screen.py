@@ -1,7 +1,7 @@
 """A coarse closed-form step time, about 100 times faster to compute than a simulation.
 
-The search uses it to shortlist candidates; every reported figure comes from the simulator. It assumes empty link
-queues, clusters as slow as the slowest, and no overlap of exchanges except by interleaving.
+The search uses it to shortlist candidates; every reported figure comes from the simulator. The estimate assumes that
+link queues are empty, all clusters run at the slowest one's speed, and only interleaving hides exchanges.
 """
 
 from __future__ import annotations

@@ -133,7 +133,7 @@ class Search:
     def _subsets(self, clusters: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
         """Yield the subsets of clusters to screen.
 
-        A small fleet is searched exhaustively. For a large one, the subsets are those of the fastest clusters, each
+        A small fleet is searched exhaustively. A large one yields every subset of its fastest clusters, each
         cluster alone, the whole fleet with and without its slowest cluster, and well-connected groups. The worst
         cluster is then dropped from the best subset repeatedly, for as long as that helps.
         """

@@ -1,7 +1,8 @@
 """Models delayed weight gradients of experts (`experts.delay_wgrad`).
 
 Micro-batches are simulated without the wgrad work, which then fills every communication wait after the first
-forward. What remains overlaps with the trunk's all-reduce, up to the layer limit; any excess lengthens the step.
+forward. Up to `Candidate.defer` layers of the remaining work overlap with the trunk's all-reduce; any excess lengthens
+the step.
 """
 
 from __future__ import annotations

@@ -297,7 +297,7 @@ class _Timeline:
 
 
 def _on_survivors(candidate: Candidate, members: tuple[int, ...], training: Collection[int]) -> Candidate:
-    """Restrict a candidate to `members`. Masked experts are modelled as if spread over the survivors."""
+    """Restrict a candidate to `members`. The experts of lost clusters are modelled as spread over the survivors."""
     pinned = [candidate.pinned[site] for site in members]
     lost = sum(candidate.pinned) - sum(pinned)
     for index in range(lost):

@@ -2,7 +2,8 @@
 
 If all clocks and queues, relative to the current time, match those of an earlier layer or micro-batch, events
 repeat until a pass or the 1F1B steady state ends, and those periods are skipped. If they match a state of an
-earlier run, that run's result is reused. States are compared to 0.1 microseconds; nothing else is rounded.
+earlier step, that step's result is reused. Times are compared at a resolution of 0.1 microseconds; nothing else is
+rounded.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class FastEngine:
         self._heap: list[tuple[float, int]] = []
         self._seen: dict[tuple[object, ...], _Snapshot] = {}
         self._visited: dict[tuple[object, ...], _Snapshot] = {}
-        """States visited in this run, whose remainders are cached when the run ends."""
+        """States visited in this call of `run`, which caches a `_Remainder` for each when it ends."""
         self._remainders: dict[tuple[object, ...], _Remainder] = {}
 
     def run(self, now: np.ndarray) -> np.ndarray:
@@ -233,7 +234,7 @@ class FastEngine:
         )
 
     def _skip_rest(self, start_s: float, state: tuple[object, ...]) -> bool:
-        """Jump to the end of the run if an earlier run passed through `state`. Return whether it did."""
+        """Skip the remaining micro-batches if an earlier step reached `state`. Return whether they were skipped."""
         links, position = self.links, self._running[self._first].position
         if links.free[1].max() > start_s:
             return False

@@ -1,7 +1,7 @@
 """Models overlapping each forward pass with the previous backward (`experts.overlap_forward_backward`).
 
-The first forward and the last backward run alone. In the pairs between them, an exchange takes the longest of its
-share of both passes' compute, its transmission time, and half of one chunk's compute, transmission and latency.
+The first forward and the last backward run alone. In the pairs between them, an exchange takes the longest of three
+times: its share of both passes' compute, its transmission, and `(one chunk's compute + transmission + latency) / 2`.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class Links:
         self._shares: dict[object, float] = {}
 
     def messages(self, payload: np.ndarray | float) -> Messages:
-        """Build an all-to-all with `payload` bytes per link. A cluster's egress is divided by message size."""
+        """Build an all-to-all with `payload` bytes per link. Messages share egress in proportion to their size."""
         size = np.where(self._off_diagonal, payload + FRAME_BYTES * self.rails, 0.0)
         rate = self.rate
         if np.isfinite(self.egress).any():

@@ -78,7 +78,7 @@ def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
 
 
 def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState, int]:
-    """Simulate rounds of `steps` until a state recurs. Return the counters at both ends and the cycle's steps."""
+    """Simulate `steps` steps at a time until a state recurs. Return the cycle's start state, end state and length."""
     states, seen = [simulator.state()], {simulator.view(): 0}
     for done in range(1, MOST_ROUNDS + 1):
         run(simulator, (done - 1) * steps, done * steps)

@@ -65,7 +65,7 @@ def _cluster_spans(simulator: Simulator, earlier: StepState, now_s: float) -> li
 
 
 def _link_spans(simulator: Simulator, earlier: StepState, queued: np.ndarray) -> list[Span]:
-    """Return the busiest link's span. Blocking transfers end with the step; background transfers start there."""
+    """Return the busiest link's span. At the step's end, blocking transfers finish and background ones start."""
     links, end_s = simulator.links, float(simulator.now.mean())
     busy = (links.sent - earlier.sent) / links.rate
     link = np.unravel_index(int(busy.argmax()), busy.shape)

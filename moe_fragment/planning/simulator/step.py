@@ -82,9 +82,9 @@ class Simulator:
             [self.links.messages(payload) for payload in payloads(candidate, part, len(self.now))]
             for part in fragments
         ]
-        """For each sync domain (trunk, replicated experts), the exchanges that reduce one fragment."""
+        """For each separately synced group (trunk, replicated experts), the exchanges that reduce one fragment."""
         self._work_s = [work_s(candidate, part, fleet) for part in fragments]
-        """Gateway compute time per sync domain. Simulated before the transfer, although some of it comes later."""
+        """Gateway compute time per synced group. Simulated before the transfer, although some of it comes later."""
 
     def view(self) -> bytes:
         """Serialize the clocks, queues and in-flight transfers relative to now. Equal states evolve identically."""

@@ -26,7 +26,7 @@ _NUMERIC_COLUMNS = ("seed", "eval_loss", "bytes_per_token")
 
 @dataclass(frozen=True, kw_only=True)
 class Saving:
-    """One run's dispatch traffic and paired loss increase over all seeds. `means` names its reduction method."""
+    """One run's dispatch traffic, loss increase (paired by seed) and method of reducing traffic (`means`)."""
 
     name: str
     means: str

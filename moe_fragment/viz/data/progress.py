@@ -175,7 +175,10 @@ def ratio(numerator: Floats, denominator: Floats) -> Floats:
 
 
 def has_log(path: str | Path | Sequence[str | Path]) -> bool:
-    """Return whether `path` has log files, or is a file, which readers will reject. The directory may exist earlier."""
+    """Return whether `path` contains log files; a run directory can exist before its log does.
+
+    The result is also True if `path` is a file, so that the reader reports that mistake.
+    """
     paths = [Path(item).expanduser() for item in ([path] if isinstance(path, str | Path) else path)]
     logs = [where + name for where in ("", "*/") for name in (SCHEMA_FILE, METRICS_FILE)]
     return any(item.is_file() or any(any(item.glob(log)) for log in logs) for item in paths)

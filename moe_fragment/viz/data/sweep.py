@@ -212,7 +212,10 @@ def _sync(row: pd.Series) -> dict[str, Any]:
 
 
 def _others(rows: pd.DataFrame) -> dict[str, str]:
-    """Describe each run's additional settings that differ from the most common value, per strategy for `sync.*`."""
+    """Describe the settings in which each run differs from most runs, apart from `_LABELLED_FIELDS`.
+
+    A `sync.*` setting is compared only among runs with the same strategy.
+    """
     settings = list(rows.columns[: list(rows.columns).index("status")])
     result = {str(run): "" for run in rows.index}
     for name in settings:

@@ -177,7 +177,7 @@ class TrafficAccumulator:
 
 
 def tokens(log: RunLog, steps: Steps) -> Floats:
-    """Return each cluster's mean number of loss-bearing tokens per step over the consecutive `steps`."""
+    """Return each cluster's mean tokens per step that count towards the loss, over the consecutive `steps`."""
     if not len(steps):
         return np.zeros(len(log.clusters))
     rows = _rows(log, steps)

@@ -11,7 +11,7 @@ MAX_LOSS_PERCENT = 0.5
 
 
 def trade_off(sweep: Savings, chosen: Saving | None = None) -> Lines:
-    """Plot loss increase against bytes per token, with confidence intervals, coloured by reduction method."""
+    """Plot loss increase against bytes per token, with confidence intervals, coloured by traffic-saving method."""
     lines = []
     for method, colour in _colours(sweep).items():
         runs = [run for run in sweep.runs if run.means == method]

@@ -230,7 +230,10 @@ def token_flow(flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer:
 
 @lru_cache(maxsize=64)
 def _computed_by(owners: tuple[tuple[int, ...], ...], clusters: int) -> npt.NDArray[np.int64]:
-    """Return the [C, E] cluster that computes each expert for each source; `clusters` means any remote replica."""
+    """Return the index of the cluster that computes each expert, as [C source, E].
+
+    The out-of-range index `clusters` marks a replicated expert that the source does not hold.
+    """
     return np.array(
         [
             [
@@ -258,7 +261,7 @@ def remote_fraction(history: History, step: int | None) -> Lines:
 def link_bytes(history: History, clusters: Sequence[str], step: int | None) -> Lines:
     """Plot the payload of the busiest links over time, and the mean of the remaining links.
 
-    Combine mirrors dispatch, so traffic is often symmetric. One curve then represents both directions.
+    Each dispatched token returns an output, so traffic is often symmetric. One curve then represents both directions.
     """
     series = _directions(history, clusters)
     series.sort(key=lambda one: -float(one[1].sum()))

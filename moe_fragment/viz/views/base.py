@@ -184,7 +184,7 @@ class View(widgets.VBox):
     look, say = refresh, show_message  # backward-compatible aliases
 
     def grown(self) -> bool:
-        """Call `poll`, for which this is the backward-compatible name."""
+        """Backward-compatible alias of `poll`."""
         return self.poll()
 
     def _ipython_display_(self) -> None:

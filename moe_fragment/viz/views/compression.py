@@ -38,9 +38,9 @@ _FACETS: dict[str, tuple[str, Callable[[Settings], Any]]] = {
 class CompressionView(View):
     """Shows the loss, traffic, compression error and replica distance of the runs in a sweep.
 
-    Controls: the filters `strategy`, `every` (H), `codec`, `density` and `bits` (empty matches all; the first matches
-    get curves), `runs` (names with a curve) and `x` (`wan_bytes`, `step` or `seconds`). Clicking a point in the `cost`
-    figure toggles that run's curve.
+    Controls: the filters `strategy`, `every` (H), `codec`, `density` and `bits` (an empty filter accepts all runs; the
+    first matching runs are plotted), `runs` (names of the plotted runs) and `x` (`wan_bytes`, `step` or `seconds`).
+    Clicking a point in the `cost` figure toggles that run's curve.
 
     Args:
         sweep: the output directory of `moe-fragment sweep`.

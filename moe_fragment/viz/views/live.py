@@ -122,7 +122,7 @@ class LiveView(View):
         return run.recent.trailing(smooth).since(newest - window + 1)
 
     def _status_line(self) -> str:
-        """Format the current step, any absent clusters, and the duration of a stall."""
+        """Format the current step, any absent clusters, and the time since the last step if the run has stalled."""
         status = current_status(self.run)
         if status is None:
             return "waiting for the first step"
