@@ -226,7 +226,7 @@ def is_script_finished(cluster_directory: Path) -> bool:
 
 
 def reset_script_state(cluster_directory: Path) -> None:
-    """Zero what an earlier script recorded. Deleting the files would not reach a remote launcher's copy of them."""
+    """Reset a script's step count and finished flag to 0. Deleting their files would leave stale remote copies."""
     for name in (_TOTAL_STEPS, _SCRIPT_FINISHED):
         _write_number(cluster_directory / name, 0)
 
@@ -313,7 +313,7 @@ class RunLock:
 
 
 def lock_holder(run: Path) -> LockHeldError | None:
-    """Return the process that holds the lock of a directory, without changing the lock file."""
+    """Return the process that holds a directory's lock, or None if it is free. The lock file is not changed."""
     with contextlib.suppress(OSError), (run / _LOCK).open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -23,7 +23,7 @@ class Callback:
     """The manager that calls the hooks, set by `FleetManager.prepare`."""
 
     def check_start(self, resumed_step: int | None) -> None:
-        """Raise `ConfigError` to refuse a start on all clusters. `resumed_step` is None for a new run."""
+        """Raise `ConfigError` to keep all clusters from starting. `resumed_step` is None for a new run."""
 
     def post_start(self, resumed_step: int | None) -> None:
         """Open files or connections after a start, resume, rejoin or rollback."""

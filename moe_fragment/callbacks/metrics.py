@@ -30,7 +30,7 @@ class Measurements:
     traffic_LC: npt.NDArray
     load_LE: npt.NDArray
     chosen_LSK: npt.NDArray | None = None
-    """Expert ids, plus 1, that a sample of tokens selected in each layer; None if the model's top-k is unknown."""
+    """The experts that sampled tokens selected in each layer, as id + 1; None if the model's top-k is unknown."""
     observations: torch.Tensor = field(default_factory=lambda: torch.zeros(0))
     """The integrity monitor's observations, with one row per rank."""
 

@@ -76,7 +76,7 @@ class Probe:
                 self._last_error = line.strip() or self._last_error
 
     def result(self, topic: str) -> Mapping[str, Any] | None:
-        """Wait for the result on a topic. Return None if the subprocess times out or exits without one."""
+        """Wait for the result of a probe, such as `torch`. Return None if the subprocess times out or exits first."""
         with self._changed:
             self._changed.wait_for(
                 lambda: topic in self._results or self._ended, max(0.0, self._until_s - time.monotonic())

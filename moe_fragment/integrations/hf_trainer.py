@@ -279,7 +279,7 @@ class _TrainerHistory:
 
 @contextmanager
 def _replaced(accelerator: Any, method: str, replacement: Any) -> Iterator[None]:
-    """Shadow a method of the Trainer's own accelerator, for calls that the Trainer offers no hook for."""
+    """Temporarily replace a method of the Trainer's `Accelerator`, where the Trainer offers no hook."""
     setattr(accelerator, method, replacement)
     try:
         yield

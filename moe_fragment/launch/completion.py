@@ -19,7 +19,7 @@ from moe_fragment.settings.recipe import Recipe
 
 
 def total_steps(config: FleetConfig, cluster: str | None = None) -> int:
-    """Return the length of the run according to one cluster or any, or 0 if the ranks have yet to determine it."""
+    """Return the run's total steps as known to `cluster` (default: any), or 0 if the ranks have yet to compute them."""
     if isinstance(config, Recipe):
         return epochs.total_steps(config, cluster)
     names = [cluster] if cluster else config.fleet().names

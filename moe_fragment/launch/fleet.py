@@ -212,7 +212,7 @@ def place_ranks(topology: Topology, gpus: int) -> dict[str, list[int | str]]:
 
 
 def _preempt_all(launchers: Sequence[Launcher]) -> None:
-    """Tell each remote cluster to checkpoint and exit. Used when this launcher has no coordinator to stop the fleet."""
+    """Tell each remote cluster to checkpoint and exit. Used when this launcher did not start the coordinator."""
     for launcher in launchers:
         if launcher.process.poll() is None:
             launcher.process.send_signal(signal.SIGINT)

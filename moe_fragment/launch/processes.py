@@ -34,7 +34,7 @@ ERROR_PREFIX = "moe-fragment: "
 """Prefix of the one-line error messages that ranks write to the launcher log."""
 _MAX_CAUSE_CHARS = 160
 _DEBOUNCE_S = 1.0
-"""Signals this soon after the first count as one, because a shutdown sends both SIGTERM and SIGHUP."""
+"""Signals within this many seconds of the first are treated as one, as a shutdown sends both SIGTERM and SIGHUP."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 

@@ -29,7 +29,7 @@ class RestartPolicy:
         optional: clusters that the run can do without if they fail to start.
         needs_all: whether training pauses while a cluster is missing, as in a cross-cluster pipeline. Giving up on a
             cluster then ends the run.
-        frozen_s: kill a cluster after a process has been suspended (SIGSTOP) this long, as the fleet has dropped it.
+        frozen_s: kill a cluster if one of its processes stays suspended (SIGSTOP) this long; it is evicted by then.
         report: receives status messages.
         script: identifies the failures of a user's script that a restart would only repeat.
     """

@@ -21,7 +21,7 @@ from moe_fragment.topology import Topology
 _MIN_STEPS = 4
 """Steps to time before reporting a speed: enough for a robust median, and fewer than most sync intervals."""
 _CONFIRM_STEPS, _NOISE_LEVEL = 12, 0.25
-"""A speed change below this relative size may be noise, and is reported only after this many steps."""
+"""A relative speed change below `_NOISE_LEVEL` may be noise, and is reported only after `_CONFIRM_STEPS` steps."""
 _MIN_SAVING = 0.08
 """Fraction of the step time that a new batch split must save."""
 

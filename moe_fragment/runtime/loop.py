@@ -234,7 +234,7 @@ class TrainLoop:
         self._check_outer_steps(syncs)
 
     def _update_progress(self, readers: Sequence[int], syncs: Sequence[SyncReport]) -> None:
-        """Advance the data position of every cluster. A position is final once an outer step has included it."""
+        """Advance the data position of every cluster. It can be rewound until an outer step covers that data."""
         config, fabric, progress = self._config, self._fabric, self.progress
         self.policy.record_lost_clusters(progress.step - 1)
         consumed, shares = progress.consumed_by, self.balancer.shares(readers)
@@ -289,7 +289,7 @@ class TrainLoop:
             raise ConfigError(f"experts.exchange: local: {error}") from None
 
     def _finish_catch_up(self) -> None:
-        """Complete the state of rejoined clusters before a checkpoint that all clusters must have."""
+        """Finish sending weights to rejoined clusters before a checkpoint that all clusters must have."""
         self.executor.catch_up.finish(self.progress.step, self._config.fabric.max_retries)
 
     def admit(self) -> None:
@@ -362,7 +362,7 @@ class TrainLoop:
             callback.post_checkpoint(checkpoint_path(self.fleet.directory, step))
 
     def write_checkpoint(self, *, scheduled: bool) -> None:
-        """Write the checkpoint files. `scheduled` means that all clusters save this step, so older ones may go."""
+        """Write the checkpoint files. If `scheduled`, all clusters save this step, so old checkpoints may be pruned."""
         with self._fabric.busy(self._config.fabric.join_timeout_s):  # peers with faster disks wait
             self.checkpointer.save(self.progress, scheduled=scheduled)
 

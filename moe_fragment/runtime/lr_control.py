@@ -1,4 +1,4 @@
-"""Keeps the learning rate at the fleet's step across retries, skipped steps, resumes and rejoins."""
+"""Keeps the learning rate schedule at the fleet's step count across retries, skipped steps, resumes and rejoins."""
 
 from __future__ import annotations
 

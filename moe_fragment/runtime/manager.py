@@ -71,7 +71,7 @@ class FleetManager:
     Args:
         config: the topology and the placement, sync, checkpoint and time-out settings.
         world: the result of `init_world`.
-        facts: further JSON values, by name, that a cluster must share with its peers in order to join.
+        facts: further JSON values, by name, that must equal those of the other clusters for this cluster to join.
 
     Attributes:
         rank: this process's cluster, and its rank within the cluster.
@@ -291,7 +291,7 @@ class FleetManager:
         return self._loop.attempts()
 
     def save_checkpoint(self) -> None:
-        """Save the current step between two steps, unless it is already saved. No older checkpoint is removed."""
+        """Save a checkpoint now, unless this step has one. Call it between steps. No older checkpoint is removed."""
         if self._loop.has_open_step:
             raise RuntimeError(
                 "save_checkpoint() was called during a step; call it after the `with step:` block, or use "
@@ -303,7 +303,7 @@ class FleetManager:
             raise FleetError(str(error)) from None
 
     def request_checkpoint(self) -> None:
-        """Add the current step to the checkpoint schedule. It is saved before the next step, with retention."""
+        """Schedule a checkpoint before the next step. Older ones are pruned according to `train.keep_checkpoints`."""
         self._loop.save_requested = True
 
     def local_work(self, *, loading: bool = False) -> AbstractContextManager[None]:

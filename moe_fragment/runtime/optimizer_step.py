@@ -16,7 +16,7 @@ experts the mean over all tokens, and each cluster clips its own parameters. If 
 independently, without rendezvous or vote.
 
 With `exchange_every: k`, tokens are dispatched in steps 0, k, 2k, ... and routed locally otherwise. Only the step index
-decides this, so retries, resumes and rejoining clusters agree. The local steps are voted on too, so that expert
+decides this, so retries, resumes and rejoining clusters agree. Locally routed steps vote too, so that expert
 gradients are always normalized by the fleet's token count and optimizer moments keep one scale.
 """
 
@@ -97,7 +97,7 @@ class StepExecutor:
         expected_tokens: approximate tokens per step in the fleet. It scales gradients until the exact count is known.
         clip_norm: threshold for gradient clipping; 0 disables it.
         exchange_tokens: whether tokens use the experts of other clusters.
-        exchange_every: interval, in steps, at which they do.
+        exchange_every: remote experts are used once in this many steps.
         defer: number of layers with delayed weight gradients. Needs ZeRO-1 or ZeRO-2 without a pipeline.
     """
 
@@ -144,7 +144,8 @@ class StepExecutor:
         self._holders = expert_holders(self.shards)
         pinned = {name for name, holders in self._holders.items() if holders != fabric.all_clusters}
         self._norm_shards: list[Shard] = []
-        """The experts and pipeline layers that this cluster adds to the global norm, as their first live holder."""
+        """The experts and pipeline layers that this cluster adds to the global gradient norm. Each is counted once, by
+        the first live cluster that holds it."""
         self._present: tuple[int, ...] = ()
         """The live clusters for which `_norm_shards` was computed."""
         self._pinned = [shard for shard in self.shards.shards if shard.name in pinned]

@@ -68,7 +68,7 @@ class World:
     watchdog: Watchdog = field(init=False, repr=False, compare=False)
 
     def leave(self) -> None:
-        """Sign off at the end of a run. The rank that serves the store and coordinator waits for all other ranks."""
+        """Report that this rank is done. The rank that serves the store and coordinator waits for all other ranks."""
         if self.store is None:
             return
         self.store.add("left", 1)
@@ -234,7 +234,7 @@ def _is_on_one_host(environment: Mapping[str, str]) -> bool:
 
 
 def _check_launcher(store: dist.TCPStore, rank: int, port: int) -> None:
-    """Raise `WorldError` if the store belongs to another run, which shows in its ranks' parent process.
+    """Raise `WorldError` if the store belongs to another run, judged by the launcher PID that rank 0 recorded.
 
     Only rank 0 notices that the port is taken; without this check, the other ranks would join the wrong run.
     """

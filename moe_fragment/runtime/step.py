@@ -30,7 +30,7 @@ class BatchSource(Protocol):
         Args:
             start: index of the step's first sample in the cluster's sample order.
             count: number of samples that the whole cluster reads in the step.
-            ranges: first and end sample of each micro-batch, relative to `start`.
+            ranges: the half-open range of sample indices of each micro-batch, relative to `start`.
         """
 
 

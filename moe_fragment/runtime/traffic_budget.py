@@ -31,7 +31,7 @@ _MAX_RATIO = 10.0
 _PAYBACK_STEPS = 10
 """Number of steps over which excess traffic is compensated."""
 _DEBT_BOUNDS = (-1.0, 5.0)
-"""Bounds of the accumulated excess traffic, in step budgets. A step thus aims at 50 to 110 % of its budget."""
+"""Bounds of the accumulated excess traffic, in multiples of the per-step budget. Steps thus target 50-110 % of it."""
 
 
 class TrafficBudget:
@@ -138,7 +138,7 @@ class TrafficBudget:
 
 
 def next_debt(debt: float, usage: float) -> float:
-    """Return the accumulated excess traffic, in step budgets, after a step that used `usage` times its budget."""
+    """Return the accumulated excess traffic after a step that sent `usage`, both relative to the per-step budget."""
     return float(np.clip(debt + usage - 1, *_DEBT_BOUNDS))
 
 

@@ -20,7 +20,7 @@ class ConfigError(ValueError):
 
 
 class FieldError(ValueError):
-    """A validation error that a check of several fields attributes to one of them."""
+    """A validation error that names the offending field, for validators that check several fields together."""
 
     def __init__(self, field: str, message: str) -> None:
         super().__init__(f"{field}: {message}")

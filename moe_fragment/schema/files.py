@@ -68,7 +68,7 @@ def load_yaml(path: str | Path) -> dict[str, Any]:
 def parse_yaml(text: str) -> Any:
     """Parse a YAML document or command-line value.
 
-    Stricter than PyYAML, and YAML 1.2 where the two differ: a key given twice is refused, only ``true`` and
+    It is stricter than PyYAML and follows YAML 1.2: a key given twice is refused, only ``true`` and
     ``false`` are booleans (``no`` is a string), ``1e-3`` is a number, ``12:30`` and dates are text.
 
     Raises:
@@ -186,7 +186,7 @@ class _DuplicateKey(yaml.constructor.ConstructorError):
 
 
 class _StrictLoader(yaml.SafeLoader):
-    """SafeLoader that refuses duplicate keys and reads plain words as YAML 1.2 does."""
+    """SafeLoader that refuses duplicate keys and reads unquoted values as YAML 1.2 does."""
 
     yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}  # noqa: RUF012 (PyYAML's own way)
 

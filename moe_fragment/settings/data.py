@@ -120,7 +120,7 @@ class DataConfig(Section):
         for name, domain in self.domains.items():
             if domain.source == "builtin" and name not in BUILTIN:
                 known = " and ".join(f"'{known}'" for known in BUILTIN)
-                raise FieldError(f"domains.{name}", f"the built-in corpus has {known} only; give its source")
+                raise FieldError(f"domains.{name}", f"the built-in corpus has {known} only; set `source`")
         if not self.mixture and not any(domain.weight for domain in self.domains.values()):
             raise FieldError("domains", "every weight is zero")
         for cluster, weights in self.mixture.items():
@@ -164,7 +164,8 @@ class DataConfig(Section):
         return {name: [cluster for cluster in clusters if mixtures[cluster][name]] for name in self.domains}
 
     def readers(self, clusters: Sequence[str], *, everywhere: bool = False) -> dict[str, list[str]]:
-        """Return the clusters that open each domain: its users, or all for the built-in corpus and with `everywhere`.
+        """Return the clusters that open each domain: those that train on it, or all if it is built in or `everywhere`
+        is set.
 
         Raises:
             ConfigError: the mixture or the paths by cluster do not fit the fleet.
@@ -193,7 +194,7 @@ class DataConfig(Section):
         }
 
     def resolve(self, path: str, *, is_name: bool = False) -> str:
-        """Return `path` below `data_dir` if it exists only there. With `is_name`, a possible hub name is unchanged."""
+        """Prefix `path` with `data_dir` if it exists only there. `is_name` leaves a possible hub name unchanged."""
         if self.data_dir is None or (is_name and not path.startswith(".")) or path_exists(path):
             return path
         candidates = (str(Path(folder, path)) for folder in (self.data_dir, glob.escape(self.data_dir)))

@@ -158,7 +158,7 @@ def pipeline_stages(config: Mapping[str, Any]) -> int:
 
 
 def partition_method(config: Mapping[str, Any]) -> str | list[int]:
-    """Return the pipeline partition: a name in `METHODS` (`best` is the first), `type:REGEX`, or layers per stage."""
+    """Return `pipeline.partition`: a name in `METHODS`, `type:REGEX`, or layers per stage. `best` gives the default."""
     method: str | list[int] = config.get("pipeline", {}).get("partition", METHODS[0])
     return METHODS[0] if method == "best" else method
 

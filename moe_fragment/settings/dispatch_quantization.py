@@ -38,7 +38,7 @@ class RowFormat:
 
 @dataclass(frozen=True, kw_only=True)
 class RowFormats:
-    """The wire formats of cross-cluster dispatch and combine, as passed to `fragment`."""
+    """The wire formats of cross-cluster dispatch and combine, as passed to the function `fragment()`."""
 
     copied: RowFormat = RowFormat()
     """Format of dispatched hidden vectors, and of the gradients of the combined outputs."""

@@ -290,7 +290,7 @@ class FleetConfig(RecipeSection):
         """Assign the experts of the MoE layers with indices `layers` to clusters.
 
         With local routing, every cluster must hold at least `top_k` experts per layer. Pass `top_k=None` for
-        transformers routers, whose remote choices are dropped instead.
+        transformers routers, whose selections of remote experts are dropped instead.
 
         Raises:
             ConfigError: the placement does not fit the model or the fleet.

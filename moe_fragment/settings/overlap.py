@@ -1,6 +1,6 @@
 """Resolve `train.overlap: auto` to the options that hide cross-cluster communication behind computation.
 
-The choice depends on the recipe alone, never on a measurement, so that all clusters and all attempts agree.
+The choice depends on the recipe alone, never on a measurement, so it is the same on all clusters and after restarts.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ MIN_BUCKET_ELEMENTS, MAX_BUCKETS = 2**24, 8
 """Minimum size and maximum count of `overlap_grad_reduce` buckets; each costs a round trip and a device sync."""
 _COMMON = {"strategy", "preset"}
 _MOMENTUM_WINDOWS = 10
-"""`outer.auto_scale` lowers the outer momentum until the run spans this many of its averaging windows."""
+"""`outer.auto_scale` lowers the outer momentum m until the run spans this many windows of 1 / (1 - m) outer steps."""
 
 
 class OuterConfig(RecipeSection):
@@ -52,7 +52,9 @@ class GuardConfig(Section):
     @model_validator(mode="after")
     def _check_order(self) -> GuardConfig:
         if self.warn > self.refuse:
-            raise FieldError("warn", f"expected at most refuse = {self.refuse:g}, got {self.warn:g}")
+            raise FieldError(
+                "warn", f"expected at most refuse (sync.guard.refuse = {self.refuse:g}), got {self.warn:g}"
+            )
         return self
 
 
@@ -186,7 +188,7 @@ class SyncConfig(RecipeSection):
         """Return a copy with `outer.auto_scale` applied for a run of `steps` steps.
 
         Momentum m averages over 1 / (1 - m) outer steps, so a short run would carry its first, large updates to the
-        end. With a short sync interval, it would also repeat what the inner momentum still carries over.
+        end. With a short sync interval, it would also reapply updates that the inner optimizer's momentum still holds.
         """
         given = self.outer
         if not given.fit:

@@ -55,7 +55,8 @@ class Topology(Section):
     links: tuple[Link, ...] = ()
     """One link per ordered pair of clusters, sorted by source and target."""
     rails: Count | None = None
-    """Number of parallel paths between clusters, each with one gateway rank per cluster. Default: as many as fit."""
+    """Number of parallel paths between clusters, each with one gateway rank per cluster. Default: the size of the
+    smallest cluster."""
     coordinator: str | None = None
     """``host:port`` of the coordinator; None starts one together with the fleet."""
 
@@ -189,7 +190,7 @@ class Topology(Section):
         return tuple(sorted(range(len(self.names)), key=lambda index: round_trip_s(self.names[index])))
 
     def only(self, names: Collection[str]) -> Topology:
-        """Return the topology restricted to these clusters, in their original order, with no more rails than fit."""
+        """Return the topology restricted to these clusters, in their original order; `rails` is lowered if needed."""
         chosen = tuple(cluster for cluster in self.clusters if cluster.name in names)
         return Topology(
             clusters=chosen,

@@ -1,7 +1,7 @@
 """Ensures that all clusters fine-tune the same base model.
 
 This happens after connecting, so that a cluster that downloads weights can report progress to those that wait. The
-coordinator keeps both exchanges for clusters that join later.
+coordinator keeps the revisions and fingerprints that clusters report, for clusters that join later.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _describe(base: Pretrained, fabric: Fabric) -> dict[str, Any]:
 
 
 def _reopen(base: Pretrained, reports: Sequence[_Report]) -> Pretrained:
-    """Open the model with the revision and the layout that other clusters report."""
+    """Open the model with the revision and the `legacy_layout` setting that other clusters report."""
     if not reports:
         return base
     revisions = (report["revision"] for report in reports if report["name"] == base.source.name)
@@ -70,7 +70,7 @@ def _reopen(base: Pretrained, reports: Sequence[_Report]) -> Pretrained:
 
 
 def _content(base: Pretrained) -> dict[str, str]:
-    """Return the properties that must match on all clusters, by their name in an error. Downloads a hub model."""
+    """Return the properties that must match on all clusters, keyed by display name. Downloads a hub model."""
     return {
         "the weights": f"fingerprint {base.fingerprint}",
         **{

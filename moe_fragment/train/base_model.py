@@ -46,7 +46,7 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
 
 
 def has_checkpoint(recipe: Recipe) -> bool:
-    """Return whether `open_base` finds a checkpoint on this host to take the revision and the layout from."""
+    """Return whether `open_base` finds a checkpoint on this host to take the revision and `legacy_layout` from."""
     return any(_latest_manifests(recipe))
 
 

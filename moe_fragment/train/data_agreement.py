@@ -1,6 +1,6 @@
 """Opens a cluster's data, checks it against the other clusters' copies, and derives the number of steps.
 
-Clusters exchange a hash and a sequence count per domain, never its contents. The coordinator keeps that exchange, so a
+Clusters exchange a hash and a sequence count per domain, never its contents. The coordinator keeps these values, so a
 cluster that joins later derives the same number of steps.
 """
 

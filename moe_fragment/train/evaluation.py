@@ -15,7 +15,7 @@ from moe_fragment.settings.recipe import Recipe
 
 _MAX_BATCH = 8
 _SMALL_LOGITS = 1 << 23
-"""Number of logits (32 MB in fp32) that a forward may have even if training micro-batches have fewer."""
+"""An evaluation batch may exceed a training micro-batch if it yields at most this many logits (32 MB in fp32)."""
 _PROBE_TOKENS = 64
 
 
@@ -52,7 +52,7 @@ class HeldOutEvaluator(Callback):
 
 
 def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: int) -> int:
-    """Return the sequences per forward: no more than in any cluster's training micro-batch, unless they are tiny."""
+    """Return the sequences per forward: at most the smallest training micro-batch, unless more fit `_SMALL_LOGITS`."""
     trained = min(
         math.ceil(batch / (recipe.train.accumulation * max(1, count)))
         # In a cross-cluster pipeline, which sizes its own batches, the count of another cluster can be 0.
@@ -80,7 +80,7 @@ def evaluate(
     """Return the mean cross-entropy (nats per token) and the number of tokens; collective over the fleet.
 
     Args:
-        sequences: int64 [n, S + 1] that every cluster has, or the result of `ClusterData.held_out`.
+        sequences: int64 tokens [n, sequence length + 1] held by all clusters, or the result of `ClusterData.held_out`.
         step: the number of completed steps.
         replicas: data-parallel size of each cluster.
         replica: data-parallel index of this rank in its cluster.
@@ -88,7 +88,7 @@ def evaluate(
         retries: maximum number of retries after a failed exchange.
         wait_for_peers: called before each attempt, for clusters that may be at different steps.
         shares: (start, end) of each of this rank's batches, if every cluster runs all sequences.
-        recompute: called on every rank with the same sequence, while tokens can be dispatched.
+        recompute: the integrity check; called on every rank with the same sequence, while tokens can be dispatched.
         batch_size: sequences per forward, the same on all ranks.
 
     Raises:

@@ -15,7 +15,7 @@ from moe_fragment.settings.recipe import TrainConfig
 
 
 class ScheduleCheck(Callback):
-    """Refuses a resume that `train.epochs` cannot account for, and warns about a jump in the learning rate."""
+    """Refuses a resume whose changes would invalidate the `train.epochs` count; warns if the learning rate jumps."""
 
     def __init__(self, recipe: Recipe) -> None:
         self._recipe = recipe

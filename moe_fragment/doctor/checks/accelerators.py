@@ -88,7 +88,7 @@ def number_of_gpus(context: CheckContext) -> Iterator[Finding]:
 
 @check()
 def kind_of_gpus(context: CheckContext) -> Iterator[Finding]:
-    """Check that the GPU model matches the topology, on which plans are based."""
+    """Check that the GPU model matches the topology's `accelerator`, on which the planner relies."""
     for cluster in context.on_accelerators:
         for name in dict.fromkeys(gpu.name for gpu in _assigned_gpus(context)):
             if not _name_matches(name, cluster.accelerator):

@@ -21,7 +21,7 @@ _SHARED_BYTES = 2**30
 _LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 """The files that hold a container's memory limit under cgroup v2 and v1."""
 _FILES, _FILES_PER_PEER = 64, 16
-"""File descriptors that a rank needs by itself, and at most per peer; each process group has its own connections."""
+"""A rank's base number of file descriptors, and the most that each peer adds (process groups share no connections)."""
 
 
 @check()

@@ -79,7 +79,7 @@ def address(context: CheckContext) -> Iterator[Finding]:
         yield warning(
             f"{label}: {cluster.address} is not an address of this host; other clusters will use the address from "
             "which it connects to the coordinator, which is unreachable behind NAT",
-            "correct it, or run the cluster on the host that has it; behind a router use a VPN, and the address in it",
+            "correct it, or run the cluster on the host that has it; behind a router use a VPN, and the VPN address",
         )
 
 

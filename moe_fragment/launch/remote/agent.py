@@ -46,7 +46,7 @@ LEAVE, END = b"leave\n", b"end\n"
 LOG = "launcher.log"
 _HEARTBEAT_TIMEOUT_S = 60.0
 _COORDINATOR_TIMEOUT_S = 15.0
-"""The heartbeat timeout for a coordinator. It is shorter because a replacement needs the same port."""
+"""Timeout for launcher heartbeats when running a coordinator; short, so that its port is freed for a replacement."""
 _EVERY_S = 0.5
 _SECOND_SIGNAL_DELAY_S = 1.2
 """Delay between two signals, long enough that the handler does not treat them as one."""
@@ -108,8 +108,8 @@ def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
 def run_node(request: dict[str, Any], output: IO[bytes]) -> None:
     """Run this host's ranks of a multi-node cluster, as requested by `multinode`.
 
-    Host 0 writes the master address to `output`, choosing the interface that leads to the peer `towards`. Every host
-    then reads that address from stdin.
+    Host 0 writes the master address to `output`, choosing the interface that routes to `request["towards"]`. Every
+    host then reads that address from stdin.
     """
     os.environ.update(request["environment"])
     if request["host"] == 0:

@@ -1,6 +1,6 @@
 """Run the coordinator on a cluster's first host. Arguments: `CLUSTER_JSON CLUSTERS PORT HEARTBEAT_TIMEOUT_S HOST`.
 
-Towards the launcher, this process behaves like `python -m moe_fragment.coordination`.
+To the launcher, this process behaves like `python -m moe_fragment.coordination`.
 """
 
 from __future__ import annotations

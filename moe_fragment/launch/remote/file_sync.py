@@ -35,7 +35,7 @@ class FileSyncError(ValueError):
 
 @dataclass(frozen=True)
 class Chunk:
-    """The header of `size` bytes at offset `at` of a file. The receiver discards what it has from that offset on."""
+    """The header for `size` bytes of data at file offset `at`. The receiver discards its data from that offset on."""
 
     file: str
     """Path relative to the cluster's run directory."""

@@ -36,7 +36,8 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
 
     Returns:
         `steps` (None if it depends on data elsewhere) and `domains`. Each domain has `name`, `clusters` and `summary`.
-        Supervised domains also have `ExampleDomain.statistics` and an `example`: runs of `text`, `tokens` and `loss`.
+        Supervised domains also have `ExampleDomain.statistics` and an `example`: a list of spans, each with its `text`,
+        its number of `tokens`, and whether it counts towards the `loss`.
 
     Raises:
         ConfigError: data is missing or malformed.

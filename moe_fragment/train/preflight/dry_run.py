@@ -34,7 +34,7 @@ from moe_fragment.train.preflight.validate import validate_recipe
 def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     """Validate a recipe as `launch` would, and return the JSON-serializable report of `launch --dry-run`.
 
-    `memory_bytes` is the peak of a cluster's fullest rank, and `has_bytes` its capacity. `step_s` is None if the
+    `memory_bytes` is a cluster's highest per-rank peak, and `has_bytes` a rank's capacity. `step_s` is None if the
     compute speed of any cluster is unknown.
 
     Raises:
