@@ -29,7 +29,7 @@ def check_compatible(
     """Raise `CheckpointError` if a checkpoint belongs to another cluster, placement or model.
 
     `sizes` gives the model's element counts by parameter, and `model` its transformers configuration. With
-    `placement=None`, any placement is accepted and only the parameters on both sides are compared.
+    `placement=None`, any placement is accepted and only parameters in both checkpoint and model are compared.
     """
     manifest = checkpoint.manifest
     if manifest.cluster != cluster:

@@ -29,7 +29,7 @@ class _Replica:
 
 
 class ConsolidatedModel:
-    """Reads the complete model from same-step checkpoints, given by cluster name.
+    """Reads the complete model from the clusters' checkpoints of one step, keyed by cluster name.
 
     Under DiLoCo it returns the global weights of the last outer step, which the Streaming DiLoCo paper finds better
     than any single replica. Under gossip averaging it returns the mean of the replicas.

@@ -161,7 +161,7 @@ def save(
 ) -> Path:
     """Write a checkpoint and return its path. Collective over the cluster, whose ranks must share a file system.
 
-    Checkpoints of later steps stem from an attempt that was rolled back. They are deleted and do not count for `keep`.
+    Checkpoints of later steps stem from an attempt that was rolled back. They are deleted and not counted in `keep`.
 
     Args:
         run: the cluster's run directory.

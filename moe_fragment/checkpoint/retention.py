@@ -23,7 +23,7 @@ from moe_fragment.run_directory import (
 
 
 def promote_checkpoint(run: Path, step: int) -> None:
-    """Rename a finished checkpoint into place. An existing one of that step is set aside until `keep_only`."""
+    """Rename a finished checkpoint into place. Any that it replaces is kept until `keep_only` is called."""
     final, aside = final_path(run, step), replaced_path(run, step)
     if final.exists():
         if checkpoint_path(run, step) == final:

@@ -17,9 +17,9 @@ from moe_fragment.settings.sections import TrainConfig
 
 _MIN_INTERVAL_S, _MAX_INTERVAL_S = 15.0, 600.0
 _FRACTION_AT_RISK = 0.25
-"""The default interval as a fraction of the time trained so far, so that short runs are protected too."""
+"""The default checkpoint interval as a fraction of the time trained so far, so that short runs are protected too."""
 _MAX_OVERHEAD = 0.05
-"""The default interval is stretched until saving takes at most this fraction of the training time."""
+"""The default checkpoint interval is stretched until saving takes at most this fraction of the training time."""
 
 
 class CheckpointSchedule:
@@ -34,7 +34,7 @@ class CheckpointSchedule:
         self._due_s = -math.inf if fabric.is_late_joiner else self._started_s + self._interval_s(0.0)
 
     def before_step(self) -> None:
-        """Set this cluster's vote for the next step; collective over the cluster."""
+        """Decide whether this cluster votes for a checkpoint in the next step. Collective over the cluster."""
         fabric = self._fabric
         fabric.checkpoint_agreed = False
         fabric.wants_checkpoint = self._train.checkpoints_by_time and bool(

@@ -55,8 +55,8 @@ class Activity:
         """Return whether there was progress since the last call.
 
         Args:
-            waiting: whether this gateway is waiting for its peers. It is not busy then, so two waiting clusters cannot
-                extend each other's time-outs.
+            waiting: whether this gateway is waiting for its peers. `busy` blocks then do not count as progress, so two
+                waiting clusters cannot extend each other's time-outs.
         """
         transferred, self._transferred = self._transferred, False
         return transferred or (not waiting and time.monotonic() < max(self._deadlines_s, default=-math.inf))

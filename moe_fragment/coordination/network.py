@@ -13,7 +13,7 @@ from moe_fragment.topology import Cluster
 
 
 def address_in(cluster: Cluster, field: Literal["inner_network", "outer_network"]) -> str:
-    """Return the local address in the cluster's network `field` ("" if unset). Raise ConfigError if there is none."""
+    """Return this host's address in the network that `field` sets ("" if unset). Raise ConfigError if it has none."""
     network: str | None = getattr(cluster, field)
     if network is None:
         return ""

@@ -17,7 +17,7 @@ from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fabric.wire import FRAME_BYTES, KINDS, Frame
 
 _TIMEOUT_S = 7 * 24 * 3600.0
-"""An effectively unlimited timeout. Sync rounds can be long, and lost clusters are detected by heartbeats."""
+"""An effectively unlimited timeout. Sync intervals can be long, and lost clusters are detected by heartbeats."""
 
 
 class Mailbox:

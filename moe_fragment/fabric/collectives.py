@@ -168,7 +168,7 @@ def _fold(
     *,
     back: bool,
 ) -> None:
-    """Add the vectors of clusters beyond position `power` to their partners', or with `back` return the sums."""
+    """Add the vector of each cluster at position `power` or above to its partner's. With `back`, send the sum back."""
     extra = len(among) - power
     if position is None or extra <= position < power:
         _skip_exchanges(rail, clusters, channel, 1)

@@ -43,7 +43,7 @@ class CommitVoter(RendezvousClient):
     checkpoint_agreed = False
     """Whether all clusters in the quorum asked for a checkpoint in the last commit vote."""
     sequence_time_s: float | None = None
-    """This cluster's time per sequence, sent with each vote for batch balancing unless None. Equal on all its ranks."""
+    """This cluster's compute time per sequence, equal on all its ranks. If set, votes carry it for batch balancing."""
     is_preempted: Callable[[], bool] = staticmethod(lambda: False)
     """A callback that returns whether this cluster has been told to leave the fleet. Called on local rank 0."""
     _should_leave = False

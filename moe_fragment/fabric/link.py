@@ -151,8 +151,8 @@ class Link:
     def write(self, *, may_read: bool = True) -> bool:
         """Send without blocking, and return whether everything was sent. Raise LinkError if the link is broken.
 
-        Set `may_read` to False if another thread is receiving. Otherwise, a failed send reads the peer's close
-        reason.
+        Set `may_read` to False if another thread is receiving. If it is True, a failed send also reads the peer's
+        reason for closing the link.
         """
         try:
             return all([stream.write() for stream in self._streams])  # noqa: C419 - must not short-circuit

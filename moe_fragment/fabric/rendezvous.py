@@ -71,7 +71,7 @@ class RendezvousClient(ClusterGroup):
         self.failed_over: tuple[str, ...] = ()
         """The names of the clusters whose experts have been taken over by other clusters."""
         self.sequence_times_s: tuple[float, ...] = ()
-        """Each cluster's time per sequence from the last completed commit vote. Cleared when a cluster joins."""
+        """Each cluster's compute time per sequence from the last complete commit vote. Cleared when a cluster joins."""
         self._joiner_waiting = False
         """Whether a cluster is waiting to join. Identical on all ranks in the quorum."""
         self._rendezvous_due = True

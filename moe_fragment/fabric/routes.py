@@ -1,7 +1,7 @@
 """A route records how a batch of tokens was dispatched, so that expert outputs and gradients follow the same path.
 
-Dispatch opens a route and combine reverses it. In the backward pass, the gradient of combine goes forward and the
-gradient of dispatch comes back. Receivers infer the row count from the size of the first message.
+Dispatch opens a route and combine reverses it. In the backward pass, output gradients travel to the experts and input
+gradients come back. Receivers infer the number of rows (dispatched tokens) from the size of the first message.
 
 Why this cannot deadlock: in a transfer, (1) the lane's ranks all-gather their counts, (2) the gateway gathers their
 rows, (3) the gateways exchange rows, (4) the gateway broadcasts the received counts and (5) scatters the rows. Every
@@ -170,7 +170,7 @@ class RouteTable:
         return arrived_C
 
     def _announce(self, route: Route, *, ok: bool) -> None:
-        """Broadcast the gateway's received row counts to its lane, and compute this rank's share of them."""
+        """Broadcast the gateway's received row counts to the ranks that use it, and compute this rank's share."""
         if self._lane.is_gateway and not ok:
             route.gateway_arrived_C = [0] * self._clusters
         report = [int(ok), *route.gateway_arrived_C] if self._lane.is_gateway else None
@@ -221,7 +221,7 @@ def join(parts: list[torch.Tensor]) -> torch.Tensor:
 def group_by_cluster(
     members: list[torch.Tensor], counts_LC: list[list[int]], clusters: int
 ) -> list[torch.Tensor]:
-    """Regroup the lane members' rows into one flat uint8 buffer per destination cluster, in member order."""
+    """Regroup the rows of a gateway's ranks into one flat uint8 buffer per destination cluster, in rank order."""
     split = [torch.split(rows, counts) for rows, counts in zip(members, counts_LC, strict=True)]
     return [join([pieces[cluster] for pieces in split]).reshape(-1) for cluster in range(clusters)]
 
@@ -229,7 +229,7 @@ def group_by_cluster(
 def split_by_member(
     answers_C: list[torch.Tensor], counts_LC: list[list[int]], row_bytes: int
 ) -> list[torch.Tensor]:
-    """Split per-cluster reply buffers into one uint8 [n, row_bytes] per lane member, in dispatch order."""
+    """Split per-cluster reply buffers into one uint8 [n, row_bytes] per rank of the gateway, in dispatch order."""
     per_cluster = [
         torch.split(answer.view(-1, row_bytes), [counts[cluster] for counts in counts_LC])
         for cluster, answer in enumerate(answers_C)

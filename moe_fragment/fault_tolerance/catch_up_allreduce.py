@@ -46,7 +46,7 @@ class _Window:
 
 
 class AllReduceCatchUp(CatchUp):
-    """Streams weights and optimizer moments to rejoining clusters, one window per training step."""
+    """Streams weights and optimizer moments to rejoining clusters, one contiguous range ("window") per step."""
 
     is_live = True
     _pending: dict[int, _Window]

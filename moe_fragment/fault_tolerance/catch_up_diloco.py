@@ -3,9 +3,10 @@
 Global weights and outer momentum are constant between outer steps, so a donor streams them in chunks from a background
 thread and pauses for each outer step. The newcomer applies every outer step without contributing, which keeps the
 received chunks bitwise equal to the donor's. Once it has everything, it adopts the global weights and starts reading
-data. The fleet waits briefly for a small model, because the newcomer would otherwise idle until the next outer step.
+data. The fleet pauses briefly at first, so that a small model arrives at once and the newcomer need not idle until the
+next outer step.
 
-Until then the newcomer serves its experts. With local routing it takes no steps and only tracks its donor's step.
+During catch-up the newcomer serves its experts. With local routing it takes no steps and only tracks its donor's step.
 """
 
 from __future__ import annotations

@@ -78,7 +78,7 @@ def plan_donations(
     """Choose a donor for every parameter that the `receivers` need in order to continue from `step`.
 
     Each receiver prefers the next cluster in ring order, which spreads the load over donors. `chain` marks a
-    cross-cluster pipeline, where the manifest comes with the layers.
+    cross-cluster pipeline, where the first donor of layers also supplies the manifest.
 
     Raises:
         FleetError: no present cluster has a parameter that a receiver needs.

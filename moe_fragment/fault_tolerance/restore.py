@@ -19,7 +19,7 @@ from moe_fragment.settings.fleet import FleetConfig
 
 
 class StartListener(Protocol):
-    """Validates and logs a start, on every rank. `resumed_step` is None for a new run."""
+    """Hooks that validate and log the start of training, on every rank. `resumed_step` is None for a new run."""
 
     def check_start(self, resumed_step: int | None) -> None:
         """Raise to refuse the start on all clusters."""
@@ -47,7 +47,7 @@ class Restorer:
         """The checkpoint that was verified last, kept so that its files are not hashed again."""
 
     def _loading(self) -> AbstractContextManager[None]:
-        """Keep the other clusters waiting while this one reads a checkpoint. Not collective."""
+        """Keep the other clusters from timing out while this one reads a checkpoint. Not collective."""
         return self._fabric.busy(self._config.fabric.load_timeout_s, loading=True)
 
     def _all_gather(self, key: str, value: Any, default: Any) -> list[Any]:
@@ -66,7 +66,7 @@ class Restorer:
         return ""
 
     def _latest_local(self, up_to: int | None) -> Path:
-        """Return this cluster's newest checkpoint up to a step, if one is given. Collective over the cluster."""
+        """Return this cluster's newest checkpoint, no later than step `up_to` if given. Collective over the cluster."""
         steps = [step for step in saved_steps(self._directory) if up_to is None or step <= up_to]
         if not steps:  # the initial weights are the last resort for this cluster's experts
             self._checkpointer.lock()
@@ -84,7 +84,7 @@ class Restorer:
         self._experts_step, self._verified = restore.experts_step, None
 
     def _start_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Progress:
-        """Load a step. The log is opened, and `rebuild` committed, only after every cluster has accepted the start."""
+        """Load the checkpoint of `step`. Open the log and commit `rebuild` only once all clusters accept the start."""
         with self._loading():
             error = try_on_cluster(self._fabric, self._load_and_check, step)
         if refusal := self._compare(error, fresh=step is None):

@@ -25,7 +25,7 @@ from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, replaced_path, saved_steps
 
 _MAX_DEFAULT_STALENESS = 200
-"""The cap on the default expert staleness at a resume; MoEGambit uses the same limit for restored experts."""
+"""Caps the default limit on how many steps restored experts may lag at a resume. MoEGambit uses the same limit."""
 
 
 class Resume(Restorer):

@@ -1,4 +1,4 @@
-"""Makes a start atomic: every cluster accepts the state it has loaded, or all keep their original checkpoints."""
+"""Makes startup atomic: every cluster accepts the state it has loaded, or all keep their original checkpoints."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from moe_fragment.schema import ConfigError
 
 
 def try_on_cluster(fabric: Fabric, function: Callable[..., None], *arguments: Any) -> Exception | None:
-    """Call a function on every rank of the cluster, and return the error if any rank refuses."""
+    """Call a function on every rank of the cluster, and return the ConfigError or FleetError if any raises one."""
     try:
         fabric.run_on_all_ranks(function, *arguments)
     except (ConfigError, FleetError) as error:

@@ -37,7 +37,7 @@ class Peer:
     host: str
     pid: int
     pid_namespace: str = ""
-    """Containers can share a host name without seeing each other's processes."""
+    """The process's PID namespace. Containers can share a host name without seeing each other's processes."""
 
     @staticmethod
     def this(cluster: str, rank: int) -> Peer:

@@ -1,11 +1,11 @@
 """Gradient all-reduce across clusters, in every step.
 
-The backend first reduces gradients inside each cluster. Each gateway then sums its interval of the gradient over its
+The backend first reduces gradients inside each cluster. Each gateway then sums its slice of the flat gradient over its
 rail and scatters the result to the cluster's ranks. Replicas stay bitwise identical.
 
 Without a codec the sum is exact. Each of C clusters sends 2 (C - 1) / C of the vector in a hierarchical all-reduce, or
-log2 C vectors in a butterfly. With a codec, the encoded intervals are all-gathered, and every cluster decodes and adds
-them in the same order. bf16 among three or more clusters is all-reduced instead, because that sends fewer bytes.
+log2 C vectors in a butterfly. With a codec, the encoded slices are all-gathered, and every cluster decodes and adds
+them in the same order. With three or more clusters, the bf16 codec uses an all-reduce instead, which sends fewer bytes.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class GradientSync:
     ) -> None:
         self.vector = vector
         self._wait: Callable[[], torch.Tensor] | None = None
-        """Waits for the reduction in flight and returns this gateway's interval of the sum."""
+        """Waits for the reduction in flight and returns this gateway's slice of the sum."""
         self._fabric = vector.fabric
         self.among = among if among is not None else self._fabric.all_clusters
         self._butterfly = butterfly
@@ -80,7 +80,7 @@ class GradientSync:
             meanwhile: work to overlap with the transfer, called once on every rank. It must not touch these shards.
 
         Returns:
-            The squared L2 norm of the summed interval on gateways (fp64, equal on all clusters), and 0 on other ranks.
+            The squared L2 norm of this gateway's slice of the sum (fp64, equal on all clusters), and 0 on other ranks.
             It is NaN if any cluster's gradient was not finite, and undefined after a failed exchange.
         """
         self.send(self.vector.collect(flats), seed=seed)
@@ -88,7 +88,7 @@ class GradientSync:
         return self.receive(flats)
 
     def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
-        """Start reducing this gateway's `interval`, which the caller must not modify until `receive` returns.
+        """Start reducing `interval`, this gateway's slice of the gradient. Do not modify it until `receive` returns.
 
         With `early`, the transfer runs concurrently with the step's other traffic.
         """

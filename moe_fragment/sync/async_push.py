@@ -32,7 +32,7 @@ class PendingPush:
     Attributes:
         healthy: whether the weights were finite. If not, zeros were pushed.
         tokens, steps: the amount of training since the previous push of this fragment.
-        captured: this gateway's interval of the local fp32 weights at the time of the push.
+        captured: this gateway's slice of the local fp32 weights at the time of the push.
         answer: the server's reply; None on non-gateway ranks and for a push loaded from a checkpoint.
     """
 
@@ -49,7 +49,7 @@ class PendingPush:
 
 
 class AsyncFragment:
-    """The sync state of one model fragment. Tensors cover this gateway's interval and are empty on other ranks."""
+    """The sync state of one model fragment. Tensors hold this gateway's slice of it and are empty on other ranks."""
 
     def __init__(self, vector: RailVector, masters: Sequence[torch.Tensor], decay: float | None) -> None:
         self.vector = vector
@@ -71,9 +71,9 @@ class AsyncFragment:
         The update is zero if the pushed weights were not finite. Collective over the cluster if `pushed` is given.
 
         Args:
-            local: this gateway's interval of the local fp32 weights.
+            local: this gateway's slice of the local fp32 weights.
             pushed: this fragment's unanswered push, if any.
-            counts: the data positions included in the new global weights.
+            counts: each cluster's data position at its latest push included in the new global weights.
         """
         if pushed is None:
             return local - self.base

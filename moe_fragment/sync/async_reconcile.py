@@ -17,8 +17,8 @@ class ReconciledState:
 
     Attributes:
         host: the cluster that runs the parameter server: the previous host if present, else the most up-to-date one.
-        copies: this gateway's interval of each fragment's global weights, fp32.
-        counts_FC: each cluster's data position included in each fragment's weights.
+        copies: this gateway's slice of each fragment's global weights, fp32.
+        counts_FC: each cluster's data position at its latest push included in each fragment's weights.
         steps: the current step of each cluster, by index.
     """
 

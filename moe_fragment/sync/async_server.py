@@ -29,8 +29,8 @@ class SyncerAnswer:
     Attributes:
         version: the number of outer steps that this server has applied to the fragment.
         fastest_step_s: the step time of the fastest cluster.
-        counts: each cluster's data position included in the weights, int64 [C].
-        weights: this rail's interval of the weights, fp32.
+        counts: each cluster's data position at its latest push included in the weights, int64 [C].
+        weights: this rail's slice of the weights, fp32.
     """
 
     version: int

@@ -4,8 +4,8 @@ As in Decoupled DiLoCo (arXiv 2604.21428), a fragment takes an outer step once a
 a grace period has passed. Late pushes go into the next outer step. A push is weighted by tokens times tokens per step,
 discounted by its staleness. A classic parameter server is the case K = 1 with no grace period and bounded staleness.
 
-Unlike in the paper, a cluster that misses an outer step counts as a zero update. A round of pushes therefore moves the
-global weights equally far whether they are applied one by one or together, instead of C times as far with K = 1.
+Unlike in the paper, a cluster that misses an outer step counts as a zero update. Pushes from all C clusters thus move
+the global weights equally far whether they are applied one by one or together, instead of C times as far with K = 1.
 
 `Syncer` has no threads, clock or transport. The caller passes in the time, so that its decisions can be tested.
 """
@@ -31,7 +31,7 @@ from moe_fragment.sync.state import (
 )
 
 IntervalPiece = tuple[str, int, int]
-"""A parameter's location in a gateway's interval: (name, offset, number of elements)."""
+"""A parameter's location in a gateway's slice of a fragment: (name, offset, number of elements)."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class Push:
         tokens, steps: the amount of training since the cluster's previous push of this fragment.
         step_s: the cluster's step time.
         read: the cluster's data position, in sequences.
-        delta: the starting weights minus the local weights over this rail's interval, fp32.
+        delta: the starting weights minus the local weights for this rail's slice of the fragment, fp32.
     """
 
     cluster: int
@@ -79,7 +79,7 @@ class Push:
 
 @dataclass(frozen=True)
 class ServerState:
-    """The parameter server's state for one rail's interval of every fragment; saved in its host's checkpoints.
+    """The parameter server's state for one rail's slice of every fragment; saved in its host's checkpoints.
 
     Attributes:
         weights, velocities: global weights and outer momentum, fp32. Outer steps replace these tensors and never modify
@@ -126,12 +126,12 @@ class _PendingRound:
 
 
 class Syncer:
-    """Holds one rail's interval of the global weights and applies pushes to it.
+    """Holds one rail's slice of the global weights and applies pushes to it.
 
     Args:
         served: the initial state.
         pieces: the location of each parameter, per fragment.
-        pushed: the number of pushes that each cluster's current step corresponds to.
+        pushed: each cluster's initial push count for the staleness bound, derived from its current step.
     """
 
     def __init__(

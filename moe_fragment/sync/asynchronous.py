@@ -3,8 +3,8 @@
 A cluster pushes each fragment every H local steps and keeps training. When the reply arrives, its weights become the
 new global weights plus its local update since the push. One push is outstanding at a time, and a cluster blocks on it
 only under bounded staleness. H may be proportional to a cluster's speed (Liu et al., arXiv 2401.09135), so that all
-pushes are equally fresh. That option excludes bounded staleness, which counts pushes: a fast cluster waiting at an
-evaluation would block the slow cluster that it waits for.
+pushes are equally fresh. That option cannot be combined with bounded staleness, which counts pushes: a fast cluster
+waiting at an evaluation would block the slow cluster that it waits for.
 
 Clusters wait for each other only at the start, at evaluations, and for a final exact average. When a cluster is lost or
 asks to join, they rendezvous at whatever steps they have reached. This cannot deadlock:
@@ -135,7 +135,7 @@ class AsynchronousSync:
         self._thread.submit(int).result()
 
     def _start_messaging(self, steps: Mapping[int, int]) -> None:
-        """Open the mailbox and, on the hosting cluster, start the server for clusters at the given `steps`."""
+        """Open the mailbox and, on the hosting cluster, start the server. `steps` holds each cluster's step."""
         fabric = self._fabric
         self._left = False
         if fabric.is_gateway:
@@ -203,7 +203,7 @@ class AsynchronousSync:
         return True
 
     def merged_positions(self) -> list[int]:
-        """Return each cluster's data position included in the global weights. Collective over the cluster."""
+        """Return each cluster's data position as of the current global weights. Collective over the cluster."""
         counts_FC = torch.stack([fragment.counts for fragment in self._fragments])
         return self._fabric.cluster_broadcast([int(read) for read in counts_FC.amax(0)])
 

@@ -1,7 +1,7 @@
 """Gossip averaging: every H steps, each cluster averages its trunk with a different partner.
 
-Each sync is one round of a butterfly. It costs one vector per cluster regardless of the fleet's size, and an update
-reaches all C clusters after log2 C syncs. Replicas stay close but not equal, and there are no global weights.
+Each sync is one stage of a butterfly exchange. A cluster sends one trunk's worth of data at any fleet size, and an
+update reaches all C clusters after log2 C syncs. Replicas stay close but not equal, and there are no global weights.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The canonical vector: all parameters flattened to fp32 and concatenated in name order.
 
 Clusters of different sizes and ZeRO stages shard the same parameters differently. Each rank maps its flat buffers to
-ranges ("runs") of this vector, and transfers between clusters refer only to those ranges.
+ranges (`FlatRun`) of this vector, and transfers between clusters refer only to those ranges.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """DiLoCo, Streaming DiLoCo and local SGD: clusters take H local steps, then an outer step combines their weights.
 
-Each gateway stores its interval of the global weights. When a fragment is due, the clusters average their compressed
+Each gateway stores its slice of the global weights. When a fragment is due, the clusters average their compressed
 pseudo-gradients (global minus local fp32 weights), the outer optimizer updates the global weights, and the local
-weights are interpolated towards them (arXiv 2501.18512, algorithm 2). The variants differ only in `Rounds` and fragment
-count.
+weights are interpolated towards them (arXiv 2501.18512, algorithm 2). The variants differ only in their outer-step
+settings (`Rounds`) and their number of fragments.
 
 An outer step has two votes. The first confirms who is present and exchanges token counts, health and norms. The second
 confirms that the transfer arrived everywhere, so that all clusters apply it or none does. With overlap, training steps

@@ -36,7 +36,7 @@ class Rounds:
         overlap: tau, the number of steps between sending a pseudo-gradient and applying it; less than H / fragments.
         mix: alpha, the share of the local weights kept in an outer step; 0 adopts the global weights.
         butterfly: compute exact means by recursive doubling.
-        weights: `tokens` weights clusters by their tokens since the last sync; `equal` weights them equally.
+        weights: each cluster's weight in the mean: its token count since the last sync (`tokens`), or `equal`.
         divide_by: whether sparse updates are averaged over all clusters or over each element's contributors.
         check_every: compare all clusters' global weights at every n-th outer step of a fragment; 0 disables it.
     """
@@ -52,7 +52,7 @@ class Rounds:
 
 
 class DiLoCoFragment:
-    """The outer state of one model fragment. Tensors cover this gateway's interval and are empty on other ranks."""
+    """One fragment's outer-step state. Tensors hold this gateway's slice of it and are empty on other ranks."""
 
     def __init__(self, vector: RailVector, masters: Sequence[torch.Tensor], decay: float | None) -> None:
         self.vector = vector
@@ -120,7 +120,7 @@ class DiLoCoFragment:
 
 @dataclass
 class InFlight:
-    """An outer step between its two votes. Fields other than `transfer` and `mean` are checkpoint keys."""
+    """An outer step that awaits its commit vote. Fields other than `transfer` and `mean` are checkpoint keys."""
 
     fragment: int
     captured: int
@@ -134,7 +134,7 @@ class InFlight:
     last: bool
     """Whether this is the fragment's final outer step, which replaces the local weights entirely."""
     partial: bool
-    """Whether the run ended mid-interval, so that weights are averaged without the outer optimizer."""
+    """Whether the run ended between scheduled syncs, so that weights are averaged without the outer optimizer."""
     lost: tuple[float, ...] = (0.0, 0.0, 0.0)
     """This cluster's squared norms of the compression error, the codec's input and its decoded output."""
     transfer: Transfer[Any] | None = None

@@ -1,7 +1,7 @@
 """Partitions parameters into the fragments that Streaming DiLoCo syncs one at a time (arXiv 2501.18512, section 2.3).
 
 Each of P fragments takes every P-th layer, so that it holds both shallow and deep layers. Parameters outside the layers
-(embeddings, final norm, head) go to the smallest fragment, largest first.
+(embeddings, final norm, head) are assigned in order of decreasing size, each to the currently smallest fragment.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _LAYER = re.compile(r"\.(\d+)\.")
 
 
 def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
-    """Partition parameters, given as element counts by name, into `count` fragments without splitting any.
+    """Partition parameters, given as element counts by name, into `count` fragments of whole parameters.
 
     The result does not depend on the order of `sizes`.
 

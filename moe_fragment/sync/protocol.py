@@ -50,14 +50,14 @@ class SyncStrategy(Protocol):
         return True
 
     def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
-        """Start reducing this gateway's interval of a gradient bucket; `reduce` waits for it. Not collective."""
+        """Start reducing this gateway's slice of a gradient bucket; `reduce` waits for it. Not collective."""
         return
 
     def reduce(self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]) -> float:
         """Synchronize this rank's flat gradients in place. `overlap` is called to complete the expert gradients.
 
         Returns:
-            The squared norm of this gateway's interval of the summed trunk gradient, or 0 if it summed nothing.
+            The squared norm of this gateway's slice of the summed trunk gradient, or 0 if it summed nothing.
         """
         self.layout.align_tied_gradients(flats)
         overlap()
@@ -101,11 +101,11 @@ class SyncStrategy(Protocol):
         return (0.0, 0.0, 0.0, 0.0)
 
     def merged_positions(self) -> list[int] | None:
-        """Return each cluster's data position in the global weights, if tracked. Collective over the cluster."""
+        """Return each cluster's data position as of the global weights, if tracked. Collective over the cluster."""
         return None
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return named values that must be equal on all clusters at a start. Collective over the cluster."""
+        """Return named values that must be equal on all clusters at startup. Collective over the cluster."""
         return {}
 
     def state_dict(self) -> dict[str, Any]:

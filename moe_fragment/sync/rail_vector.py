@@ -1,8 +1,8 @@
 """Gathers a sharded vector from a cluster's ranks onto its gateways, and scatters it back.
 
-The canonical vector is split into one interval per rail, and only these intervals are sent between clusters. `collect`
-gathers each gateway's interval under any sharding. `distribute` scatters it back, including to ranks that hold a
-duplicate ("mirror"), such as a tied embedding on the last pipeline stage.
+The flat parameter vector is split into one contiguous slice (`interval` in the code) per rail, and only these slices
+are sent between clusters. `collect` gathers each gateway's slice under any sharding. `distribute` scatters it back,
+including to ranks that hold a duplicate ("mirror"), such as a tied embedding on the last pipeline stage.
 
 This cannot deadlock: ranks send in rail order, gateways receive in rank order, and all receives are posted before any
 send is awaited.
@@ -23,7 +23,7 @@ from moe_fragment.sync.canonical import CanonicalVector, FlatRun, interval, merg
 
 @dataclass(frozen=True)
 class _Slice:
-    """A range that lies at `position` in flat buffer `flat` and at `offset` in a gateway's interval."""
+    """A range that lies at `position` in flat buffer `flat` and at `offset` in a gateway's slice of the vector."""
 
     flat: int
     position: int
@@ -33,12 +33,12 @@ class _Slice:
 
 @dataclass(frozen=True)
 class _ExchangePlan:
-    """The slices that this rank exchanges with each rank of its cluster, indexed by local rank."""
+    """The ranges that this rank exchanges with each rank of its cluster, indexed by local rank."""
 
     local: list[list[_Slice]]
-    """Slices of this rank's buffers that belong to each gateway's interval."""
+    """Ranges of this rank's buffers that belong to each gateway's slice of the vector."""
     remote: list[list[_Slice]]
-    """Slices of each rank's buffers that belong to this gateway's interval."""
+    """Ranges of each rank's buffers that belong to this gateway's slice of the vector."""
 
 
 def _slices(runs: Sequence[FlatRun], low: int, high: int) -> list[_Slice]:
@@ -51,7 +51,7 @@ def _slices(runs: Sequence[FlatRun], low: int, high: int) -> list[_Slice]:
 
 
 class RailVector:
-    """Moves a vector between rank shards and gateway intervals. All methods are collective over the cluster.
+    """Moves a vector between rank shards and per-gateway slices. All methods are collective over the cluster.
 
     Args:
         runs: the ranges that this rank owns. The cluster's ranks must cover the vector exactly once.
@@ -78,7 +78,7 @@ class RailVector:
         )
         _check_cover([run for owned, _ in layouts for run in owned], vector.size)
         self.low = self.high = 0
-        """Bounds of this gateway's interval of the vector; empty on other ranks."""
+        """Bounds of this gateway's slice of the vector; empty on other ranks."""
         if fabric.is_gateway:
             self.low, self.high = interval(vector.size, fabric.lane.layout.rail, len(fabric.gateways))
         self._owned = self._plan([owned for owned, _ in layouts])
@@ -96,11 +96,11 @@ class RailVector:
 
     @property
     def size(self) -> int:
-        """Number of elements in this gateway's interval; 0 on other ranks."""
+        """Number of elements in this gateway's slice of the vector; 0 on other ranks."""
         return self.high - self.low
 
     def pieces(self) -> Iterator[tuple[str, int, int, int]]:
-        """Yield (name, offset in parameter, size, offset in interval) for each parameter in this gateway's interval."""
+        """Yield (name, offset in parameter, size, offset in slice) for each parameter in this gateway's slice."""
         for name, start in self.vector.starts.items():
             first, last = max(start, self.low), min(start + self.vector.sizes[name], self.high)
             if first < last:
@@ -108,7 +108,7 @@ class RailVector:
 
     @torch.no_grad()
     def collect(self, flats: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Gather this gateway's interval from all ranks' flat buffers (on any device) into a new CPU tensor."""
+        """Gather this gateway's slice of the vector from all ranks' buffers (on any device) into a new CPU tensor."""
         buffer = torch.empty(self.size, dtype=self.dtype)
         sent = [HostCopy.of(_cat(flats, slices, self.dtype)) for slices in self._owned.local]
         expected = [torch.empty(_length(slices), dtype=self.dtype) for slices in self._owned.remote]
@@ -122,7 +122,7 @@ class RailVector:
 
     @torch.no_grad()
     def distribute(self, interval: torch.Tensor, flats: Sequence[torch.Tensor]) -> None:
-        """Scatter each gateway's `interval` into the owned and mirrored ranges of the ranks' flat buffers."""
+        """Scatter each gateway's slice, `interval`, into the ranks' flat buffers, including duplicated ranges."""
         device = next((flat.device for flat in flats), interval.device)
 
         def empty(slices: list[_Slice]) -> torch.Tensor:

@@ -30,7 +30,7 @@ class ReplicaLayout:
     fabric: Fabric
     shards: ShardedState
     groups: list[ReplicaGroup]
-    """The trunk, then the replicated experts. Groups that this cluster is not in are empty, but it still votes."""
+    """The trunk, then the replicated experts. A group is empty on non-members, which still vote on its syncs."""
 
     def vector(self, sizes: Mapping[str, int]) -> RailVector:
         """Return the `RailVector` that gathers the given parameters from the cluster's ranks."""

@@ -47,7 +47,7 @@ class Shared:
 
 
 class ModelHost(Protocol):
-    """The attributes of `backends.Backend` that the packages below `backends` may read."""
+    """The attributes of `backends.Backend` that lower-level packages, which cannot import it, may read."""
 
     module: Any
     fragmented: Fragmented

@@ -27,13 +27,13 @@ Reader = Callable[[str, str, int, int], torch.Tensor]
 
 
 def split_interval(vector: RailVector, kind: str, interval: torch.Tensor) -> Iterator[StoredPiece]:
-    """Split a gateway's interval into one checkpoint slice per parameter."""
+    """Split a gateway's slice of the flat vector into one checkpoint tensor per parameter."""
     for name, offset, size, start in vector.pieces():
         yield kind, name, offset, interval[start : start + size]
 
 
 def read_interval(vector: RailVector, kind: str, read: Reader) -> torch.Tensor:
-    """Assemble this gateway's interval from a checkpoint's tensors of the given kind."""
+    """Assemble this gateway's slice of the flat vector from a checkpoint's tensors of the given kind."""
     interval = torch.empty(vector.size, dtype=torch.float32)
     for name, offset, size, start in vector.pieces():
         interval[start : start + size] = read(kind, name, offset, size)

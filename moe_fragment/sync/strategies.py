@@ -166,7 +166,7 @@ class DiLoCoStrategy(SyncStrategy):
 
 
 class GossipStrategy(SyncStrategy):
-    """Averages the trunk with one partner per sync, following the rounds of a butterfly."""
+    """Averages the trunk with one partner per sync, following the stages of a butterfly exchange."""
 
     def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
         if len(layout.groups) > 1:

@@ -54,7 +54,7 @@ class StoreClient:
         """Whether any request has succeeded. After that, all errors are treated as transient."""
 
     def now(self) -> float:
-        """Return a monotonic time in seconds that pauses during store outages, so that no peer times out in one."""
+        """Return a monotonic time in seconds that pauses during store outages, so that outages cause no timeouts."""
         with self._lock:
             now_s = time.monotonic()
             return (now_s if self._outage_start_s is None else self._outage_start_s) - self._total_outage_s

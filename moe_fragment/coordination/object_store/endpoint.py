@@ -1,7 +1,7 @@
 """A process's endpoint in an object store: it polls one inbox folder and routes the objects to their connections.
 
-Polling is fast after recent traffic and slows down when idle. It lengthens a wait by about one fifth, and by at most
-`_MAX_POLL_S`. Heartbeats do not count as traffic.
+Polling is fast after recent traffic and slows down when idle. The poll interval is about one fifth of the idle time,
+up to about `_MAX_POLL_S`. Heartbeats do not count as traffic.
 """
 
 from __future__ import annotations
