@@ -2,7 +2,7 @@
 
 Each row (token) has its own scales, so its encoding is independent of the batch and is reproduced exactly under
 activation checkpointing. An integer format stores one byte for the row's exponent, one byte per block for the offset
-of its scale below that exponent (in eighths of an octave), and the codes. A row with NaN or infinity gets the
+of its scale below that exponent (eight steps per factor of 2), and the codes. A row with NaN or infinity gets the
 maximum exponent: all its channels decode as non-finite, and the commit vote discards the step.
 
 Legend: N rows, D channels, B blocks of W channels.

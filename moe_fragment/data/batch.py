@@ -94,7 +94,7 @@ class Batch:
         )
 
     def parts(self, count: int) -> list[Batch]:
-        """Split the sequences, in order, into `count` batches. A part without a sequence is a filler."""
+        """Split the sequences, in order, into `count` batches. A batch that gets no sequence is a placeholder."""
         if count == 1:
             return [self]
         filler = Batch(self.input_ids[:1, :1], torch.full_like(self.labels[:1, :1], IGNORED), filler=True)
@@ -116,7 +116,7 @@ class Batch:
         ]
 
     def split(self, values_BS: torch.Tensor, count: int) -> list[torch.Tensor]:
-        """Split a tensor [B, S, ...] as `parts` splits the batch. The part of a filler is empty."""
+        """Split a tensor [B, S, ...] as `parts` splits the batch. A placeholder batch gets an empty tensor."""
         if self.lengths is None or not self.is_flat:
             return [values_BS[first:end] for first, end in self._bounds(count)]
         return list(values_BS.split([sum(self.lengths[first:end]) for first, end in self._bounds(count)], 1))

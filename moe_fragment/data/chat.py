@@ -140,7 +140,7 @@ class ExampleEncoder:
         return examples or [Example([], [])]
 
     def _ends_turn(self, ids: list[int], at: int) -> bool:
-        """Return whether the token after a marked span is EOS, or a special token that closes an open turn."""
+        """Return whether the token after a `{% generation %}` span is EOS, or a special token closing an open turn."""
         decode = self._tokenizer.decode
         is_closed = decode(ids[max(0, at - 4) : at]).rstrip().endswith(self._special)
         return ids[at] == self._tokenizer.eos_token_id or (

@@ -179,7 +179,7 @@ def open_domain(
 
 
 def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> list[Dataset]:
-    """Return a domain's dataset, followed by its evaluation dataset if it has one. Only text has a text column."""
+    """Return a domain's dataset, then its evaluation dataset if any. Only plain-text datasets have a `TEXT` column."""
     domain, where = config.domains[name], f"data.domains.{name}"
     if domain.source == "builtin":
         return [BUILTIN[name]()]
@@ -197,7 +197,7 @@ def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> l
 
 
 def permutation(size: int, *seed: Any) -> npt.NDArray[np.int64]:
-    """Return a seeded permutation. It sorts raw bits, a stream that numpy keeps stable across versions."""
+    """Return a seeded permutation by sorting raw PCG64 output, which numpy keeps stable across versions."""
     return np.argsort(np.random.PCG64(int(stable_hash(*seed), 16)).random_raw(size), kind="stable")
 
 

@@ -92,7 +92,10 @@ class Examples:
 
 
 def pack(lengths: Sequence[int], width: int) -> Iterator[list[int]]:
-    """Group indices of `lengths` into sequences of at most `width` tokens, by best-fit decreasing within windows."""
+    """Group indices of `lengths` into sequences of at most `width` tokens.
+
+    Each window of `_PACKING_WINDOW` consecutive examples is packed separately, by best-fit decreasing.
+    """
     for first in range(0, len(lengths), _PACKING_WINDOW):
         sequences: list[list[int]] = []
         free: list[tuple[int, int]] = []  # (remaining tokens, sequence), sorted

@@ -1,7 +1,7 @@
 """File readers for the text column of a table, its supervised rows, or a whole file as one document.
 
 Column types are never inferred: that would turn `2020-01-01` into a date and fail on rows with extra fields. Files
-are read in bounded batches, except a `.json` file that is one array. Missing text is an error unless it is null.
+are read in bounded batches, except a `.json` file that is one array. A row's text field may be null, but not absent.
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ class ClusterData:
         return BOS_MARK + digest if self.add_bos else digest
 
     def use_default_template(self) -> None:
-        """Give a tokenizer without a chat template the one that its examples were rendered with, for the export."""
+        """If the tokenizer has no chat template, set the default that rendered the examples, so exports include it."""
         if not self.tokenizer.chat_template:
             self.tokenizer.chat_template = default_template(self.tokenizer)
             self.uses_default_template = True
@@ -143,7 +143,7 @@ class ClusterData:
         return range(users.index(self.cluster), size, len(users))
 
     def of(self, cluster: str) -> ClusterData:
-        """Return the sequences of another cluster, whose domains this one must have opened."""
+        """Return the data of another cluster. This instance must already have opened that cluster's domains."""
         other = copy.copy(self)
         other._select_cluster(cluster)
         return other
@@ -210,7 +210,7 @@ def mixture_schedule(
         weights: [D] not negative, not all zero.
 
     Returns:
-        [P] domain of each sample of a period, and [P + 1, D] how often each domain came before it.
+        The domain at each position of a period, [P], and each domain's sample count before each position, [P + 1, D].
     """
     exact = [Fraction(str(weight)) for weight in weights]
     total = sum(exact)

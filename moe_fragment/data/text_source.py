@@ -222,7 +222,7 @@ def _cached_dataset(paths: Sequence[Path], column: str, where: str, cache: Path,
 
 
 def _batches(paths: Sequence[Path], column: str | None, where: str) -> Iterator[pa.Array]:
-    """Yield a text column, or without one the supervised rows. Small files share a batch, as each costs time later."""
+    """Yield batches of `column`, or of supervised rows if it is None. Small files share a batch to reduce overhead."""
     waiting: list[pa.Array] = []
     size = 0
     with tqdm(desc=f"Reading {where}", unit=" documents", delay=2, mininterval=1) as progress:

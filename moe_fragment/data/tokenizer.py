@@ -1,7 +1,7 @@
 """The tokenizer of a run: bytes by default, or any that transformers can load.
 
-The byte tokenizer needs no download and no training: token i below 256 is byte i, then beginning of text, end
-of text, padding. It has no custom code, so an exported model's tokenizer opens in plain `AutoTokenizer`.
+The byte tokenizer needs no download and no training: token i below 256 is byte i, and the next three are BOS, EOS and
+padding. It has no custom code, so an exported model's tokenizer opens in plain `AutoTokenizer`.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def load_tokenizer(
 
 
 def recorded_revisions(config: FleetConfig, model: ModelConfig) -> dict[str, str | None]:
-    """Return the base model's hub revision by its name, if a checkpoint on this host records it."""
+    """Return `{base model name: hub revision}` if a checkpoint on this host records them, or else an empty dict."""
     if not model.pretrained:
         return {}
     for cluster in config.fleet().names:
@@ -103,7 +103,7 @@ def bos_prefix(tokenizer: PreTrainedTokenizerBase) -> list[int]:
 
 
 def working_copy(tokenizer: PreTrainedTokenizerBase) -> PreTrainedTokenizerBase:
-    """Return a copy if the tokenizer has truncation or padding set: calls reset both, changing its fingerprint."""
+    """Copy the tokenizer if it has truncation or padding set: encoding would reset both and change its fingerprint."""
     backend: Any = getattr(tokenizer, "backend_tokenizer", None)
     return copy.deepcopy(tokenizer) if backend and (backend.truncation or backend.padding) else tokenizer
 

@@ -141,7 +141,7 @@ class ExpertPath:
     def keep_local(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
-        """Drop remote experts, and return local slots [T, K], rescaled routing weights [T, K] and `work` counts.
+        """Drop remote experts, and return local slots [T, K], rescaled routing weights [T, K] and `work()` counts.
 
         Each token's weights keep their original sum. A transformers router is unaware of clusters and may select no
         local expert for a token, which then skips the routed experts.
@@ -178,7 +178,7 @@ class ExpertPath:
         choice_TE: torch.Tensor,
         scores_TE: torch.Tensor,
     ) -> torch.Tensor:
-        """Select experts [T, K] with the function `freely`, replacing remote experts that add little score."""
+        """Select experts [T, K], replacing remote experts that add little score. `freely` is the router's top-K."""
         if self.local_only:
             return freely(choice_TE)
         owner_E = self._tables(choice_TE.device).owner_E
@@ -199,7 +199,7 @@ class ExpertPath:
     def fetch_preprocess(
         self, ids_TK: torch.Tensor, fetched: torch.Tensor
     ) -> tuple[torch.Tensor, list[int], int]:
-        """Prepare a weight-gather forward: return local slots [T, K], their `work` counts and `fetched` as an int."""
+        """Return local slots [T, K], their `work()` counts and `fetched` (pairs that use fetched experts) as an int."""
         tables = self._tables(ids_TK.device)
         slots_TK = tables.slot_E[ids_TK]
         parts = {"work": self.work(slots_TK), "fetched": fetched}
@@ -288,7 +288,7 @@ class ExpertPath:
     def dispatch_postprocess(
         self, exchange: Exchange, ticket: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, list[int]]:
-        """Wait for remote tokens and return their vectors [M, D], local slots, weights [M, K] and `work` counts."""
+        """Wait for remote tokens and return their vectors [M, D], local slots, weights [M, K] and `work()` counts."""
         rows_MD, ids_MK, weights_MK = exchange.dispatched_rows(ticket)
         slots_MK = torch.where(ids_MK < 0, self.placement.local, self.placement.slot_E[ids_MK.clamp_min(0)])
         work: list[int] = self.work(slots_MK).tolist()

@@ -60,7 +60,7 @@ class ExpertParallel:
 
 
 class ParallelPath:
-    """Dispatches one layer's tokens among the ranks of a cluster. Waiting is recorded in `clock` as local time."""
+    """Dispatches one layer's tokens among the ranks of a cluster. `clock` records its waits as intra-cluster."""
 
     def __init__(self, parallel: ExpertParallel, experts: int, clock: WaitClock) -> None:
         self._parallel = parallel

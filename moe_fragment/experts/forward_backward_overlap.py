@@ -1,8 +1,8 @@
 """Overlap the forward of the next micro-batch with the backward of the current one.
 
-Both send the same bytes, but backward computes twice as long. Alone, forward waits for a link that is partly idle
-in backward; together they keep it busy. Forward reuses the activation memory that backward frees. With
-interleaving, a forward also starts during the previous forward's last transfer.
+Both passes send the same number of bytes, but backward computes twice as long. Without overlap, forward waits for the
+link and backward leaves it partly idle; with overlap, the link stays busy. Forward reuses the activation memory that
+backward frees. With interleaving, a forward also starts during the previous forward's last transfer.
 
 Forwards run in their own threads because torch's autograd state is thread-local. Only one thread computes at a
 time, and all ranks switch at the same points, so exchanges have the same order everywhere and cannot deadlock.
@@ -36,9 +36,11 @@ class _Forward(Generic[T]):
 class ForwardBackwardOverlap(Generic[T]):
     """Runs a rank's micro-batches, switching between a backward and the next forward whenever one would wait.
 
+    A yield point is where a forward would wait for a transfer. A segment is the computation up to the next yield point.
+
     Args:
-        lead: Number of segments that a forward runs at the previous forward's last yield point, where that forward
-            stays until no backward is running. With 0, it starts after the previous forward has finished.
+        lead: Number of segments that a forward runs while the previous one is paused at its last yield point. That
+            pause lasts until no backward is running. With 0, a forward starts after the previous one has finished.
         pauses: Number of yield points in one forward.
     """
 

@@ -27,7 +27,7 @@ class ExpertStatistics:
 
     Args:
         top_k: Experts per token. 0 disables the sampling of routing decisions.
-        slots: The indices along S of `chosen_LSK` that this rank fills.
+        slots: The indices along S (sampled tokens) of `chosen_LSK` that this rank fills.
 
     Attributes:
         traffic_LC: Rows sent to each cluster. This cluster's column counts tokens that use a local expert.

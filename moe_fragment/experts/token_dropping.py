@@ -1,7 +1,8 @@
 """Token dropping under a traffic budget: a token skips remote clusters whose experts would add little.
 
-The dispatch of one token to one remote cluster has a value between 0 and 1. Dispatches below the cluster's
-threshold are skipped, least valuable first, and later values are relative to what remains.
+The dispatch of one token to one remote cluster has a value between 0 and 1, which measures what skipping it would lose.
+Dispatches with a value below the destination's threshold are skipped, lowest value first. After each skip, the token's
+other values are computed relative to its remaining score or routing weight.
 
 FragmentMoe's router reroutes the token to the next best experts on the clusters that it still uses; the value is
 the fraction of the top-K score that this loses. With other routers the experts are dropped and the remaining
@@ -27,7 +28,7 @@ EDGES = tuple((edge / BINS) ** 2 for edge in range(BINS + 1))
 
 
 class TokenDropper:
-    """Skips a rank's low-value cross-cluster dispatches in all layers. Local experts are never dropped."""
+    """Skips a rank's dispatches that add little routing weight or score, in all layers. Never drops local experts."""
 
     def __init__(self, clusters: int, local_cluster: int) -> None:
         self._clusters, self._local_cluster = clusters, local_cluster
@@ -35,7 +36,7 @@ class TokenDropper:
         self._histogram: torch.Tensor | None = None
 
     def set_thresholds(self, thresholds: Sequence[float]) -> None:
-        """Set the minimum value of a dispatch to each cluster, and reset the histogram."""
+        """Set the fraction of routing weight or score that a dispatch to each cluster must add; reset the histogram."""
         self._threshold_C = to_device(
             torch.tensor([*thresholds], dtype=torch.float32), self._threshold_C.device
         )
@@ -49,7 +50,7 @@ class TokenDropper:
 
     @torch.no_grad()
     def drop_mask(self, owner_TK: torch.Tensor, weights_TK: torch.Tensor, *, counts: bool) -> torch.Tensor:
-        """Return a mask [T, K] of the selected experts to drop. With `counts`, also update the histogram."""
+        """Return a mask [T, K] of the selected experts to drop. If `counts` is true, also update the histogram."""
         threshold_C = self._thresholds_on(owner_TK.device)
         part_TC = torch.zeros(len(owner_TK), self._clusters, device=owner_TK.device)
         part_TC.scatter_add_(1, owner_TK, weights_TK.detach().float())

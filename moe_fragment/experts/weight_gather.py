@@ -87,7 +87,10 @@ class WeightGather:
         return self._plans[path.present]
 
     def _rows_for(self, cluster: int) -> list[int]:
-        """Return the weight rows that this rank sends to `cluster`. The first holder sends a replicated expert."""
+        """Return the indices of the weight rows that this rank sends to `cluster`.
+
+        A replicated expert is sent by the lowest-numbered present cluster that holds it.
+        """
         path, rows = self._path, list[int]()
         for slot, expert in enumerate(self._held if cluster in path.present else ()):
             holders = {*self._placement.holders(path.index, expert)} & {*path.present}

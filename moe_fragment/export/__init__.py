@@ -1,7 +1,7 @@
 """Exports the checkpoints of all clusters as one model for plain `transformers`, or as an adapter for plain `peft`.
 
-Whatever the base model had and training did not change (files, tensors, config keys) reaches an exported model, or
-`Exported.left_out` names it. At most one layer is in memory at a time.
+Every file, tensor and config key of the base model that training did not change is either copied to an exported model
+or listed in `Exported.left_out`. At most one layer is in memory at a time.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
 
 
 def _target_text_model(base: Pretrained, config: Any) -> str:
-    """Keep a peft configuration from adapting the towers of a multimodal model; return the path of its decoder."""
+    """Restrict a peft configuration to a multimodal model's text decoder, and return the decoder's module path."""
     with torch.device("meta"):
         multimodal = AutoModelForImageTextToText.from_config(parse_config(base.config_json))
     modules, decoder = dict(multimodal.named_modules()), multimodal.get_decoder()

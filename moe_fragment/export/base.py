@@ -20,7 +20,7 @@ def find_base(manifest: Manifest, given: str | Path | None) -> tuple[Pretrained 
     A full fine-tune has all its weights in the checkpoint, so it stays exportable after its base is gone.
 
     Returns:
-        The base model or None, and what the export leaves out without it.
+        The base model and an empty list, or None and descriptions of anything that the export therefore omits.
 
     Raises:
         CheckpointError: a base that is given or required is unavailable, or is not the one used in training.

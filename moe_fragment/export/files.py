@@ -36,7 +36,7 @@ def copy_run_files(cluster_directory: Path, out: Path) -> None:
 
 
 def copy_base_files(source: Source, out: Path) -> list[str]:
-    """Add the base model's files to those of `copy_run_files`, and return what is left out."""
+    """Copy the base model's files to `out` after `copy_run_files`, and return descriptions of the omitted files."""
     left_out = []
     names = set(_list_files(source.directory, source.directory, out.resolve()))
     if source.revision is not None:

@@ -112,7 +112,7 @@ def write_weights(stored: StateDict, parts: Iterable[StateDict], out: Path) -> N
 
 
 def write_config(content: Json, dtype: torch.dtype, out: Path) -> None:
-    """Write `config.json` for transformers 4 and 5. Call it after the weights, so that a killed export cannot load."""
+    """Write `config.json` for transformers 4 and 5. Write the weights first, so a partial export is not loadable."""
     content, name = deepcopy(content), str(dtype).removeprefix("torch.")
     content.pop("transformers_weights", None)  # the name of the base's weight file
     add_version_4_keys(content)

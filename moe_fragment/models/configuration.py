@@ -64,7 +64,7 @@ class FragmentMoeConfig(PreTrainedConfig):
     Experts:
         num_experts: routed experts in each MoE layer (`num_local_experts` reads the same field).
         num_experts_per_tok: experts that a token goes to.
-        num_shared_experts: experts that every token goes to, one MLP of that many expert widths; 0 for none.
+        num_shared_experts: experts that every token goes to, fused into one proportionally wider MLP; 0 for none.
         first_k_dense: leading layers with a dense MLP instead of experts.
 
     Router:
@@ -72,12 +72,12 @@ class FragmentMoeConfig(PreTrainedConfig):
         norm_topk_prob: divide the chosen scores by their sum.
         routed_scaling_factor: multiplies the routing weights afterwards.
         router_aux_loss_coef: weight of the balance loss, which is computed per layer and summed over layers;
-            uniform routing costs exactly `num_experts_per_tok` a layer before this factor (Switch scaling).
+            under uniform routing, a layer's unweighted loss is exactly `num_experts_per_tok` (Switch scaling).
         router_z_loss_coef: weight of the mean squared log-partition of the router, per layer (ST-MoE, eq. 5).
         router_bias: keep a bias per expert that steers selection only (arXiv 2408.15664). It is updated by
             `update_router_bias`, not by a gradient.
         router_bias_update_rate: change of that bias per optimizer step.
-        n_group: groups of neighbouring experts, all of one size (DeepSeek-V3, arXiv 2412.19437, section 2.1.2).
+        n_group: number of equal-sized groups of consecutive experts (DeepSeek-V3, arXiv 2412.19437, section 2.1.2).
         topk_group: how many groups a token's experts may come from: those whose two best scores have the largest sum.
         output_router_logits: return the raw router logits of each MoE layer. Losses do not depend on it.
     """

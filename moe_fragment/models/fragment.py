@@ -1,7 +1,8 @@
 """Shard an MoE model's experts over clusters, and dispatch tokens to remote experts over the fabric.
 
 This works for any transformers model whose experts module uses `ALL_EXPERTS_FUNCTIONS` and stacks its experts along
-the first dimension of `down_proj` and `gate_up_proj` (or `up_proj`). Only that dimension shrinks; names stay.
+the first dimension of `down_proj` and `gate_up_proj` (or `up_proj`). Only that dimension shrinks; parameter names do
+not change.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """LoRA adapters through peft, in a layout that lets each routed expert keep its own adapter.
 
 peft resolves the targets and wraps the linear layers. For a fused expert weight it packs the factors of all experts
-into two matrices, which cannot be split between clusters. These become two more stacks of the experts module, so that
-placement, ZeRO and checkpoints treat them like any other expert parameter. `Adapter.to_peft` restores peft's layout.
+into two matrices, which cannot be split between clusters. Here they become two parameters of the experts module,
+stacked by expert along the first dimension, so that placement, ZeRO and checkpoints treat them like any other expert
+parameter. `Adapter.to_peft` restores peft's layout.
 
 Legend: E experts, I input features, O output features, R rank.
 """

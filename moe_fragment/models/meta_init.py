@@ -95,7 +95,7 @@ class _Operation:
 
 
 def _chunks(elements: int) -> list[tuple[int, int]]:
-    """Return the (start, end) of each chunk of random numbers. The last chunk has at least one full block."""
+    """Return the (start, end) of each chunk of random numbers. The last chunk has at least `_BLOCK` elements."""
     starts = range(0, elements - _BLOCK + 1, CHUNK_ELEMENTS)
     return list(zip(starts, [*starts[1:], elements], strict=True))
 

@@ -115,12 +115,12 @@ class FragmentMoeModel(FragmentMoePreTrainedModel):
         Args:
             input_ids: [B, S] tokens; or inputs_embeds: [B, S, D].
             attention_mask: [B, S + cached] with 0 for padding on either side; or a ready-made mask of the
-                attention implementation (then no token is taken for padding).
+                attention implementation (then no token is treated as padding).
             position_ids: [B or 1, S]; default: continues from the cache.
-            cache: filled in place; use_cache makes one where none is given.
+            cache: the key/value cache, updated in place. If it is None and `use_cache` is set, a new one is created.
             output_router_logits: also return raw router logits, [T, E] of each MoE layer.
             token_mask: [B, S] bool, False for padding, which counts in no router loss or load; default: from
-                attention_mask. Packed rows need it, because an attention mask turns off their isolation.
+                attention_mask. Packed rows need it, because an attention mask lets their examples attend to each other.
 
         Returns:
             last_hidden_state [B, S, D], cache, aux_loss (in training, or with output_router_logits), and the
@@ -207,9 +207,9 @@ class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, GenerationMixin):
         Args:
             labels: [B, S], shifted here; -100 is ignored.
             logits_to_keep: number of trailing positions to compute (0: all), or their indices.
-            num_items_in_batch (keyword): loss-bearing tokens of the whole step, over micro-batches and ranks.
-                The returned loss is then this call's share of the step's loss, of the auxiliary loss as well,
-                whose weight must not grow with the number of ranks or micro-batches.
+            num_items_in_batch (keyword): number of label tokens in the whole step, over micro-batches and ranks.
+                The returned loss is then this call's share of the step's loss. The auxiliary loss is scaled likewise,
+                so that its weight does not grow with the number of ranks or micro-batches.
             (others): as in `FragmentMoeModel.forward`.
 
         Returns:

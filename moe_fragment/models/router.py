@@ -29,7 +29,7 @@ Choose = Callable[[Tensor], Tensor]
 class ExactBuffers(nn.Module):
     """A module whose own buffers keep their dtype when the model is cast (`.to(dtype)`, `.bfloat16()`).
 
-    In bf16 an update of 1e-3 to a router bias of 1 is rounded away, and rotary frequencies lose whole positions.
+    In bf16 an update of 1e-3 to a router bias of 1 is rounded away, and rotary embeddings are off by whole positions.
     """
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Any:

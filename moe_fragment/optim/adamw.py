@@ -1,6 +1,6 @@
 """A bit-identical variant of torch's AdamW that processes CPU buffers in cache-sized chunks.
 
-An unchunked step passes over memory seven times and allocates two full-size temporaries, while the links sit idle.
+An unchunked step passes over memory seven times and allocates two full-size temporaries, while the network is idle.
 """
 
 from __future__ import annotations

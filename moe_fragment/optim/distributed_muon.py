@@ -1,9 +1,9 @@
 """Muon's orthogonalization for matrices that ZeRO has sharded over a cluster's ranks.
 
 Only a complete matrix can be orthogonalized, but ZeRO-1 and ZeRO-2 split matrices at slice boundaries, and ZeRO-3
-splits all of them. Each sharded matrix is gathered on one rank and its update is scattered back. This happens in rounds
-of bounded size, each with two all-to-alls over the whole group. The assignment of matrices to ranks depends only on the
-layout, so all ranks agree on it without communication.
+splits all of them. Each sharded matrix is gathered on one rank and its update is scattered back. Matrices are processed
+in batches of bounded size, each with two all-to-alls over the whole group. The assignment of matrices to ranks depends
+only on the layout, so all ranks agree on it without communication.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ class MuonAdamW(AdamW):
             self.param_groups = groups
 
     def _prepare_unsharded(self, parameter: Any, matrices: MatrixLayout) -> None:
-        """Prepare an unsharded gradient, expert by expert. Every rank does so, hence the reproducible variant."""
+        """Replace an unsharded gradient with its Muon update, expert by expert and bit-identically on every rank."""
         self.add_momentum(parameter, parameter.grad)
         for values in parameter.grad.view(-1, matrices.numel):
             view_NRC = matrices.view(values)

@@ -1,4 +1,4 @@
-"""Map an optimizer's state to what checkpoints and rejoin carry: a step count and at most two values per element.
+"""Convert optimizer state for checkpoints and rejoining clusters: a step count and at most two values per element.
 
 There is no list of supported optimizers. `inspect_optimizer` runs a copy of the optimizer on a small matrix, moves part
 of its state to a second copy as a checkpoint would, and accepts the optimizer if both copies then take the same step.
@@ -119,7 +119,7 @@ def _rebuild(optimizer: Any, group: Mapping[str, Any], parameter: torch.Tensor) 
 
 
 def _assign_keys(state: Mapping[str, Any]) -> dict[str, str]:
-    """Choose the stored moment for each state tensor. Momentum becomes `exp_avg`, which codecs read as a gradient."""
+    """Map `exp_avg` and `exp_avg_sq` to keys of `state`. Momentum is `exp_avg`, which codecs read as a gradient."""
     keys = sorted(key for key, value in state.items() if key != "step" and value is not None)
     for key in keys:
         if getattr(state[key], "shape", ()) != _PROBE_SHAPE or state[key].dtype != torch.float32:

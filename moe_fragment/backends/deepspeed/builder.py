@@ -237,7 +237,7 @@ def _register_optimizers() -> None:
 def _keep_fp32_buffers(model: nn.Module) -> Iterator[None]:
     """Keep rotary frequencies and router selection biases in fp32 while DeepSpeed casts the model.
 
-    In bf16, a bias of 1 would absorb an update of 1e-3, and rotary embeddings would be off by whole positions.
+    In bf16, adding 1e-3 to a bias of 1 would have no effect, and rotary embeddings would be off by whole positions.
     """
     kept = {
         path: buffer.clone()

@@ -1,7 +1,8 @@
 """Add the experts' delayed weight gradients (`experts/delayed_wgrad.py`) to ZeRO's gradient buffers.
 
 These gradients finish after DeepSpeed has reduced all others, so this module sums them over the cluster itself. Until
-then each rank holds them unsharded in fp32, even under ZeRO-2. Expert parallelism needs neither the sum nor the memory.
+then each rank holds them unsharded in fp32, even under ZeRO-2. Under expert parallelism each expert lives on one rank,
+so neither the sum nor the extra buffer is needed.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ _MAGNITUDES = [0.0, *(2.0**-power for power in range(6, -1, -1))]
 
 @stage("fp4")
 class Fp4(ValueFormat, Fp4Options):
-    """Four bits per value, covering 7 octaves. The relative error on Gaussian data is 0.195 at any block size."""
+    """Four bits per value, covering 7 powers of two. The relative error on Gaussian data is 0.195 at any block size."""
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
         """Encode each magnitude as 7 (the scale), 6 (half the scale), ... or 0 (zero), and add 8 if negative."""

@@ -3,10 +3,11 @@
 An atom approximates one block. It holds the position and sign of the largest value in each group of the block, and
 one shared magnitude. Each further atom approximates the remaining residual. A payload has a fixed number of atoms:
 those that reduce the squared error most, weighted by the block's gradient norm if available. The weighting matters
-because Adam and Muon update all weights by similar amounts, however little they affect the loss. A rare token's
-embedding therefore accumulates in the error-feedback residual, while a norm layer gets several atoms in every round.
+because Adam and Muon update all weights by similar amounts, however little they affect the loss. With the weighting,
+the update of a rare token's embedding accumulates in the error-feedback residual, while a norm layer gets several atoms
+in every payload.
 
-Payload: the largest magnitude in fp32; each block's atom count in unary; the atoms' magnitudes, in half octaves
+Payload: the largest magnitude in fp32; each block's atom count in unary; the atoms' magnitudes, in factors of sqrt(2)
 below the largest; their positions and signs. The first atoms of all blocks precede the second atoms.
 
 Legend: B blocks, G groups per block, W values per group, D maximum atoms per block, S atoms per payload.

@@ -40,8 +40,8 @@ class Pretrained:
         name: directory or hub name.
         overrides: the recipe's `model.config`.
         revision: hub commit; default the latest.
-        legacy_layout: build the parameters of release 0.1, to resume its runs. It trained multimodal models whole,
-            and untied weights that are stored under both names.
+        legacy_layout: build the parameters of release 0.1, to resume its runs. That release trained all parts of a
+            multimodal model, and did not tie weights that the files store under both names.
 
     Raises:
         ConfigError: here and in every method, if the model cannot be read or an override is invalid.

@@ -1,7 +1,8 @@
 """Back ends for one cluster of a cross-cluster pipeline, using ZeRO or a local pipeline.
 
 All stages of all clusters run 1F1B: one warm-up forward per later stage, then alternating forwards and backwards. A
-link counts as extra stages (`planning.pipeline_partition`), so that a gradient has arrived when its backward is due.
+link between clusters counts as extra stages (`planning.pipeline_partition`), so that a gradient has arrived when its
+backward is due.
 
 This cannot deadlock: sends never block, and no stage has fewer micro-batches in flight than the next stage. So when a
 stage waits for a gradient, it has already sent every activation that the next stage needs to produce that gradient.
@@ -66,7 +67,7 @@ class CrossClusterEngine(ClusterEngine):
 
 
 class _Schedule(TrainSchedule):
-    """DeepSpeed's 1F1B schedule for a pipeline that continues for `behind` more stages in other clusters."""
+    """DeepSpeed's 1F1B schedule for part of a pipeline. `behind` is the number of later stages in other clusters."""
 
     def __init__(self, micro_batches: int, stages: int, stage_id: int, behind: int) -> None:
         super().__init__(micro_batches, stages + behind, stage_id)

@@ -1,8 +1,8 @@
 """Transfer activations and their gradients between neighbouring clusters of a cross-cluster pipeline.
 
 Sends never block. Receives block where the data is needed: activations before the first layer, gradients at the start
-of a backward. Activations are quantized in the dispatch format and gradients in the combine format. Padding is not
-sent, because it depends on how a cluster divides a micro-batch among its ranks.
+of a backward. Activations are quantized like dispatched tokens, and gradients like returned expert outputs. Padding is
+not sent, because it depends on how a cluster divides a micro-batch among its ranks.
 
 Legend: B sequences, S tokens per sequence, D model width, N tokens without padding, M micro-batches, R local ranks.
 """

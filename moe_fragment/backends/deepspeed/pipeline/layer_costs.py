@@ -56,7 +56,8 @@ def measure_costs(
 ) -> list[Cost]:
     """Profile a copy of each pipeline layer of a complete model.
 
-    A layer runs with all its experts, since a token costs the same anywhere. Memory counts only those of `cluster`.
+    A layer is timed with all its experts, since a token needs the same compute wherever its experts are placed. The
+    memory estimate includes only the experts of `cluster`.
 
     Args:
         weights: the source of values for parameters on the meta device, loaded one layer at a time.

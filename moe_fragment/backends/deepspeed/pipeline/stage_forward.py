@@ -46,7 +46,7 @@ class MicroBatches:
 
 
 class StageForward:
-    """The forward function of a pipeline stage. Each call processes the next micro-batch of `work`.
+    """The forward function of a pipeline stage. Each call processes the next micro-batch in `self.work`.
 
     `interleave` is the number of interleaved chunks per micro-batch. `boundary` is set in a cross-cluster pipeline.
     """
