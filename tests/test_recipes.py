@@ -293,7 +293,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         piped({"zero_optimization": {"stage": 3}}),
         "deepspeed.clusters.bob: zero_optimization.stage: expected 0 or 1 with DeepSpeed's pipeline engine, got 3",
     ),
-    "half a stage": (piped(stages=1.5), "deepspeed: pipeline.stages: expected a number of stages from 1, got 1.5"),
+    "half a stage": (piped(stages=1.5), "deepspeed: pipeline.stages: expected a positive integer, got 1.5"),
     "misspelt stages": (piped(stage=2), "deepspeed: pipeline.stage: unknown key, did you mean 'stages'?"),
     "no such cut": (piped(partition="random"), "deepspeed: pipeline.partition: expected parameters, uniform, "),
     "layers of three stages": (

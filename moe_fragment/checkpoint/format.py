@@ -353,7 +353,7 @@ class Checkpoint:
                 filled += high - low
         if filled != size:
             raise CheckpointError(
-                f"{self.path}: holds {filled} of {size} elements of {kind} of {name}; "
+                f"{self.path}: holds {filled} of {size} elements of {name} ({kind}); "
                 "load it with the model and sync settings that wrote it"
             )
         return result

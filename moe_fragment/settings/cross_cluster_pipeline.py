@@ -20,7 +20,7 @@ class CrossClusterPipelineConfig(RecipeSection):
     partitions by each cluster's speed and memory at startup."""
     rows: RowLevel = "exact"
     """Wire format of activations and their gradients during training. Takes the values of
-    `experts.dispatch_quantization`, and uses their dispatch format."""
+    `experts.dispatch_quantization`: activations use the dispatch format, and gradients the combine format."""
     cover: int | None = Field(default=None, ge=0)
     """Extra warm-up micro-batches per link, which hide its latency at the cost of activation memory. Default: as many
     as bandwidth and round-trip time require and memory allows."""

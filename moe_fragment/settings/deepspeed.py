@@ -115,7 +115,7 @@ def _check_zero(zero: Mapping[str, Any], on_cpu: bool) -> None:
 def _check_pipeline(config: Mapping[str, Any]) -> None:
     stages = config.get("pipeline", {}).get("stages", 1)
     if stages != AUTO and (type(stages) is not int or stages < 1):
-        raise FieldError("pipeline.stages", f"expected a number of stages from 1, got {stages!r}")
+        raise FieldError("pipeline.stages", f"expected a positive integer, got {stages!r}")
     if pipeline_stages(config) == 1:
         return
     if (stage := config["zero_optimization"]["stage"]) > 1:

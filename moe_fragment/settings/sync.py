@@ -53,7 +53,7 @@ class GuardConfig(Section):
     def _check_order(self) -> GuardConfig:
         if self.warn > self.refuse:
             raise FieldError(
-                "warn", f"expected at most refuse (sync.guard.refuse = {self.refuse:g}), got {self.warn:g}"
+                "warn", f"must not exceed sync.guard.refuse ({self.refuse:g}), got {self.warn:g}"
             )
         return self
 

@@ -66,7 +66,7 @@ class ParameterSync:
     ) -> None:
         if rounds.overlap and rounds.overlap * len(vectors) >= rounds.every:
             raise ValueError(
-                f"expected an overlap below every / fragments = {rounds.every / len(vectors):g} steps, got "
+                f"expected an overlap below sync.every / sync.fragments = {rounds.every / len(vectors):g} steps, got "
                 f"{rounds.overlap}; only one fragment can be in flight, so lower sync.overlap or raise sync.every"
             )
         self._fabric: Fabric = vectors[0].fabric

@@ -78,7 +78,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
         {"strategy": "streaming_diloco", "every": 8, "fragments": 4, "overlap": 2},
         "sync.overlap: expected less than every / fragments = 2 steps, got 2",
     ),
-    ({"strategy": "teleport", "guard": {"warn": 2.0}}, "sync.guard.warn: expected at most refuse"),
+    ({"strategy": "teleport", "guard": {"warn": 2.0}}, "sync.guard.warn: must not exceed sync.guard.refuse"),
     (
         {"strategy": "butterfly", "rounds": "one", "check_every": 3},
         "sync.checksum_every: has no effect with rounds: one",

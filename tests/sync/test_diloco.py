@@ -218,7 +218,9 @@ def test_bytes_follow_the_closed_form(clusters: int, codec: Any) -> None:
 
 def test_overlap_must_fit_between_fragments() -> None:
     def run(fabric: Fabric) -> Any:
-        with pytest.raises(ValueError, match="expected an overlap below every / fragments = 3 steps, got 3"):
+        with pytest.raises(
+            ValueError, match="expected an overlap below sync.every / sync.fragments = 3 steps, got 3"
+        ):
             synced(fabric, Copy(SIZES), Rounds(every=6, outer=AVERAGE, overlap=3), fragments=2)
 
     together(fabrics(1), run)
