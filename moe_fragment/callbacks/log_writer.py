@@ -61,7 +61,7 @@ class LogWriter:
                 with contextlib.suppress(FileNotFoundError):
                     (self._directory / name).open("r+b").close()
         except (ValueError, OSError) as error:
-            raise ConfigError(f"{error}; choose another name or out for this run") from None
+            raise ConfigError(f"{error}; set a different `name` or `out` in the recipe") from None
 
     def open(
         self,
@@ -88,7 +88,7 @@ class LogWriter:
             for name, text in files.items():
                 (self._directory / name).write_text(text, encoding="utf-8")
         except (ValueError, OSError) as error:
-            raise ConfigError(f"{error}; choose another name or out for this run") from None
+            raise ConfigError(f"{error}; set a different `name` or `out` in the recipe") from None
         if trackers is not None:
             self._trackers = trackers(lambda reason: self.event("not_tracked", reason, self._step))
 

@@ -181,7 +181,7 @@ DAMAGES = {
 }
 UNUSABLE = {
     '{"version": 99}': "manifest.json: version 99, but this package reads version 1",
-    '{"files": []}': "step-00000002: holds 0 of [0-9]+ elements of weight of",
+    '{"files": []}': r"step-00000002: holds 0 of [0-9]+ elements of \S+ \(weight\)",
     '{"cluster": "cyd"}': "step-00000002: was written by cluster cyd, not ada",
 }
 
