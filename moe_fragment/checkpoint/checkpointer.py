@@ -30,7 +30,10 @@ class Checkpointer:
         self.restored_steps: dict[str, int] = {}
         """The step from which each registered object was restored, or 0 if it kept its initial state."""
         self._first_unconfirmed: int | None = None
-        """The first step saved after `common_step` without a commit vote. It is retained because peers may lag."""
+        """The first step saved after `common_step` that other clusters may not have saved yet.
+
+        Its checkpoint is not deleted, because it may become the newest one that all clusters have.
+        """
         self._name, self._keep = fabric.names[fabric.cluster], keep
         self._registered: dict[str, Stateful] = {}
         self._lock: RunLock | None = None

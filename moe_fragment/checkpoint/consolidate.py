@@ -45,7 +45,7 @@ class ConsolidatedModel:
         ):
             raise CheckpointError(
                 f"{first.path}: the clusters' trunks diverged too far to be averaged (sync.guard.refuse); "
-                f"raise that limit and train.steps, then resume the run"
+                f"raise sync.guard.refuse and train.steps, then resume the run to average them"
             )
         served = {
             name: checkpoint

@@ -63,7 +63,7 @@ class BaseRecord:
     freeze: list[str]
     """Patterns that select the frozen parameters (`model.freeze`)."""
     legacy_layout: bool = False
-    """Whether release 0.1 started the run, which then keeps that release's parameter layout."""
+    """Whether the run was started with moe_fragment 0.1 and therefore keeps that release's parameter layout."""
 
     @property
     def is_required(self) -> bool:
@@ -98,9 +98,9 @@ class Manifest:
     paces: dict[str, float] = field(default_factory=dict)
     """Each cluster's measured compute time per sequence in seconds, used for batch balancing."""
     prices: dict[str, float] = field(default_factory=dict)
-    """The token-dropping threshold of each pair of clusters under a traffic budget."""
+    """Per cluster pair, the score below which token dispatches are dropped to stay within the traffic budget."""
     debts: dict[str, float] = field(default_factory=dict)
-    """The accumulated excess traffic of each pair of clusters, in multiples of one step's budget."""
+    """Accumulated traffic above the token-dispatch budget per cluster pair, in units of one step's budget."""
     optimizer: str = "adamw"
     """The name of the optimizer whose state is stored."""
     absent: list[str] = field(default_factory=list)
@@ -290,7 +290,7 @@ class Checkpoint:
             raise DamagedError(str(error)) from None
         if step_of(path) not in (None, self.manifest.step):
             raise DamagedError(
-                f"{path / MANIFEST}: records step {self.manifest.step}, unlike its directory name"
+                f"{path / MANIFEST}: records step {self.manifest.step}, but the directory is named for another step"
             )
         try:
             for file in fields["files"]:

@@ -16,13 +16,13 @@ class Progress:
     consumed_by: dict[str, int] = field(default_factory=dict)
     """The last known data position of every cluster, by name."""
     merged_by: dict[str, int] = field(default_factory=dict)
-    """Every cluster's data position at the last sync. A lost cluster is rewound to this position."""
+    """Each cluster's count of consumed sequences at the last sync. A lost cluster rereads its data from there."""
     paces: dict[str, float] = field(default_factory=dict)
     """Each cluster's measured compute time per sequence in seconds, used for batch balancing."""
     prices: dict[str, float] = field(default_factory=dict)
-    """The token-dropping threshold of each pair of clusters under a traffic budget."""
+    """Per cluster pair, the score below which token dispatches are dropped to stay within the traffic budget."""
     debts: dict[str, float] = field(default_factory=dict)
-    """The accumulated excess traffic of each pair of clusters, in multiples of one step's budget."""
+    """Accumulated traffic above the token-dispatch budget per cluster pair, in units of one step's budget."""
 
     def position_of(self, cluster: str, *, share: int, own_share: int) -> int:
         """Return another cluster's data position, or estimate it from this cluster's if it was not recorded.

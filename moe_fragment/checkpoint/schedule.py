@@ -17,7 +17,7 @@ from moe_fragment.settings.sections import TrainConfig
 
 _MIN_INTERVAL_S, _MAX_INTERVAL_S = 15.0, 600.0
 _FRACTION_AT_RISK = 0.25
-"""The default checkpoint interval as a fraction of the time trained so far, so that short runs are protected too."""
+"""The default checkpoint interval as a fraction of the training time so far, so that short runs also save."""
 _MAX_OVERHEAD = 0.05
 """The default checkpoint interval is stretched until saving takes at most this fraction of the training time."""
 

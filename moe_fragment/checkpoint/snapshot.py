@@ -20,7 +20,10 @@ from moe_fragment.sync.state import FEEDBACK, LOST, Reader
 def rank_tensors(
     shards: ShardedState, sync: SyncStrategy, model: nn.Module, rank: int, *, first: bool
 ) -> dict[str, torch.Tensor]:
-    """Return this rank's checkpoint tensors by key. `first` marks the first replica, which adds the buffers."""
+    """Return this rank's checkpoint tensors by key.
+
+    `first` is True on the first data-parallel replica, which also saves the model's buffers.
+    """
     tensors = {f"{kind}|{shard.name}|{shard.offset}": values for kind, shard, values in owned_ranges(shards)}
     tensors |= {f"{kind}|{name}|{offset}": values for kind, name, offset, values in sync.state_tensors()}
     for kind, values in random_state().items():

@@ -45,7 +45,7 @@ class TrainState:
     """The tokenizer to save for export, or None."""
     data_fingerprint: str
     lockstep: bool
-    """Whether the clusters hold a commit vote in every step."""
+    """Whether the clusters advance together, voting in every step on whether to apply it."""
     saves_buffers: bool
     """Whether this rank saves the model's buffers. One rank per pipeline stage does."""
 

@@ -82,7 +82,10 @@ def collect_user_state(
 
 
 def load_user_state(checkpoint: Checkpoint, name: str, stateful: Stateful, rank: int, ranks: int) -> int:
-    """Load one registered object and return the step of its state, or 0 if the checkpoint has none that fits."""
+    """Load the state saved as `name` into `stateful`, and return the step at which it was saved.
+
+    Return 0 without loading if there is no such state, or if it differed between ranks and the rank count has changed.
+    """
     record = checkpoint.manifest.user_state.get(name)
     if record is None or (any(record["ranks"]) and len(record["ranks"]) != ranks):
         return 0

@@ -16,7 +16,9 @@ NO_DONOR = "all clusters with a complete trunk were lost during catch-up; restar
 
 
 class CatchUp:
-    """Hooks that the training loop calls on every cluster. This base class does nothing, so the fleet restores instead.
+    """Training-loop hooks, called on every cluster, that bring a rejoining cluster up to date while training continues.
+
+    This base class does nothing: the fleet pauses instead while the cluster restores a checkpoint from its peers.
 
     Methods are collective over the fleet unless noted. They raise `FleetError` if no donor is left, transfers keep
     failing, or the received weights fail their checksum.
@@ -28,32 +30,38 @@ class CatchUp:
     def __init__(self, sync: SyncStrategy) -> None:
         self._layout, self._fabric, self._shards = sync.layout, sync.layout.fabric, sync.layout.shards
         self._pending: dict[int, Any] = {}
-        """What each cluster that is catching up needs next, by cluster index. Equal on all clusters."""
+        """Maps each rejoining cluster's index to the part of the weights that it needs next. Equal on all clusters."""
 
     def metadata(self) -> Any:
-        """Return the JSON-serializable state that `start` needs from a donor. Collective over the cluster."""
+        """Return the JSON-serializable state that rejoining clusters need for `start`. Collective over the cluster."""
 
     def start(self, newcomers: Sequence[int], step: int, metadata: Any) -> None:
         """Begin the catch-up of the clusters that have joined after `step`."""
 
     def begin_step(self, step: int) -> None:
-        """Start the transfers that overlap with this attempt at a step."""
+        """Start the transfers to rejoining clusters that run during `step`. Called again if the step is retried."""
 
     def vote(self, meeting: CommitScope, outcome: int, values: Sequence[float]) -> VoteResult:
-        """Hold the step's commit vote, appending any catch-up progress to `values`."""
+        """Vote across clusters on whether to apply this step, sending any catch-up progress along with `values`."""
         return meeting.vote(outcome, values)
 
     def after_step(self, step: int, *, synced: bool) -> None:
         """Continue the catch-up after a completed step. `synced` says whether an outer step followed that step."""
 
     def wait_for_donor(self, step: int) -> None:
-        """Block a newcomer that takes no steps until its donor reaches `step`. Collective over the cluster."""
+        """On a rejoining cluster that is not training yet, wait until the peer that sends it weights reaches `step`.
+
+        Collective over the cluster.
+        """
 
     def finish(self, step: int, retries: int) -> None:
         """Complete all catch-ups before the final checkpoint, retrying failed transfers up to `retries` times."""
 
     def _donor(self, cluster: int, group: int) -> int | None:
-        """Return the next up-to-date member of a replica group in ring order, which spreads newcomers over donors."""
+        """Choose the up-to-date cluster that sends replica group `group` to the rejoining `cluster`, if there is one.
+
+        Taking the next one in ring order spreads the load when several clusters rejoin.
+        """
         holders = set(self._fabric.filter_present(self._layout.groups[group].among)) - self._pending.keys()
         return min(holders, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
 
@@ -62,7 +70,10 @@ class CatchUp:
 
 
 class AsyncCatchUp(CatchUp):
-    """Drops a newcomer's unmerged updates. `SyncStrategy.start` then broadcasts the newest global weights."""
+    """Catch-up under asynchronous sync: a rejoining cluster only discards the local updates that it never synced.
+
+    It then receives the newest global weights from the broadcast in `SyncStrategy.start`.
+    """
 
     is_live = True
 

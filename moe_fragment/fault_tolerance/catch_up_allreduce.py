@@ -27,13 +27,16 @@ from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.sharded_state import MOMENTS, is_expert
 
 _FIRST_PARTS, _FIRST_ELEMENTS = 4, 4 * 2**20
-"""The first window covers a quarter of the replica group, up to this many elements."""
+"""The first transfer to a rejoining cluster holds a quarter of a replica group, but at most `_FIRST_ELEMENTS`."""
 _MIN_WINDOW_ELEMENTS, _MAX_WINDOW_ELEMENTS = 2**16, 256 * 2**20
 _STEP_FRACTION = 0.5
-"""The fraction of a step's duration that transferring one window should take."""
+"""Target duration of each transfer to a rejoining cluster, as a fraction of the duration of a training step."""
 _MAX_GROWTH = 4.0
 _VOTE_VALUES = 4
-"""Number of values added to each commit vote: the next window's group, start and size, and a trunk checksum."""
+"""Number of values that catch-up adds to each step's commit vote.
+
+They are the replica group, start and size of the next parameter range to transfer, and a checksum of the trunk.
+"""
 
 
 @dataclass(frozen=True)
@@ -55,11 +58,11 @@ class AllReduceCatchUp(CatchUp):
         super().__init__(sync)
         self._sizes = [sum(group.sizes.values()) for group in sync.layout.groups]
         self._end = _Window(len(self._sizes), 0, 0)
-        """The sentinel window of a cluster that is up to date."""
+        """An empty range after the last replica group. It marks a cluster that has received all parameters."""
         self._next = self._end
-        """The window that this cluster requests next if the current step is committed."""
+        """The parameter range that this cluster will request next, provided that the current step is applied."""
         self._verifying: tuple[int, ...] = ()
-        """Clusters that just received their last window; the next vote compares trunk checksums."""
+        """Rejoining clusters that have just received all parameters. The next vote verifies their trunk checksums."""
         self._checksum = 0
         self._incoming: tuple[RailVector, torch.Tensor, Transfer[tuple[bool, float | None]] | None] | None
         self._incoming = None
@@ -98,9 +101,9 @@ class AllReduceCatchUp(CatchUp):
                 self._start_transfer(donor, cluster, window, step)
 
     def _receive_window(self, *, blocking: bool = False) -> bool:
-        """Wait for this step's window, copy it into the optimizer state and return whether it arrived.
+        """Wait for this step's range of weights and moments, store it locally and return whether it arrived.
 
-        With `blocking`, training is paused, so the next window grows regardless of the transfer time.
+        With `blocking`, training is paused, so the next range is made larger regardless of the transfer time.
         """
         window = self._pending.get(self._fabric.cluster)
         if window is None:
@@ -170,14 +173,14 @@ class AllReduceCatchUp(CatchUp):
             self._shards.publish_masters()
 
     def _first_window(self, group: int) -> _Window:
-        """Return the first window of replica group `group`, skipping groups that are empty on this cluster."""
+        """Return the first parameter range to request from replica group `group`, or from the next non-empty group."""
         for index, size in enumerate(self._sizes[group:], start=group):
             if size:
                 return self._window(index, 0, min(math.ceil(size / _FIRST_PARTS), _FIRST_ELEMENTS))
         return self._end
 
     def _window(self, group: int, start: int, size: int) -> _Window:
-        """Return a window of `size` elements, extended so that it does not split a matrix that Muon updates."""
+        """Return the next range to transfer: `size` elements from `start`, extended to keep Muon's matrices whole."""
         vector, end = CanonicalVector(self._layout.groups[group].sizes), start + size
         for name, first in vector.starts.items():
             if first < end < first + vector.sizes[name] and self._shards.is_orthogonalized(name):

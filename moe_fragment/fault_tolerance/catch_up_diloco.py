@@ -30,9 +30,9 @@ _FIRST_ELEMENTS, _MAX_ELEMENTS = 2**18, 2**24
 _CHUNK_S = 0.5
 """The target transfer time of a chunk, which bounds how long catch-up delays an outer step."""
 _HEARTBEAT_S = 5.0
-"""The longest time for which a donor leaves an idle newcomer without a reply."""
+"""Maximum seconds between replies to a rejoining cluster that is waiting and has no more chunks to request."""
 _INITIAL_WAIT_S = 1.0
-"""How long the fleet waits for each replica group to arrive before it resumes training."""
+"""Seconds per replica group that training pauses when a cluster rejoins, so that a small model arrives at once."""
 _MAX_VOTE_TRIES = 4
 
 
@@ -41,20 +41,20 @@ class DiLoCoCatchUp(CatchUp):
 
     is_live = True
     _pending: dict[int, int]
-    """The first incomplete replica group of each cluster that is catching up."""
+    """Maps each rejoining cluster's index to the first replica group that it has not fully received."""
 
     def __init__(self, sync: DiLoCoStrategy) -> None:
         super().__init__(sync)
         self._sync = sync
         self._end = len(sync.syncs)
-        """The sentinel group index of a cluster that is up to date."""
+        """One past the last replica group index. It marks a cluster that has received all groups."""
         self._threads: list[threading.Thread] = []
         self._changed = threading.Condition()
         self._step = 0
-        """The latest step reached by this cluster or reported by its donor."""
+        """The latest step reached by this cluster or, during catch-up, by the peer that sends it the weights."""
         self._stopping = self._draining = self._ended = self._broken = False
         self._idle = True
-        """Whether this gateway has nothing left to send or receive before the next outer step."""
+        """Whether this gateway has no catch-up data left to send or receive before the next outer step."""
         self._next = (self._end, 0, 0)
         """The first element that this gateway has not received: (replica group, fragment, offset)."""
         for group_sync in sync.syncs:
@@ -161,7 +161,7 @@ class DiLoCoCatchUp(CatchUp):
             self._changed.notify_all()
 
     def _exchange_progress(self, step: int) -> None:
-        """Exchange catch-up progress, and activate each newcomer whose weights are complete and verified."""
+        """Share catch-up progress, and let each rejoining cluster train once its weights are complete and verified."""
         fabric, next_group = self._fabric, self._fabric.cluster_min(self._next[0])
         for _ in range(_MAX_VOTE_TRIES):
             with fabric.commit_scope(step) as scope:
@@ -175,7 +175,8 @@ class DiLoCoCatchUp(CatchUp):
                 break
         else:
             raise FleetError(
-                f"the vote on catch-up progress keeps failing: {fabric.failure_reason()}; check the links"
+                f"the clusters repeatedly failed to exchange the progress of a rejoin: {fabric.failure_reason()}; "
+                "check the links with `moe-fragment doctor`"
             )
         reference = next((cluster for cluster in verdict.present if cluster not in self._pending), None)
         verified = [
@@ -201,11 +202,11 @@ class DiLoCoCatchUp(CatchUp):
             )
 
     def _next_available(self, cluster: int, group: int) -> int:
-        """Return the first replica group from `group` on for which `cluster` has a donor."""
+        """Return the first replica group index, at least `group`, that an up-to-date peer can send to `cluster`."""
         return next((i for i in range(group, self._end) if self._donor(cluster, i) is not None), self._end)
 
     def _send_chunks(self, mailbox: Mailbox, cluster: int) -> None:
-        """Answer one newcomer's chunk requests until the next outer step."""
+        """Send a rejoining cluster the chunks of global weights that it requests, until the next outer step."""
         reported_step = -1
         while True:
             group, index, offset, size = mailbox.receive(cluster).view(torch.int64).tolist()
@@ -226,7 +227,7 @@ class DiLoCoCatchUp(CatchUp):
                 return
 
     def _receive_chunks(self, mailbox: Mailbox, donor: int) -> None:
-        """Request chunks from the donor until the next outer step."""
+        """Fetch the global weights and outer momentum in chunks from cluster `donor`, until the next outer step."""
         cluster = self._fabric.cluster
         groups = [index for index in range(self._end) if self._donor(cluster, index) == donor]
         wanted = _FIRST_ELEMENTS
@@ -254,12 +255,12 @@ class DiLoCoCatchUp(CatchUp):
             self._next = self._normalize_cursor(group, index, offset + size)
 
     def _mark_idle(self) -> None:
-        """Signal that a transfer is complete. With several newcomers, the first to finish triggers this."""
+        """Wake the threads that wait for a catch-up transfer, as soon as the transfer to any one cluster completes."""
         self._idle = True
         self._changed.notify_all()
 
     def _normalize_cursor(self, group: int, index: int, offset: int) -> tuple[int, int, int]:
-        """Advance a (group, fragment, offset) cursor past the ends of fragments and replica groups."""
+        """If a position is at the end of a fragment or replica group, move it to the start of the next one."""
         while group < self._end:
             fragments = self._sync.syncs[group].fragments
             if index == len(fragments):

@@ -23,7 +23,7 @@ class Donation:
     backup_of: str | None = None
     """The cluster that owned these experts, if they come from a backup that the donor stores."""
     first: bool = False
-    """Whether this transfer carries the manifest, buffers and trunk. With a frozen trunk, `names` may be empty."""
+    """Whether this transfer carries the manifest, buffers and trunk. If the trunk is frozen, `names` may be empty."""
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,10 @@ def plan_donations(
 def _sources(
     receiver: int, inventories: Mapping[int, Inventory], step: int, clusters: Sequence[str]
 ) -> Iterator[tuple[int, Contents, str | None]]:
-    """Yield (donor, contents, owner if it is a backup) for every source, in order of preference."""
+    """Yield each checkpoint or expert backup that could supply `receiver`, in order of preference.
+
+    Each item is (index of the cluster that stores it, its contents, name of the backed-up cluster or None).
+    """
     older: list[tuple[int, Contents, str | None]] = []
     for donor in ((receiver + distance) % len(clusters) for distance in range(len(clusters))):
         if donor not in inventories:

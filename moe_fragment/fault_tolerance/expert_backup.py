@@ -86,7 +86,7 @@ class ExpertBackup:
             self._changed.notify_all()
 
     def meet(self, mailbox: Mailbox | None, partners: Sequence[int] = ()) -> None:
-        """Restart the transfers after a rendezvous. The first of `partners` stores this cluster's backup."""
+        """Restart backup transfers over `mailbox` after a rendezvous. `partners[0]` stores this cluster's backup."""
         with self._changed:
             previous, self._mailbox = self._mailbox, mailbox
             self._changed.notify_all()
@@ -125,7 +125,10 @@ class ExpertBackup:
         mailbox.close()
 
     def _send(self, mailbox: Mailbox, partner: int, kept: bytes) -> None:
-        """Send a backup of each new checkpoint. `kept` is the hash of the one that the partner already has."""
+        """Send `partner` an expert backup after each new checkpoint.
+
+        `kept` is the hash of the checkpoint whose backup the partner already stores.
+        """
         sent: Path | None = None
         while (path := self._wait_for_checkpoint(mailbox, sent)) is not None:
             sent = path
@@ -148,7 +151,7 @@ class ExpertBackup:
             mailbox.send(partner, _END_OF_STREAM)
 
     def _wait_for_checkpoint(self, mailbox: Mailbox, sent: Path | None) -> Path | None:
-        """Wait for a checkpoint newer than `sent` and return it, or return None after a new rendezvous."""
+        """Wait for and return a checkpoint newer than `sent`. Return None if a rendezvous replaces `mailbox` first."""
         with self._changed:
             self._changed.wait_for(lambda: self._mailbox is not mailbox or self._saved != sent)
             return self._saved if self._mailbox is mailbox else None

@@ -46,7 +46,7 @@ class Failover:
         fabric.can_fail_over = lambda: bool(self._ready)
 
     def agreed(self) -> Sequence[str]:
-        """Return the names of the clusters to fail over now. Collective over the fleet if there are any."""
+        """Name the lost clusters whose experts to take over now. Collective over the fleet if there are any."""
         if self._after_s is None:
             return ()
         if self._fabric.local_rank == 0:

@@ -58,7 +58,7 @@ class PeerRestore:
 
     Args:
         earlier: a receiver's checkpoint of an earlier step or placement, for its pinned experts and registered state.
-        is_donor: whether this cluster, unless it is a receiver, has saved `step`. An asynchronous one may not have.
+        is_donor: whether this cluster has saved `step`, which asynchronous sync does not ensure. Ignored on receivers.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class PeerRestore:
         return self._describe(incoming, "layers" if chain else "experts") if self._is_receiver else ""
 
     def _promote(self) -> None:
-        """Move the new checkpoints into place, first on the clusters that can roll back to an old one."""
+        """Rename the rebuilt checkpoints to their final paths. Clusters with an old one to roll back to go first."""
         can_roll_back = self._earlier_path is not None and step_of(self._earlier_path) == self._step
         for phase in (True, False):
             error = None
@@ -169,7 +169,7 @@ class PeerRestore:
         return None
 
     def _raise_root_cause(self, errors: Mapping[int, str | None]) -> None:
-        """Raise if any cluster reported an error, preferring a root cause to the interrupted transfers it led to."""
+        """Raise if any cluster reported an error. Report the original failure, not a transfer that it interrupted."""
         failures = [(self._fabric.names[cluster], error) for cluster, error in errors.items() if error]
         if failures:
             name, error = min(failures, key=lambda row: row[1].startswith(_TRANSFER_ERROR_PREFIX))
@@ -200,7 +200,7 @@ class PeerRestore:
                     self._backups[name] = backup
 
     def _transfer(self, donation: Donation) -> str | None:
-        """Send all files of one donation and return an error message, if any.
+        """Send the checkpoint files for `donation` from its donor to its receiver; return an error message or None.
 
         The cluster's ranks synchronize after each file, so that none times out during a long transfer.
         """

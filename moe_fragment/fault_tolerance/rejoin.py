@@ -51,9 +51,9 @@ class Rejoin(Restorer):
         super().__init__(config, checkpointer, listener)
         self._catch_up, self._name = catch_up, self._clusters[self._fabric.cluster]
         self._may_be_ahead = config.sync.is_asynchronous
-        """Whether a newcomer's checkpoint may be from a later step than the one at which it joins."""
+        """Whether a rejoining cluster's checkpoint may be newer than the step it joins at (asynchronous sync only)."""
         self.rollback_reason = ""
-        """Why the fleet must restart from its last common checkpoint; empty if it need not. Equal on all clusters."""
+        """Why the fleet must restart from its last common checkpoint, or an empty string. Equal on all clusters."""
 
     def join(self) -> Progress:
         """Join the running fleet and return this cluster's progress. Raise `FleetError` if it is not admitted."""
@@ -83,7 +83,7 @@ class Rejoin(Restorer):
         return self._progress
 
     def admit(self, step: int, newcomers: Sequence[int], progress: Progress) -> None:
-        """Give the `newcomers` the state to join after `step`. Raise `FleetError` if they cannot join."""
+        """Send the rejoining clusters the state they need to join after `step`. Raise `FleetError` if they cannot."""
         if self._start_catch_up(step, newcomers, progress):
             return
         is_donor = step == progress.step  # an asynchronous cluster may have passed that step
@@ -94,7 +94,10 @@ class Rejoin(Restorer):
         self._confirm_start()
 
     def _preload(self) -> int | None:
-        """Load the newest intact local checkpoint, if any, and return its step. The fleet is not waiting yet."""
+        """Before joining the fleet, load the newest intact local checkpoint, if any, and return its step.
+
+        Loading it this early means that the running clusters do not have to wait for it.
+        """
         saved: list[int] = self._fabric.cluster_broadcast(
             saved_steps(self._directory) if self._catch_up.is_live else []
         )
@@ -116,7 +119,10 @@ class Rejoin(Restorer):
     def _start_catch_up(
         self, step: int, newcomers: Sequence[int], progress: Progress, loaded_step: int | None = None
     ) -> bool:
-        """Start a live catch-up, or return False if the strategy has none or any newcomer lacks a usable checkpoint."""
+        """Start sending weights to the rejoining clusters while the fleet trains, and return whether that is possible.
+
+        It is not if the sync strategy lacks live catch-up or one of the `newcomers` has no usable checkpoint.
+        """
         if not self._catch_up.is_live:
             return False
         this = self._fabric.cluster

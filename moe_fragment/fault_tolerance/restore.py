@@ -22,7 +22,7 @@ class StartListener(Protocol):
     """Hooks that validate and log the start of training, on every rank. `resumed_step` is None for a new run."""
 
     def check_start(self, resumed_step: int | None) -> None:
-        """Raise to refuse the start on all clusters."""
+        """Validate the run before training starts. Raising an error here aborts the start on all clusters."""
 
     def post_start(self, resumed_step: int | None) -> None:
         """Open the run log, after all clusters have accepted the start."""
@@ -56,7 +56,7 @@ class Restorer:
         return [values.get(cluster, default) for cluster in self._fabric.all_clusters]
 
     def _staleness_violation(self, ages: Mapping[int, int], limit: int | None) -> str:
-        """Describe a cluster whose unreplicated experts are over `limit` steps old, if any. Not collective."""
+        """Return a message if a cluster's unreplicated experts are more than `limit` steps old. Not collective."""
         for cluster, age in ages.items():
             if limit is not None and age > limit and self._state.placement.is_sole_holder(cluster):
                 return (
@@ -77,14 +77,18 @@ class Restorer:
     def _restore_from_peers(
         self, step: int, receivers: Sequence[int], earlier: Path | None = None, *, is_donor: bool = True
     ) -> None:
-        """Build a checkpoint of `step` on each of the `receivers`, and queue an event that describes its sources."""
+        """Rebuild the checkpoint of `step` on the `receivers` from their peers, and queue a log entry about it."""
         restore = PeerRestore(self._config, self._checkpointer, step, receivers, earlier, is_donor=is_donor)
         if message := restore.run():
             self._events.append(("healed", message))
         self._experts_step, self._verified = restore.experts_step, None
 
     def _start_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Progress:
-        """Load the checkpoint of `step`. Open the log and commit `rebuild` only once all clusters accept the start."""
+        """Load the checkpoint of `step`, confirm that all clusters can start, and return the training progress.
+
+        Only after that confirmation is the run log opened and a checkpoint rebuilt from peers (`rebuild`) made
+        permanent.
+        """
         with self._loading():
             error = try_on_cluster(self._fabric, self._load_and_check, step)
         if refusal := self._compare(error, fresh=step is None):
@@ -104,12 +108,12 @@ class Restorer:
         return self._progress
 
     def _confirm_start(self) -> None:
-        """Cast a running cluster's votes while rejoining clusters execute `_start_from`."""
+        """On an already running cluster, take part in the votes that rejoining clusters hold in `_start_from`."""
         if refusal := self._compare(None) or vote(self._fabric, "log status", None, {}):
             raise refusal
 
     def _compare(self, error: Exception | None, *, fresh: bool = False) -> Exception | None:
-        """Return the reason to refuse the start: an error on any cluster, or weights that differ."""
+        """Vote on starting. Return an exception if any cluster has an error or the replicas differ, else None."""
         fingerprint = self._state.sync.fingerprint()
         if (fresh or self._state.sync.reduces_gradients) and not self._state.info.pipeline_layers:
             fingerprint["trunk"] = trunk_checksum(self._state.shards, self._fabric)
@@ -127,7 +131,7 @@ class Restorer:
         if step is not None and step > self._config.train.steps:
             raise ConfigError(
                 f"train.steps: expected at least {step}, which run {self._config.name} has already reached, got "
-                f"{self._config.train.steps}; raise it, or choose another name"
+                f"{self._config.train.steps}; raise train.steps, or use a new run name"
             )
 
     def _log_events(self) -> None:

@@ -25,7 +25,10 @@ from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, replaced_path, saved_steps
 
 _MAX_DEFAULT_STALENESS = 200
-"""Caps the default limit on how many steps restored experts may lag at a resume. MoEGambit uses the same limit."""
+"""Upper bound on the default of `fabric.stale_experts` at a resume; MoEGambit uses the same value.
+
+That setting limits by how many steps a cluster's restored experts may be older than the trunk.
+"""
 
 
 class Resume(Restorer):
@@ -97,7 +100,7 @@ class Resume(Restorer):
     def _check_staleness(
         self, step: int, missing: Sequence[int], absent: Absent, saved: Sequence[Sequence[int]]
     ) -> str:
-        """Describe a cluster whose experts are too stale to resume at `step`, or return an empty string."""
+        """Return a message if a cluster's saved experts are too old to resume at `step`, or else an empty string."""
         bound = self._config.fabric.stale_experts
         trains = self._all_gather("trainable experts", self._trains_experts, False) if missing else []
         ages = {

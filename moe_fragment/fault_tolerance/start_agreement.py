@@ -56,19 +56,23 @@ class CheckpointTransaction:
         self._original_steps = saved_steps(directory)
 
     def commit(self) -> None:
-        """Delete the checkpoint that was replaced."""
+        """Make the rebuilt checkpoint permanent by deleting the old checkpoint that it replaced."""
         if self._writes:
             keep_only(self._directory, saved_steps(self._directory))
 
     def discard_initial_weights(self) -> None:
-        """Delete the step-0 checkpoint that a cluster without any checkpoint wrote as input to a failed rebuild."""
+        """Delete the temporary step-0 checkpoint after a failed restore from peers.
+
+        A cluster that has no checkpoint saves its initial weights as step 0, as an input to that restore.
+        """
         if self._writes and not self._original_steps and saved_steps(self._directory) == [0]:
             keep_only(self._directory, [])
 
     def roll_back(self) -> None:
         """Restore the original checkpoints; collective over the fleet.
 
-        The order is the reverse of `PeerRestore`'s, so that the next start can recover from an interruption.
+        Clusters that had no checkpoint of this step delete the rebuilt one before the rest restore their old ones. This
+        reverses the order in `PeerRestore`, so that the next start can recover if the rollback is interrupted.
         """
         replaced = self._step in self._original_steps
         if self._writes and not replaced:

@@ -67,13 +67,13 @@ class Watchdog:
         signal.signal(signal.SIGTERM, lambda *_: None)
         before = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
         self._started_by_join = signal.SIGTERM in before
-        """Whether `moe-fragment join` started this rank, which it signals by blocking SIGTERM."""
+        """Whether `moe-fragment join` started this rank. That command starts its ranks with SIGTERM blocked."""
         threading.Thread(target=self._wait_for_signal, name="sigterm", daemon=True).start()
 
     def exit_if_evicted(self, is_given_up: Callable[[], bool] | None, patience_s: float = 0.0) -> None:
-        """Exit once `is_given_up` has reported for `patience_s` seconds that the fleet evicted this cluster.
+        """Make this process exit once the fleet has evicted its cluster.
 
-        Pass None to disable the check.
+        The process exits when `is_given_up()` has been True for `patience_s` seconds. Pass None to disable the check.
         """
         self._is_given_up, self._patience_s = is_given_up or (lambda: False), patience_s
 

@@ -24,7 +24,7 @@ ROUND_ELEMENTS = 2**22
 
 
 class MatrixShard(NamedTuple):
-    """A mapping of `size` elements of matrix `name`, starting at `offset`, to `position` in buffer `flat`."""
+    """Locates a shard: elements [offset, offset + size) of matrix `name` start at `position` in flat buffer `flat`."""
 
     name: str
     offset: int

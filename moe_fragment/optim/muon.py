@@ -23,7 +23,10 @@ from moe_fragment.settings.sections import MUON_MOMENTUM
 
 NEWTON_SCHULZ_STEPS = 5
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-"""Newton-Schulz coefficients of x, x^3 and x^5: the steepest slope at 0 that keeps values near 1 in [0.7, 1.2]."""
+"""Coefficients of x, x^3 and x^5 in the Newton-Schulz polynomial.
+
+They make small singular values grow as fast as possible while those near 1 stay within [0.7, 1.2].
+"""
 SMALLEST_NORM = 1e-7
 """Lower bound on the norm that a matrix is divided by, so that a zero gradient stays zero."""
 ADAMW_RMS = 0.2
@@ -78,7 +81,10 @@ def _round_to_grid(x: torch.Tensor, bits: int) -> torch.Tensor:
 
 
 def directions(matrices_NRC: torch.Tensor, *, reproducible: bool = False) -> torch.Tensor:
-    """Orthogonalize momentum matrices and scale them to AdamW's update RMS, bit-identically if `reproducible`."""
+    """Return Muon's updates: the momentum matrices, orthogonalized and scaled to the RMS of an AdamW update.
+
+    With `reproducible`, the result is bit-identical on all hardware.
+    """
     method = orthogonalize_reproducibly if reproducible else orthogonalize
     return method(matrices_NRC) * (ADAMW_RMS * math.sqrt(max(matrices_NRC.shape[1:])))
 

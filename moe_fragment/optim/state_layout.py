@@ -14,7 +14,10 @@ from typing import Any
 import torch
 
 _PROBE_SHAPE = (128, 128)
-"""Shape of the test matrix. Factored and 8-bit optimizers keep plain fp32 state for smaller parameters."""
+"""Shape of the matrix on which `inspect_optimizer` tests an optimizer.
+
+A smaller one would not detect factored or 8-bit optimizers, which keep plain fp32 state for small parameters.
+"""
 
 
 @dataclass(frozen=True)
@@ -78,7 +81,7 @@ def inspect_optimizer(
 
 
 class _UnsupportedError(Exception):
-    """Raised by the trial steps, with the reason why an optimizer cannot be used."""
+    """An optimizer failed the checks of `inspect_optimizer`. The message gives the reason."""
 
 
 def _probe(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], device: torch.device) -> StateLayout:
@@ -105,7 +108,9 @@ def _probe(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], device: t
     original.step()
     resumed.step()
     if not torch.allclose(row, matrix[0], rtol=1e-6, atol=1e-5):
-        raise _UnsupportedError("its update depends on other elements or on state outside optimizer.state")
+        raise _UnsupportedError(
+            "the update of one element depends on other elements or on state outside optimizer.state"
+        )
     return layout
 
 
@@ -119,13 +124,16 @@ def _rebuild(optimizer: Any, group: Mapping[str, Any], parameter: torch.Tensor) 
 
 
 def _assign_keys(state: Mapping[str, Any]) -> dict[str, str]:
-    """Map `exp_avg` and `exp_avg_sq` to keys of `state`. Momentum is `exp_avg`, which codecs read as a gradient."""
+    """Map the checkpoint keys `exp_avg` and `exp_avg_sq` to the optimizer's own keys in `state`.
+
+    Momentum always maps to `exp_avg`, because gradient-weighted codecs read that key as the running mean gradient.
+    """
     keys = sorted(key for key, value in state.items() if key != "step" and value is not None)
     for key in keys:
         if getattr(state[key], "shape", ()) != _PROBE_SHAPE or state[key].dtype != torch.float32:
-            raise _UnsupportedError(f"its state {key!r} is not one fp32 value per element")
+            raise _UnsupportedError(f"the optimizer state {key!r} is not one fp32 value per element")
     if len(keys) > 2:
-        raise _UnsupportedError(f"it keeps {len(keys)} values per element ({', '.join(keys)})")
+        raise _UnsupportedError(f"the optimizer keeps {len(keys)} values per element ({', '.join(keys)})")
     momentum = [key for key in keys if key in ("exp_avg", "momentum_buffer")]
     kinds = ("exp_avg", "exp_avg_sq") if momentum else ("exp_avg_sq", "exp_avg")
     return dict(zip(kinds, dict.fromkeys([*momentum, *keys]), strict=False))

@@ -65,8 +65,9 @@ class GradientSync:
         if self._codec is not None and error_feedback is not None and self._fabric.is_gateway:
             self._feedback = ErrorFeedback(vector.size, error_feedback, torch.device("cpu"))
         self.codec_loss = (0.0, 0.0, 0.0, 0.0)
-        """Squared L2 norms from this gateway's last step: the compression error, the codec's input and, with error
-        feedback, the residual carried to the next step and the raw gradient.
+        """Squared L2 norms of (compression error, codec input, residual, raw gradient) in this gateway's last step.
+
+        The last two apply only with error feedback, which carries the residual to the next step.
         """
 
     def reduce(

@@ -56,9 +56,9 @@ class AsyncFragment:
         self.base = vector.collect(masters)
         """The global weights from which local training started."""
         self.version = 0
-        """Number of outer steps that the current server had applied to `base`."""
+        """Number of outer steps included in `base`, counted since the parameter server last started."""
         self.counts = torch.zeros(vector.fabric.clusters, dtype=torch.int64)
-        """Each cluster's data position at its latest push included in `base`, int64 [C]."""
+        """Per cluster, the number of sequences consumed as of its latest update included in `base`, int64 [C]."""
         self.feedback = ErrorFeedback(vector.size, decay) if decay is not None else None
         self.tokens = 0.0
         self.steps = 0
@@ -66,7 +66,10 @@ class AsyncFragment:
     def unmerged_update(
         self, local: torch.Tensor, pushed: PendingPush | None, counts: torch.Tensor
     ) -> torch.Tensor:
-        """Return the local weight update that the new global weights lack, and resolve an unanswered push.
+        """Return the part of this cluster's local update that is not yet included in the new global weights.
+
+        If a push got no reply, `counts` shows whether the server applied it. Its error-feedback residual is kept or
+        discarded accordingly.
 
         The update is zero if the pushed weights were not finite. Collective over the cluster if `pushed` is given.
 
@@ -104,7 +107,7 @@ class AsyncFragment:
         counts: torch.Tensor,
         outstanding: Mapping[str, Any] | None,
     ) -> PendingPush | None:
-        """Load the fragment from a checkpoint and return the push that was unanswered when it was saved, if any."""
+        """Load the fragment from a checkpoint, and return any push that was still awaiting the server's reply."""
         self.tokens, self.steps, self.counts = metadata["tokens"], metadata["steps"], counts
         self.base = read_interval(self.vector, OUTER, read)
         if self.feedback is not None:

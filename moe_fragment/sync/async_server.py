@@ -61,7 +61,9 @@ def unpack_answer(body: torch.Tensor, clusters: int) -> SyncerAnswer:
 
 
 class SyncerHost:
-    """Runs a `Syncer` until the next rendezvous, with one thread per peer and one for outer steps. Thread-safe.
+    """Runs the parameter server (`Syncer`) in background threads until the clusters next rendezvous. Thread-safe.
+
+    One thread serves each peer cluster, and another applies the outer steps.
 
     The host has exclusive use of `syncer`. `mailbox` connects it to the same rail's gateways in the clusters `peers`.
     """

@@ -126,7 +126,7 @@ class _PendingRound:
 
 
 class Syncer:
-    """Holds one rail's slice of the global weights and applies pushes to it.
+    """The parameter server's update logic: applies pushed pseudo-gradients to one rail's slice of the global weights.
 
     Args:
         served: the initial state.
@@ -180,7 +180,7 @@ class Syncer:
             self._update_deadline(pending, now_s)
 
     def _update_deadline(self, pending: _PendingRound, now_s: float) -> None:
-        """Set the deadline of a fragment that has reached its quorum."""
+        """Once enough clusters have pushed a fragment, set the time at which to stop waiting for more pushes."""
         if len(pending.pushes) < min(self._policy.quorum, max(1, len(self._active))):
             return
         if self._active <= pending.pushes.keys():
@@ -204,7 +204,7 @@ class Syncer:
         return min(deadlines, default=None)
 
     def merge(self, now_s: float) -> list[tuple[int, int]]:
-        """Apply the outer steps that are due and return (cluster, fragment) for each push to answer now."""
+        """Apply the outer steps that are due, and return the (cluster, fragment) pairs that should get a reply now."""
         due = [
             fragment
             for fragment, pending in self._pending.items()

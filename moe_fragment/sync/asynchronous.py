@@ -160,7 +160,7 @@ class AsynchronousSync:
         return held
 
     def _rebase(self, newest: ReconciledState) -> None:
-        """Rebase the local weights on the reconciled global weights, keeping local updates that they lack."""
+        """Set the local weights to the global weights in `newest` plus any local updates not yet included in them."""
         masters, copies, counts_FC = self._masters(), newest.copies, newest.counts_FC
         for index, fragment in enumerate(self._fragments):
             local = fragment.vector.collect(masters)
@@ -203,7 +203,7 @@ class AsynchronousSync:
         return True
 
     def merged_positions(self) -> list[int]:
-        """Return each cluster's data position as of the current global weights. Collective over the cluster."""
+        """Return how many of each cluster's sequences the global weights include. Collective over the cluster."""
         counts_FC = torch.stack([fragment.counts for fragment in self._fragments])
         return self._fabric.cluster_broadcast([int(read) for read in counts_FC.amax(0)])
 
@@ -339,7 +339,7 @@ class AsynchronousSync:
         return [report]
 
     def _finish(self, step: int) -> list[SyncReport]:
-        """Average all updates that the server has not applied, without compression."""
+        """Run the final sync: average, without compression, all updates that the parameter server has not applied."""
         self.begin(step, last=True)
         reports = [self._finish_fragment(index, step) for index in range(len(self._fragments))]
         self.ended = all(report.outcome != "failed" for report in reports)
@@ -384,8 +384,9 @@ class AsynchronousSync:
     def metadata(self) -> dict[str, Any]:
         """Return the JSON-serializable state, equal on all ranks. Collective over the cluster.
 
-        `counts` lists, per local rank, the [F, C] data positions included in its base weights and in the server's
-        weights; it is None for non-gateway ranks. Early releases counted pushes there instead of sequences.
+        The `counts` key has one entry per local rank, None unless that rank is a gateway. An entry says how many
+        sequences, by [fragment, cluster], are included in the gateway's copy of the global weights (`own`) and in the
+        parameter server's (`served`). Early releases stored numbers of pushes instead of sequences.
         """
         counts: dict[str, Any] | None = None
         if self._fabric.is_gateway:
@@ -424,7 +425,10 @@ class AsynchronousSync:
             )
 
     def _saved_counts(self, ranks: Sequence[Mapping[str, Any] | None], key: str) -> torch.Tensor:
-        """Return this rank's saved [F, C] data positions, or the minimum over gateways if the layout changed."""
+        """Return the data positions that this rank saved under `key`, with shape [fragments, clusters].
+
+        If the rank count has changed or this rank saved none, return the elementwise minimum over all saved gateways.
+        """
         fabric = self._fabric
         local = ranks[fabric.local_rank] if len(ranks) == fabric.local_ranks else None
         held = [local] if local is not None else [rank for rank in ranks if rank is not None]

@@ -137,7 +137,10 @@ class ParameterSync:
         return min(due)[1] if due else None
 
     def _start(self, index: int, step: int, *, last: bool = False) -> list[SyncReport]:
-        """Hold the first vote and start sending the pseudo-gradient. Without overlap, finish the outer step too."""
+        """Start an outer step for fragment `index`: exchange token counts and norms, then send the pseudo-gradient.
+
+        If the transfer does not overlap with training, this also finishes the outer step.
+        """
         fragment, fabric = self.fragments[index], self._fabric
         self.before_meeting()
         with fabric.commit_scope(step) as scope:

@@ -61,7 +61,7 @@ class DiLoCoFragment:
         self.feedback = ErrorFeedback(vector.size, decay, torch.device("cpu")) if decay is not None else None
         self.tokens = 0.0
         self.owed_since = 0
-        """The step at which the fragment's outer step fell due but has not yet started; 0 if none is due."""
+        """The step since which this fragment has been waiting to start an outer step; 0 if it is not waiting."""
         self.not_before = 0
         """The earliest step at which a failed outer step may be retried."""
         self.merges = 0
@@ -86,7 +86,7 @@ class DiLoCoFragment:
         return {name: getattr(self, name) for name in names}
 
     def adopt_schedule(self, schedule: Mapping[str, Any], *, moved: bool) -> None:
-        """Adopt a peer's schedule for catch-up, and allocate outer momentum if the peer has any (`moved`)."""
+        """Copy a peer's outer-step schedule when rejoining. If `moved`, the peer has outer momentum, so allocate it."""
         for name, value in schedule.items():
             setattr(self, name, value)
         self.tokens = 0.0
@@ -120,7 +120,10 @@ class DiLoCoFragment:
 
 @dataclass
 class InFlight:
-    """An outer step that awaits its commit vote. Fields other than `transfer` and `mean` are checkpoint keys."""
+    """The state of an outer step that has started, but that the clusters have not yet agreed to apply.
+
+    All fields except `transfer` and `mean` are saved in checkpoints under their field names.
+    """
 
     fragment: int
     captured: int

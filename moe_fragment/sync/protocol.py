@@ -97,11 +97,17 @@ class SyncStrategy(Protocol):
         return iter(())
 
     def codec_loss(self) -> tuple[float, ...]:
-        """Return the last step's gradient compression norms, ordered as `GradientSync.codec_loss`. Not collective."""
+        """Return the squared norms that measure the last step's gradient compression error. Not collective.
+
+        `GradientSync.codec_loss` documents their order.
+        """
         return (0.0, 0.0, 0.0, 0.0)
 
     def merged_positions(self) -> list[int] | None:
-        """Return each cluster's data position as of the global weights, if tracked. Collective over the cluster."""
+        """Return how many of each cluster's sequences the global weights include, if the strategy tracks that.
+
+        Collective over the cluster.
+        """
         return None
 
     def fingerprint(self) -> dict[str, Any]:

@@ -30,7 +30,10 @@ class ReplicaLayout:
     fabric: Fabric
     shards: ShardedState
     groups: list[ReplicaGroup]
-    """The trunk, then the replicated experts. A group is empty on non-members, which still vote on its syncs."""
+    """The trunk's replica group, followed by the groups of replicated experts.
+
+    A cluster that does not hold a group's parameters has an empty entry, because it still votes in that group's syncs.
+    """
 
     def vector(self, sizes: Mapping[str, int]) -> RailVector:
         """Return the `RailVector` that gathers the given parameters from the cluster's ranks."""

@@ -28,7 +28,7 @@ Gather = Callable[[Any], list[Any]]
 
 @dataclass(frozen=True)
 class Shard:
-    """A mapping of `size` elements of parameter `name`, starting at `offset`, to `position` in buffer `flat`."""
+    """Locates a shard: elements [offset, offset + size) of parameter `name` start at `position` in buffer `flat`."""
 
     name: str
     offset: int
@@ -39,7 +39,7 @@ class Shard:
 
 @dataclass(frozen=True)
 class Shared:
-    """The trunk parameters that several clusters of a cross-cluster pipeline hold: a tied embedding, or nothing."""
+    """Parameters that several clusters of a cross-cluster pipeline hold: the tied embedding, if the model has one."""
 
     names: frozenset[str]
     among: tuple[int, ...]
@@ -71,7 +71,7 @@ class ShardedState(ABC):
     optimizer: str
     """Name of the optimizer, such as `adamw`. A checkpoint's moments are loaded only if this name matches."""
     num_zero_flats: int
-    """Number of leading buffers whose gradients are means over the data-parallel ranks. Later buffers hold sums."""
+    """Number of flat buffers, from index 0, whose gradients are averaged over data-parallel ranks, not summed."""
 
     def __init__(self, engine: ModelHost) -> None:
         self.engine = engine

@@ -11,11 +11,11 @@ from moe_fragment.sync.rail_vector import RailVector
 OUTER, VELOCITY = "outer_weight", "outer_velocity"
 """Checkpoint tensor kinds for the global weights and the outer momentum."""
 FEEDBACK, LOST = "error_feedback", "error_pending"
-"""Checkpoint tensor kinds for the error-feedback residual and its pending value during a sync in flight."""
+"""Checkpoint tensor kinds for the error-feedback residual, and for the residual that a sync in flight will leave."""
 SERVED, SERVED_VELOCITY = "served_weight", "served_velocity"
 """Checkpoint tensor kinds for the parameter server's global weights and outer momentum."""
 PUSHED = "pushed_weight"
-"""Checkpoint tensor kind for the local weights at the time of an unanswered push."""
+"""Checkpoint tensor kind for the local weights as of a push that the parameter server has not answered yet."""
 IN_FLIGHT = "in_flight"
 """Checkpoint tensor kind for a mean pseudo-gradient that will be applied at a later step."""
 

@@ -171,7 +171,8 @@ class GossipStrategy(SyncStrategy):
     def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
         if len(layout.groups) > 1:
             raise ConfigError(
-                "sync.rounds: one round per sync does not work with replicated experts; set sync.rounds to all"
+                "sync.rounds: one round per sync (gossip averaging) does not work with replicated experts; "
+                "set sync.rounds to all"
             )
         self.layout, shards, trunk = layout, layout.shards, layout.vector(layout.groups[0].sizes)
         self._sync = MixingSync(
@@ -256,7 +257,10 @@ class AsyncStrategy(SyncStrategy):
 
 
 def without_local_progress(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Adapt a donor's `state_dict` for a cluster that starts from the global weights and has not trained since."""
+    """Return a copy of a peer's sync `state_dict` with its counts of unsynced tokens and steps reset to zero.
+
+    Any unanswered push is dropped too. The copy is for a cluster that restarts from the global weights.
+    """
     rounds = [
         {**group, "own": [{**fragment, "tokens": 0.0} for fragment in group["own"]]}
         for group in state["rounds"]

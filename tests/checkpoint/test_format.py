@@ -178,7 +178,8 @@ def test_renamed_checkpoint_is_rejected(tmp_path: Path) -> None:
     write(tmp_path, 2, 2.0)
     checkpoint_path(tmp_path, 2).rename(tmp_path / "checkpoints" / "step-00000004")
     with pytest.raises(
-        DamagedError, match="step-00000004/manifest.json: records step 2, unlike its directory name; "
+        DamagedError,
+        match="step-00000004/manifest.json: records step 2, but the directory is named for another step; ",
     ):
         Checkpoint(checkpoint_path(tmp_path, 4))
 
