@@ -29,7 +29,7 @@ Layout = Literal["padded", "flat", "auto"]
 that separate examples by `position_ids`. `auto`: whichever takes less compute under a dense attention mask."""
 
 _ATTENTION_PARITY = 8192
-"""Row length at which dense attention costs about as much as the rest of a layer."""
+"""Sequence length at which dense attention costs about as much compute as the rest of a layer."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Batch:
 
     @property
     def tokens(self) -> int:
-        """Number of tokens with a loss."""
+        """Number of tokens that contribute to the loss."""
         return int((self.labels != IGNORED).sum())
 
     @property

@@ -140,7 +140,10 @@ class ExampleEncoder:
         return examples or [Example([], [])]
 
     def _ends_turn(self, ids: list[int], at: int) -> bool:
-        """Return whether the token after a `{% generation %}` span is EOS, or a special token closing an open turn."""
+        """Return whether `ids[at]`, the token after a `{% generation %}` span, ends the assistant's turn.
+
+        EOS always does. Another special token does only if the span does not already end with a special token.
+        """
         decode = self._tokenizer.decode
         is_closed = decode(ids[max(0, at - 4) : at]).rstrip().endswith(self._special)
         return ids[at] == self._tokenizer.eos_token_id or (
@@ -163,7 +166,11 @@ class ExampleEncoder:
         return shared_with(previous, {"role": "assistant", "content": _PROBE})
 
     def _missing_terminator(self, chat: Conversation, index: int, text: str) -> str:
-        """Return the token that ends a turn which the template leaves open. GLM stops at the next role's token."""
+        """Return the stop token to append to the rendered turn `text`, or "" if it already ends in a special token.
+
+        Some templates, such as GLM's, have no end-of-turn token: the model stops at the special token that starts the
+        next message. If there is no such token either, EOS is used.
+        """
         if text.rstrip().endswith(self._special):
             return ""
         role = "tool" if "tool_calls" in chat.messages[index] else "user"
@@ -230,7 +237,7 @@ class ExampleEncoder:
             raise RowError(f"the chat template rejects the conversation ({reason})") from None
 
     def _tokenize(self, text: str, spans: list[_Span]) -> Example:
-        """Tokenize `text` as a whole. Every token that overlaps one of the character spans has a loss."""
+        """Tokenize `text` in one call, and include in the loss every token that overlaps a character span."""
         options: dict[str, Any] = {
             "add_special_tokens": False,
             "split_special_tokens": False,
@@ -253,7 +260,11 @@ class ExampleEncoder:
 def _convert_calls(
     messages: list[Message], empty: str | None, as_text: bool, suffix: str = ""
 ) -> list[Message]:
-    """Copy messages, with `empty` as the missing content of a tool call and `suffix` after each function name."""
+    """Return a copy of `messages` with the tool calls reformatted for a chat template.
+
+    A tool-call message without content gets `empty` as its content. `suffix` is appended to each function name, and
+    `as_text` serializes the arguments as a JSON string.
+    """
     messages = copy.deepcopy(messages)
     for message in messages:
         for function in (call["function"] for call in message.get("tool_calls", ())):

@@ -33,7 +33,7 @@ class Header:
 
 
 def find_header(file: TextFile, is_wanted: Callable[[Sequence[str]], bool]) -> Header | None:
-    """Return the header that has the wanted columns, or else the most likely one; None for an empty file."""
+    """Find the CSV header whose names satisfy `is_wanted`, or else the likeliest header. None if the file is empty."""
     csv.field_size_limit(sys.maxsize)  # documents exceed the default limit
     usual = "," if file.ending == ".csv" else "\t"
     separators = sorted(_SEPARATORS, key=lambda separator: separator != usual)

@@ -48,11 +48,11 @@ class TextDomain:
         self.shortage = f"too little text: {len(tokens[0])} tokens make {len(self.rows)} sequences of {width}"
 
     def sequence(self, index: int) -> Sequences:
-        """Return a training sequence, [S + 1]."""
+        """Return the training sequence at `index`, of shape [sequence_length + 1]."""
         return self._encoded(self.rows[index])
 
     def evaluation(self, at_most: int) -> Sequences:
-        """Return evenly spaced held-out sequences, [n, S + 1]."""
+        """Return up to `at_most` evenly spaced held-out sequences, of shape [n, sequence_length + 1]."""
         return self._encoded(self._held_out[_evenly_spaced(self.held_out, at_most)])
 
     def _encoded(self, tokens: npt.NDArray[Any]) -> Sequences:
@@ -103,12 +103,12 @@ class ExampleDomain:
         }
 
     def sequence(self, index: int) -> Sequences:
-        """Return a training sequence, [S + 1]."""
+        """Return the training sequence at `index`, of shape [sequence_length + 1]."""
         members = self._order[self._bounds[index] : self._bounds[index + 1]]
         return _padded((self.examples[member] for member in members), self._width)
 
     def evaluation(self, at_most: int) -> Sequences:
-        """Return evenly spaced held-out sequences, [n, S + 1]."""
+        """Return up to `at_most` evenly spaced held-out sequences, of shape [n, sequence_length + 1]."""
         chosen = self._held_out[_evenly_spaced(self.held_out, at_most)]
         return np.stack([_padded([self._evaluated[index]], self._width) for index in chosen])
 

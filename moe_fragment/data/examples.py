@@ -75,7 +75,7 @@ class Examples:
         self.rows: npt.NDArray[np.int64] = table["row"].to_numpy()
         """The dataset row of each example."""
         self.usable = np.flatnonzero(self.lengths)
-        """Indices of the examples that have a loss."""
+        """Indices of the examples with at least one token that contributes to the loss."""
         self.truncated = int(table["truncated"].to_numpy().sum())
         self.is_templated = bool(table["templated"].to_numpy().any())
         self.format = ", ".join(table["format"].unique().to_pylist())

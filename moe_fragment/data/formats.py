@@ -204,7 +204,10 @@ def _json_kind(value: Any) -> str:
 
 
 def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[str, int, Any]]:
-    """Yield (unit, number, row) from JSON Lines, or from multi-line JSON if the first line is incomplete."""
+    """Parse JSON Lines or multi-line JSON, and yield each row with its location, as in `("line", 3, row)`.
+
+    The stream is read as multi-line JSON if its first line is an incomplete JSON value.
+    """
     # Comments and Markdown fences are common in generated data, and no line of valid JSON starts like them.
     source = ("\n" if line.lstrip().startswith(("```", "//", "#")) else line for line in stream)
     lines = ((number, line) for number, line in enumerate(source, start=1) if line.strip())
@@ -234,7 +237,7 @@ def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[s
 
 
 def _multiline_json_rows(text: str, column: str) -> Iterator[tuple[str, int, Any]]:
-    """Yield (unit, number, row) from a JSON array or from a series of multi-line JSON objects."""
+    """Parse a JSON array or consecutive JSON objects. Yield each row with its location, as in `("line", 3, row)`."""
     decoder, position, line = json.JSONDecoder(), 0, 1
     while match := _NON_SPACE.search(text, position):
         start = match.start()
@@ -254,7 +257,7 @@ def _multiline_json_rows(text: str, column: str) -> Iterator[tuple[str, int, Any
 
 
 def _entry_lines(text: str, start: int) -> Iterator[int]:
-    """Yield how many lines each entry lies below the opening bracket, at `start`, of a valid JSON array."""
+    """Yield the line offset of each entry of a valid JSON array, relative to its opening bracket at `text[start]`."""
     decoder, end, lines = json.JSONDecoder(), start + 1, 0
     while (entry := _NEXT_ENTRY.search(text, end)) and entry[0] != "]":
         lines += text.count("\n", start, entry.start())
@@ -264,7 +267,10 @@ def _entry_lines(text: str, start: int) -> Iterator[int]:
 
 
 def _unwrapped(value: Any, column: str, line: int) -> Iterator[tuple[str, int, Any]]:
-    """Yield the entries of an array or of an object that wraps one. Any other value is a single row."""
+    """Yield the rows of a JSON value with their locations.
+
+    An array, or a wrapper such as `{"data": [...]}`, has one row per entry. Any other value is a single row.
+    """
     if isinstance(value, dict) and column not in value:
         lists = [inner for inner in value.values() if isinstance(inner, list)]
         first = lists[0][0] if len(lists) == 1 and lists[0] else None

@@ -51,7 +51,9 @@ class SeekableLoader:
         self, loader: DataLoader[Any], *, shares: Sequence[int], cluster: int, seed: int, shard: bool = True
     ) -> None:
         if not 0 <= cluster < len(shares) or min(shares) < 0:
-            raise ValueError(f"expected non-negative shares that include cluster {cluster}, got {shares}")
+            raise ValueError(
+                f"`shares` must be non-negative and have an entry for cluster {cluster}, got {shares}"
+            )
         batch_sampler = _default_batch_sampler(loader)
         self._loader, self._seed = loader, seed
         self._share, self._stride, self._offset = (
@@ -143,7 +145,7 @@ class _SamplerOrder:
         self.description = f"{size} {len(self._indices)} {','.join(map(str, self._indices[:1024]))}"
 
     def take(self, positions: list[int]) -> list[Any]:
-        """Return the dataset index at each position."""
+        """Return the dataset index at each of the given positions in the sampler's order."""
         taken = []
         for position in positions:
             epoch, index = divmod(position, len(self._indices))

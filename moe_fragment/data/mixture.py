@@ -95,10 +95,10 @@ class ClusterData:
             name: DomainRecord(fingerprint=domain.fingerprint, sequences=domain.train)
             for name, domain in self.opened.items()
         }
-        """Hash and size of the opened domains. The trainer adds those that other clusters report."""
+        """Hash and size of each dataset that this cluster opened. The trainer adds other clusters' datasets."""
         common = [name for name in self.domains if len(self.readers[name]) == len(clusters)]
         self.is_site_local = len(common) < len(self.domains)
-        """Whether some cluster lacks some domain."""
+        """Whether at least one dataset of the mixture is read by only some of the clusters."""
         self.facts = {
             "data.tokenizer": self._tokenizer_hash,
             "data.chat_template": stable_hash(self.tokenizer.chat_template),
@@ -122,7 +122,7 @@ class ClusterData:
         return BOS_MARK + digest if self.add_bos else digest
 
     def use_default_template(self) -> None:
-        """If the tokenizer has no chat template, set the default that rendered the examples, so exports include it."""
+        """Give the tokenizer the default chat template if it has none, so exports include the template in use."""
         if not self.tokenizer.chat_template:
             self.tokenizer.chat_template = default_template(self.tokenizer)
             self.uses_default_template = True
@@ -184,7 +184,7 @@ class ClusterData:
         return self._evaluation(self.domains if domain is None else (domain,))
 
     def held_out(self) -> list[HeldOut]:
-        """Return the fleet's held-out data, grouped by the clusters that have it, in the same order everywhere."""
+        """Return the evaluation data, grouped by which clusters can read it. The order is the same on all clusters."""
         groups: dict[tuple[int, ...], list[str]] = {}
         for name in self.domains:
             groups.setdefault(tuple(map(self._clusters.index, self.readers[name])), []).append(name)
@@ -243,5 +243,5 @@ def mixture_schedule(
 
 @lru_cache(maxsize=16)
 def _permutation(seed: int, cluster: str, domain: str, epoch: int, size: int) -> npt.NDArray[np.int64]:
-    """Return the order of a cluster's share in one epoch."""
+    """Return the shuffled order in which a cluster reads its `size` sequences of a dataset in one epoch."""
     return permutation(size, seed, cluster, domain, epoch)

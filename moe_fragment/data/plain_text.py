@@ -75,7 +75,7 @@ _READ_ERRORS = (EOFError, OSError, lzma.LZMAError, zlib.error, zipfile.BadZipFil
 
 @dataclass(frozen=True)
 class TextFile:
-    """A file, or one inside a zip archive, that may hold text."""
+    """A file on disk, or a member of a zip archive, to be read as text."""
 
     name: str
     """The path shown in error messages."""

@@ -33,7 +33,7 @@ COLUMNS = frozenset(
         "chat_template_kwargs",
     }
 ).union(*REQUIRED_COLUMNS.values())
-"""All columns that some format reads."""
+"""Names of all columns that any supported row format uses."""
 
 _ROLES = ("system", "developer", "user", "assistant", "tool", "tool_response", "ipython")
 _ROLE_ALIASES = {
@@ -57,9 +57,9 @@ class Conversation:
 
     messages: list[Message]
     trained: list[int]
-    """Indices of the assistant messages that have a loss."""
+    """Indices of the assistant messages that contribute to the loss."""
     variables: dict[str, Any] = field(default_factory=dict)
-    """Further inputs of the template, such as `tools`."""
+    """Additional variables passed to the chat template, such as `tools`."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class Example:
 
 
 def column_name(name: str) -> str:
-    """Return the standard spelling of a column such as `Instruction`."""
+    """Strip and lowercase a column name, so that `Instruction` matches `instruction`."""
     return name.strip().lower()
 
 
@@ -248,7 +248,7 @@ def _text(value: Any, where: str) -> str:
 
 
 def _nested(value: Any, kind: type | tuple[type, ...], where: str) -> Any:
-    """Return a list or an object, which tables often store as JSON text."""
+    """Return `value` as a list or dict (`kind`), parsing it first if it is a JSON string, as is common in tables."""
     try:
         parsed = json.loads(value) if isinstance(value, str) else value
     except (ValueError, RecursionError):

@@ -130,7 +130,9 @@ def hub_documents(
             raise ConfigError(f"{where}.path: there is no folder {path!r}")
         if _is_saved(folder):
             if name is not None:
-                raise ConfigError(f"{where}.name: {path!r} is one saved data set, without configurations")
+                raise ConfigError(
+                    f"{where}.name: {path!r} is one saved data set, without configurations; remove `name`"
+                )
             saved = load_from_disk(str(folder))
             parts = saved if isinstance(saved, DatasetDict) else {_split_names(split)[0]: saved}
             selected = _select_split(list(parts), parts.__getitem__, split, where)
@@ -179,7 +181,7 @@ def _select_split(names: Sequence[str], read: Callable[[str], Dataset], split: s
     wanted = _split_names(split)
     for name in wanted:
         if name not in names:
-            raise ConfigError(f"{where}.split: there is no {name!r}, only {', '.join(names)}")
+            raise ConfigError(f"{where}.split: the dataset has no split {name!r}, only {', '.join(names)}")
     parts = {name: read(name) for name in wanted}
     chosen = ReadInstruction.from_spec(split).to_absolute({name: len(part) for name, part in parts.items()})
     return concatenate_datasets([parts[span.splitname].select(range(span.from_, span.to)) for span in chosen])

@@ -51,7 +51,9 @@ def load_tokenizer(
             f"(tokenizer.json) there, or set {field} to a model that has them"
         )
     if tokenizer.eos_token_id is None:
-        raise ConfigError(f"{field}: {name!r} has no end-of-text token, which separates documents")
+        raise ConfigError(
+            f"{field}: {name!r} has no end-of-text token, which separates documents; set its `eos_token`"
+        )
     return tokenizer
 
 

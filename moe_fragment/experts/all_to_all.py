@@ -66,12 +66,12 @@ class Exchange:
         self.pending: Transfer[Any] | None = None
         self.ids_MK: torch.Tensor | None = repeats.ids_MK if repeats is not None else None
         self.keep_received = False
-        """Whether to keep the received rows for activation recomputation."""
+        """Whether to keep the token vectors received from other clusters for activation recomputation."""
         self.received: torch.Tensor | None = repeats.received if repeats is not None else None
         """The received rows, still packed and in host memory, if they are kept for recomputation."""
         self.is_recompute = repeats is not None
         self.unsent_MD: torch.Tensor | None = None
-        """Expert outputs of a recomputation, which are sent only if it continues past the combine."""
+        """Expert outputs held back during activation recomputation, and sent only if their result is awaited."""
         self._overlap = current_overlap.get()
 
     def wait_in_backward(self) -> Any:
@@ -94,7 +94,7 @@ class Exchange:
     def token_dispatch(
         self, rows_ND: torch.Tensor, ids_NK: torch.Tensor, weights_NK: torch.Tensor, sent_C: list[int]
     ) -> torch.Tensor:
-        """Start sending rows, grouped by destination cluster, and return the ticket for `dispatched_rows`."""
+        """Start sending token vectors, grouped by destination cluster. Return a handle for `dispatched_rows`."""
         return _DispatchStart.apply(rows_ND, weights_NK, ids_NK, sent_C, self)
 
     def dispatched_rows(self, ticket: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -104,7 +104,7 @@ class Exchange:
         return rows_MD, self.ids_MK, weights_MK
 
     def token_combine(self, rows_MD: torch.Tensor) -> torch.Tensor:
-        """Start sending the expert outputs of the received rows back, and return the ticket for `combined`."""
+        """Start sending expert outputs back to the tokens' clusters, and return a handle to pass to `combined`."""
         return _CombineStart.apply(rows_MD, self)
 
     def combined(

@@ -48,7 +48,7 @@ class LayerPlacement:
         near: Sequence[int],
         present: Sequence[int] | None = None,
     ) -> LayerPlacement:
-        """Build the tables of one decoder layer for `cluster`. Remote experts get the sentinel slot `local`.
+        """Build `cluster`'s expert lookup tables for one layer. Remote experts map to one past the last local index.
 
         A cluster uses its own replica of an expert if it has one, and otherwise the first in `near` (clusters
         sorted by distance) that is `present`. `present=None` means all clusters.
@@ -69,16 +69,19 @@ class LayerPlacement:
 
 @dataclass(frozen=True)
 class Dispatch:
-    """The rows that a rank sends: their token indices, expert ids (-1 if not at the destination) and counts."""
+    """Describes the tokens that a rank sends to other clusters: their indices, expert ids and count per cluster.
+
+    An expert id is -1 if the destination cluster does not compute that expert.
+    """
 
     token_N: torch.Tensor
     ids_NK: torch.Tensor
     served_NK: torch.Tensor
     sent_C: list[int]
     slots_TK: torch.Tensor
-    """Local slot of each selected expert, or the sentinel slot for a remote expert."""
+    """Index of each selected expert among this cluster's experts. Remote experts get one past the last index."""
     work: list[int]
-    """Counts that size the local expert computation, from `ExpertPath.work`."""
+    """Numbers of token-expert pairs (and tokens) that this cluster's experts must compute; see `ExpertPath.work`."""
     formats: RowFormats
     """Quantization of the hidden vectors on the wire."""
 
@@ -122,7 +125,7 @@ class ExpertPath:
         self.present = fabric.all_clusters
         """Indices of the clusters whose experts `placement` routes to."""
         self.force_backward = False
-        """Whether the input must require grad, because some rank may have no experts to start its backward."""
+        """Whether to make the layer input require grad, so that ranks without experts join backward's collectives."""
         self.local_only = False
         """Whether tokens use only this cluster's experts and are never dispatched (`exchange: local`)."""
         self.weight_gather: WeightGather | None = None
@@ -141,7 +144,7 @@ class ExpertPath:
     def keep_local(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
-        """Drop remote experts, and return local slots [T, K], rescaled routing weights [T, K] and `work()` counts.
+        """Drop remote experts. Return local expert indices [T, K], rescaled weights [T, K] and the counts of `work`.
 
         Each token's weights keep their original sum. A transformers router is unaware of clusters and may select no
         local expert for a token, which then skips the routed experts.
@@ -178,7 +181,10 @@ class ExpertPath:
         choice_TE: torch.Tensor,
         scores_TE: torch.Tensor,
     ) -> torch.Tensor:
-        """Select experts [T, K], replacing remote experts that add little score. `freely` is the router's top-K."""
+        """Select experts [T, K], rerouting tokens away from remote experts that add little router score.
+
+        `freely` is the router's unrestricted top-K function, and `thrift` decides which tokens to reroute.
+        """
         if self.local_only:
             return freely(choice_TE)
         owner_E = self._tables(choice_TE.device).owner_E
@@ -191,7 +197,10 @@ class ExpertPath:
         return self._device_placement
 
     def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """Count the token-expert pairs with a local slot, or under expert parallelism the rows and pairs per rank."""
+        """Count the token-expert pairs that this cluster computes, given local expert indices `slots_TK`.
+
+        With expert parallelism, return the tokens for each rank, followed by the pairs for each rank.
+        """
         if self.local_path is not None:
             return self.local_path.counts(slots_TK)
         return (slots_TK < self.placement.local).sum().view(1)
@@ -199,7 +208,11 @@ class ExpertPath:
     def fetch_preprocess(
         self, ids_TK: torch.Tensor, fetched: torch.Tensor
     ) -> tuple[torch.Tensor, list[int], int]:
-        """Return local slots [T, K], their `work()` counts and `fetched` (pairs that use fetched experts) as an int."""
+        """Prepare a forward that fetches remote experts' weights, copying all its counts to the host at once.
+
+        Returns the local expert indices [T, K], the counts from `work`, and `fetched` (the number of token-expert pairs
+        that use a fetched expert) as an int.
+        """
         tables = self._tables(ids_TK.device)
         slots_TK = tables.slot_E[ids_TK]
         parts = {"work": self.work(slots_TK), "fetched": fetched}
@@ -240,7 +253,7 @@ class ExpertPath:
     def token_dispatch(
         self, dispatch: Dispatch, hidden_TD: torch.Tensor, weights_TK: torch.Tensor
     ) -> tuple[Exchange, torch.Tensor]:
-        """Start sending tokens to remote experts, and return the exchange and the ticket to wait on."""
+        """Start sending tokens to remote experts. Return the `Exchange` and a handle for `dispatch_postprocess`."""
         exchange = self.exchange(hidden_TD, weights_TK, dispatch.formats)
         rows_ND = hidden_TD.index_select(0, dispatch.token_N)
         weights_NK = weights_TK.index_select(0, dispatch.token_N) * dispatch.served_NK
@@ -274,8 +287,9 @@ class ExpertPath:
         return exchange
 
     def _original_exchange(self) -> Exchange | None:
-        """Find the uncached exchange that is being recomputed, given that micro-batches run backward in order.
+        """During activation recomputation, return the original forward's `Exchange` if it was not cached.
 
+        This is the oldest exchange that still awaits backward, because micro-batches run backward in order.
         Returns None under reentrant checkpointing, whose first forward builds no graph.
         """
         for reference in self._exchanges:
@@ -295,7 +309,7 @@ class ExpertPath:
         return rows_MD, to_device(slots_MK, rows_MD.device), weights_MK, work
 
     def token_combine(self, exchange: Exchange, sums_MD: torch.Tensor) -> torch.Tensor:
-        """Start sending the expert outputs of the received tokens back, and return the ticket to wait on."""
+        """Start sending expert outputs back to the tokens' clusters, and return a handle for `combine_postprocess`."""
         return exchange.token_combine(sums_MD)
 
     def combine_postprocess(

@@ -98,7 +98,7 @@ class ForwardBackwardOverlap(Generic[T]):
         self._threads.shutdown(wait=False)
 
     def _start(self, forward: Callable[[], T], segments: int) -> None:
-        """Start a forward in a worker thread and run its first `segments` segments, at least one."""
+        """Start a forward in a worker thread, and run it until it has paused `segments` times (at least once)."""
         context, resume = copy_context(), threading.Semaphore(0)
         context.run(current_overlap.set, self)
         context.run(_resume.set, resume)
@@ -113,7 +113,7 @@ class ForwardBackwardOverlap(Generic[T]):
         self._advance(started, until=max(1, segments))
 
     def _advance(self, forward: _Forward[T], until: int | None = None) -> None:
-        """Run a forward until it has completed `until` segments or has finished."""
+        """Resume a paused forward until it has been scheduled `until` times in total or has finished."""
         while not forward.result.done() and (until is None or forward.segments < until):
             forward.segments += 1
             forward.resume.release()
@@ -123,7 +123,7 @@ class ForwardBackwardOverlap(Generic[T]):
 
 
 _resume: ContextVar[threading.Semaphore] = ContextVar("resume")
-"""The semaphore on which the current forward blocks at its yield points."""
+"""Semaphore on which the current forward's thread waits while another forward or backward pass runs."""
 current_overlap: ContextVar[ForwardBackwardOverlap | None] = ContextVar("current_overlap", default=None)
 """The scheduler that runs the current forward. None in backward, and without forward/backward overlap."""
 

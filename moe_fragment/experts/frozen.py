@@ -18,7 +18,7 @@ import torch.nn.functional as F
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
 """Attribute names of the fused weights of a transformers experts module."""
 _RANK_ALIGNMENT = 8
-"""Grouped matmul needs strides that are multiples of 16 bytes."""
+"""The LoRA rank is padded to a multiple of this, because grouped matmul needs 16-byte-aligned strides."""
 
 
 def factor_names(projection: str) -> tuple[str, str]:
@@ -77,7 +77,10 @@ def _upcasting_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Te
 
 
 class _FrozenLinear(torch.autograd.Function):
-    """Grouped matmul with a frozen weight. Saves only the parameter: a copy or view would stay gathered in ZeRO-3."""
+    """Grouped matmul with a frozen weight.
+
+    The parameter itself is saved for backward, because a copy or view would keep ZeRO-3 from freeing the full weight.
+    """
 
     @staticmethod
     def forward(

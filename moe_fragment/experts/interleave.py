@@ -27,7 +27,10 @@ Hooks = tuple[Any, Any]
 
 @dataclass(frozen=True)
 class _Scheduler:
-    """The greenlet that parts yield to, and the depths of the dispatch-mode and hook stacks that they all share."""
+    """State shared by the interleaved parts of a micro-batch.
+
+    Holds the scheduling greenlet, and how many torch dispatch modes and saved-tensor hooks are common to all parts.
+    """
 
     greenlet: greenlet
     modes: int
@@ -38,7 +41,7 @@ _scheduler: ContextVar[_Scheduler | None] = ContextVar("scheduler", default=None
 
 
 def yield_control() -> None:
-    """Let an overlapped backward and the other interleaved parts, if any, run to their next yield points."""
+    """Pause this forward, so an overlapped backward or other micro-batch parts can run until they too must wait."""
     if (overlap := current_overlap.get()) is not None:
         overlap.yield_to_backward()
     if (scheduler := _scheduler.get()) is not None:
@@ -83,7 +86,7 @@ def run_interleaved(parts: Sequence[Callable[[], T]], on_switch: Callable[[int],
 
 @contextmanager
 def _suspend_checkpointing(scheduler: _Scheduler) -> Iterator[None]:
-    """Remove this part's activation checkpointing modes and hooks from the thread while other parts run."""
+    """Suspend one micro-batch part's checkpointing hooks and torch dispatch modes while the other parts run."""
     modes = _get_current_dispatch_mode_stack()[scheduler.modes :]
     for mode in reversed(modes):
         mode.__exit__(None, None, None)

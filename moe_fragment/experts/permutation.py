@@ -44,6 +44,6 @@ def occurrences(indices: torch.Tensor, size: int) -> torch.Tensor:
 def add_rows(
     total_TD: torch.Tensor, token_N: torch.Tensor, rows_ND: torch.Tensor, sent: Sequence[int]
 ) -> None:
-    """Add each row to its token in place. Tokens are unique within a destination, so the sum is deterministic."""
+    """Add `rows_ND` to `total_TD[token_N]` in place, one destination at a time so that the sum is deterministic."""
     for tokens, rows in zip(token_N.split(sent), rows_ND.split(sent), strict=True):
         total_TD.index_add_(0, tokens, rows)

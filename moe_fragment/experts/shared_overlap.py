@@ -20,7 +20,7 @@ SHARED_LAST = ("deepseek_v2", "deepseek_v3", "dots1", "exaone_moe", "glm4_moe", 
 """Model types of transformers whose MoE blocks call `shared_experts` on the block input after the routed experts."""
 
 _work: ContextVar[Work | None] = ContextVar("overlapped_work", default=None)
-"""The computation to overlap with the current exchange. Each interleaved part has its own."""
+"""The shared-expert computation to run during the current all-to-all, set per interleaved micro-batch part."""
 
 
 @contextmanager

@@ -51,7 +51,7 @@ class ExpertStatistics:
         self.remote_rows = 0
         self.dropped_pairs = 0
         self.paused = False
-        """Whether counting is suspended, as for a placeholder micro-batch."""
+        """Whether counting is suspended, for example during a dummy micro-batch on a rank that has no samples."""
         self.micro_batch = 0
         """Index of the current micro-batch within the step."""
 
@@ -97,7 +97,10 @@ class ExpertStatistics:
         return ids_TK[int(self._drained * _GOLDEN % 1 * offsets) :: stride][:count]
 
     def add(self, layer: int, found: Mapping[str, list[int]], *, cluster: int) -> None:
-        """Accumulate the counts from `parts`, and optionally the rows `sent`, for the `layer`-th MoE layer."""
+        """Add one forward's routing counts to the totals of the `layer`-th MoE layer.
+
+        `found` is the result of `parts`, with an optional entry "sent" for the tokens sent to each cluster.
+        """
         local, dropped, tokens = found["pairs"]
         self.local_pairs += local
         self.dropped_pairs += dropped

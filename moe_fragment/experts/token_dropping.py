@@ -22,9 +22,12 @@ from moe_fragment.experts.counts import replay_choice
 from moe_fragment.experts.permutation import occurrences
 
 BINS = 64
-"""Number of bins in the histogram of dispatch values."""
+"""Number of bins in the histogram of how much routing weight or score each cross-cluster dispatch contributes."""
 EDGES = tuple((edge / BINS) ** 2 for edge in range(BINS + 1))
-"""Bin edges from 0 to 1. They are finer near 0, because most dispatches have a nearly as good local alternative."""
+"""Histogram bin edges for the fraction of routing weight or score that a token loses by skipping a remote cluster.
+
+Bins are finer near 0, because most remote experts have a local alternative that is nearly as good.
+"""
 
 
 class TokenDropper:
@@ -36,14 +39,17 @@ class TokenDropper:
         self._histogram: torch.Tensor | None = None
 
     def set_thresholds(self, thresholds: Sequence[float]) -> None:
-        """Set the fraction of routing weight or score that a dispatch to each cluster must add; reset the histogram."""
+        """Set the token-dropping threshold of each destination cluster, and reset the histogram.
+
+        A token skips a cluster whose experts add less than this fraction of the token's routing weight or score.
+        """
         self._threshold_C = to_device(
             torch.tensor([*thresholds], dtype=torch.float32), self._threshold_C.device
         )
         self._histogram = None
 
     def histogram(self) -> torch.Tensor:
-        """Return the number of dispatches, including skipped ones, by cluster and value bin: int64 [C, B]."""
+        """Count sent and skipped tokens by destination and by the weight or score it adds: int64 [clusters, bins]."""
         if self._histogram is None:
             return torch.zeros(self._clusters, BINS, dtype=torch.int64)
         return self._histogram[: self._clusters * BINS].view(self._clusters, BINS)
@@ -121,7 +127,10 @@ class TokenDropper:
         select_among: Callable[[torch.Tensor], tuple[torch.Tensor, torch.Tensor]],
         allowed_TC: torch.Tensor,
     ) -> Sequence[torch.Tensor]:
-        """Order the remote clusters for each token, least valuable first, and return one tensor [T] per position."""
+        """Sort each token's remote clusters by the router score lost if the cluster is skipped, lowest loss first.
+
+        The i-th returned tensor [T] holds the i-th cluster of every token.
+        """
         others = [cluster for cluster in range(self._clusters) if cluster != self._local_cluster]
         remote_TR = torch.cat(
             [torch.full_like(allowed_TC[:, :1], at, dtype=torch.int64) for at in others], dim=1

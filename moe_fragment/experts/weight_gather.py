@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from moe_fragment.experts.dispatcher import ExpertPath
 
 _MAX_ROWS = 64
-"""Maximum number of rows that one expert is split into, so that a few experts can use many parallel connections."""
+"""Maximum number of chunks per expert's weights. Chunking lets even a few experts use many parallel connections."""
 
 Groups = tuple[dist.ProcessGroup, dist.ProcessGroup]
 """Process groups of a cluster's ranks that run the same layers: one for device tensors and one for CPU tensors."""
@@ -106,7 +106,7 @@ class WeightGather:
         return slots_TK, (slots_TK < plan.fetched).sum().view(1)
 
     def send(self, module: Any, like: torch.Tensor) -> tuple[Exchange, torch.Tensor]:
-        """Start sending this rank's expert weights in the dtype of `like`, and return the exchange and its ticket."""
+        """Start sending this rank's expert weights in `like.dtype`. Return the exchange and a handle for `receive`."""
         plan = self._plan(like.device)
         parts = [
             getattr(module, name).reshape(-1, width).index_select(0, plan.row_N)

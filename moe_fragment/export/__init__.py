@@ -62,11 +62,13 @@ def export(
     cast = dtype if isinstance(dtype, torch.dtype) else None
     checkpoints = open_checkpoints(run, step)
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise CheckpointError(f"{out}: is not empty; choose another directory")
+        raise CheckpointError(f"{out}: the output directory is not empty; choose another directory")
     first, joined = next(iter(checkpoints.values())), ConsolidatedModel(checkpoints)
     manifest, cluster_directory = first.manifest, first.path.parent.parent
     if adapter and not manifest.peft and (manifest.base is None or manifest.base.lora is None):
-        raise CheckpointError(f"{run}: was trained without model.lora and has no adapter; omit --adapter")
+        raise CheckpointError(
+            f"{run}: the run was trained without model.lora and has no adapter; omit --adapter"
+        )
     unsaved = [] if manifest.base else unsaved_parameters(manifest, joined.outline)
     pretrained: Pretrained | None
     if unsaved or (base and manifest.base is None and is_script_run(cluster_directory)):

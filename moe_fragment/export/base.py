@@ -15,7 +15,7 @@ _REMEDY = "pass the directory or hub name of the original base model with --base
 
 
 def find_base(manifest: Manifest, given: str | Path | None) -> tuple[Pretrained | None, list[str]]:
-    """Open the recorded or `given` base model.
+    """Open the base model: `given` if set, and otherwise the one that the checkpoint's manifest names.
 
     A full fine-tune has all its weights in the checkpoint, so it stays exportable after its base is gone.
 

@@ -16,7 +16,9 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
     """Open every cluster's checkpoint at `step`, by default the latest common one, or raise `CheckpointError`."""
     directories = sorted(path.parent for path in run.glob("*/checkpoints"))
     if not directories:
-        raise CheckpointError(f"{run}: no checkpoints found; pass the directory that contains the clusters")
+        raise CheckpointError(
+            f"{run}: no checkpoints found; pass the run directory, which has one subdirectory per cluster"
+        )
     steps = {directory.name: saved_steps(directory) for directory in directories}
     steps = {name: saved for name, saved in steps.items() if saved} or steps
     for name in _dropped_clusters(run, steps, step):
@@ -41,7 +43,7 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
 
 
 def _dropped_clusters(run: Path, steps: Mapping[str, Sequence[int]], step: int | None) -> Sequence[str]:
-    """Return the clusters that a cross-cluster pipeline had dropped at `step`. The others hold all their layers."""
+    """Return the clusters that had left a cross-cluster pipeline at `step`, and whose layers had been reassigned."""
     saved = [
         (number, name) for name, numbers in steps.items() for number in numbers if step in (None, number)
     ]
@@ -68,5 +70,5 @@ def check_tensors(
     wrong += sorted(name for name, tensor in saved.items() if tensor.shape != shapes.get(name))
     if wrong:
         raise CheckpointError(
-            f"{path}: does not fit {type(model).__name__}; missing or mismatched: {wrong[:3]}"
+            f"{path}: the checkpoint does not fit {type(model).__name__}; missing or mismatched: {wrong[:3]}"
         )

@@ -82,7 +82,10 @@ def _list_files(directory: Path, root: Path, out: Path) -> Iterator[str]:
 
 
 def _card_name(name: str) -> str:
-    """Return a base file's name in the export: model cards get one more `.base` suffix, to free `README.md`."""
+    """Rename a base model's `README.md` to `README.base.md`, to make room for the export's own model card.
+
+    `README.base.md` in turn becomes `README.base.base.md`. Other file names are returned unchanged.
+    """
     return re.sub(r"^README((\.base)*\.md)$", r"README.base\1", name)
 
 

@@ -131,6 +131,6 @@ def write_finetuned(model: FineTunedModel, out: Path, dtype: torch.dtype | None)
         )
     if dtype is not None and dtype.itemsize > base.dtype.itemsize:
         exported.warnings.append(
-            f"the export is in {dtype} and the base in {base.dtype}; --dtype auto keeps the smaller dtype"
+            f"the export is in {dtype} but the base model in {base.dtype}; --dtype auto keeps the smaller dtype"
         )
     return exported

@@ -13,7 +13,7 @@ class Exported:
     path: Path
     step: int
     architecture: str
-    """The class that loads the model, or the base model of an adapter."""
+    """Name of the transformers class that loads the exported model or, for an adapter, its base model."""
     needs_moe_fragment: bool = False
     """Whether loading requires `import moe_fragment`, because transformers has no equivalent built-in class."""
     why: str = ""

@@ -1,4 +1,4 @@
-"""Interpret the checkpoints of a user's script, which do not record a base model or which weights were frozen."""
+"""Export support for custom training scripts, whose checkpoints record neither a base model nor what was frozen."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _BASE_PRESERVING_INITS = (True, False, "gaussian", "orthogonal", "eva")
 
 
 def is_script_run(cluster_directory: Path) -> bool:
-    """Return whether the configuration that a run saved has no `model` section, because a script built the model."""
+    """Return whether a run used a custom training script, in which case its saved config has no `model` section."""
     try:
         return "model" not in load_yaml(cluster_directory / "recipe.yaml")
     except ConfigError:

@@ -160,7 +160,7 @@ class FragmentMoeBlock(nn.Module):
 
 
 def _shared(mlp: Qwen3MoeMLP, gate_BSD: Tensor, up_BSD: Tensor) -> Tensor:
-    """Run the shared-expert MLP with separate input views for its gate and up projections."""
+    """Run the shared-expert MLP on two views of one input, which keeps the order of gradient accumulation fixed."""
     out_BSD: Tensor = mlp.down_proj(mlp.act_fn(mlp.gate_proj(gate_BSD)) * mlp.up_proj(up_BSD))
     return out_BSD
 

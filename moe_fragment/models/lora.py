@@ -30,7 +30,7 @@ _LAYER_PREFIX = re.compile(r"^.*?\.\d+\.")
 
 @dataclass(frozen=True)
 class Adapter:
-    """The LoRA adapter of one weight. Its methods take the factors of all experts."""
+    """The LoRA adapter of one weight. For an expert weight, its methods expect the unsharded A and B matrices."""
 
     a: str
     """Parameter name of the factor A: [R, I], or [E, R, I] for routed experts."""
@@ -164,7 +164,7 @@ def _stack_factors(wrapper: Any) -> None:
 
 
 def _suffixes(names: Iterable[str]) -> list[str]:
-    """Return the distinct names relative to their decoder layer."""
+    """Return the distinct module or parameter names after removing their decoder layer prefix."""
     return sorted({_LAYER_PREFIX.sub("", name) for name in names})
 
 

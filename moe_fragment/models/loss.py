@@ -61,7 +61,7 @@ def _outputs(forward: Any, model: Any, batch: Batch, options: Mapping[str, Any])
 
 
 def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, Any]:
-    """Return the arguments that describe a batch to a causal LM, or to its decoder if `head` is false."""
+    """Return a batch's forward keyword arguments, such as masks, for a causal LM (or its decoder if not `head`)."""
     options = {"attention_mask": batch.attention_mask}
     if batch.position_ids is not None:
         options["position_ids"] = batch.position_ids

@@ -56,7 +56,7 @@ class _Operation:
     options: dict[str, Any]
     layout: _View
     states: tuple[torch.Tensor, ...] = ()
-    """Generator states before each chunk, or one state if not `in_chunks`. Empty for a deterministic operation."""
+    """RNG state before each chunk of random numbers (one state unless `in_chunks`). Empty if no RNG is used."""
     in_chunks: bool = False
 
     @property
@@ -150,7 +150,7 @@ class DeferredInit(TorchDispatchMode):
         self._draws = draws
         self._histories: dict[int, _History] = {}
         self._scratch = torch.empty(0)
-        """Buffer for discarded random numbers. It is reused because recorded states would fragment freed memory."""
+        """Buffer for discarded random numbers, reused to avoid heap fragmentation between the saved RNG states."""
 
     def read(self, tensor: torch.Tensor, rows: Sequence[int] | None = None) -> torch.Tensor:
         """Materialize a deferred tensor, or only the given rows. Every call replays the initialization."""

@@ -37,7 +37,7 @@ from moe_fragment.models.router import FragmentMoeRouter
 
 @dataclass
 class FragmentMoeModelOutput(MoeModelOutputWithPast):
-    """`MoeModelOutputWithPast` and the summed auxiliary loss of the layers (a scalar, or None)."""
+    """Extends `MoeModelOutputWithPast` with the auxiliary loss summed over layers (a scalar, or None)."""
 
     aux_loss: Tensor | None = None
 

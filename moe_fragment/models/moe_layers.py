@@ -108,5 +108,7 @@ def layer_index(name: str) -> int:
     """Return the decoder layer index in a dotted module or parameter name, or raise `ValueError` if it has none."""
     numbers = [int(part) for part in name.split(".") if part.isdigit()]
     if not numbers:
-        raise ValueError(f"{name}: cannot tell which decoder layer these experts belong to")
+        raise ValueError(
+            f"{name}: cannot tell which decoder layer these experts belong to, as the name has no layer number"
+        )
     return numbers[-1]

@@ -50,7 +50,7 @@ PACKABLE = frozenset(
         "solar_open",
     }
 )
-"""Model types whose logits for an example do not depend on the other examples of its row."""
+"""Model types that support sequence packing: examples packed into one row do not affect each other's logits."""
 
 
 def isolates_examples(configuration: Any) -> bool:

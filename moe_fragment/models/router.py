@@ -135,7 +135,7 @@ class FragmentMoeRouter(ExactBuffers):
         return best_TG.unsqueeze(-1).expand_as(choice_TGX).flatten(1)
 
     def restrict(self, held: tuple[int, ...] | None) -> None:
-        """Restrict selection to the experts in `held`, at least top-k of them, or lift the restriction with None.
+        """Route only to the experts in `held`, which must list at least `top_k` ids. None lifts the restriction.
 
         If `held` splits a group, group-limited routing is disabled, because the best groups might have too few
         experts.

@@ -85,7 +85,7 @@ def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelSh
     if experts:
         fields["top_k"] = top_k_of(configuration)
         if fields["top_k"] is None:
-            raise ConfigError(f"{TOP_K[0]}: required, but not given")
+            raise ConfigError(f"{TOP_K[0]}: required, but not given in the model configuration")
         fields["moe_intermediate_size"] = experts[0].module.down_proj.numel() // (num_experts * hidden)
     if dense and not isinstance(getattr(text, "intermediate_size", None), int):
         # This estimate includes the attention parameters, which are comparatively few.
@@ -115,7 +115,10 @@ def shape_of_dict(config: Mapping[str, Any]) -> ModelShape | None:
 def _count(
     model: Any, experts: Sequence[ExpertLayer], *, trainable_only: bool = False
 ) -> tuple[Counter[int], Counter[int], int]:
-    """Count trunk parameters by layer, routed-expert parameters by layer, and the rest without embedding and head."""
+    """Return parameter counts: non-expert per layer, routed-expert per layer, and outside the decoder layers.
+
+    Shared experts count as non-expert. The last count excludes the embedding and the LM head.
+    """
     embedding, head = model.get_input_embeddings().weight, model.get_output_embeddings().weight
     stacks = {f"{layer.name}.{name}": layer.index for layer in experts for name, _ in layer.stacked()}
     layers, routed, ends = Counter[int](), Counter[int](), 0

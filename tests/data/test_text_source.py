@@ -85,7 +85,7 @@ def test_folders_with_splits(tmp_path: Path, cache: Path) -> None:
     assert read_hub(tmp_path / "tables", cache) == ["2020-01-01", "NA"]
     assert read_hub(tmp_path / "tables", cache, "test+train[50%:]") == ["c", "NA"]
     assert read_hub(tmp_path / "tables", cache, "all") == ["2020-01-01", "NA", "c"]
-    with pytest.raises(ValueError, match=r"mine\.split: there is no 'dev', only train, test"):
+    with pytest.raises(ValueError, match=r"mine\.split: the dataset has no split 'dev', only train, test"):
         read_hub(tmp_path / "tables", cache, "dev[:1%]")
     card = "---\nconfigs:\n- config_name: verse\n  data_files: poems/*.txt\n---\n"
     write(tmp_path / "card", {"README.md": card, "poems/a.txt": "a rose", "b.txt": "no poem"})

@@ -78,7 +78,7 @@ def apply_overrides(content: Json, overrides: Mapping[str, Any]) -> Json:
 
 
 def _override_rope(section: Json, original: Json, overrides: Mapping[str, Any]) -> None:
-    """Keep the RoPE fields of transformers 4 and 5 consistent; otherwise one form would shadow the override."""
+    """Apply RoPE overrides to both the transformers 4 and 5 config fields, so that no stale value takes precedence."""
     if "rope_theta" not in original:
         for field in overrides.keys() & _ROPE_FIELDS - {"rope_parameters"}:
             raise ConfigError(

@@ -50,7 +50,8 @@ def check_quantization(config: Mapping[str, Any]) -> None:
             method += f" {config.get('format')}"
     if method not in ("fp8", "fbgemm_fp8", "mxfp4", "compressed-tensors float-quantized"):
         raise ValueError(
-            f"it is quantized with {method}, but only FP8 and MXFP4 are supported; use the unquantized release"
+            f"the model is quantized with {method}, but only FP8 and MXFP4 are supported; "
+            "use the unquantized release"
         )
 
 
@@ -70,7 +71,7 @@ def dequantize(
         for name in candidates:
             if name in tensors:
                 return tensors.pop(name)
-        raise ValueError(f"{key} is quantized, but {candidates[0]} is missing")
+        raise ValueError(f"{key} is quantized, but its scale tensor {candidates[0]} is missing")
 
     for key, codes in stored.items():
         if codes.dtype in _FP8:
@@ -93,7 +94,10 @@ def dequantize(
 def _block_shape(
     key: str, shape: tuple[int, ...], scales: tuple[int, ...], config: Mapping[str, Any]
 ) -> Sequence[int]:
-    """Return the shape of a block that shares one scale. Edge blocks may be partial, so `config` is needed."""
+    """Return the shape of the weight blocks that share one quantization scale.
+
+    The shape is looked up in `config`: blocks at a matrix's edge may be partial, so tensor shapes do not determine it.
+    """
     stack, (rows, columns) = shape[:-2], shape[-2:]
     grid = (*scales[len(stack) :], 1, 1)[:2]
     blocks = [config.get("weight_block_size")]

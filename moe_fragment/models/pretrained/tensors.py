@@ -76,7 +76,7 @@ def open_tensors(files: Sequence[Path]) -> dict[str, FileTensor]:
     for path in files:
         tensors |= _open_safetensors(path) if path.suffix == ".safetensors" else _open_pytorch(path)
     if not tensors:
-        raise ValueError("its weight files contain no tensors")
+        raise ValueError("the model's weight files contain no tensors")
     return tensors
 
 

@@ -51,14 +51,14 @@ class _Header:
 
 @dataclass(frozen=True)
 class TensorGroup:
-    """Stored tensors that are converted together, and the parameters that result."""
+    """Checkpoint tensors that are converted together (e.g. stacked), and the model parameters that they become."""
 
     target: str
-    """The name under which transformers collects the tensors."""
+    """Name of the first parameter that this group's tensors load into, which identifies the group in transformers."""
     keys: list[str]
     names: list[str]
     is_verbatim: bool
-    """Whether one tensor becomes one parameter without a conversion."""
+    """Whether the group is a single checkpoint tensor that loads unchanged into a single parameter."""
 
 
 class StoredWeights:
@@ -189,7 +189,7 @@ class StoredWeights:
         return self._orient(key, torch.empty(self._tensors[key].shape, dtype=dtype, device="meta"))
 
     def _target(self, key: str) -> tuple[str, str | None]:
-        """Return the first parameter that a stored tensor goes into, and the converter pattern that matched."""
+        """Return the name of the first parameter that checkpoint tensor `key` loads into, and its converter pattern."""
         key, prefix = self._text_keys[key], self.model.base_model_prefix
         target, pattern = rename_source_key(key, self._renamings, self._converters, prefix, self._state)
         if target not in self._state and key in self._state:
@@ -199,7 +199,7 @@ class StoredWeights:
     def _convert(
         self, target: str, keys: Sequence[str], read: Callable[[str, torch.dtype], torch.Tensor]
     ) -> dict[str, torch.Tensor]:
-        """Convert stored tensors to parameters, by name."""
+        """Convert the checkpoint tensors `keys` to the model's layout, and return the results by parameter name."""
         conversion: Any = None
         for key in keys:
             _, pattern = self._target(key)

@@ -217,7 +217,7 @@ def test_invalid_exports_are_rejected(runs: Path, tmp_path: Path) -> None:
         assert not (tmp_path / "out").exists()
 
     shutil.copytree(runs / "qwen3", tmp_path / "run")
-    refuse("run: is not empty; choose another directory", out="run")
+    refuse("run: the output directory is not empty; choose another directory", out="run")
     refuse("nowhere: no checkpoints found", run=tmp_path / "nowhere")
     shutil.move(tmp_path / "run" / "bob", tmp_path / "bob")
     refuse(
