@@ -29,7 +29,8 @@ SIGMAS = 6.0
 _LOSS_RISE = 0.15
 _NORM_RATIO, _DRIFT_RATIO, _CONTRIBUTION_RATIO = 10.0, 3.0, 4.0
 _STARVED_FRACTION, _MIN_TOKENS = 0.02, 200
-"""An expert is starved below this fraction of a balanced load, provided that load is at least this many tokens."""
+"""An expert is starved if it gets at most `_STARVED_FRACTION` of the mean tokens per expert. The test applies only if
+that mean, summed over the affected steps, is at least `_MIN_TOKENS`."""
 _WINDOW_STEPS, _STARVED_STEPS = 10, 30
 _CHUNK_STEPS = 200 * _WINDOW_STEPS
 
@@ -121,7 +122,7 @@ def _drift(evidence: Evidence) -> Iterator[Anomaly]:
 def _peaks(
     kind: Kind, name: str, table: pd.DataFrame, baseline: pd.DataFrame, high: pd.DataFrame
 ) -> Iterator[Anomaly]:
-    """Yield one anomaly per range of steps in which `high` is set for any cluster."""
+    """Yield one spike anomaly per range of steps in which the mask `high` flags the metric `table` on any cluster."""
     for first, last in step_ranges(true_steps(high.any(axis=1)), gap=5):
         part = table.loc[first:last].where(high.loc[first:last])
         clusters = tuple(part.columns[part.notna().any()])
@@ -159,7 +160,10 @@ def _not_finite(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def expert_loads(evidence: Evidence, layer: int) -> pd.DataFrame:
-    """Return fleet-wide token counts per expert of one layer, summed over windows and indexed by their first step."""
+    """Return the tokens routed to each expert of `layer`, summed over clusters and over windows of steps.
+
+    There is one row per window, indexed by the window's first step.
+    """
     steps, parts = evidence.steps.to_numpy(), []
     for start in range(0, len(steps), _CHUNK_STEPS):
         load_SE = evidence.log.load(layer, steps[start : start + _CHUNK_STEPS]).sum(axis=1, dtype=np.int64)
@@ -211,6 +215,7 @@ def _low_contribution(evidence: Evidence) -> Iterator[Anomaly]:
         part = change[cluster] / change.drop(columns=cluster).min(axis=1)
         if len(steps := true_steps(part < 1 / _CONTRIBUTION_RATIO)) > 1:
             text = (
-                f"the pseudo-gradient of cluster {cluster} is {part[steps].median():.0%} of the next smallest"
+                f"the pseudo-gradient norm of cluster {cluster} is {part[steps].median():.0%} of the smallest "
+                "among its peers"
             )
             yield Anomaly("little", steps[0], steps[-1], (cluster,), text)

@@ -31,11 +31,16 @@ from moe_fragment.observe.layout import WEIGHTS_CHANGED
 _LOSS_RTOL = {32: 1e-3, 16: 3e-2}
 """Relative tolerance for the loss of the same sequence on different devices, by floating-point width in bits."""
 _MAX_ERROR, _MAX_ERROR_WITH_EF, _MAX_RESIDUAL = 0.5, 0.995, 20.0
-"""Limits on the relative codec error and residual. With error feedback, a run with an error of 0.98 and a residual of 9
-still matched the uncompressed loss."""
+"""Thresholds for reporting compression as too lossy: the relative error without and with error feedback (EF), and the
+EF residual relative to the update. The EF limits are high because a run with an error of 0.98 and a residual of 9 still
+matched the loss of an uncompressed run."""
 _STALE_ROUNDS, _STALE_STEPS = 4, 16
 _MIN_ORDER_DROP = 0.3
-"""Minimum drop in `data_order`, in nats, that indicates shuffled text. Random tokens have no order to lose."""
+"""Minimum drop in the `data_order` metric, in nats, that indicates shuffled text.
+
+The metric measures how much more predictable adjacent token pairs are than random pairs. The minimum prevents false
+alarms on random-token data, where the metric is always near zero.
+"""
 _RATE_JUMP = 2.5
 """Step-to-step learning rate ratio that counts as a jump. Linear warm-up at most doubles the rate."""
 
@@ -67,7 +72,10 @@ def _memory(evidence: Evidence) -> Iterator[Suspect]:
 
 
 def _rates(evidence: Evidence) -> Iterator[Suspect]:
-    """Detect clusters whose applied learning rate (in old logs, the scheduled rate) differs from the fleet median."""
+    """Detect clusters whose optimizer used a learning rate that differs from the fleet's median scheduled rate.
+
+    Older logs do not record the rate that was used, so the cluster's scheduled rate is compared instead.
+    """
     scheduled = evidence.table("learning_rate")
     applied = evidence.table("applied_learning_rate").fillna(scheduled)
     agreed = scheduled.median(axis=1)
@@ -128,9 +136,10 @@ def _is_outlier(surprise: pd.Series) -> pd.Series:
 
 
 def _is_shuffled(surprise: pd.Series, order: pd.Series) -> pd.Series:
-    """Flag steps with normal token frequencies but random token order, which harms a model before its loss shows it.
+    """Flag steps whose training text looks shuffled: token frequencies are normal, but token order is random.
 
-    Two consecutive steps are required, because one small batch may consist of a line of repeated characters.
+    Such data harms a model before the loss shows it. Two consecutive steps must look shuffled, because a single small
+    batch, such as a line of repeated characters, can do so by chance.
     """
     baseline = trailing_median(order, 31)
     lost = (order < baseline / 3) & (
@@ -141,7 +150,11 @@ def _is_shuffled(surprise: pd.Series, order: pd.Series) -> pd.Series:
 
 
 def recomputations(evidence: Evidence) -> Iterator[tuple[int, dict[tuple[str, int], float], float]]:
-    """Yield (step, loss by cluster and rank, tolerance) for ranks with equal trunks that evaluated one sequence."""
+    """Yield (step, loss by cluster and rank, relative tolerance) for each group of ranks whose losses should match.
+
+    To detect faulty hardware, ranks compute the loss of the same sequence at each evaluation. A group consists of ranks
+    with identical trunk (non-expert) weights.
+    """
     diverged = bool(evidence.events(SYNC_REFUSED))  # expert replicas may differ even if trunks match
     for step, events in groupby(evidence.events("evaluation"), key=lambda event: event.step):
         groups: dict[str, dict[tuple[str, int], float]] = {}
@@ -187,9 +200,10 @@ def _lr_jump(evidence: Evidence) -> Iterator[Suspect]:
 
 
 def _stale(evidence: Evidence) -> Iterator[Suspect]:
-    """Detect stale asynchronous updates, counting both missed outer steps and local steps since the last sync.
+    """Detect clusters whose asynchronous updates were computed from outdated weights.
 
-    Missed outer steps alone are unreliable: a fast cluster misses few, and one that pauses briefly misses several.
+    Staleness is measured both in missed outer steps and in local steps since the last sync. The first measure alone is
+    unreliable: a fast cluster misses few outer steps, and a cluster that pauses only briefly misses several.
     """
     others, behind = max(1, len(evidence.log.clusters) - 1), evidence.table("trunk_behind")
     trained = (evidence.table("tokens") > 0).cumsum()

@@ -21,7 +21,7 @@ from moe_fragment.observe import RunLog
 
 _AFTERMATH_STEPS = 12
 _PERSISTENT_CAUSES = ("flipped_bit", "wrong_rate")
-"""Causes that leave replicas different, so that the drift may be detected at any later outer step or evaluation."""
+"""Faults after which model replicas stay different, so they can explain replica drift detected at any later step."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,7 +141,7 @@ def _finding(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]
 
 
 def _ruled_out(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]) -> Iterator[str]:
-    """Yield observations that exclude alternative causes during the suspect's range of steps."""
+    """Yield observations that rule out other causes during the steps in which the suspected cause was active."""
     if not suspect.anomalies:
         return
     first, last = suspect.first_step, max(suspect.last_step, suspect.anomalies[0].first_step)

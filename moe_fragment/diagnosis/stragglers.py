@@ -26,13 +26,17 @@ _MIN_FRACTION, _MIN_LOST_S = 0.05, 1.5
 _STALL_RATIO, _STALL_S = 10.0, 5.0
 """A single step is reported as a stall if it is delayed by both this multiple of the baseline and this many seconds."""
 _UNEXPLAINED_FACTOR = 6.0
-"""Factor on the reporting thresholds for slowdowns without a known cause, since every machine has some jitter."""
+"""A slowdown with no known cause must be this many times larger to be reported, since every machine has jitter."""
 _COLD_STEPS = 2
 """Steps ignored after each start, resume or rejoin, while caches warm up."""
 
 
 class StepTimes:
-    """Step-by-cluster tables of step `duration`, its `baseline` and `excess` in seconds, and a `slow` mask."""
+    """Step timings as step-by-cluster tables.
+
+    `duration` is the measured time, `baseline` the normal time and `excess` their difference, all in seconds. The
+    `slow` mask flags slow steps.
+    """
 
     def __init__(self, evidence: Evidence) -> None:
         self.evidence = evidence
@@ -65,12 +69,12 @@ class StepTimes:
         )
 
     def is_significant(self, lost: pd.Series, factor: float = 1.0) -> bool:
-        """Return whether the seconds lost per step exceed the reporting thresholds scaled by `factor`."""
+        """Return whether a slowdown is worth reporting. `lost` is seconds lost per step; `factor` scales thresholds."""
         stall = (lost >= _STALL_S * factor) & (lost >= _STALL_RATIO * self.baseline.max(axis=1)[lost.index])
         return bool(stall.any() or lost.sum() >= factor * max(_MIN_LOST_S, _MIN_FRACTION * self.total_s))
 
     def anomaly(self, lost: pd.Series, clusters: Sequence[str]) -> Anomaly:
-        """Build a `slow` anomaly that covers the steps in the index of `lost`."""
+        """Build the anomaly that reports a slowdown. `lost` holds the seconds lost, indexed by slow step."""
         steps = lost.index
         duration, baseline = (
             frame.loc[steps, list(clusters)].max(axis=1).median() for frame in (self.duration, self.baseline)
@@ -128,7 +132,7 @@ def _saving(timing: StepTimes) -> Iterator[Suspect]:
 
 
 def _links(timing: StepTimes) -> Iterator[Suspect]:
-    """Detect slow links. Transfer times are insensitive to host load, so the thresholds are lower than for steps."""
+    """Detect slow links. Thresholds are lower than for slow steps, because host load barely affects transfer times."""
     threshold = np.maximum(timing.baseline / 10, _SLOW_S / 2)
     names = timing.evidence.log.clusters
     links: dict[tuple[str, ...], list[tuple[str, pd.Series, str]]] = {}

@@ -76,7 +76,7 @@ class CheckContext:
         return self._probe is None
 
     def probe(self, topic: str) -> Mapping[str, Any] | None:
-        """Return the probe's result for `torch`, `model` or `trainer`, or None if it is unavailable."""
+        """Return the check subprocess's result for `topic` (`torch`, `model` or `trainer`), or None if unavailable."""
         return None if self._probe is None else self._probe(topic)
 
     @property

@@ -33,7 +33,7 @@ _COMPARED_PACKAGES = ("moe_fragment", "torch", "transformers", "deepspeed")
 """Packages whose versions clusters compare when they join."""
 _QUICK_S = 5.0
 _WRAP_UP_S = 0.5
-"""Time reserved for checks to finish after the torch probe has timed out."""
+"""Time reserved for the remaining checks after the subprocess that imports torch has timed out."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -52,7 +52,10 @@ def measure(
 
 
 def _streams(context: CheckContext, cluster: str) -> int:
-    """Return the most TCP streams that a run opens from this cluster to any peer, as the peer is not yet known."""
+    """Return the number of parallel TCP streams to use for measuring a link.
+
+    The peer is not known yet, so this is the largest number that training would open from `cluster` to any peer.
+    """
     from moe_fragment.planning.cost_model.tcp_streams import streams_between  # imports numpy
 
     if context.topology is None or context.config is None:
@@ -76,7 +79,8 @@ def _connection_error(failure: Exception, at: str | None, to: str | None) -> Fin
     if getattr(failure, "errno", None) == errno.EADDRINUSE:
         return error(f"{at}: the port is taken", "listen on another one")
     return error(
-        f"cannot listen at {at}: {reason}", "name an address of this host that the other one reaches"
+        f"cannot listen at {at}: {reason}",
+        "give --listen an address of this host that the other host can reach",
     )
 
 
@@ -97,7 +101,8 @@ def _compare_with_topology(result: LinkMeasurement, context: CheckContext, clust
                 warning(
                     f"{stated.source} to {stated.target} carries {format_rate(measured)} "
                     f"(streams: {result.streams}), and the topology states {format_rate(stated.bandwidth_bytes_per_s)}",
-                    "correct `bandwidth` of the link and plan again; more `fabric.streams` help if each is slow",
+                    "correct `bandwidth` of the link and plan again; "
+                    "raise `fabric.streams` if the rate per TCP connection is the limit",
                 ),
                 check="link",
             )

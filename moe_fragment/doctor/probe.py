@@ -18,9 +18,9 @@ _DRAIN_S = 1.0
 
 
 class Probe:
-    """Starts the probe subprocess and collects its results for up to `limit_s`. Call `close` to stop it.
+    """Runs the checks that need torch in a subprocess and collects results for up to `limit_s`. `close` stops it.
 
-    If `recipe` is None, only the installation is probed. `clusters` names the clusters that run on this host.
+    If `recipe` is None, only the installation is checked. `clusters` names the clusters that run on this host.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Probe:
                 self._last_error = line.strip() or self._last_error
 
     def result(self, topic: str) -> Mapping[str, Any] | None:
-        """Wait for the result of a probe, such as `torch`. Return None if the subprocess times out or exits first."""
+        """Wait for the check subprocess's result on `topic`, such as `torch`. Return None on timeout or early exit."""
         with self._changed:
             self._changed.wait_for(
                 lambda: topic in self._results or self._ended, max(0.0, self._until_s - time.monotonic())

@@ -46,7 +46,7 @@ def _is_started_at(host: str, cluster: Cluster) -> bool:
 
 
 def local_address(topology: Topology) -> str:
-    """Return this machine's address as seen by remote clusters, based on the route to the first of them."""
+    """Return the address at which remote clusters reach this machine, from its route to the first remote cluster."""
     for cluster in topology.clusters:
         if (host := host_of(cluster)) is not None:
             with contextlib.suppress(OSError):

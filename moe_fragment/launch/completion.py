@@ -19,7 +19,7 @@ from moe_fragment.settings.recipe import Recipe
 
 
 def total_steps(config: FleetConfig, cluster: str | None = None) -> int:
-    """Return the run's total steps as known to `cluster` (default: any), or 0 if the ranks have yet to compute them."""
+    """Return the run's total number of steps, as recorded by `cluster` (default: any cluster); 0 if not yet known."""
     if isinstance(config, Recipe):
         return epochs.total_steps(config, cluster)
     names = [cluster] if cluster else config.fleet().names
@@ -35,9 +35,10 @@ def has_finished(config: FleetConfig, cluster: str) -> bool:
 
 
 class ScriptAttempt:
-    """Identifies the failures of a user's script that a restart would only repeat.
+    """Tracks one execution of a user's training script, to recognize failures that a restart would not fix.
 
-    Create it before starting `clusters`: it discards the state of the previous attempt, as the script may have changed.
+    Create this object before starting `clusters`. The constructor discards the script state that the previous execution
+    recorded, because the script may have changed.
     """
 
     def __init__(self, config: FleetConfig, clusters: Iterable[str]) -> None:

@@ -40,7 +40,9 @@ def hosts_of(cluster: Cluster, hostfile: Path | None) -> tuple[Host, ...]:
 
 
 def launcher_command_factory(cluster: Cluster, hosts: Sequence[Host]) -> Callable[[], list[str]]:
-    """Return a factory for the cluster's launcher command, without the rank program. Each call picks a new port.
+    """Return a function that builds the cluster's launcher command, with a new port on each call.
+
+    The caller appends the program that the ranks run.
 
     Raises:
         ConfigError: fewer GPUs are visible than the cluster has ranks.
@@ -98,7 +100,7 @@ def _srun_command(cluster: Cluster) -> list[str]:
 
 
 def _master_address(cluster: Cluster) -> str:
-    """Return the address at which the job's other nodes reach this node, which is the first."""
+    """Return the address at which the other nodes of a Slurm job reach this node, the job's master node."""
     if address := address_in(cluster, "inner_network"):
         return address
     nodes, hostname = os.environ.get("SLURM_JOB_NODELIST", ""), socket.gethostname()

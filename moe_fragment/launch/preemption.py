@@ -1,7 +1,8 @@
 """Tell a cluster to checkpoint and leave the fleet, through a file that its rank 0 reads at every step.
 
-A signal would make the deepspeed launcher kill the ranks, and the coordinator may be unreachable. The file exists from
-the first step on: on a shared file system a new file can take a minute to appear, but new contents show on every open.
+A file is used because a signal would make the deepspeed launcher kill the ranks, and the coordinator may be
+unreachable. The file is created before the first step: on a shared file system, a new file can take a minute to become
+visible to other hosts, whereas changes to an existing file are visible as soon as it is opened.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class PreemptionNotice:
         self._path = directory / "notice"
 
     def begin(self) -> None:
-        """Create the file empty, discarding any request from an earlier attempt."""
+        """Create an empty preemption request file, discarding any request left by an earlier start of the cluster."""
         try:
             self._path.write_text("", encoding="utf-8")
         except OSError as error:
@@ -44,6 +45,6 @@ class PreemptionNotice:
             return STAY
 
     def end(self) -> None:
-        """Delete the notice file if it exists."""
+        """Delete the preemption request file if it exists."""
         with contextlib.suppress(OSError):
             self._path.unlink()

@@ -201,7 +201,7 @@ def supervisor_command(recipe: Path, overrides: Sequence[str], cluster: str, coo
 
 
 def environment(*, secret: str = "") -> dict[str, str]:
-    """Return the environment for child processes: this interpreter's commands on PATH, and one thread by default.
+    """Return the environment for child processes. PATH starts with Python's directory; OMP_NUM_THREADS defaults to 1.
 
     A non-empty `secret` replaces the fleet secret in the environment.
     """
@@ -234,7 +234,10 @@ def stop(launchers: Sequence[Launcher]) -> None:
 
 
 def _sessions(launchers: Sequence[Launcher]) -> list[psutil.Process]:
-    """Return all processes in the launchers' sessions. Launchers come last, as they kill all ranks once one exits."""
+    """Return all processes in the Unix sessions of the deepspeed launchers.
+
+    The launchers themselves are listed last, because a launcher kills all of its ranks as soon as one rank exits.
+    """
     groups = {launcher.process.pid for launcher in launchers}
     processes = []
     # `process_iter` caches processes by PID, and could return a dead one whose PID has been reused.
@@ -275,7 +278,7 @@ class ShutdownHandler:
         raise KeyboardInterrupt
 
     def install(self) -> None:
-        """Install the handler. Call this again before another attempt, because cleanup ignores signals."""
+        """Install the signal handler. Call this again before a restart, because cleanup sets signals to be ignored."""
         for number in self._signals:
             signal.signal(number, self)
 

@@ -21,7 +21,7 @@ _TERA = 1e12
 
 
 def measure_fleet(path: Path, overrides: Sequence[str], *, quiet: bool) -> tuple[Topology, Path]:
-    """Launch a recipe's fleet in profiling mode. Return the topology with measurements, and the file it came from."""
+    """Benchmark a recipe's fleet. Return the topology updated with the results, and the file that defines it."""
     recipe = Recipe.load(path, overrides)
     profile_overrides = [f"name={recipe.name}-profile", "train.only_measure=true"]
     launch(path, [*overrides, *profile_overrides], quiet=quiet)

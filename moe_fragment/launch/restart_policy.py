@@ -111,7 +111,7 @@ class RestartPolicy:
         return self._needs_all and name not in self._optional
 
     def _has_trained(self, launcher: Launcher) -> bool:
-        """Return whether the cluster has reached training during this launch, so that a restart can succeed."""
+        """Return whether the cluster has started training during this launch, which shows that a restart can work."""
         if launcher.cluster not in self._trained and launcher.started_training:
             self._trained.add(launcher.cluster)
         return launcher.cluster in self._trained

@@ -95,7 +95,7 @@ def _set_environment(config: FleetConfig, options: argparse.Namespace) -> None:
 
 
 def _exit(code: int, message: str = "") -> NoReturn:
-    """Join threads, run atexit handlers, flush files and exit, skipping the teardown that can crash gloo's threads."""
+    """Join threads, run atexit handlers, flush files and exit. Skip interpreter teardown, which can crash gloo."""
     if message:
         write_log(f"{ERROR_PREFIX}{message.rstrip()}")
     if code:
@@ -109,7 +109,7 @@ def _exit(code: int, message: str = "") -> NoReturn:
 
 
 def _flush_files(*, close: bool) -> None:
-    """Flush all open files, outermost layer first. `close` also closes wrappers like gzip, which write a trailer."""
+    """Flush all open files, wrappers first. With `close`, also close wrappers like gzip, which then write a trailer."""
     gc.unfreeze()
     # `isinstance` would read `__class__`, which makes lazy proxy objects import modules or warn.
     files = [file for file in gc.get_objects() if issubclass(type(file), io.IOBase)]

@@ -36,7 +36,10 @@ def loss_curve(log: RunLog) -> pd.DataFrame:
 
 
 def outer_steps(log: RunLog) -> pd.DataFrame:
-    """Return replica distance, codec error and the guard's decision for each outer step; NaN where not measured."""
+    """Return one row per outer step: replica distance, codec error, and whether the divergence guard rejected it.
+
+    Values that were not measured are NaN.
+    """
     fleet = log.steps.drop_duplicates("step")  # these metrics are identical on all clusters
     compared = fleet[fleet["trunk_distance"].notna()] if "trunk_distance" in fleet else fleet.iloc[:0]
     refused = log.events.loc[log.events["kind"] == SYNC_REFUSED, "step"]

@@ -29,7 +29,7 @@ def stale_expert_warnings(run: Path, step: int) -> list[str]:
 
 
 def cluster_warning(cluster: str, events: Iterable[Mapping[str, Any]], step: int) -> str | None:
-    """Return the warning for one cluster, given its events in the order in which they were written."""
+    """Return a warning if the cluster has untrained or stale experts at `step`. `events` must be in log order."""
     gaps: list[tuple[int, int]] = []
     for event in events:
         if event["kind"] == "resumed":  # after a rollback, later steps are trained again

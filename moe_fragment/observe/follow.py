@@ -17,7 +17,7 @@ from typing import Any
 from moe_fragment.observe.layout import ABSENT, EVALUATIONS_FILE, EVENTS_FILE, METRICS_FILE, SCHEMA_FILE
 
 _TAIL_BYTES = 1 << 16
-"""Bytes read from the end of an existing file; enough to cover the lag between clusters."""
+"""Bytes read from the end of an existing log; enough to include the step that the slowest cluster has reached."""
 _ROUTINE = ("checkpoint", "evaluation")
 _EVERY = "exchange_every"
 _NUMBER = (int, float)
@@ -159,7 +159,7 @@ class Follower:
 
 
 def _loss_sum(row: dict[str, Any]) -> float:
-    """Return a cluster's loss summed over its tokens. A null loss means either no tokens or a non-finite value."""
+    """Return a metrics row's loss times its token count: 0 if it has no tokens, NaN if the loss was not finite."""
     loss, tokens = row.get("loss"), row["tokens"]
     return 0.0 if not tokens else math.nan if loss is None else float(loss * tokens)
 
@@ -201,7 +201,10 @@ def _parse_row(line: bytes, fields: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def _sent_bytes(directory: Path, step: int, steps: int) -> float:
-    """Return a cluster's mean bytes sent per step over the `steps` steps ending at `step`, which must be recent."""
+    """Return a cluster's mean WAN bytes sent per step over the `steps` steps that end at `step`.
+
+    Only the end of the log is read, so `step` must be recent.
+    """
     try:
         schema = json.loads((directory / SCHEMA_FILE).read_text(encoding="utf-8"))
         size = schema["records"]["wan.bin"]["bytes"]

@@ -34,7 +34,8 @@ EVALUATIONS_FILE = "evaluations.jsonl"
 EVENTS_FILE = "events.jsonl"
 CHANNELS = ("dispatch", "combine", "trunk", "heal")
 SAMPLED = 32
-"""Tokens per cluster, step and layer whose expert choices are logged; takes about as much space as expert loads."""
+"""Number of tokens per cluster, step and layer whose selected experts are logged. At this size, the sample takes about
+as much disk space as the per-expert token counts."""
 ABSENT = "absent"
 """Key in a metrics row that lists the clusters that missed the step."""
 
@@ -201,7 +202,7 @@ class Schema:
 
 
 def surviving(steps: npt.NDArray[np.int64], cuts: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the rows that no later attempt supersedes. Resume markers are masked out.
+    """Return a mask of the log rows that no resume has rolled back. Resume markers are masked out too.
 
     Args:
         steps: [n] the step of each row in file order; -1 for a resume marker.

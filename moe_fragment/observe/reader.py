@@ -278,7 +278,7 @@ class _Records:
         self.values: npt.NDArray[Any] = np.zeros((0, *record["values"].shape), dtype=record["values"].base)
 
     def refresh(self) -> None:
-        """Memory-map the file again if it is marked stale. The flag avoids a hundred stat calls per figure."""
+        """Memory-map the file again if `self.stale` is set. The flag saves about a hundred `stat` calls per plot."""
         if not self.stale:
             return
         self.stale = False

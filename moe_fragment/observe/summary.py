@@ -153,7 +153,10 @@ def _weighted_loss(rows: pd.DataFrame) -> float | None:
 
 
 def _fleet_count(events: pd.DataFrame, kind: str, absences: list[dict[str, Any]]) -> int:
-    """Count fleet-wide events once, taking the maximum over clusters within each period of constant membership."""
+    """Count the events of `kind` that every participating cluster logs, without counting them once per cluster.
+
+    The run is split wherever a cluster leaves or rejoins, and the highest per-cluster counts of the parts are summed.
+    """
     changes = sorted(
         step for absence in absences for step in (absence["first_step"], absence["last_step"] + 1)
     )

@@ -36,7 +36,7 @@ def detects(severity: str, message: str, fix: str) -> Callable[[Injector], Injec
     return add
 
 
-@detects("error", "torch .* is built for CPUs only, and cluster ada trains on h100", "install torch's build")
+@detects("error", "torch .* is built for CPUs only, but cluster ada trains on h100", "install torch's build")
 def torch_without_cuda(bed: Bed) -> None:
     bed.gpus()
     bed.torch(None)
@@ -81,7 +81,7 @@ def no_bf16(bed: Bed) -> None:
     bed.recipe["deepspeed"]["config"] = str(DEEPSPEED / "zero1-bf16.json")
 
 
-@detects("warning", "gives cluster ada h100, and this host has NVIDIA A100", "correct `accelerator`")
+@detects("warning", "lists h100 for cluster ada, but this host has NVIDIA A100", "correct `accelerator`")
 def another_accelerator(bed: Bed) -> None:
     bed.gpus(name="NVIDIA A100-SXM4-80GB")
 
@@ -113,7 +113,7 @@ def incompatible_deepspeed_internals(bed: Bed) -> None:
     bed.patch.setenv("PYTHONPATH", f"{package.parent}:{ROOT}")
 
 
-@detects("error", "a process may have 1024 files and connections open here", "ulimit -n")
+@detects("error", "the open-file limit on this host is 1024", "ulimit -n")
 def few_open_files(bed: Bed) -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, before[1]))
@@ -136,7 +136,7 @@ def full_disk(bed: Bed) -> None:
 
 @detects(
     "error",
-    "the disk of .* has .* free, and the checkpoints that are kept take",
+    "the disk of .* has .* free, but the retained checkpoints need",
     "keep_checkpoints",
 )
 def disk_too_small(bed: Bed) -> None:
@@ -149,7 +149,7 @@ def host_memory_too_small(bed: Bed) -> None:
     disk_too_small(bed)
 
 
-@detects("error", "run/ada: another run is writing there .process", "wait for it")
+@detects("error", "run/ada: another run is writing there .process", "wait for that run")
 def running_already(bed: Bed) -> None:
     bed.stack.callback(RunLock(bed.home / "run" / "ada").release)
 
@@ -220,7 +220,7 @@ def coordinator_behind_a_firewall(bed: Bed) -> None:
     bed.options["coordinator"] = f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-@detects("error", "the coordinator at .* has a different secret than this host", "copy the file")
+@detects("error", "the coordinator at .* has a different secret than this host", "copy the secret file")
 def coordinator_with_another_secret(bed: Bed) -> None:
     bed.patch.setenv("MOE_FRAGMENT_SECRET", "theirs")
     server = Coordinator(2)

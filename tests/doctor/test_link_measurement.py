@@ -81,4 +81,4 @@ def test_connect_and_listen_errors_are_reported(bed: Bed, monkeypatch: pytest.Mo
         _, (result,) = measure(context, at=f"127.0.0.1:{taken.getsockname()[1]}", to=None, wait_s=0.0)
     assert (result.severity, result.fix) == ("error", "listen on another one")
     _, (result,) = measure(context, at="203.0.113.7:4000", to=None, wait_s=0.0)
-    assert "name an address of this host" in result.fix
+    assert "give --listen an address of this host" in result.fix

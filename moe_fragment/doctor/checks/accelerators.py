@@ -33,7 +33,7 @@ def torch_build(context: CheckContext) -> Iterator[Finding]:
         return
     for cluster in context.on_accelerators:
         yield error(
-            f"torch {build['__version__']} is built for CPUs only, and cluster {cluster.name} trains on "
+            f"torch {build['__version__']} is built for CPUs only, but cluster {cluster.name} trains on "
             f"{cluster.accelerator}",
             f"install torch's build for your CUDA (pytorch.org/get-started/locally); or {_ON_CPU}",
         )
@@ -76,8 +76,8 @@ def number_of_gpus(context: CheckContext) -> Iterator[Finding]:
     requirement = f"{needed} ranks here need a GPU each"
     if len(gpus.devices) >= needed:
         yield error(
-            f"{requirement}, and {VISIBLE} shows {len(gpus.visible)} of this host's {len(gpus.devices)}",
-            f"run `unset {VISIBLE}`, or name {needed} of them in it",
+            f"{requirement}, but {VISIBLE} shows {len(gpus.visible)} of this host's {len(gpus.devices)} GPUs",
+            f"run `unset {VISIBLE}`, or list {needed} GPUs in that variable",
         )
     else:
         yield error(
@@ -93,7 +93,7 @@ def kind_of_gpus(context: CheckContext) -> Iterator[Finding]:
         for name in dict.fromkeys(gpu.name for gpu in _assigned_gpus(context)):
             if not _name_matches(name, cluster.accelerator):
                 yield warning(
-                    f"the topology gives cluster {cluster.name} {cluster.accelerator}, and this host has {name}",
+                    f"the topology lists {cluster.accelerator} for cluster {cluster.name}, but this host has {name}",
                     "correct `accelerator` in the topology: plans and memory estimates depend on it",
                 )
 

@@ -62,7 +62,9 @@ def coordinator(context: CheckContext) -> Iterator[Finding]:
     try:
         ip = resolve(host)
     except OSError as failure:
-        yield error(f"{label}: {failure}", "correct it, or add the name to the DNS or /etc/hosts")
+        yield error(
+            f"{label}: {failure}", "correct the coordinator's host name, or add it to the DNS or /etc/hosts"
+        )
         return
     clusters = len(context.topology.names) if context.topology else 2
     start = f"moe-fragment coordinator --clusters {clusters} --host {shlex.quote(host)} --port {port}"
@@ -72,7 +74,7 @@ def coordinator(context: CheckContext) -> Iterator[Finding]:
     except ConnectionRefusedError:
         yield warning(
             f"no coordinator runs at {context.coordinator} yet",
-            f"`launch` starts one by itself; before `join` start it there: {start}",
+            f"`launch` starts a coordinator automatically; to use `join`, first run on that host: {start}",
         )
         return
     except OSError as failure:
@@ -91,7 +93,8 @@ def coordinator(context: CheckContext) -> Iterator[Finding]:
         if "secret" in str(failure):
             yield error(
                 f"the coordinator at {context.coordinator} has a different secret than this host",
-                f"copy the file that {SECRET_FILE} names from there, and make sure that {SECRET} does not differ",
+                f"copy the secret file ({SECRET_FILE}) from the coordinator's host; "
+                f"if {SECRET} is set, it must match too",
             )
         else:
             yield _port_in_use(context.coordinator, ip, port)

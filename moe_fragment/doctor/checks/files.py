@@ -18,7 +18,8 @@ from moe_fragment.run_directory import lock_holder, saved_steps
 from moe_fragment.units import format_size
 
 _MAX_FILES, _MAX_FILES_QUICK = 1000, 50
-"""Files opened per data domain, by `doctor` and before a launch. More would be too slow on a network drive."""
+"""Maximum number of files checked per data domain: `_MAX_FILES` by `doctor`, `_MAX_FILES_QUICK` before a launch.
+Opening more would be too slow on a network drive."""
 _MIN_FREE_BYTES = 64 * 2**20
 """Warn if the disk of the run directory has less free space than this."""
 
@@ -55,7 +56,7 @@ def running_already(context: CheckContext) -> Iterator[Finding]:
         if holder := lock_holder(path):
             yield error(
                 f"{path}: another run is writing there (process {holder.process})",
-                "wait for it, or choose another `name`",
+                "wait for that run to finish, or choose another `name`",
             )
 
 
@@ -84,7 +85,7 @@ def disk(context: CheckContext) -> Iterator[Finding]:
         needed += needs["checkpoint"] * max(0, kept - saved)
     if needed > free:
         yield error(
-            f"the disk of {existing} has {format_size(free)} free, and the checkpoints that are kept take "
+            f"the disk of {existing} has {format_size(free)} free, but the retained checkpoints need "
             f"{format_size(needed)} more",
             "make room, set `out` to a larger disk, or lower train.keep_checkpoints",
         )

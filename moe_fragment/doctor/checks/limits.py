@@ -21,7 +21,8 @@ _SHARED_BYTES = 2**30
 _LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 """The files that hold a container's memory limit under cgroup v2 and v1."""
 _FILES, _FILES_PER_PEER = 64, 16
-"""A rank's base number of file descriptors, and the most that each peer adds (process groups share no connections)."""
+"""A rank needs `_FILES` file descriptors plus up to `_FILES_PER_PEER` per peer, because each process group opens its
+own connections."""
 
 
 @check()
@@ -84,7 +85,7 @@ def open_files(context: CheckContext) -> Iterator[Finding]:
             else "raise the hard limit in limits.conf, then run: "
         )
         yield (error if soft < _FILES + peers else warning)(
-            f"a process may have {soft} files and connections open here, and a rank may need {needed}",
+            f"the open-file limit on this host is {soft}, but a rank may need {needed}",
             f"{first}ulimit -n {max(needed, 4096)}",
         )
 

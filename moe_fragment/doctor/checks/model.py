@@ -33,7 +33,7 @@ def model(context: CheckContext) -> Iterator[Finding]:
     if probed.get("why"):
         yield unknown(
             f"memory and disk use cannot be estimated for this model: {probed['why']}",
-            "watch both during the first steps",
+            "monitor memory and disk use during the first steps",
         )
     for problem in probed["refused"]:
         fix = next(

@@ -19,7 +19,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster
 
 GATEWAY_PORT = 40000
-"""A port in the ephemeral range that gateways use. A refused connection there proves that the host is reachable."""
+"""Port for testing reachability, from the range that gateways listen on. Even a refusal shows that the host is up."""
 _GLOO, _NCCL = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
 _CONNECT_TIMEOUT_S = 3.0
 
@@ -35,7 +35,8 @@ def networks(context: CheckContext) -> Iterator[Finding]:
             except ConfigError as missing:
                 yield error(
                     str(missing),
-                    "correct it; where hosts have other names for the interface, give its subnet, such as 10.0.1.0/24",
+                    "correct it in the topology; if the interface name differs between hosts, "
+                    "give its subnet instead, such as 10.0.1.0/24",
                 )
 
 
@@ -71,7 +72,8 @@ def address(context: CheckContext) -> Iterator[Finding]:
             ip = resolve(cluster.address)
         except OSError as failure:
             yield error(
-                f"{label}: {failure}", "correct it, or add the name to the DNS or /etc/hosts of all clusters"
+                f"{label}: {failure}",
+                "correct the cluster's `address`, or add the name to the DNS or /etc/hosts of all clusters",
             )
             continue
         if is_local_address(ip):
@@ -79,13 +81,14 @@ def address(context: CheckContext) -> Iterator[Finding]:
         yield warning(
             f"{label}: {cluster.address} is not an address of this host; other clusters will use the address from "
             "which it connects to the coordinator, which is unreachable behind NAT",
-            "correct it, or run the cluster on the host that has it; behind a router use a VPN, and the VPN address",
+            "correct the cluster's `address`, or run the cluster on the host with that address; "
+            "behind NAT, use a VPN and give the VPN address",
         )
 
 
 @check()
 def other_clusters(context: CheckContext) -> Iterator[Finding]:
-    """Check that this host reaches the clusters that it connects to, which are those earlier in the topology."""
+    """Check that this host can reach its peers. A cluster connects only to clusters before it in the topology."""
     if context.topology is None or not context.clusters:
         return
     last = max(context.topology.index(cluster.name) for cluster in context.clusters)
@@ -114,7 +117,8 @@ def _check_reachable(cluster: Cluster) -> list[Finding]:
         return [
             warning(
                 f"{label} does not answer: it is down, or a firewall drops traffic to its gateways",
-                f"start it, or open TCP ports 32768 to 60999 between hosts with gateways; tried port {GATEWAY_PORT}",
+                f"start that host, or open TCP ports 32768 to 60999 between hosts with gateways; "
+                f"tried port {GATEWAY_PORT}",
             )
         ]
     except OSError as failure:

@@ -40,16 +40,16 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 
 RUN, COPY, RANKS, COORDINATE = "run", "copy", "ranks", "lead"
-"""The request types, given in a request's `do` field."""
+"""Values of a request's `do` field: run a cluster, copy its results, run one host's ranks, or run the coordinator."""
 LEAVE, END = b"leave\n", b"end\n"
 """Commands on stdin: checkpoint and leave the fleet, or exit immediately."""
 LOG = "launcher.log"
 _HEARTBEAT_TIMEOUT_S = 60.0
 _COORDINATOR_TIMEOUT_S = 15.0
-"""Timeout for launcher heartbeats when running a coordinator; short, so that its port is freed for a replacement."""
+"""A remote coordinator exits after this long without a launcher heartbeat; short, to free its port for a restart."""
 _EVERY_S = 0.5
 _SECOND_SIGNAL_DELAY_S = 1.2
-"""Delay between two signals, long enough that the handler does not treat them as one."""
+"""Delay before sending a second termination signal, so that `ShutdownHandler` does not treat the two as one."""
 
 
 def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
@@ -92,7 +92,7 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
 
 
 def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
-    """List a cluster's checkpoints on `output`, then send its logs and the checkpoint whose step arrives on stdin."""
+    """Write a cluster's checkpoint steps to `output`, read a step from stdin, and send that checkpoint and the logs."""
     directory = Path(request["directory"]).expanduser()
     output.write(json.dumps(saved_steps(directory)).encode() + b"\n")
     output.flush()
@@ -135,7 +135,10 @@ def run_node(request: dict[str, Any], output: IO[bytes]) -> None:
 
 
 def run_coordinator(request: dict[str, Any], _pieces: IO[bytes]) -> None:
-    """Run the coordinator here because clusters cannot reach the launcher's machine. `LEAVE` stops the whole fleet."""
+    """Run the coordinator on this host, for fleets whose clusters cannot reach the launcher's machine.
+
+    The `LEAVE` command on stdin tells all clusters to checkpoint and exit.
+    """
     os.environ.update({SECRET: request["secret"], SECRET_FILE: ""})
     until_s = time.monotonic() + 2 * _COORDINATOR_TIMEOUT_S
     while True:
@@ -158,7 +161,7 @@ def run_coordinator(request: dict[str, Any], _pieces: IO[bytes]) -> None:
 
 
 def _wait_for_previous_attempt(directory: Path) -> None:
-    """Wait for the run lock, which a previous attempt may hold until it notices that its connection is lost."""
+    """Wait until the run directory is unlocked. An earlier agent may hold the lock until it notices its disconnect."""
     deadline_s = time.monotonic() + 2 * _HEARTBEAT_TIMEOUT_S
     while True:
         try:

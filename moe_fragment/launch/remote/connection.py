@@ -105,6 +105,6 @@ class AgentConnection:
 
 
 def forward_output(data: bytes) -> None:
-    """Copy an agent's output to standard output. Errors are ignored, as a full disk may have space again later."""
+    """Copy a remote agent's output to stdout. Write errors are ignored, because a full disk may be temporary."""
     with contextlib.suppress(OSError):
         os.write(1, data)

@@ -35,7 +35,7 @@ class FileSyncError(ValueError):
 
 @dataclass(frozen=True)
 class Chunk:
-    """The header for `size` bytes of data at file offset `at`. The receiver discards its data from that offset on."""
+    """Header of a file chunk: `size` bytes at offset `at`, which replace the receiver's copy from that offset on."""
 
     file: str
     """Path relative to the cluster's run directory."""
@@ -73,7 +73,7 @@ def all_files(directory: Path) -> list[Path]:
 
 
 def write_token(directory: Path) -> str:
-    """Write and return a random token with which the remote side can detect that it shares this directory."""
+    """Write a random ID into `directory` and return it. A remote host that finds the ID there shares the directory."""
     make_directory(directory)
     token = uuid.uuid4().hex
     try:
@@ -84,7 +84,7 @@ def write_token(directory: Path) -> str:
 
 
 def has_token(directory: Path, token: str) -> bool:
-    """Return whether the directory holds the launcher's token, which means that both sides share it."""
+    """Return whether `directory` holds the ID from `write_token`, meaning that it is shared with the launcher."""
     try:
         return (directory / _TOKEN).read_text(encoding="utf-8") == token
     except (OSError, UnicodeError):
@@ -104,7 +104,7 @@ def _in_order(paths: Iterable[Path]) -> list[Path]:
 
 
 def inventory(directory: Path, files: Callable[[Path], list[Path]]) -> dict[str, tuple[int, str]]:
-    """Return the size and tail digest of each listed file, so that a sender can skip data that is already here."""
+    """Return each file's size and a hash of its last bytes, so that a sender can skip data that is already here."""
     entries = {}
     for path in files(directory):
         size = path.stat().st_size
