@@ -38,7 +38,10 @@ class Codec(CodecConfig):
 
     @property
     def cast(self) -> torch.dtype | None:
-        """The target dtype if the codec is a plain cast with fp32's range, which all-reduce supports; else None."""
+        """The target dtype if the codec only downcasts and keeps fp32's range (bf16); otherwise None.
+
+        Such a codec can be used with all-reduce.
+        """
         return self.values.cast if not self.sparse else None
 
     @torch.no_grad()
@@ -132,7 +135,7 @@ class Codec(CodecConfig):
 
     def _flat(self, vector: torch.Tensor) -> torch.Tensor:
         if not vector.is_floating_point():
-            raise ValueError(f"a codec encodes floating-point vectors, got {vector.dtype}")
+            raise ValueError(f"the vector to encode must be floating-point, got {vector.dtype}")
         if vector.dtype == torch.float32 and vector.is_contiguous():
             flat = vector.detach().view(-1)
             # A tensor with fewer than two elements is contiguous at any stride, but a byte view needs stride 1.
@@ -162,7 +165,5 @@ class Codec(CodecConfig):
 
 def _bytes(payload: torch.Tensor) -> torch.Tensor:
     if payload.dtype != torch.uint8 or payload.dim() != 1:
-        raise ValueError(
-            f"a payload is a uint8 tensor of one dimension, got {payload.dtype} {list(payload.shape)}"
-        )
+        raise ValueError(f"the payload must be a 1-D uint8 tensor, got {payload.dtype} {list(payload.shape)}")
     return payload.contiguous()

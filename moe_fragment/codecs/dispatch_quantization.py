@@ -32,9 +32,11 @@ _ROTATION_SIZE = 128
 _CHUNK_ELEMENTS = 1 << 17
 """The number of elements processed per chunk on the CPU."""
 _EXPONENT, _EIGHTH = 23, 20
-"""Bit offsets in an fp32 number: its exponent, and its exponent with the top three mantissa bits."""
+"""Right shifts of an fp32 bit pattern: `_EXPONENT` drops the mantissa, and `_EIGHTH` keeps its top three bits."""
 _TWO = 128 << _EXPONENT - _EIGHTH
-"""The bits of fp32 2.0 shifted right by `_EIGHTH`: the upper bound of a row after division by its power of two."""
+"""The fp32 bit pattern of 2.0, keeping only the exponent and the top three mantissa bits.
+Block scales are stored as offsets below this value, because each row is normalized to magnitudes below 2.
+"""
 
 
 class VectorLayout:
@@ -65,7 +67,7 @@ class VectorLayout:
         return self._coder.decode(*columns[:coded]), *columns[coded:]
 
     def beside(self, packed: torch.Tensor, index: int) -> torch.Tensor:
-        """Extract the unquantized extra column `index` from packed rows, on their current device."""
+        """Extract unquantized column `index`, such as the expert ids, from packed rows on their current device."""
         return self._layout.column(packed, len(self._coder.columns) + index)
 
 
@@ -75,14 +77,14 @@ class _Coder(Protocol):
     columns: tuple[Column, ...]
 
     def encode(self, rows_ND: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Encode the rows as one matrix for each entry of `columns`."""
+        """Encode hidden vectors [N, D] as one tensor per entry of `columns`, such as the scales and the codes."""
 
     def decode(self, *columns: torch.Tensor) -> torch.Tensor:
         """Reconstruct the hidden vectors [N, D] from their encoded columns."""
 
 
 class _Floats:
-    """Sends vectors unchanged, or casts them to bf16 if the format is narrower than their dtype."""
+    """Sends hidden vectors unchanged, or as bf16 if the wire format has fewer bits than their dtype."""
 
     def __init__(self, form: RowFormat, width: int, dtype: torch.dtype) -> None:
         narrows = form.bits is not None and 8 * dtype.itemsize > form.bits
@@ -97,10 +99,10 @@ class _Floats:
 
 
 class _Integers:
-    """Symmetric integer quantization whose range exceeds a block's largest magnitude by at most one eighth.
+    """Blockwise symmetric integer quantization. Each block's scale is rounded up by at most 12.5% to fit one byte.
 
-    Gradients also use round-to-nearest: on recorded gradients, stochastic rounding made the error of sums over
-    tokens 1.2 to 1.4 times as large.
+    Both activations and gradients use round-to-nearest. In measurements, stochastic rounding increased the error of
+    gradients summed over tokens by 20 to 40%.
     """
 
     def __init__(self, form: RowFormat, width: int, dtype: torch.dtype) -> None:
@@ -140,12 +142,12 @@ class _Integers:
         return ((rotate(values_ND, back=True) if self._rotated else values_ND).to(self._dtype).contiguous(),)
 
     def _scales(self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor) -> torch.Tensor:
-        """Return the quantization steps, fp32 [N, B, 1]: 0 for an all-zero row, infinity for a non-finite row."""
+        """Decode each block's scale, fp32 [N, B, 1]. It is 0 for an all-zero row and infinite for a non-finite row."""
         end_NB = (_TWO - offset_NB.to(torch.int32) << _EIGHTH).view(torch.float32)
         return (end_NB / self._levels * _power(exponent_N1)).unsqueeze(2)
 
     def _in_blocks(self, matrix: torch.Tensor) -> torch.Tensor:
-        """Reshape [N, D or more] to blocks [N, B, W], zero-padding the last block."""
+        """Reshape N rows to B blocks of W channels, [N, B, W], truncating or zero-padding each row to B * W."""
         padded_width = self._blocks * self._block
         matrix = matrix[:, :padded_width]
         if matrix.shape[1] < padded_width:

@@ -13,14 +13,15 @@ from moe_fragment.codecs.codec import Codec
 
 
 class ErrorFeedback:
-    """Holds the committed compression residual of a vector, fp32 [size], and the pending one of the current round.
+    """Accumulates a vector's compression error (the residual, fp32 [size]) and adds it to the next sync round.
 
+    `encode` computes a pending residual, which takes effect only on `commit`.
     `decay` is the fraction of the residual carried into the next round, from 0 to 1. SparseLoCo uses 0.95.
     """
 
     def __init__(self, size: int, decay: float, device: torch.device | str = "cpu") -> None:
         if not 0 <= decay <= 1:
-            raise ValueError(f"decay: expected 0 to 1, got {decay}")
+            raise ValueError(f"error-feedback decay: expected 0 to 1, got {decay}")
         self.decay = decay
         self._residual = torch.zeros(size, dtype=torch.float32, device=device)
         self._next = torch.empty_like(self._residual)
@@ -49,7 +50,9 @@ class ErrorFeedback:
         if state is None:
             return
         if state.shape != self._residual.shape:
-            raise ValueError(f"residual: expected {len(self._residual)} values, got {list(state.shape)}")
+            raise ValueError(
+                f"error-feedback residual: expected {len(self._residual)} values, got {list(state.shape)}"
+            )
         self._next.copy_(state.detach())
         check_finite(self._next, "cannot load an error-feedback residual that contains NaN or infinity")
         self._pending = True
@@ -68,7 +71,9 @@ class ErrorFeedback:
         """
         self.discard()
         if delta.numel() != len(self._residual):
-            raise ValueError(f"delta: expected {len(self._residual)} values, got {delta.numel()}")
+            raise ValueError(
+                f"error-feedback delta: expected {len(self._residual)} values, got {delta.numel()}"
+            )
         torch.mul(self._residual, self.decay, out=self._next)
         self._next.view(delta.shape).add_(delta)
         payload = codec.encode(self._next, seed=seed, gradient=gradient)

@@ -23,7 +23,7 @@ class ValueFormat(ValueFormatOptions):
     """A stage that quantizes values: the only stage of a dense codec, or the last stage of a sparse one."""
 
     cast: ClassVar[torch.dtype | None] = None
-    """The target dtype if this format is a plain cast to a dtype with fp32's range; else None."""
+    """The target dtype if this format only downcasts to a dtype with fp32's range, such as bf16; otherwise None."""
 
     @abstractmethod
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:

@@ -38,7 +38,7 @@ class HostCopy:
         return self._data
 
     def answer(self, data: torch.Tensor) -> torch.Tensor:
-        """Pin the host tensor `data` if that is needed for a non-blocking copy to this handle's source device."""
+        """Prepare the CPU tensor `data` for a non-blocking copy back to the source device, pinning it if needed."""
         if self._device.type not in _ASYNC_DEVICES or data.is_pinned():
             return data
         return host_empty(data.shape, data.dtype, self._device).copy_(data)

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 
 
 class Activity:
-    """The progress of one gateway and of its peers, shared between its rails and its heartbeat thread."""
+    """Tracks when this gateway and its peers last made progress. Shared by the transfer and heartbeat threads."""
 
     def __init__(self) -> None:
         self.peer_progress_at_s = -math.inf
@@ -32,7 +32,7 @@ class Activity:
 
     @contextmanager
     def busy(self, limit_s: float) -> Iterator[None]:
-        """Report progress while the block runs, for at most `limit_s` seconds."""
+        """Keep peers from timing out by reporting progress during the `with` block, for at most `limit_s` seconds."""
         deadline_s = time.monotonic() + limit_s
         self._deadlines_s.append(deadline_s)
         try:

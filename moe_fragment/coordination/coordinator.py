@@ -246,7 +246,9 @@ class Coordinator:
             str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), str(hello["door"]), send
         )
         if await self._is_duplicate(gateway):
-            reason = f"cluster {gateway.cluster} has joined this fleet already: another launcher runs it too"
+            reason = (
+                f"cluster {gateway.cluster} has joined this fleet already: another launcher is running it"
+            )
             send({"refused": reason})
             return None
         if not self._state.quorum_id:
@@ -277,7 +279,10 @@ class Coordinator:
         return await _receive(reader)
 
     async def _is_duplicate(self, gateway: Gateway) -> bool:
-        """Return whether another launch of this cluster is alive, by waiting for its next heartbeat or its eviction."""
+        """Return whether another launch of the gateway's cluster is still running.
+
+        If one is connected, wait until it either sends a heartbeat (True) or is evicted (False).
+        """
         started_s = self._now()
         while (holder := self._state.other_attempt(gateway.cluster, gateway.attempt)) is not None:
             if holder.last_seen_s > started_s:

@@ -28,10 +28,10 @@ from moe_fragment.schema import ConfigError
 _TERMS = "lead"
 """The folder that holds one numbered object per leadership term."""
 _KEPT_TERMS = 2
-"""The number of recent term objects to keep, so that a slow reader cannot claim a term that was already used."""
+"""How many recent election records to keep in the store, so that a slow process cannot reuse an old term number."""
 _LEADER_TIMEOUT_FACTOR = 1.5
 """The number of heartbeat timeouts after which an unresponsive leader is presumed dead.
-Existing members must time out first, because a joining process cannot restore the coordinator's state.
+It exceeds 1 so that existing members notice before a joining process does: only they can restore the leader's state.
 """
 _POLLS_PER_TIMEOUT = 4
 """How many times per heartbeat timeout the leader checks whether it has been replaced."""
@@ -129,7 +129,7 @@ class LeaderElection:
         try:
             leader = self._client.read(f"{_TERMS}/{terms[-1]}")
         except AuthenticationError as error:
-            raise FleetError(f"{error}; delete it if an earlier run left it behind") from None
+            raise FleetError(f"{error}; delete that object if an earlier run left it behind") from None
         if leader is None:
             raise ConnectionError("the leader's address is not yet readable in the object store")
         return int(terms[-1]), leader.decode()
@@ -214,7 +214,7 @@ class _HostedCoordinator:
         threading.Thread(target=self._monitor, name="lead", daemon=True).start()
 
     def _monitor(self) -> None:
-        """Delete stale objects periodically, and step down when a newer leader appears."""
+        """Periodically delete stale objects from the store, and step down when a newer leader appears."""
         with contextlib.suppress(ConnectionError):  # this process is leaving the fleet
             while not self._ended.wait(self._heartbeat_s / _POLLS_PER_TIMEOUT):
                 terms = self._client.names(_TERMS)

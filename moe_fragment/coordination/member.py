@@ -23,7 +23,9 @@ from moe_fragment.units import format_duration
 log = logging.getLogger(__name__)
 
 _REPLAYED_GATHERS = 2
-"""The number of completed all-gathers to replay to a restarted coordinator. No cluster can lag by more."""
+"""How many recent all-gather values to resend to a restarted coordinator, for clusters still awaiting the results.
+No cluster can be more than this many all-gathers behind.
+"""
 
 
 _STOPPED = "the fleet was told to stop before this cluster could join"
@@ -146,7 +148,7 @@ class Member:
             topic: a unique key for this exchange.
             among: the participating clusters; all clusters if empty.
             kept: keep the result, so that late or restarted clusters receive the original values.
-            least: the number of clusters that suffices after the timeout; 0 requires all.
+            least: the minimum number of clusters needed to proceed after the timeout; 0 requires all.
             spares: optional clusters, which are awaited only briefly.
             lacks, setting: text for the timeout error: what a missing cluster failed to do, and the recipe field
                 that sets `timeout_s`.
@@ -263,12 +265,16 @@ class Member:
         if "gone" in reply:
             lost = " and ".join(f"cluster {name} is gone: {reason}" for name, reason in reply["gone"].items())
             least = reply.get("least", len(self._names))
-            few = "" if least == len(self._names) else f"; fewer than {least} are left (fabric.min_clusters)"
+            few = (
+                ""
+                if least == len(self._names)
+                else f"; fewer than {least} clusters remain (fabric.min_clusters)"
+            )
             return FleetError(f"{lost}{few}")
         missing = [name for name in among if name not in reply["said"]]
         return FleetError(
             f"cluster {' and '.join(missing)} {lacks} within {timeout_s:g} s ({setting}); "
-            f"{len(reply['here'])} of {len(self._names)} clusters are here"
+            f"{len(reply['here'])} of {len(self._names)} clusters are connected"
         )
 
     def _connect(self, patience_s: float) -> MessageSocket:
@@ -332,7 +338,9 @@ class Member:
                 elif time.monotonic() - next_beat_s > self._beat_s:
                     last_seen_s = self._transport.now()  # this thread was stalled, not the coordinator
                 elif self._transport.now() - last_seen_s > self._heartbeat_s + self._beat_s:
-                    raise ConnectionError(f"silent for {format_duration(self._heartbeat_s)}")
+                    raise ConnectionError(
+                        f"the coordinator was silent for {format_duration(self._heartbeat_s)}"
+                    )
             except OSError as error:
                 self._channel.close()
                 if self._left or self._rejection:

@@ -21,11 +21,11 @@ RECONNECT_GRACE_S = 1.0
 _LOADING_SILENCE_S = 60.0
 """The minimum heartbeat time-out of a gateway that is loading a model or a checkpoint."""
 _OPTIONAL_WAIT_S = 10.0
-"""How long the fleet waits at startup for an optional cluster."""
+"""How long the fleet waits at startup for a cluster that is optional because its experts have failed over."""
 _MAX_LINK_FAILURES = 2
 """The number of consecutive quorums in which two clusters may fail to connect before one of them is evicted."""
 _BACKOFF_S, _MAX_BACKOFF_S = 30.0, 1800.0
-"""The initial and maximum delay before an evicted cluster may rejoin. Each failed rejoin stalls the fleet."""
+"""The initial and maximum delay before an evicted cluster may rejoin, since each failed rejoin stalls the fleet."""
 
 
 @dataclass(eq=False)
@@ -44,7 +44,7 @@ class Gateway:
     """Whether another gateway has reported progress since this one's last heartbeat."""
 
     def silence_limit_s(self, timeout_s: float) -> float:
-        """Return the heartbeat time-out that applies to this gateway now."""
+        """Return this gateway's heartbeat timeout, which may be extended while it loads a model or checkpoint."""
         return max(timeout_s, _LOADING_SILENCE_S) if self.is_loading else timeout_s
 
 
@@ -76,7 +76,7 @@ class Request:
     number: int
     expires_at_s: float
     timeout_s: float = 0.0
-    """The time-out that restarts when a member reports progress."""
+    """How long this request may wait for a reply. The timeout restarts whenever another gateway reports progress."""
 
 
 @dataclass
@@ -88,11 +88,11 @@ class AllGather:
     kept: bool = False
     """Whether the result is kept for clusters that join later."""
     least: int = 0
-    """The number of clusters that suffices once a request times out; 0 requires all participants."""
+    """The minimum number of clusters needed to complete the all-gather after a timeout; 0 requires all."""
     spares: set[str] = field(default_factory=set)
     """The optional participants, which are awaited only briefly."""
     required_ready_at_s: float = math.inf
-    """The time since which only optional participants have been missing."""
+    """When the last required participant submitted its value, which starts the short wait for optional ones."""
     submitted: dict[str, Any] = field(default_factory=dict)
     requests: dict[str, Request] = field(default_factory=dict)
 
@@ -112,7 +112,7 @@ class RendezvousRequest:
     misses: frozenset[str] = frozenset()
     """The peers that the cluster could not reach after the last rendezvous."""
     gives_up: bool = False
-    """Whether the cluster abandoned link setup for the last quorum, even if it reports no unreachable peer."""
+    """Whether the cluster failed to open its links after the last rendezvous. May be True even if `misses` is empty."""
     announced: bool = False
     """Whether the members have been notified that this cluster is waiting to join."""
 
@@ -136,7 +136,7 @@ class MembershipState:
         self.stop_requested = False
         """Whether all clusters, including any that join later, must save and exit."""
         self.quorum_id = 0
-        """The number of the latest rendezvous. A restarted coordinator learns it from the clusters."""
+        """The sequence number of the latest rendezvous. A restarted coordinator learns it from the clusters."""
 
     @property
     def is_training(self) -> bool:
@@ -159,7 +159,7 @@ class MembershipState:
     def register(
         self, gateway: Gateway, *, rails: int, quorum_id: int = 0, members: Collection[str] = ()
     ) -> None:
-        """Register a gateway. No other attempt of its cluster may be connected.
+        """Register a gateway. No gateway from another launch of the same cluster may still be connected.
 
         `rails` is the cluster's number of gateways. `quorum_id` and `members` describe the gateway's last quorum.
         """
@@ -275,7 +275,10 @@ class MembershipState:
     def replay(
         self, cluster: str, topic: str, value: Any, among: Sequence[str], *, kept: bool = False
     ) -> None:
-        """Restore an all-gather value sent to a previous coordinator, which may not have replied to every cluster."""
+        """Restore a value that `cluster` submitted to an all-gather before the coordinator restarted.
+
+        Other clusters may still be waiting for that all-gather's result.
+        """
         self._topics.setdefault(topic, AllGather(frozenset(among), kept)).submitted[cluster] = value
 
     def rendezvous(self, entry: RendezvousRequest) -> None:
@@ -342,7 +345,7 @@ class MembershipState:
         return self._now() >= self._states[name].rejoin_at_s
 
     def _try_form_quorum(self, gone: dict[str, str]) -> None:
-        """Form a new quorum once all live members have requested it, or enough of them have and the rest timed out."""
+        """Complete the rendezvous once all live members have arrived, or after a timeout if enough of them have."""
         pending = {name: entry for name, entry in self._pending.items() if name not in gone}
         members = {name for name, state in self._states.items() if state.member}
         awaited = {name for name in members if name not in gone}
@@ -458,7 +461,7 @@ class MembershipState:
         return [name for name, request in requests.items() if self._now() > request.expires_at_s]
 
     def _expired(self, requests: dict[str, Request], submitted: Collection[str]) -> list[str]:
-        """Send a timeout reply to each expired request, and return the names of the clusters that made them."""
+        """Send a timeout reply to each expired request, and return the names of the requesting clusters."""
         late = self._late(requests)
         present = sorted(cluster for cluster, state in self._states.items() if state.lost_at_s is None)
         for name in late:

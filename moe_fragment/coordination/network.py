@@ -13,7 +13,10 @@ from moe_fragment.topology import Cluster
 
 
 def address_in(cluster: Cluster, field: Literal["inner_network", "outer_network"]) -> str:
-    """Return this host's address in the network that `field` sets ("" if unset). Raise ConfigError if it has none."""
+    """Return this host's IPv4 address on the interface or subnet named by the cluster's setting `field`.
+
+    Return "" if the setting is unset, and raise ConfigError if this host has no such address.
+    """
     network: str | None = getattr(cluster, field)
     if network is None:
         return ""
@@ -29,7 +32,8 @@ def address_in(cluster: Cluster, field: Literal["inner_network", "outer_network"
     if not matches:
         listing = ", ".join(f"{interface} ({address})" for interface, address in local)
         raise ConfigError(
-            f"topology.clusters: {field} of cluster {cluster.name}: {socket.gethostname()} has {lacks}, only {listing}"
+            f"topology.clusters: {field} of cluster {cluster.name}: {socket.gethostname()} has {lacks}; "
+            f"its interfaces are {listing}"
         )
     return matches[0]
 

@@ -15,7 +15,7 @@ Message = dict[str, Any]
 
 HEAD = struct.Struct("!I")
 MAX_MESSAGE_BYTES = 256 * 2**20
-"""The maximum message size, about ten times the size of all parameter names of the largest models."""
+"""The maximum message size: about ten times what a list of all parameter names takes for the largest models."""
 
 _LONGEST_PROBE_S = 7200
 _TCP_INFO = struct.Struct("=8B13I")

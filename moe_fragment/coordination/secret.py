@@ -53,7 +53,7 @@ def fleet_secret() -> str:
 
 
 def handshake(secret: str, *, connecting: bool) -> Handshake:
-    """Yield the handshake steps, as the client if `connecting`. Raise AuthenticationError if the peer fails them."""
+    """Yield the handshake steps, as the client if `connecting`. Raise AuthenticationError if the peer is rejected."""
     challenge = os.urandom(_CHALLENGE_BYTES)
     if connecting:
         yield _GREETING + challenge

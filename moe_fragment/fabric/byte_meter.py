@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 @dataclass
 class PeerBytes:
-    """Bytes between this cluster and one peer on one channel."""
+    """The bytes exchanged with one peer cluster in one traffic category (channel), such as `dispatch`."""
 
     sent: int = 0
     received: int = 0
@@ -67,7 +67,7 @@ class ByteMeter:
             return totals
 
     def drain(self, without: str = "") -> dict[tuple[int, str], PeerBytes]:
-        """Return and reset the counters, keyed by (peer index, channel), except those of the channel `without`."""
+        """Return and reset the counters, keyed by (peer index, channel). `without` names a channel to leave out."""
         with self._lock:
             counts = {key: traffic for key, traffic in self._counts.items() if key[1] != without}
             for key in counts:

@@ -168,7 +168,11 @@ def _fold(
     *,
     back: bool,
 ) -> None:
-    """Add the vector of each cluster at position `power` or above to its partner's. With `back`, send the sum back."""
+    """Reduce a butterfly all-reduce to `power` participants, a power of two, or undo that step if `back` is True.
+
+    Each cluster at position `power + i` sends its vector to position i, which adds it to its own. With `back`,
+    position i sends the final sum to position `power + i`.
+    """
     extra = len(among) - power
     if position is None or extra <= position < power:
         _skip_exchanges(rail, clusters, channel, 1)
@@ -188,7 +192,7 @@ def _fold(
 
 
 def _skip_exchanges(rail: Rail, clusters: int, channel: str, exchanges: int) -> list[torch.Tensor]:
-    """Advance the rail's sequence number by `exchanges` without sending or receiving data."""
+    """Run `exchanges` empty exchanges, so that this cluster's sequence number keeps up with the participants'."""
     empty = [torch.empty(0, dtype=torch.uint8)] * clusters
     for _ in range(exchanges):
         empty = rail.exchange("trunk", empty, channel, to=(), source=())

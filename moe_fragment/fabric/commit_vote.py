@@ -39,11 +39,13 @@ class CommitVoter(RendezvousClient):
     failover_requested = False
     """Whether any cluster requested expert failover in the last commit vote. Identical on all ranks in the quorum."""
     wants_checkpoint = False
-    """This cluster's vote for a checkpoint; the same on all its ranks."""
+    """Whether this cluster requests a checkpoint in its commit votes. Must be equal on all its ranks."""
     checkpoint_agreed = False
     """Whether all clusters in the quorum asked for a checkpoint in the last commit vote."""
     sequence_time_s: float | None = None
-    """This cluster's compute time per sequence, equal on all its ranks. If set, votes carry it for batch balancing."""
+    """This cluster's compute time per sequence, equal on all its ranks.
+    If set, the time is sent with each commit vote so that faster clusters can be given more of the batch.
+    """
     is_preempted: Callable[[], bool] = staticmethod(lambda: False)
     """A callback that returns whether this cluster has been told to leave the fleet. Called on local rank 0."""
     _should_leave = False
@@ -66,12 +68,12 @@ class CommitVoter(RendezvousClient):
     def vote(self, outcome: int, values: list[float]) -> VoteResult:
         """Vote on whether to commit the current step, and return the common result. Collective over the quorum.
 
-        Every rail carries the vote, which proves that it still works. If the vote is interrupted:
+        The vote is sent over every rail, so a broken link on any rail is detected. If the vote is interrupted:
 
         1. Some clusters may have received all votes. They continue, and fail in their next exchange.
         2. All clusters rendezvous. If any of them has the complete result, all use that result.
-        3. The clusters that were behind fail the same later votes without communicating, so that all take the same
-           actions in the same order. Only then do they apply the new quorum.
+        3. The clusters that continued may have failed further votes. The other clusters return `FAILED` for those votes
+           without communicating, so that all see the same sequence of results. Only then do they apply the new quorum.
 
         Args:
             outcome: this rank's `OK`, `OVERFLOW` or `FAILED`. The worst outcome in the cluster is sent.
@@ -111,7 +113,10 @@ class CommitVoter(RendezvousClient):
         return VoteResult(worst, [row[1:] for row in rows], present)
 
     def _run_vote(self, local_outcome: int, values: list[float]) -> tuple[list[list[float]] | None, bool]:
-        """Run one vote. Return all clusters' votes (None if no cluster has them) and whether it must be repeated."""
+        """Exchange commit votes once, and return (every cluster's vote, whether the exchange must be repeated).
+
+        The votes are None if no cluster received all of them.
+        """
         self._vote_count += 1
         rows = self._submit(self._exchange_votes, local_outcome, values).wait()
         if self.cluster_min(int(rows is not None)):
@@ -172,7 +177,7 @@ class CommitVoter(RendezvousClient):
         ]
 
     def failure_reason(self) -> str | None:
-        """Return the exchange error of this step from the lowest rank that has one. Collective over the cluster."""
+        """Return this step's communication error from the lowest rank that has one. Collective over the cluster."""
         by_rank = self.cluster_gather(str(self.failure) if self.failure is not None else None)
         return next(filter(None, by_rank), None)
 
@@ -198,7 +203,10 @@ class CommitVoter(RendezvousClient):
         return self._should_leave
 
     def commit(self, ok: bool) -> bool:
-        """Request a rendezvous unless `ok`, and return `ok`. All ranks of the cluster must pass the same value."""
+        """Return `ok`. If it is False, also schedule a rendezvous to rebuild the links before the next exchange.
+
+        All ranks of the cluster must pass the same value.
+        """
         if not ok:
             self.request_rendezvous()
         return ok
@@ -211,7 +219,7 @@ class CommitVoter(RendezvousClient):
 class CommitScope:
     """A context manager for work that all clusters commit or discard together. Use `Fabric.commit_scope`.
 
-    If the block raises, it also fails on the other clusters, so that they do not wait for this one.
+    If the `with` block raises, the scope also fails on the other clusters, so that they do not wait for this one.
     """
 
     def __init__(self, fabric: CommitVoter, step: int, *, apart: bool) -> None:
@@ -256,7 +264,7 @@ class LocalCommitScope(CommitScope):
         return (self._fabric.cluster,)
 
     def vote(self, outcome: int = OK, values: Sequence[float] = ()) -> VoteResult:
-        """Return the worst outcome among this cluster's ranks, with `values` as the only contribution."""
+        """Return the worst outcome among this cluster's ranks. The result holds only this cluster's `values`."""
         rows = [[0.0] * len(values)] * self._fabric.clusters
         rows[self._fabric.cluster] = [*values]
         return VoteResult(self._fabric.cluster_min(outcome), rows, self.present)

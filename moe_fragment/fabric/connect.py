@@ -22,7 +22,7 @@ from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
 
 _LOCAL_MARGIN_S = 1800.0
-"""The margin by which intra-cluster timeouts exceed cross-cluster timeouts."""
+"""Extra time added to intra-cluster timeouts, so that a gateway times out before the ranks that wait for it."""
 
 
 def connect(
@@ -64,7 +64,9 @@ def connect(
         )
     rails = topology.num_rails
     if size % stages or rails % stages:
-        raise ValueError(f"{size} ranks and {rails} rails cannot be divided among {stages} stages")
+        raise ValueError(
+            f"the cluster's {size} ranks and {rails} rails must both be divisible by its {stages} pipeline stages"
+        )
     timeout = timedelta(seconds=config.join_timeout_s + config.load_timeout_s + _LOCAL_MARGIN_S)
     layout = LaneLayout.of(rank, size, rails, stages)
     lanes = LaneLayout.all(size, rails, stages)

@@ -28,7 +28,7 @@ from moe_fragment.topology import Topology
 
 _SLOT = struct.Struct("d")
 _THREADS = threading.Lock()
-"""Guards the shared table against other threads, because file locks only exclude other processes."""
+"""Guards the memory-mapped link queues against other threads, because file locks only exclude other processes."""
 
 
 class LinkEmulator:
@@ -36,9 +36,9 @@ class LinkEmulator:
 
     Args:
         cluster: the index of the sending cluster.
-        key: the fleet id, which names the table that its processes share.
+        key: the fleet id, which names the file in which the fleet's processes share their link queues.
         seed: seeds the per-message jitter, which is reproducible within a process.
-        side: whether to use the side rail's queue.
+        side: whether to emulate the side rail (the links for overlapped syncs), which has its own queue.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class LinkEmulator:
         return end_s + self._delay[peer] + self._random.uniform(0.0, self._jitter[peer])
 
     def close(self) -> None:
-        """Unmap the shared table, and delete its file unless another process already has."""
+        """Unmap the file that holds the shared link queues, and delete it unless another process already has."""
         self._table.close()
         os.close(self._file)
         with contextlib.suppress(FileNotFoundError):

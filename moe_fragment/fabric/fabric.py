@@ -93,7 +93,7 @@ class Fabric(CommitVoter):
         """The monotonic time at which the last token transfer completed."""
         self._side_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="side")
         self._step_needs_side = False
-        """Whether the current step depends on the transfer that is running on the side rail."""
+        """Whether an `overlapped_collective` is running, whose result the current step needs."""
 
     def attach(
         self, rail: Rail, member: Membership, keep: tuple[Any, ...] = (), side: Rail | None = None
@@ -119,11 +119,14 @@ class Fabric(CommitVoter):
         return self._start_transfer(phases, rows)
 
     def forward(self, route: Route, rows: torch.Tensor | HostCopy, channel: str) -> Transfer[torch.Tensor]:
-        """Start sending new rows along `route`: uint8 [route.sent, b] in, uint8 [route.arrived, b] out."""
+        """Start sending more data in the direction of an earlier dispatch, such as gradients of the expert outputs.
+
+        `rows` is uint8 [route.sent, b], with b bytes per token. The transfer returns uint8 [route.arrived, b].
+        """
         return self._start_on_route(self._routes.forward, route, rows, channel)
 
     def reverse(self, route: Route, rows: torch.Tensor | HostCopy, channel: str) -> Transfer[torch.Tensor]:
-        """Start sending results back along `route`: uint8 [route.arrived, b] in, uint8 [route.sent, b] out."""
+        """Start returning results to the tokens' source ranks: uint8 [route.arrived, b] in, [route.sent, b] out."""
         return self._start_on_route(self._routes.reverse, route, rows, channel)
 
     def _start_on_route(
@@ -179,7 +182,7 @@ class Fabric(CommitVoter):
     ) -> Transfer[tuple[bool, T | None]]:
         """Start the collective `act(rail, cluster, clusters, *arguments)` in the background. Gateways only.
 
-        The transfer returns (succeeded, result), and a failure fails the current step. If `side_step` is given, the
+        The transfer returns (succeeded, result), and a failure discards the current step. If `side_step` is given, the
         collective instead runs on the side rail, tagged with that step number. It may then span several steps, and
         its failure affects none of them. `begin_step` must have been called first.
         """
@@ -194,7 +197,10 @@ class Fabric(CommitVoter):
     def overlapped_collective(
         self, act: Callable[..., T], *arguments: Any
     ) -> Transfer[tuple[bool, T | None]]:
-        """Start a collective on the side rail, concurrently with token transfers. Its failure fails the step."""
+        """Like `collective`, but use the second set of links (the side rail) to overlap with token transfers.
+
+        If the collective fails, the current step is discarded.
+        """
         if self._pending_quorum is not None:  # see `collective`
             return self._submit(lambda: (False, None))
         sent = self._thread.submit(lambda: None)
@@ -205,7 +211,7 @@ class Fabric(CommitVoter):
         return transfer
 
     def _run_overlapped(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
-        assert self._side is not None, "the fabric was connected without a side rail"
+        assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
         self._side.begin_step(self._step)
         self._step_needs_side = True
         try:
@@ -241,22 +247,23 @@ class Fabric(CommitVoter):
     def _side_collective(
         self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
     ) -> tuple[bool, T | None]:
-        """Run a collective on the side rail. Called on that rail's single thread, which serializes its transfers."""
-        assert self._side is not None, "the fabric was connected without a side rail"
+        """Run a collective on the side rail (the links for overlapped syncs). One thread runs all such calls."""
+        assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
         try:
             self._side.begin_step(step)
             return True, act(self._side, self.cluster, self.clusters, *arguments)
         except ExchangeError as error:
-            log.warning("a transfer of step %s on the side rail failed: %s", step, error)
+            log.warning("a background cross-cluster transfer for step %s failed: %s", step, error)
             self._side.drop()
             return False, None
 
     def mailbox(self, channel: str = "trunk", *, outlasts: bool = False) -> Mailbox:
-        """Switch the side rail from collectives to point-to-point messages, metered under `channel`. Gateways only.
+        """Return a `Mailbox` for point-to-point messages over the side rail (the second set of links). Gateways only.
 
-        Any previous mailbox must no longer be in use. The next rendezvous shuts the mailbox down unless `outlasts`.
+        The side rail then carries no collectives, and any previous mailbox must no longer be in use. Traffic is counted
+        under `channel`. The next rendezvous shuts the mailbox down unless `outlasts` is True.
         """
-        assert self._side is not None, "the fabric was connected without a side rail"
+        assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
         self._side.begin_step(self._step)
         mailbox = Mailbox(self._side.links, meter=self.meter, channel=channel, emulator=self._side.emulator)
         self._mailbox, self._side_is_idle = None if outlasts else mailbox, lambda: False

@@ -23,7 +23,7 @@ class LaneLayout:
 
     @staticmethod
     def of(local_rank: int, cluster_size: int, rails: int, stages: int = 1) -> LaneLayout:
-        """Return the lane of `local_rank` in a cluster with the given numbers of ranks, rails and pipeline stages."""
+        """Return the group of ranks (lane) that shares a gateway with `local_rank`."""
         width, stage_rails = cluster_size // stages, rails // stages
         stage, offset = divmod(local_rank, width)
         first, end = stage * width + offset % stage_rails, (stage + 1) * width
@@ -31,7 +31,7 @@ class LaneLayout:
 
     @staticmethod
     def all(cluster_size: int, rails: int, stages: int = 1) -> tuple[LaneLayout, ...]:
-        """Return all lanes of a cluster, in rail order."""
+        """Return every group of ranks (lane) that shares a gateway in the cluster, in rail order."""
         by_rail = {
             lane.rail: lane
             for lane in (LaneLayout.of(rank, cluster_size, rails, stages) for rank in range(cluster_size))
@@ -40,7 +40,7 @@ class LaneLayout:
 
     @property
     def gateway(self) -> int:
-        """Local rank of the lane's gateway."""
+        """The local rank of the gateway, which communicates with other clusters for all `members`."""
         return self.members[0]
 
 
@@ -65,12 +65,15 @@ class Lane:
         self._group, self._back = group, back or group
 
     def share(self, total: int, position: int | None = None) -> tuple[int, int]:
-        """Split `total` rows evenly, and return the range [low, high) for `position` (default: this rank)."""
+        """Split `total` rows evenly over the ranks that share a gateway, and return one rank's range [low, high).
+
+        `position` is that rank's index in the group, and defaults to this rank's.
+        """
         position = self.position if position is None else position
         return total * position // self.size, total * (position + 1) // self.size
 
     def all_gather(self, values: list[int]) -> list[list[int]]:
-        """All-gather integer lists of equal length from the lane's ranks, in member order."""
+        """All-gather integer lists of equal length from the ranks that share this gateway, in rank order."""
         if self.size == 1:
             return [values]
         local = torch.tensor(values, dtype=torch.int64)
@@ -79,7 +82,7 @@ class Lane:
         return [row.tolist() for row in gathered]
 
     def broadcast(self, values: list[int] | None, length: int) -> list[int]:
-        """Broadcast `length` integers from the gateway to all ranks of the lane."""
+        """Broadcast `length` integers from the gateway to all ranks that use it."""
         if self.size == 1:
             assert values is not None
             return values

@@ -24,7 +24,7 @@ from moe_fragment.fabric.wire import CLOSE, FRAME_BYTES, Frame
 
 _MAX_REASON_BYTES = 1000
 _STRIPE_BYTES = 1 << 18
-"""A message uses one more parallel connection for each multiple of this size."""
+"""The bytes per parallel TCP connection: a message is split over up to `1 + size // _STRIPE_BYTES` connections."""
 _CHECK_INTERVAL_S = 1.0
 """The interval at which a blocked transfer checks that its peers are reachable."""
 Validator = Callable[[Frame], None]
@@ -188,7 +188,7 @@ class Link:
         return message
 
     def _close_error(self, frame: Frame) -> LinkError:
-        """Build an error from the peer's close message, which is short enough to arrive in one piece."""
+        """Read the peer's reason for closing the link and return it as an error. The short text needs only one read."""
         try:
             text = self._first.connection.recv(min(frame.size, _MAX_REASON_BYTES))
             reason = text.decode(errors="replace")

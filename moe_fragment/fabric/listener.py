@@ -23,11 +23,12 @@ from moe_fragment.coordination.secret import read_exactly
 log = logging.getLogger(__name__)
 
 _CONNECTION_ID = struct.Struct("!QII")
-"""The wire format of a connection id: quorum number, slot within that quorum, and the connecting cluster's index."""
+"""The wire format of a connection id: quorum id, index among the peer's connections, and connecting cluster index."""
 _HANDSHAKE_TIMEOUT_S = 10.0
 _STORE_HANDSHAKE_FACTOR = 5
-"""The handshake timeout over an object store, in heartbeat timeouts.
-The peer considers itself connected after its last write, which a store outage can hide for a full heartbeat timeout.
+"""The handshake timeout over an object store, as a multiple of the heartbeat timeout.
+It is long because a store outage can delay the peer's last handshake message by a full heartbeat timeout, while the
+peer already considers itself connected.
 """
 _MAX_HANDSHAKES = 64
 """The maximum number of connections that may be authenticating at once. Further connections are dropped."""
@@ -68,7 +69,7 @@ class Listener:
             self.port = self._listener.getsockname()[1]
         self._arrived: dict[ConnectionId, socket.socket] = {}
         self._absent: dict[int, tuple[int, str]] = {}
-        """The clusters known not to be connecting, each with the quorum number and the reason."""
+        """Maps each cluster that will not connect, and need not be awaited, to the quorum id and the reason."""
         self._dialing: set[tuple[int, socket.socket]] = set()
         """The (cluster index, socket) of each outgoing connection whose handshake is in progress."""
         self._changed = threading.Condition()
@@ -116,7 +117,7 @@ class Listener:
         except (OSError, struct.error) as error:
             connection.close()
             if isinstance(error, AuthenticationError):
-                log.warning("a connection was refused: %s", error)
+                log.warning("an incoming connection was refused because authentication failed: %s", error)
         finally:
             self._handshakes.release()
 

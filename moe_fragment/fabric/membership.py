@@ -19,7 +19,9 @@ from moe_fragment.fabric.nccl import Nccl, NcclLink
 from moe_fragment.settings.fabric import FabricConfig
 
 _ADOPTED = "adopted"
-"""The key under which joining clusters list failed-over clusters. Unlike the other keys, its values may differ."""
+"""The key, in the metadata that clusters compare at startup, that lists clusters whose experts have failed over.
+It is the only entry that may differ between clusters.
+"""
 MAIN, SIDE, BACKUP = 0, 1, 2
 _LINK_KINDS = 3
 """The number of link kinds: main (per-step traffic), side (transfers that span steps) and expert backup."""
@@ -148,7 +150,7 @@ class Membership:
         return links
 
     def _negotiate_nccl(self, nccl: Nccl, links: dict[int, dict[int, Link]]) -> None:
-        """Enable NCCL on each main link whose peer supports it."""
+        """Enable NCCL on the links that carry per-step traffic, for each peer that supports it."""
         for peer, link in sorted(links[MAIN].items()):
             assert isinstance(link, NcclLink)
             try:
@@ -179,8 +181,8 @@ class Membership:
 def backup_partners(cluster: int, present: Sequence[int]) -> list[int]:
     """Return the clusters with which `cluster` exchanges expert backups. The first one stores this cluster's backup.
 
-    The clusters in `present` (ascending) are paired, and an unpaired last cluster backs up to the first. With pairs,
-    few simultaneous losses of two clusters destroy both an expert and its backup.
+    The clusters in `present` (ascending) are paired, and an unpaired last cluster backs up to the first. Pairing makes
+    it unlikely that losing two clusters at once destroys both an expert and its backup.
     """
     at, last = present.index(cluster), len(present) - 1
     if not last:
@@ -209,7 +211,7 @@ def join_fleet(
 
     Args:
         facts: named JSON-serializable values that must match, such as the recipe, versions, tokenizer and data.
-        least: the number of clusters that may start after the timeout; 0 requires all.
+        least: the minimum number of clusters needed to start once the timeout expires; 0 requires all.
         adopted: the clusters whose experts are known to have failed over. They are awaited only briefly.
 
     Returns:

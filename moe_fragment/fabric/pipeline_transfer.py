@@ -29,9 +29,10 @@ _CHANNEL = "dispatch"
 
 
 class _PipelineTransfer(ABC):
-    """A one-way transfer of a sequence of micro-batches to or from cluster `peer`. All ranks of both create one.
+    """A one-way transfer of a sequence of micro-batches to or from cluster `peer`.
 
-    `rows_MR` holds the row count per micro-batch and local rank. Each micro-batch's total must match the peer's.
+    Every rank of both clusters must create an instance. `rows_MR` holds the row count per micro-batch and local rank.
+    Each micro-batch's total must match the peer's.
     """
 
     _TAG = 0

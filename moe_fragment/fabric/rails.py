@@ -47,7 +47,7 @@ class PostedExchange:
     """The header that identifies the exchange. Its size field is unused."""
     channel: str
     links: dict[int, Link]
-    """The links to all peers at the time of posting, by cluster index."""
+    """The links to all peers when the exchange was queued, by cluster index."""
     sending: tuple[Link, ...]
     timeout_s: float
 
@@ -74,7 +74,7 @@ class Rail:
         self.links: dict[int, Link] = {}
         """The links to the other clusters' gateways, by cluster index."""
         self._connected = len(names) == 1
-        """Whether `links` covers the whole quorum, which may consist of this cluster alone."""
+        """Whether there is a link to every other cluster in the quorum. True if there is no other cluster."""
         self._staged: dict[int, Link] | None = None
         self._names = names
         self._meter = meter
@@ -84,7 +84,7 @@ class Rail:
         self._sequence = 0
 
     def stage_links(self, links: Mapping[int, Link]) -> None:
-        """Stage a new quorum's links for the next `begin_step`. A transfer in flight keeps its old links."""
+        """Store new links that take effect at the next `begin_step`. A transfer in flight keeps its old links."""
         self._close_staged()
         self._staged = {**links}
 
@@ -94,7 +94,7 @@ class Rail:
             link.close()
 
     def begin_step(self, step: int) -> None:
-        """Tag subsequent exchanges with `step`, restart their sequence numbers, and switch to any staged links."""
+        """Tag later exchanges with `step`, restart their numbering, and activate any links from `stage_links`."""
         self._step, self._sequence = step, 0
         if self._staged is not None:
             self.drop()
@@ -157,7 +157,7 @@ class Rail:
     def post(
         self, kind: str, send_C: list[torch.Tensor], channel: str, *, to: Collection[int] | None = None
     ) -> PostedExchange:
-        """Queue the outgoing messages of an exchange for `send` or `collect`. Raise ExchangeError if disconnected."""
+        """Start an all-to-all by queuing its messages, without sending yet. Raise ExchangeError if disconnected."""
         self._sequence += 1
         sent = {cluster: data for cluster, data in enumerate(send_C) if to is None or cluster in to}
         timeout_s = self._patience_s if self._sequence == 1 else self._timeout_s
@@ -169,7 +169,9 @@ class Rail:
         header = Frame(self._step, number, KINDS.index(kind))
         links = dict(self.links)
         if not self._connected:
-            raise ExchangeError(f"{self._describe(header)} failed: the rail is not connected")
+            raise ExchangeError(
+                f"{self._describe(header)} failed: the links to the other clusters are not open"
+            )
         sending = {link: cluster for cluster, link in links.items() if cluster in sent}
         for link, cluster in sending.items():
             data = sent[cluster]
@@ -196,7 +198,7 @@ class Rail:
         return self.collect(awaited, [size_bytes] * len(self._names), source=(cluster,))[cluster]
 
     def send(self, posted: PostedExchange) -> None:
-        """Flush a posted exchange while another thread collects it. Raise ExchangeError on a lost or stalled peer."""
+        """Send the messages queued by `post` while another thread receives. Raise ExchangeError if a peer fails."""
         self._move(posted, posted.sending, (), accept_any_frame, may_read=False)
 
     def collect(
@@ -207,7 +209,10 @@ class Rail:
         source: Collection[int] | None = None,
         sending: Collection[Link] = (),
     ) -> list[torch.Tensor]:
-        """Receive a posted exchange's messages, by cluster index, while flushing the links in `sending`."""
+        """Receive the messages of an exchange started by `post`, and return them by cluster index.
+
+        While waiting, also send the data queued on the links in `sending`.
+        """
         header = posted.frame
         receiving = {
             link: cluster for cluster, link in posted.links.items() if source is None or cluster in source
@@ -260,7 +265,7 @@ class Rail:
             ) from None
 
     def _emulate_delay(self, wait_s: float) -> None:
-        """Sleep for an emulated link's delay while reporting progress, as a real transfer would."""
+        """Sleep for an emulated link's delay. The sleep counts as progress, so that waiting peers do not time out."""
         with self._activity.busy(wait_s):
             time.sleep(max(0.0, wait_s))
 

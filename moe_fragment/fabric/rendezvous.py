@@ -27,7 +27,7 @@ from moe_fragment.fabric.transfer import Transfer
 log = logging.getLogger(__name__)
 
 _ADMISSION_TIMEOUT_S = 7 * 24 * 3600.0
-"""How long a joining cluster waits to be admitted. Some sync strategies rendezvous only rarely."""
+"""How long a joining cluster waits for admission: a week, because some sync strategies rendezvous only rarely."""
 T = TypeVar("T")
 
 
@@ -58,12 +58,14 @@ class RendezvousClient(ClusterGroup):
         self._side: Rail | None = None
         self._side_is_idle: Callable[[], bool] = lambda: True
         self.on_backup_links: Callable[[Mailbox, Sequence[int]], None] | None = None
-        """Called after each rendezvous with a new mailbox for expert backups and the indices of the backup partners."""
+        """A callback that receives a new `Mailbox` and the indices of the clusters to exchange expert backups with.
+        It is called after each rendezvous.
+        """
         self._member: Membership | None = None
         self.present: tuple[int, ...] = self.all_clusters
         """The indices of the clusters in the current quorum, in ascending order."""
         self.catching_up: tuple[int, ...] = ()
-        """The rejoined clusters that serve experts but train on no data until they have received the trunk weights."""
+        """The rejoined clusters that are still receiving the trunk weights. They run experts but train on no data."""
         self.lost_clusters: dict[str, str] = {}
         """The clusters removed at the last rendezvous, each with the reason."""
         self.is_late_joiner = False
@@ -78,10 +80,10 @@ class RendezvousClient(ClusterGroup):
         """Whether a rendezvous must precede the next exchange. Identical on all ranks of this cluster."""
         self._step = 0
         self._quorum_id = self._vote_count = 0
-        """The number of the latest quorum, and the number of commit votes started in it."""
+        """The id of the latest quorum, and the number of commit votes started since that quorum formed."""
         self._mailbox: Mailbox | None = None
         self._async_quorum_id = -1
-        """The number of the quorum in which `begin_async` was last called."""
+        """The quorum id at the last `begin_async` call, used to detect a later rendezvous."""
         self._lost = False
         """Whether the current step is certain to fail on all clusters."""
         self._link_setup_failed = False
@@ -91,11 +93,15 @@ class RendezvousClient(ClusterGroup):
         self._last_vote: dict[str, Any] | None = None
         """The last complete vote result, kept for peers whose vote was interrupted."""
         self._votes_before_step = 0
-        """The vote count at the start of the current step or commit scope."""
+        """The value of `_vote_count` at the start of the current step or commit scope."""
         self._pending_quorum: tuple[tuple[int, ...], dict[str, str]] | None = None
-        """A new quorum's (members, lost clusters), deferred until this cluster reaches the vote its peers failed in."""
+        """The (members, lost clusters) of a new quorum that has not taken effect yet.
+        After an interrupted commit vote, this cluster keeps the old membership until it has caught up with its peers.
+        """
         self._votes_to_skip = 0
-        """The number of upcoming commit votes that already failed on the peers and must also fail here."""
+        """The number of upcoming commit votes that must return `FAILED` without communicating.
+        Peers that were ahead have already failed these votes, and all clusters must see the same results.
+        """
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="fabric")
         self._in_flight: Future[None] | None = None
         """The receive phase of the latest token transfer. Accessed only from `_thread`."""
@@ -222,9 +228,13 @@ class RendezvousClient(ClusterGroup):
     def _rendezvous(self, report: dict[str, Any], *, welcomes: bool = False) -> dict[int, dict[str, Any]]:
         """Run a rendezvous and return each cluster's report. With `welcomes`, waiting clusters may be admitted.
 
-        `report` holds either `joins` or this cluster's `step`. It also holds `undecided` if a vote was interrupted
-        (true if it can be repeated), or `apart` if steps may differ. The returned reports add `verdict`, the id of
-        the cluster's last started vote, and `decided`, its last complete vote result.
+        A report is a dict that describes a cluster's state. This method adds the last two keys to `report`:
+
+        * `step`: the cluster's current step. A cluster that asks to be admitted sets `joins` instead.
+        * `undecided`: present if a commit vote was interrupted, and True if that vote can be repeated.
+        * `apart`: present if the clusters may be at different steps.
+        * `verdict`: the id of the last commit vote that the cluster started.
+        * `decided`: the cluster's last complete vote result.
 
         Raises:
             FleetError: too few clusters remain, or the clusters are at different steps.
@@ -347,7 +357,11 @@ class RendezvousClient(ClusterGroup):
                 rail.hang_up(peer, why)
 
     def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
-        """Record an exchange error and close the rail. `lost` is False if peers may already have our vote to commit."""
+        """Record the step's first communication error, and close the links so that the peers fail too.
+
+        `lost` tells the peers that the step is certain to be discarded. Pass False if they may already have received
+        this cluster's vote to commit.
+        """
         with self._failure_lock:
             if self.failure is not None:  # a concurrent exchange failed first
                 return
@@ -367,7 +381,7 @@ class RendezvousClient(ClusterGroup):
         thread: ThreadPoolExecutor | None = None,
         after: Callable[[], object] = lambda: None,
     ) -> Transfer[T]:
-        """Run and time `act` in the background, after `after()` returns and earlier transfers on its rail finish."""
+        """Run and time `act` on a background thread, once earlier transfers and the `after` callback have finished."""
 
         def timed() -> tuple[T, float]:
             after()

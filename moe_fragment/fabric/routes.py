@@ -26,7 +26,9 @@ from moe_fragment.fabric.rails import ExchangeError, PostedExchange, Rail
 
 T = TypeVar("T")
 TwoPhase = Generator[Callable[[], None] | None, None, T]
-"""A generator that queues a transfer, yields its send function (or None), and then receives and returns the result."""
+"""A transfer in two phases, written as a generator so that each phase can run on its own thread.
+The first phase queues the messages and yields a function that sends them (or None). The second receives the result.
+"""
 
 
 @dataclass
@@ -43,16 +45,16 @@ class Route:
 
     @property
     def sent(self) -> int:
-        """The number of rows that this rank sends along the route."""
+        """The number of token rows that this rank sends in this dispatch."""
         return sum(self.sent_C)
 
     @property
     def arrived(self) -> int:
-        """The number of rows that this rank receives along the route."""
+        """The number of token rows that this rank receives in this dispatch."""
         return sum(self.arrived_C)
 
     def with_label(self, error: ExchangeError) -> ExchangeError:
-        """Prefix `error` with this route's label, unless it came from a peer that already added one."""
+        """Prefix the error message with the label `where`, unless a peer has already labeled the error."""
         if not self.where or error.lost:
             return error
         return ExchangeError(f"{self.where}: {error}", silent=error.silent)
@@ -93,7 +95,7 @@ class RouteTable:
         return route, (yield from self._forward(route, rows, channel, opening=True))
 
     def forward(self, route: Route, rows: torch.Tensor, channel: str) -> TwoPhase[torch.Tensor]:
-        """Send new rows along an opened route: uint8 [route.sent, b] in, uint8 [route.arrived, b] out."""
+        """Send more data in the direction of an earlier dispatch: uint8 [route.sent, b] in, [route.arrived, b] out."""
         return self._forward(route, rows, channel, opening=False)
 
     def _forward(
@@ -123,7 +125,7 @@ class RouteTable:
     def _post(
         self, route: Route, kind: str, send_C: list[torch.Tensor], channel: str
     ) -> PostedExchange | None:
-        """Queue an exchange on the rail. Return None if the route or the step has failed."""
+        """Queue one outgoing buffer per cluster on the rail. Return None if the route or the step has failed."""
         if route.failed or not self._healthy():
             return None
         assert self.rail is not None
@@ -170,7 +172,7 @@ class RouteTable:
         return arrived_C
 
     def _announce(self, route: Route, *, ok: bool) -> None:
-        """Broadcast the gateway's received row counts to the ranks that use it, and compute this rank's share."""
+        """Broadcast how many token rows the gateway received from each cluster, and compute this rank's share."""
         if self._lane.is_gateway and not ok:
             route.gateway_arrived_C = [0] * self._clusters
         report = [int(ok), *route.gateway_arrived_C] if self._lane.is_gateway else None
@@ -221,7 +223,7 @@ def join(parts: list[torch.Tensor]) -> torch.Tensor:
 def group_by_cluster(
     members: list[torch.Tensor], counts_LC: list[list[int]], clusters: int
 ) -> list[torch.Tensor]:
-    """Regroup the rows of a gateway's ranks into one flat uint8 buffer per destination cluster, in rank order."""
+    """Regroup the token rows gathered on a gateway into one uint8 buffer per destination cluster, in rank order."""
     split = [torch.split(rows, counts) for rows, counts in zip(members, counts_LC, strict=True)]
     return [join([pieces[cluster] for pieces in split]).reshape(-1) for cluster in range(clusters)]
 
@@ -229,7 +231,10 @@ def group_by_cluster(
 def split_by_member(
     answers_C: list[torch.Tensor], counts_LC: list[list[int]], row_bytes: int
 ) -> list[torch.Tensor]:
-    """Split per-cluster reply buffers into one uint8 [n, row_bytes] per rank of the gateway, in dispatch order."""
+    """Split the results received from each cluster into one uint8 [n, row_bytes] per rank that uses this gateway.
+
+    Each rank's rows are in the order in which that rank dispatched its tokens.
+    """
     per_cluster = [
         torch.split(answer.view(-1, row_bytes), [counts[cluster] for counts in counts_LC])
         for cluster, answer in enumerate(answers_C)

@@ -1,6 +1,6 @@
 """Runs a fleet inside one process, with one thread per cluster on the real fabric.
 
-Use it without a launcher, for example in a notebook, to check that `fragment` supports a model and preserves its
+Use it without a launcher, for example in a notebook, to check that `fragment()` supports a model and preserves its
 outputs. Training needs separate processes, because threads share the device, the RNG state and the GIL.
 """
 

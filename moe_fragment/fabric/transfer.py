@@ -19,7 +19,7 @@ from moe_fragment._attribute_alias import Alias
 
 T = TypeVar("T")
 _POLL_S = 1e-4
-"""The interval at which a wait checks whether the accelerator is idle and can run deferred work."""
+"""How often to check, while waiting for a transfer, whether the accelerator is idle and can run deferred work."""
 
 
 class Filler(Protocol):

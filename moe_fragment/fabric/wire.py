@@ -13,7 +13,7 @@ _LAYOUT = struct.Struct("<5qd")
 _MAGIC = 0x6D6F652D66726167  # "moe-frag"
 FRAME_BYTES = _LAYOUT.size
 MAX_MESSAGE_BYTES = 2**40
-"""The maximum payload size. The receive buffer's pages are committed only as data arrives."""
+"""The maximum payload size. A large limit is safe because receive buffers use physical memory only as data arrives."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class Frame:
 
 KINDS = ("dispatch", "combine", "trunk", "verdict", "heal", "farewell", "handover")
 CLOSE = KINDS.index("farewell")
-"""The kind of message that gives the reason for closing a link. Its `sequence` is 1 if the step is known to fail."""
+"""The message kind that explains why a link is closing. Its header's `sequence` is 1 if the step has failed."""
 
 
 def kind_name(kind: int) -> str:

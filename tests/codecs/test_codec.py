@@ -188,7 +188,7 @@ def test_non_finite_input_is_rejected(spec: Any, poison: float) -> None:
 
 
 def test_integer_input_is_rejected() -> None:
-    with pytest.raises(ValueError, match=r"floating-point vectors, got torch.int64"):
+    with pytest.raises(ValueError, match=r"must be floating-point, got torch.int64"):
         parse_codec("int8").encode(torch.arange(3))
 
 

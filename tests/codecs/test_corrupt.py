@@ -44,10 +44,8 @@ def test_wrong_length_is_rejected(codec: Codec) -> None:
 
 def test_wrong_dtype_or_shape_is_rejected(codec: Codec) -> None:
     payload = payload_of(codec)
-    assert_rejected(
-        codec, payload.to(torch.int16), "a payload is a uint8 tensor of one dimension, got torch.int16"
-    )
-    assert_rejected(codec, payload.view(1, -1), "one dimension")
+    assert_rejected(codec, payload.to(torch.int16), "the payload must be a 1-D uint8 tensor, got torch.int16")
+    assert_rejected(codec, payload.view(1, -1), "must be a 1-D")
 
 
 def test_random_payloads_are_rejected_or_decode_to_finite_values(codec: Codec) -> None:
@@ -90,7 +88,7 @@ def test_out_of_range_or_duplicate_indices_are_rejected() -> None:
     codec = parse_codec({"topk": {"k": 4, "block": 25}})
     payload = payload_of(codec)
     twice, beyond = [0, 0, 0, 0] * 4, [0, 1, 2, 31] + [20, 21, 22, 23] * 3
-    for indices, match in ((twice, "do not ascend"), (beyond, "beyond its block of 25")):
+    for indices, match in ((twice, "not strictly increasing"), (beyond, "beyond its block of 25")):
         bad = payload.clone()
         number = sum(index << 5 * place for place, index in enumerate(indices))
         bad[-10:] = torch.tensor(list(number.to_bytes(10, "little")), dtype=torch.uint8)
@@ -108,7 +106,7 @@ def test_counts_that_exceed_the_payload_are_rejected() -> None:
     payload = payload_of(codec)
     assert payload.tolist() == [0, 0, 0], "four counts of 5 bits, nothing else"
     payload[0] = 9
-    assert_rejected(codec, payload, "it counts 9 values, but 3 bytes cannot index that many")
+    assert_rejected(codec, payload, "3 bytes are too few for the indices of its 9 values")
 
 
 def test_mismatched_accumulators_are_rejected() -> None:

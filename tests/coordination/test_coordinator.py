@@ -269,7 +269,8 @@ def test_rendezvous_fails_below_min_clusters() -> None:
     kill(bob)
     cyd.leave()
     with pytest.raises(
-        FleetError, match=r"^cluster bob is gone: .* and cluster cyd is gone: .*; fewer than 2 are left"
+        FleetError,
+        match=r"^cluster bob is gone: .* and cluster cyd is gone: .*; fewer than 2 clusters remain",
     ):
         rendezvous(ada, 1)
     shut_down(coordinator, ada)

@@ -23,8 +23,9 @@ def test_missing_network_error_lists_the_local_addresses() -> None:
     assert address_in(on(None), "outer_network") == ""
     where = "^topology.clusters: outer_network of cluster ada: .* has"
     with pytest.raises(
-        ConfigError, match=rf"{where} no interface wg7 with an IPv4 address, only lo \(127.0.0.1\)"
+        ConfigError,
+        match=rf"{where} no interface wg7 with an IPv4 address; its interfaces are lo \(127.0.0.1\)",
     ):
         address_in(on("wg7"), "outer_network")
-    with pytest.raises(ConfigError, match=f"{where} no address in 203.0.113.0/24, only lo"):
+    with pytest.raises(ConfigError, match=f"{where} no address in 203.0.113.0/24; its interfaces are lo"):
         address_in(on("203.0.113.0/24"), "outer_network")

@@ -277,7 +277,9 @@ def invalid_address(bed: Bed) -> None:
 
 
 @detects(
-    "error", "inner_network of cluster ada: .* has no address in 203.0.113.0/24, only .*lo", "correct it"
+    "error",
+    "inner_network of cluster ada: .* has no address in 203.0.113.0/24; its interfaces are .*lo",
+    "correct it",
 )
 def host_outside_the_inner_network(bed: Bed) -> None:
     bed.program("ssh", "exit 0")

@@ -1,6 +1,6 @@
 """`int8`, `int4` and `int2`: symmetric blockwise quantization with one fp32 scale per block.
 
-The 2**(b-1) - 1 levels on each side of zero end at the block's largest magnitude, so zero and the largest value are
+With b bits, a block's largest magnitude maps to the integer 2**(b-1) - 1, so zero and the largest value are
 exact. `stochastic` rounding is unbiased: a value rounds up with a probability equal to its fractional part.
 """
 
@@ -50,7 +50,7 @@ class _Integer(ValueFormat, IntegerOptions):
         codes = scratch.get("codes", len(out), torch.uint8, out.device)
         unpack(payload[split:], self.width, codes, scratch)
         if len(codes) and codes.amax() > 2 * self.levels:
-            raise ValueError(f"corrupt payload: an int{self.width} code above {2 * self.levels}")
+            raise ValueError(f"corrupt payload: found an int{self.width} code above {2 * self.levels}")
         out.copy_(codes).sub_(self.levels)
         for scale_B1, out_BW in by_block(self.block, scales, out):
             out_BW.mul_(scale_B1)

@@ -27,7 +27,9 @@ _TOP = 2**PursuitOptions.level_bits - 1
 _LEVELS = (0.0, *(2 ** ((level - _TOP) / 2) for level in range(1, _TOP + 1)))
 _LARGEST = torch.finfo(torch.float32).max
 _MIN_WEIGHT = 1e-3
-"""A block's minimum error weight, relative to the mean. Parameters with zero gradient still change by weight decay."""
+"""The floor on a block's importance in the weighted error, relative to the mean over blocks.
+It is positive because weight decay also updates parameters with zero gradient, and those updates must be sent.
+"""
 
 
 @stage("pursuit")
@@ -46,7 +48,10 @@ class Pursuit(ValueFormat, PursuitOptions):
         scratch: Scratch,
         seed: int,
     ) -> None:
-        """Run matching pursuit on every block, and keep the atoms that reduce the gradient-weighted error most."""
+        """Approximate each block by a sum of sparse sign vectors (atoms), found greedily by matching pursuit.
+
+        The payload keeps the atoms that most reduce the squared error, weighted by each block's `gradient` norm.
+        """
         size = len(values)
         if not size:
             return
@@ -69,7 +74,7 @@ class Pursuit(ValueFormat, PursuitOptions):
             pack(codes, bits, packed)
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Sum the payload's atoms in a fixed order, so that all receivers get bit-identical results."""
+        """Sum the payload's sparse sign vectors in a fixed order, so that all receivers get bit-identical results."""
         size, blocks = len(out), block_count(len(out), self.block)
         if not size:
             return
@@ -97,7 +102,7 @@ class Pursuit(ValueFormat, PursuitOptions):
         torch.mul(total[:size], largest, out=out).clamp_(-_LARGEST, _LARGEST)
 
     def _blocks(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return a zero-padded copy [B, G, W] divided by the vector's largest magnitude, and that magnitude."""
+        """Return `vector / absmax`, zero-padded and reshaped to [blocks, groups, values per group], and `absmax`."""
         blocks = block_count(len(vector), self.block)
         padded = scratch.get("left", blocks * self.block, torch.float32, vector.device)
         largest = torch.stack(vector.aminmax()).abs().max()
@@ -120,7 +125,10 @@ class Pursuit(ValueFormat, PursuitOptions):
 def _extract_atom(
     residual_BGW: torch.Tensor, scratch: Scratch
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Subtract the best atom from each block in place. Return its error reduction [B], level [B] and codes [B, G]."""
+    """Run one matching-pursuit step: subtract the best sparse sign vector (atom) from each block in place.
+
+    Return each atom's error reduction [B], magnitude code [B], and position-and-sign codes [B, G].
+    """
     work_BGW = scratch.get("magnitude", residual_BGW.numel(), torch.float32, residual_BGW.device).view_as(
         residual_BGW
     )

@@ -51,7 +51,7 @@ class Threshold(Sparsifier, ThresholdOptions):
         counts_bytes = packed_bytes(blocks, self.count_width)
         if len(payload) < counts_bytes:
             raise ValueError(
-                f"corrupt payload: expected {counts_bytes} bytes of counts, got {len(payload)} in all"
+                f"corrupt payload: the per-block counts need {counts_bytes} bytes, but the payload has {len(payload)}"
             )
         counts = torch.empty(blocks, dtype=code_dtype(self.count_width), device=device)
         unpack(payload[len(payload) - counts_bytes :], self.count_width, counts, scratch)
@@ -59,7 +59,7 @@ class Threshold(Sparsifier, ThresholdOptions):
         used = counts_bytes + packed_bytes(len(block_of), self.index_width)
         if len(payload) < used:
             raise ValueError(
-                f"corrupt payload: it counts {len(block_of)} values, but {len(payload)} bytes cannot index that many"
+                f"corrupt payload: {len(payload)} bytes are too few for the indices of its {len(block_of)} values"
             )
         offsets = torch.empty(len(block_of), dtype=code_dtype(self.index_width), device=device)
         unpack(payload[len(payload) - used : len(payload) - counts_bytes], self.index_width, offsets, scratch)

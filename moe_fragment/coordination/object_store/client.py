@@ -80,7 +80,10 @@ class StoreClient:
         self._retry(lambda: self._store.write(name, data))
 
     def create(self, name: str, content: bytes) -> bool:
-        """Create an object if it does not exist, and return whether this caller did. `content` must be unique."""
+        """Create an object if it does not exist, and return whether this call created it.
+
+        `content` must be unique to the caller, so that a retried request can recognize its own object.
+        """
         data = self._sign(name, content) + content
         # If the response to a successful request was lost, the retry finds our own object.
         return self._retry(lambda: self._store.create(name, data)) or (
@@ -118,7 +121,9 @@ class StoreClient:
                     raise StoreError(f"{self.address} cannot be used: {_describe(error)}") from None
                 self._record_failure(began_s, error)
                 if self._closed.wait(wait_s):
-                    raise ClosedError(f"{self.address} does not answer: {_describe(error)}") from None
+                    raise ClosedError(
+                        f"object store {self.address} does not answer: {_describe(error)}"
+                    ) from None
                 wait_s = min(2 * wait_s, _LONGEST_WAIT_S)
             else:
                 self._record_success()

@@ -95,7 +95,7 @@ class StoreEndpoint:
             time.sleep(_MIN_POLL_S)
 
     def _route(self, names: list[str]) -> None:
-        """Route the objects listed in the inbox to their streams, and accept new connections."""
+        """Pass each object in this process's inbox folder to its connection, accepting connections that are new."""
         self._reap_streams()
         parts: dict[str, dict[int, str]] = {}
         for name in names:

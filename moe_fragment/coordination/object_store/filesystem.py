@@ -42,7 +42,8 @@ class SharedDirectory:
         except OSError as error:
             if error.errno in _NO_LINKS:
                 raise StoreError(
-                    f"{self._path} is on a file system without hard links; use another one"
+                    f"{self._path} is on a file system without hard links, which atomic file creation needs; "
+                    "use a directory on another file system"
                 ) from None
             raise
         finally:

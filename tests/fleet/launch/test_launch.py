@@ -333,7 +333,7 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
     }
     messages = {
         "alone": f"cluster bob did not join within {scale_timeout(8):g} s (fabric.join_timeout); "
-        "1 of 2 clusters are here",
+        "1 of 2 clusters are connected",
         "ada": "clusters ada and bob differ in recipe train.learning_rate: 0.01 against 0.5",
         "bob": "clusters bob and ada differ in recipe train.learning_rate: 0.5 against 0.01",
         "coordinator": f"the coordinator cannot listen on port {port}",
