@@ -38,7 +38,7 @@ class Site:
     lacks: tuple[str, ...] = ()
     """Number formats without native arithmetic, such as ``bf16``."""
     is_launched: bool = True
-    """Whether `launch` can use the accelerators."""
+    """Whether `moe-fragment launch` supports this cluster's accelerator type."""
     host_speed: float = 1.0
     """Speed of a rank's host cores on large vector operations, relative to a single thread."""
     ranks_per_node: int = 8
@@ -63,7 +63,11 @@ class Site:
 
     @property
     def rate(self) -> Literal["measured", "peer", "flat"]:
-        """The basis of the speed estimate: `measured` (a timed step), `peer` (other frameworks), `flat` (fixed MFU)."""
+        """How this cluster's compute speed is estimated.
+
+        `measured` uses a timed step, `peer` a cost model fitted to other frameworks' throughput, and `flat` a fixed
+        MFU.
+        """
         if self.step_s_per_token is not None:
             return "measured"
         return "peer" if self.vector_bytes_per_s < math.inf else "flat"
@@ -99,8 +103,9 @@ class Fleet:
     rails: int = 1
     """Number of parallel gateway-to-gateway connections between two clusters. They share the path's bandwidth."""
     by_rails: Mapping[int, Mapping[tuple[int, int], Path]] = field(default_factory=dict)
-    """Paths for each possible rail count. The smallest cluster limits the rails, so a subset of the fleet may
-    have more rails and TCP streams. Empty if the count is fixed, as in a running fleet."""
+    """The value of `paths` for each possible number of rails (parallel gateway connections). The smallest cluster
+    limits that number, so a subset of the fleet may have more rails and TCP streams. Empty if the number is fixed, as
+    in a running fleet."""
 
     def only(self, chosen: tuple[int, ...]) -> Fleet:
         """Return a fleet of only the `chosen` clusters, renumbered, with the rail count that they would use alone."""

@@ -25,9 +25,9 @@ class Job(Section):
     tokens: Positive | None = None
     """Total training tokens, used to estimate the duration and cost of the run."""
     budget_usd: Positive | None = None
-    """Maximum cost of accelerators and traffic for the run, adjusted for the loss penalty."""
+    """Maximum cost of accelerators and traffic, including extra tokens to match synchronous training's loss."""
     deadline_s: Positive | None = None
-    """Maximum duration of the run, including interruptions and adjusted for the loss penalty."""
+    """Maximum run time, including interruptions and the extra tokens needed to match synchronous training's loss."""
     dtype: Literal["bf16", "fp16", "fp32"] = "bf16"
     """Compute dtype of weights and activations. Master weights and Adam moments are fp32."""
     fp8: bool = False
@@ -46,7 +46,7 @@ class Job(Section):
     ahead: bool = False
     """Whether plans overlap forward and backward passes where possible (`experts.overlap_forward_backward`)."""
     defer: int = Field(default=0, ge=0)
-    """Number of layers whose expert weight gradients plans delay where possible (`experts.delay_wgrad`)."""
+    """Layers whose expert weight gradients are delayed, in plans that support it (`experts.delay_wgrad`)."""
     early: bool = False
     """Whether plans overlap the gradient all-reduce with backward where possible (`sync.overlap_grad_reduce`)."""
     groups: tuple[Count, Count] = (1, 1)

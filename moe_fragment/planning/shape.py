@@ -76,7 +76,7 @@ class ModelShape(Section):
     qk_nope: Whole = 0
     """Width per head of the part of queries and keys without rotary embedding (latent attention)."""
     qk_rope: Whole = 0
-    """Width per head of the rotary part of queries and keys (latent attention). All heads share this key."""
+    """Width per head of the rotary part of queries and keys (latent attention). Heads share the rotary key."""
     v_head_dim: Whole = 0
     """Width per head of values (latent attention)."""
     qk_norm: Literal["none", "per_head", "full"] = "none"
@@ -222,7 +222,7 @@ def _check_layout(config: Mapping[str, Any]) -> None:
         others = set(config.get(field) or ()) - {"full_attention", "sliding_attention", "chunked_attention"}
         if others:
             raise ConfigError(
-                f"{field}: expected layers with attention, got {', '.join(sorted(map(str, others)))}"
+                f"{field}: only attention layers are supported, got {', '.join(sorted(map(str, others)))}"
             )
     known = {key for keys in _CONFIG_FIELDS.values() for key in keys} | {
         "n_shared_experts",

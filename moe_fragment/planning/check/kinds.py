@@ -37,11 +37,11 @@ CaseInsensitive = Annotated[T, BeforeValidator(_lower)]
 
 
 class Inputs(Section, ABC):
-    """Base class for the inputs of one kind of case."""
+    """Base class for the inputs of a `plan --check` case. Each value of a case's `kind` field has a subclass."""
 
     @abstractmethod
     def predictions(self) -> Predictions:
-        """Return a function for each value that this kind can predict, keyed by the value's name."""
+        """Map the name of each quantity that this type of case predicts to a function that computes it."""
 
 
 class _Transfer(Inputs):
@@ -71,7 +71,7 @@ class AllReduce(_Transfer):
 
 
 class Send(_Transfer):
-    """One message from one node to another."""
+    """Inputs of a `plan --check` case for sending one message between two nodes."""
 
     backend: CaseInsensitive[all_reduce.Backend] = "nccl"
 
@@ -94,7 +94,7 @@ class Tcp(Inputs):
 
 
 class HierarchicalAllReduce(Inputs):
-    """An all-reduce over nodes that have several accelerators each."""
+    """Inputs of a `plan --check` case for an all-reduce over nodes that have several accelerators each."""
 
     backend: CaseInsensitive[all_reduce.Backend] = "nccl"
     bytes: Positive

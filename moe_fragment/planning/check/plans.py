@@ -1,4 +1,4 @@
-"""Kinds of case that run the full planner, including the search and the simulator."""
+"""Types of `plan --check` case that run the full planner, including the search and the simulator."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ class _JobInputs(Inputs):
     tokens: Positive | None = None
 
     def _plan(self, form: dict[str, Any], field: str, only: tuple[str, ...] = ()) -> Plan:
-        """Plan on the topology `form`, or on its clusters `only`. Topology errors are reported under `field`."""
+        """Run the planner on the topology dictionary `form`, restricted to the clusters in `only` if any are given.
+
+        An invalid topology raises a `FieldError` that names `field`.
+        """
         if self.tokens is not None and self.tokens < self.seq * self.batch:
             raise FieldError("tokens", f"expected at least one step of {self.seq * self.batch} tokens")
         job = Job(
@@ -50,7 +53,7 @@ class _JobInputs(Inputs):
 
 
 class Rate(_JobInputs):
-    """The throughput of the best plan on a single cluster."""
+    """Inputs of a `plan --check` case for the throughput of the best plan on a single cluster."""
 
     gpu: str
     gpus: Count
@@ -76,29 +79,34 @@ class Rate(_JobInputs):
 
 
 class WholePlan(_JobInputs):
-    """The performance of the best plan on a topology, and consistency checks of the search."""
+    """Inputs of a `plan --check` case that tests the best plan's performance and the search's consistency."""
 
     topology: dict[str, Any]
     """The contents of a topology file."""
     clusters: list[str] = Field(default_factory=list)
-    """The subset of clusters that `listed_over_alone` checks."""
+    """Names of the clusters that the `listed_over_alone` check plans separately and as part of the full fleet."""
 
     def predictions(self) -> Predictions:
         result = functools.cache(lambda: self._plan(self.topology, "topology"))
 
         def full_over_asked() -> float:
-            """Return the step time with the batch padded to full micro-batches, relative to the requested batch."""
+            """Return the ratio of step times with and without padding the batch to full micro-batches."""
             best = result().best
             full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
             job = best.job.model_copy(update={"batch": full.sequences})
             return predict(job, best.fleet, full).step_s / best.prediction.step_s
 
         def listed_over_alone() -> float:
-            """Return the training time listed for `clusters`, relative to planning for only those clusters."""
+            """Check that searching the full fleet finds as good a plan for `clusters` as searching only them.
+
+            Returns the first plan's training time divided by the second's.
+            """
             listed = next((row for row in result().choices if row.clusters == tuple(self.clusters)), None)
             if listed is None:
                 known = "; ".join(", ".join(row.clusters) for row in result().choices)
-                raise FieldError("clusters", f"expected a subset that the plan lists ({known})")
+                raise FieldError(
+                    "clusters", f"expected one of the cluster subsets that were simulated ({known})"
+                )
             alone = self._plan(self.topology, "topology", listed.clusters).choices
             standalone = next(row for row in alone if row.clusters == listed.clusters)
             return standalone.useful_tokens_per_s / listed.useful_tokens_per_s

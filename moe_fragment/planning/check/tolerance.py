@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 COUNT_TOLERANCE = 1e-3
-"""Relative tolerance for all values after the first in a case with an interval tolerance. They are exact counts."""
+"""Relative tolerance for exact counts. An interval tolerance such as `[1,2]` covers only a case's first expected value;
+the remaining values are counts and use this tolerance."""
 
 _NUMBER = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 
@@ -17,7 +18,7 @@ class Tolerance(Protocol):
     """Decides whether a prediction is close enough to the expected value."""
 
     def comparable(self, predicted: float) -> float:
-        """Round the prediction as the published source would. By default, it is unchanged."""
+        """Round a prediction to the resolution of the published value. The base class does not round."""
         return predicted
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
@@ -46,7 +47,10 @@ class Absolute(Tolerance):
 
 @dataclass(frozen=True)
 class WithinInterval(Tolerance):
-    """An interval such as `[1,2]` for a case's first value. Further values must match within `COUNT_TOLERANCE`."""
+    """Requires a case's first predicted value to lie in an interval, written as `[1,2]`.
+
+    The remaining predictions must match their expected values within `COUNT_TOLERANCE`.
+    """
 
     low: float
     high: float
@@ -59,7 +63,10 @@ class WithinInterval(Tolerance):
 
 @dataclass(frozen=True)
 class Cells(Tolerance):
-    """A tolerance in grid points, written as `1 cell of logspace(-1,3,50)`, for results of a grid search."""
+    """A tolerance for published values that were found by grid search.
+
+    For example, `1 cell of logspace(-1,3,50)` allows a prediction to be off by one point of that grid.
+    """
 
     cells: int
     low_exponent: float
@@ -89,7 +96,10 @@ class Cells(Tolerance):
 
 @dataclass(frozen=True)
 class Ranking(Tolerance):
-    """Requires only that cases with a common `id` prefix are ranked correctly. `check_file` compares the cases."""
+    """Requires only that predictions are in the same order as the expected values.
+
+    The order is checked by `check_file`, among cases that share an `id` prefix.
+    """
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
         return True

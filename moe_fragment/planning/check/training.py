@@ -1,4 +1,4 @@
-"""Kinds of case for the throughput and cost of complete training runs."""
+"""Types of `plan --check` case that predict the throughput and cost of complete training runs."""
 
 from __future__ import annotations
 

@@ -23,12 +23,13 @@ NOTICE_S = 1.0
 WORTH_A_STOP = 0.05
 """Relative goodput gain needed to recommend stopping all clusters after a failure. Chosen by judgement."""
 ARRIVAL_SHARE = 0.5
-"""Fraction of each step in which a rejoining cluster receives state, under gradient all-reduce."""
+"""Fraction of link time available for sending state to a rejoining cluster, if gradients are all-reduced."""
 AT_ONCE_S = 1.0
-"""Longest catch-up transfer for which the other clusters wait, under strategies with outer steps."""
+"""If a rejoining cluster can receive the model state within this many seconds, the other clusters pause for it. Applies
+only to strategies with outer steps."""
 STATE_BYTES, MERGED_BYTES, COPY_BYTES = 12, 8, 4
-"""Catch-up bytes per parameter: weights and moments (all-reduce), global weights and outer momentum (outer
-steps), or weights only (asynchronous strategies)."""
+"""Bytes per parameter sent to a rejoining cluster. In order: weights and Adam moments for gradient all-reduce, global
+weights and outer momentum for strategies with outer steps, and weights only for asynchronous strategies."""
 
 
 def availability(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> float:
@@ -167,7 +168,10 @@ def catch_up_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float
 
 
 def catches_up_immediately(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> bool:
-    """Return whether catch-up is short enough for the other clusters to wait for it (outer-step strategies only)."""
+    """Return whether a rejoining cluster receives its state so quickly that the other clusters pause for it.
+
+    Applies only to strategies with outer steps.
+    """
     return has_outer_steps(candidate) and catch_up_s(job, fleet, candidate, site) <= AT_ONCE_S
 
 

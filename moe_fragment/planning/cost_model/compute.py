@@ -33,7 +33,7 @@ weight and both moments. Writing the compute-dtype weight is counted separately.
 
 
 PASSES = 12.0
-"""Memory traffic of forward and backward per byte of saved activations. Fitted with `FP8_PASSES` and
+"""Bytes of memory traffic in forward and backward per byte of saved activations. Fitted together with `FP8_PASSES` and
 `sites.PRODUCT_SHARE` on 13 published throughputs by `python -m benchmarks.planning.compute_fit`."""
 FP8_PASSES = 1.25
 """Factor by which FP8 scaling and casting increase memory traffic. Fitted with `PASSES`."""
@@ -61,7 +61,8 @@ class LayerTimes:
     trunk: PartTimes
     """Time for the attention, norms, router and shared experts of one MoE layer."""
     shared: PartTimes
-    """The part of `trunk` that can overlap with communication: ungated shared experts. Gated ones run earlier."""
+    """Time for ungated shared experts, the part of `trunk` that can overlap with communication. Gated shared experts
+    run before the communication starts."""
     dense: PartTimes
     expert_row: PartTimes
     """Time for one (token, expert) pair."""
@@ -70,7 +71,7 @@ class LayerTimes:
     recomputes: bool
     """Whether decoder layers are recomputed in backward. The output head never is."""
     optimizer_s: float
-    """Time for one optimizer step. Its memory traffic is free if the memory bandwidth is unknown."""
+    """Time for one optimizer step. Memory access time is omitted if the memory bandwidth is unknown."""
 
     def stage_s(self, *, dense: int, sparse: int, rows: float, ends: bool) -> float:
         """Return the forward plus backward time of a stage with `rows` (token, expert) pairs per MoE layer."""

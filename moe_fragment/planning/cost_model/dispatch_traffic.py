@@ -19,7 +19,7 @@ from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 ID_BYTES, WEIGHT_BYTES = 2, 4
 """Bytes that a dispatched token carries per selected expert: the expert index and the fp32 routing weight."""
 _CONVERGENCE_RATIO = 1.005
-"""The fixed-point search for the step time stops when its bounds are within this ratio."""
+"""The search for the steady-state step time stops when its upper bound is within this factor of its lower bound."""
 
 
 class TokenBytes(NamedTuple):

@@ -204,7 +204,8 @@ def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cl
             raise FieldError(field, f"expected 0 to the model's {experts} experts, got {number}")
     if candidate.pinned[cluster] > experts_held:
         raise FieldError(
-            "pinned", f"expected 0 to the {experts_held} experts held, got {candidate.pinned[cluster]}"
+            "pinned",
+            f"expected at most the {experts_held} experts that the cluster holds, got {candidate.pinned[cluster]}",
         )
 
 
@@ -264,5 +265,5 @@ def dispatched_tokens(
 
 
 def hit_probability(shape: ModelShape, experts: int) -> float:
-    """Return the probability that uniform top-k routing selects at least one of `experts` given experts."""
+    """Return the probability that uniform top-k routing picks at least one expert from a set of size `experts`."""
     return 1 - math.comb(shape.num_experts - experts, shape.top_k) / math.comb(shape.num_experts, shape.top_k)

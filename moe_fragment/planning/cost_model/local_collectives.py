@@ -41,7 +41,8 @@ class LocalTimes:
     gather_s: float
     """Parameter all-gather time per step."""
     exposed_share: float
-    """Minimum non-overlapped fraction of reductions and gathers. 1 below ZeRO-3, where `overlap_comm` is off."""
+    """Minimum fraction of reduction and gather time that compute cannot hide. It is 1 for ZeRO stages 0 to 2, which run
+    without `overlap_comm`."""
     stage_s: float
     """Time to pass one micro-batch's activations or gradients between stages; 0 without a pipeline."""
     fetched_s: float
@@ -130,9 +131,10 @@ def _zero(
     trained_parts: Sequence[tuple[int, float]],
     item: int,
 ) -> tuple[float, float]:
-    """Return a stage's ZeRO reduction and gather times per step. `parts` lists (module count, parameters each).
+    """Return a pipeline stage's ZeRO gradient-reduction and parameter-gather times per step.
 
-    Only ZeRO-3's gathers include frozen weights; all other collectives move `trained_parts`.
+    `parts` holds (number of modules, parameters per module) pairs; `trained_parts` counts only trainable parameters.
+    ZeRO-3's gathers include frozen weights and use `parts`. All other collectives use `trained_parts`.
     """
     total, micro = sum(times * part for times, part in trained_parts), candidate.micro_batches
     match candidate.zero:

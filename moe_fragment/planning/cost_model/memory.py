@@ -44,7 +44,8 @@ from moe_fragment.schema import FieldError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
 BUCKET = 500_000_000
-"""DeepSpeed's default `reduce_bucket_size` in elements. Fully allocated, except by ZeRO-1's bf16 optimizer."""
+"""DeepSpeed's default `reduce_bucket_size`, in elements. DeepSpeed allocates the whole bucket even for a smaller model,
+unless ZeRO-1's bf16 optimizer is used."""
 MAX_LIVE = 1_000_000_000
 """Parameters that ZeRO-3 keeps gathered because they are used again soon (`stage3_max_reuse_distance`, default)."""
 SUB_GROUP = 1_000_000_000
@@ -56,7 +57,7 @@ MUON_WORKSPACE_BYTES = 56.0
 LOADING_BYTES = 8.0
 """Host bytes per element while a parameter is loaded: fp32 copies in the checkpoint's and the model's layout."""
 STACKED_SHARE = 2 / 3
-"""Fraction of an expert's parameters in the fused gate and up tensor, the larger of a layer's two expert tensors."""
+"""Fraction of an expert's parameters in its fused gate and up projection, the larger of its two weight tensors."""
 
 
 USABLE_SHARE = 0.9
@@ -219,7 +220,7 @@ class _Rank:
 
     @property
     def partitioned_experts(self) -> int:
-        """The number of experts per layer that DeepSpeed manages."""
+        """The number of experts per layer in the DeepSpeed engine; 0 with expert parallelism, which bypasses ZeRO."""
         return 0 if self.candidate.local_parallel else self.experts
 
     def largest_layer(self, counts: Parameters | TrainableParameters) -> float:
@@ -268,7 +269,7 @@ class _Rank:
         )
 
     def partitioned_parameters(self, stage: StageLayers, counts: Parameters | TrainableParameters) -> float:
-        """Count the parameters of `stage` that DeepSpeed manages."""
+        """Count the parameters of `stage` in the DeepSpeed engine, which excludes expert-parallel shards."""
         ends = stage.end_parameters(counts, tied=not self.counts.head)
         return stage.layer_parameters(counts, self.partitioned_experts) + ends
 

@@ -15,9 +15,11 @@ from typing import Literal
 OverlapStrategy = Literal["dp", "diloco", "streaming", "streaming_overlap"]
 
 WIRE_BITS_PER_BIT = 12.75 / 16
-"""Wire bits per payload bit, which the paper does not state. Fitted in steps of 0.25 / 16 as the smallest value
-that puts all 75 rows of its Table 4 within one grid cell. Larger values miss rows of Table 6 in
-arXiv:2503.09799."""
+"""Calibration factor from payload size to transmitted size, which the Streaming DiLoCo paper does not state.
+
+This is the smallest multiple of 0.25 / 16 that reproduces all 75 rows of that paper's Table 4 to within one point of
+its bandwidth grid. Larger values fail to reproduce some rows of Table 6 in arXiv:2503.09799.
+"""
 
 _ROUNDS = 3
 _STEPS = 20
@@ -40,7 +42,7 @@ class OverlapCase:
     """Steps between two syncs of the same parameter; not used by ``dp``."""
     bits: float
     fragment_layers: int = 1
-    """Layers per fragment, strided over the depth; only for the streaming strategies."""
+    """Layers per fragment in the streaming strategies. A fragment's layers are evenly spaced through the model."""
 
     @property
     def period(self) -> int:

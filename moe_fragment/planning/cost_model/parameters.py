@@ -65,7 +65,7 @@ class Parameters:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainableParameters:
-    """The trainable part of the `Parameters` attributes of the same names. Per-layer counts are means."""
+    """Trainable parameter counts, with fields named as in `Parameters`. Per-layer counts are averaged over layers."""
 
     trunk: int
     experts: int

@@ -30,7 +30,7 @@ _MAX_IMBALANCE = 1.05
 _MIN_SAVING = 0.01
 """Minimum fraction of a layer's traffic that a new placement must save."""
 _MIN_STANDARD_ERRORS = 3.0
-"""Minimum saving in standard errors, so that sampling noise moves no experts."""
+"""Minimum traffic saving in standard errors, so that experts are not moved because of sampling noise."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -220,7 +220,7 @@ def _evaluate(
 
 
 def _row_bytes(log: RunLog, steps: Ints, counted: str) -> float | None:
-    """Return the measured dispatch and combine bytes per unit of the log column `counted`, or None if it is zero."""
+    """Return the logged dispatch and combine bytes divided by the sum of column `counted`; None if that sum is 0."""
     of_tokens = [log.channels.index(name) for name in ("dispatch", "combine") if name in log.channels]
     sent = float(log.wan_bytes(steps)[:, :, :, of_tokens, 0].sum())
     recorded = log.steps[log.steps["step"].isin(steps)]

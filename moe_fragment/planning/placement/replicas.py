@@ -16,7 +16,8 @@ import numpy as np
 from moe_fragment.planning.placement.routing_traffic import Bools, Floats, Ints, RoutingSample
 
 _SOFTNESS = (0.5, 0.0)
-"""Relaxations of the traffic cost to try, as explained in `swaps.py`. 0 is the exact cost."""
+"""Values of `softness` to try. A positive value gives a replica partial credit for a token that must still be sent to
+the same remote cluster for another expert; 0 counts only the traffic actually saved."""
 
 
 @dataclass(frozen=True, kw_only=True)

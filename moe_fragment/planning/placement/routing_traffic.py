@@ -33,7 +33,7 @@ class RoutingSample:
     weight_N: Floats
     """The number of tokens per step that each sample represents."""
     grain_N: Floats
-    """The weight of a single observation, used to estimate the sampling error."""
+    """For each sample, how much one logged token adds to `weight_N`. Used to estimate the sampling error."""
     clusters: int
     experts: int
     together: bool = True

@@ -15,7 +15,8 @@ import numpy as np
 from moe_fragment.planning.placement.routing_traffic import Floats, Ints, RoutingSample
 
 _SOFTNESS = (0.8, 0.5, 0.25, 0.0)
-"""Annealing schedule: the cost ratio between a token's successive experts on one cluster. 0 is the exact cost."""
+"""Annealing schedule for `softness`. A token's n-th expert on the same remote cluster costs `softness ** (n - 1)`
+dispatches, so 0 gives the true cost of one dispatch per cluster."""
 _EPSILON = 1e-9
 """Relative savings below this threshold are treated as rounding error."""
 
@@ -33,7 +34,11 @@ def optimize_owners(sample: RoutingSample, owner_E: Ints, limit_C: Floats) -> In
 
 
 def _descend(sample: RoutingSample, owner_E: Ints, limit_C: Floats, softness: float) -> Ints:
-    """Apply swaps until none lowers the cost. Batches of swaps can interfere, so the best single swap is a fallback."""
+    """Swap experts between clusters until no swap lowers the traffic cost, and return each expert's owner.
+
+    Swaps are applied in batches. They can cancel each other's gains, so a batch that does not help is retried with
+    fewer swaps, down to the single best one.
+    """
     cost = _cost(sample, owner_E, softness)
     while True:
         swaps = _improving_swaps(sample, owner_E, limit_C, softness, _EPSILON * cost)

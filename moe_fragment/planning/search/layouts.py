@@ -92,9 +92,9 @@ class Layouts:
     def best(self, fleet: Fleet, candidate: Candidate, *, every: bool = False) -> list[Candidate]:
         """Return the most promising layouts for `candidate` that fit in memory, fastest first.
 
-        They are the fastest layout and the one with the fewest micro-batches, as each micro-batch may cross the
-        WAN. With token dispatch, the same two are added from the layouts that allow interleaving (ZeRO below 3). If
-        `every` is set, the result is instead the fastest layout of each `family`.
+        Two layouts are selected: the fastest, and the one with the fewest micro-batches, because each micro-batch may
+        cross the WAN. With token dispatch, this selection is repeated among the layouts that allow interleaving (ZeRO
+        below 3). If `every` is set, the result is instead the fastest layout of each `family`.
         """
         timed: list[tuple[float, Candidate]] = []
         roomy: set[Candidate] = set()

@@ -24,18 +24,19 @@ SCALING = "Scaling laws for DiLoCo, arXiv:2503.09799"
 REPLICAS_EXPONENT = 0.0116
 """Exponent of the replica count in the joint fit of arXiv:2503.09799, used to extrapolate beyond 8 replicas."""
 LARGEST = 1e10
-"""Size of the largest model in arXiv:2503.09799. Larger models get the penalty of this size, not a smaller one."""
+"""Parameter count of the largest model in arXiv:2503.09799. The loss penalty is not extrapolated beyond this size."""
 FITTED_EVERY = 30
 EVERY_EXPONENT = 0.0057
 """Loss grows as (H / 30) to this power. Fitted on the six models with both H = 30 and H = 100 in Table 5 of
 arXiv:2501.18512, whose loss rises by 0.3 to 0.8 % regardless of size."""
 COMPUTE_EXPONENT = 0.0985 / 2
-"""Loss falls with compute to this power: half the joint fit's exponent of N, as compute grows with N squared."""
+"""Exponent c in the scaling law loss ~ compute^-c. It is half the model-size exponent of the joint fit in
+arXiv:2503.09799, because compute grows with the square of the model size."""
 UNKNOWN_FACTOR = 2.0
 """Token multiplier for techniques with no published penalty, chosen by judgement. Such a plan must be twice as
 fast to outrank one with a known penalty."""
 BUDGET = {0.2: 0.056, 0.45: 0.014, 0.65: 0.004, 0.85: 0.0}
-"""Maps the fraction of dispatches that a traffic budget keeps to the penalty measured on a small model."""
+"""Relative loss increase by the fraction of token dispatches kept under a traffic budget. Measured on a small model."""
 
 
 @dataclass(frozen=True, kw_only=True)

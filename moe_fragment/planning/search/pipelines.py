@@ -44,7 +44,7 @@ def best_pipeline(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) ->
 
 
 class Partitioner:
-    """Partitions the layers over the clusters of a pipeline for one `layout`. Preset `layout.layers` are kept."""
+    """Assigns layers to the clusters of a cross-cluster pipeline, unless `layout.layers` already does so."""
 
     def __init__(self, job: Job, fleet: Fleet, layout: Candidate, layouts: Layouts) -> None:
         self._layout, self._fleet, self._layouts = layout, fleet, layouts
@@ -80,7 +80,10 @@ class Partitioner:
         """The best partition and warm-up depth if memory were unlimited."""
 
     def rough_s(self) -> float:
-        """Estimate the step time of `fastest`: one micro-batch end to end, and the rest at the bottleneck's rate."""
+        """Roughly estimate the step time of the partition `self.fastest`.
+
+        The first micro-batch crosses the whole pipeline; each further one adds the time of the slowest stage or link.
+        """
         compute_s = sum(
             count * layer_s for count, layer_s in zip(self.fastest.layers, self._layer_s_C, strict=True)
         )
@@ -90,7 +93,10 @@ class Partitioner:
         )
 
     def fitting(self) -> Iterator[Candidate]:
-        """Yield partitions that fit in memory, halving the warm-up depth until it no longer affects the partition."""
+        """Yield layer partitions that fit in memory, with decreasing numbers of extra warm-up micro-batches.
+
+        The number is halved until the partition is the same as without extra warm-up.
+        """
         no_warmup = self.with_warmup(0)
         if no_warmup is None:
             return

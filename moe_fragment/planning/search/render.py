@@ -168,7 +168,11 @@ def _print_hanging(console: Console, prefix: str, text: str) -> None:
 
 
 def _listed(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
-    """Return (rank, plan) for the best plan in each of the top `shown` groups by `_kind`, plus other baselines."""
+    """Select the (rank, plan) pairs to print.
+
+    Similar plans are grouped, and the best plan of each of the top `shown` groups is kept. Baselines that are not among
+    them are appended for comparison.
+    """
     best: dict[object, tuple[int, PlanRow]] = {}
     for rank, row in enumerate(plan.rows, start=1):
         best.setdefault(_kind(row) if len(plan.fleet.sites) > 1 else rank, (rank, row))

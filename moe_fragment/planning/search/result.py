@@ -50,9 +50,9 @@ class PlanRow:
 
     @property
     def min_clusters(self) -> int:
-        """The recommended `fabric.min_clusters`: all clusters if stopping after a failure is clearly better, else
-        1.
+        """The recommended value of `fabric.min_clusters`.
 
+        It is the number of clusters if stopping them all after a failure gives clearly higher goodput, and otherwise 1.
         A cross-cluster pipeline gets 1, because it always waits for a lost cluster.
         """
         stop = not needs_all_clusters(self.candidate) and should_stop_all(

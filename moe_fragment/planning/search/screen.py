@@ -54,7 +54,10 @@ class Screen:
 
     @classmethod
     def within_budget(cls, job: Job, fleet: Fleet, candidate: Candidate) -> Screen:
-        """Create a screen after converting a fractional traffic budget to bytes per step, ignoring sync time."""
+        """Create a step-time estimator that respects the job's traffic budget.
+
+        A budget given as a fraction of link capacity is converted to bytes using the step time without syncs.
+        """
         job = with_steady_state_budget(
             job, fleet, candidate, lambda tried: cls(tried, fleet, candidate)._passes_s(candidate)
         )

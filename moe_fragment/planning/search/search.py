@@ -25,11 +25,12 @@ from moe_fragment.planning.simulator.compatibility import can_overlap_reduce
 from moe_fragment.settings.strategies import ALL_REDUCE
 
 MAX_EXHAUSTIVE = 4
-"""All subsets of this many of the fastest clusters are searched. Larger fleets add heuristic subsets."""
+"""Largest fleet for which every subset of clusters is searched. In larger fleets, this many of the fastest clusters are
+searched exhaustively, and further subsets are chosen heuristically."""
 PROBE_BYTES = 1e9
 """Message size used to compare links when grouping the clusters of a large fleet."""
 SIMULATED = 24
-"""Number of candidate kinds whose best member is simulated, in addition to the baselines."""
+"""Number of top candidates to simulate in addition to the baselines. Among similar candidates, only the best counts."""
 MAX_INTERLEAVE = 16
 """Maximum number of interleaved chunks per micro-batch."""
 BALANCE_ROUNDS = 3
@@ -38,18 +39,18 @@ BALANCE_ROUNDS = 3
 
 @dataclass(frozen=True)
 class Screened:
-    """A candidate with its closed-form score."""
+    """A candidate with the score from a quick analytical estimate, which decides whether it is simulated."""
 
     fleet: Fleet
     candidate: Candidate
     score: float
-    """Useful tokens per second, or per dollar; more is better."""
+    """Tokens per second or per dollar, discounted by the expected loss penalty. Higher is better."""
     excess: float = 1.0
     """Factor by which the budget or deadline is overshot; 1 if both are met."""
 
     @property
     def merit(self) -> tuple[float, float]:
-        """The ranking key; larger is better. Meeting the limits takes precedence over the score."""
+        """The ranking key; larger is better. Meeting the budget and deadline takes precedence over the score."""
         return -self.excess, self.score
 
 
@@ -122,7 +123,10 @@ class Search:
         return sorted(rows, key=lambda row: row.better(self._objective))
 
     def _best_per_subset(self, ranked: list[Screened], shown: set[tuple[Site, ...]]) -> Iterator[Screened]:
-        """Yield the best candidate per cluster subset. Large fleets get only single clusters and `shown` subsets."""
+        """Yield the best candidate for each subset of clusters.
+
+        With more than `MAX_EXHAUSTIVE` clusters, only single clusters and the subsets in `shown` are considered.
+        """
         few, known = len(self._fleet.sites) <= MAX_EXHAUSTIVE, set()
         for entry in ranked:
             sites = entry.fleet.sites
@@ -259,7 +263,7 @@ class Search:
         return candidate
 
     def _if_fits(self, fleet: Fleet, wanted: Candidate, otherwise: Candidate) -> Candidate:
-        """Return `wanted` if it fits in memory, else `otherwise`."""
+        """Return the candidate `wanted` if it fits in memory, and the fallback candidate `otherwise` if not."""
         fits = wanted == otherwise or math.isfinite(self.layouts.slowest_s(fleet, wanted))
         return wanted if fits else otherwise
 

@@ -17,7 +17,7 @@ CODECS = {describe_codec(codec): codec for codec in (None, "bf16", "int8", "int4
 """Maps the planner's codec descriptions to recipe names. Codecs of 4 bits or more have no measurable loss
 penalty (arXiv:2604.21428, arXiv:2501.18512). Narrower ones do, so they are not searched."""
 LEAST_ROUNDS = 4
-"""Sync intervals that give a run fewer syncs than this are skipped."""
+"""Minimum number of syncs in a run. The search skips sync intervals that are too long to reach it."""
 REPLICATED = (0.0, 0.5, 1.0)
 """Fractions of replicated experts to try."""
 

@@ -13,7 +13,7 @@ GRADIENT = tuple(name for name, known in STRATEGIES.items() if known.acts == "gr
 PARAMETER = tuple(name for name, known in STRATEGIES.items() if known.acts == "rounds")
 """Strategies that combine weights in an outer step every H steps."""
 ASYNCHRONOUS = tuple(name for name, known in STRATEGIES.items() if known.acts == "pushes")
-"""Strategies that push every H steps and wait for no other cluster."""
+"""Strategies in which each cluster sends its update to a server every H steps, without waiting for other clusters."""
 
 
 def can_overlap_reduce(job: Job, candidate: Candidate) -> bool:
@@ -41,7 +41,7 @@ def check(job: Job, candidate: Candidate) -> None:
             "one fragment can be in flight",
         )
     if strategy in (*ASYNCHRONOUS, "pipeline") and exchange != "local":
-        raise FieldError("exchange", f"expected local with {strategy}, got {exchange}")
+        raise FieldError("exchange", f"expected local with strategy {strategy}, got {exchange}")
     if strategy == "pipeline" and candidate.replicated != experts:
         raise FieldError(
             "replicated",
@@ -49,29 +49,37 @@ def check(job: Job, candidate: Candidate) -> None:
         )
     for field in ("layers", "cover"):
         if strategy != "pipeline" and getattr(candidate, field):
-            raise FieldError(field, f"has no effect with {strategy}; remove it or use pipeline")
+            raise FieldError(
+                field, f"has no effect with strategy {strategy}; remove it or use strategy pipeline"
+            )
     if strategy != "pipeline" and set(candidate.stages_C) - {candidate.stages}:
-        raise FieldError("engines", f"expected {candidate.stages} stages on every cluster with {strategy}")
+        raise FieldError(
+            "engines", f"expected {candidate.stages} stages on every cluster with strategy {strategy}"
+        )
     if candidate.cover < 0:
         raise FieldError("cover", f"expected at least 0, got {candidate.cover}")
     if strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments:
         for field, value, only in (("fragments", candidate.fragments, 1), ("overlap", candidate.overlap, 0)):
             if value != only:
-                raise FieldError(field, f"expected {only} with {strategy}, got {value}")
+                raise FieldError(field, f"expected {only} with strategy {strategy}, got {value}")
     if str(exchange) == "outputs":
         raise FieldError("exchange", NO_OUTPUTS)
     if candidate.interleave > 1 and (exchange != "tokens" or candidate.zero == 3):
-        conflict = f"with {exchange}" if exchange != "tokens" else "with ZeRO-3"
+        conflict = f"with exchange mode {exchange}" if exchange != "tokens" else "with ZeRO-3"
         raise FieldError("interleave", f"expected 1 {conflict}, got {candidate.interleave}")
     for field in ("ahead", "defer"):
         if getattr(candidate, field) and (
             exchange != "tokens" or candidate.zero == 3 or candidate.stages > 1
         ):
-            raise FieldError(field, "requires exchange: tokens, without ZeRO-3 or pipeline stages")
+            raise FieldError(
+                field, "requires exchange mode tokens, a ZeRO stage below 3 and no pipeline parallelism"
+            )
     if candidate.early and not can_overlap_reduce(job, candidate):
         raise FieldError(
             "early",
             "requires an MoE model, a per-step gradient sync, and ZeRO 1 or 2 without pipeline stages",
         )
     if candidate.exchange_every > 1 and exchange not in ("tokens", "weights"):
-        raise FieldError("exchange_every", f"expected 1 with {exchange}, got {candidate.exchange_every}")
+        raise FieldError(
+            "exchange_every", f"expected 1 with exchange mode {exchange}, got {candidate.exchange_every}"
+        )

@@ -19,8 +19,9 @@ from moe_fragment.planning.simulator.reference import ReferenceEngine
 from moe_fragment.planning.simulator.traffic import LayerTraffic
 
 DEFERRED_SHARE = 0.45
-"""Fraction of the experts' nominal wgrad time that is matmuls and can be delayed. The nominal time is
-apportioned by FLOPs and includes overhead. Measured on a CPU with the model of `benchmarks.experts.slow_links`."""
+"""Fraction of the experts' estimated weight-gradient time that can be delayed. The estimate, a share of compute time by
+FLOPs, includes overhead, but only matmuls can be delayed. Measured on a CPU with the model of
+`benchmarks.experts.slow_links`."""
 _EMPTY_PASS = Pass(before=Work(), layers=0, exchanges=(), tail=Work(), after=Work())
 
 
@@ -52,9 +53,10 @@ class DelayedWgrad:
         self._unfilled_s = first_s - forward_s + candidate.micro_batches * (forward_s + backward_s)
 
     def split(self, took_s: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Divide each cluster's delayed work, given that its micro-batches took `took_s` without that work.
+        """Split each cluster's delayed weight-gradient time by when the work runs.
 
-        Returns the seconds that are hidden in waits, that are added to backward, and that are left for afterwards.
+        `took_s` is the duration of the micro-batches without that work. Returns the seconds that run during
+        communication waits, that lengthen the backward pass, and that remain after the backward pass.
         """
         filled_s = np.clip(took_s - self._unfilled_s, 0.0, self._all_s)
         left_s = np.minimum(self._all_s - filled_s, self._most_s)

@@ -18,7 +18,7 @@ from moe_fragment.planning.simulator.links import Links, ticks
 from moe_fragment.planning.simulator.passes import Pass, PassDirection, schedule_1f1b
 
 _MIN_LAYERS_TO_SKIP = 8
-"""Minimum layers per stage for which detecting layer-to-layer repetition pays off."""
+"""Minimum layers per stage at which the simulator saves time by detecting and skipping layers with repeating timing."""
 
 
 class _StageState:
@@ -38,7 +38,7 @@ class _StageState:
         """Layers left in the current pass, including the running one; 0 between passes."""
         self.exchange = 0
         self.may_skip = False
-        """Whether to check for repetition during the current pass."""
+        """Whether to look for layers with repeating timing in the current pass, so that they can be skipped."""
         self.events: list[tuple[np.ndarray, ...]] = []
         """For each exchange of a layer: transmission time, latency, overlapped compute and subsequent compute."""
 
@@ -48,13 +48,14 @@ class _Snapshot(NamedTuple):
 
     start_s: float
     counts: tuple[int, ...]
-    """Layers left on each stage, or the schedule position of the first stage that has exchanges."""
+    """Progress at the time of the snapshot. When skipping layers, this is the number of layers left on each stage. When
+    skipping micro-batches, it is the schedule position of the first stage with expert exchanges."""
     waits: float
     sent: np.ndarray
 
 
 class _Remainder(NamedTuple):
-    """The cached result of running from some state to the end, with times relative to that state."""
+    """The cached outcome of a step's remaining micro-batches, with times relative to the state they start from."""
 
     ended_s: np.ndarray
     """The finish time of each cluster."""
@@ -94,7 +95,7 @@ class FastEngine:
         self._heap: list[tuple[float, int]] = []
         self._seen: dict[tuple[object, ...], _Snapshot] = {}
         self._visited: dict[tuple[object, ...], _Snapshot] = {}
-        """States visited in this call of `run`, which caches a `_Remainder` for each when it ends."""
+        """States seen in the current call of `run`. Their outcomes are cached when it ends, for later steps."""
         self._remainders: dict[tuple[object, ...], _Remainder] = {}
 
     def run(self, now: np.ndarray) -> np.ndarray:
@@ -281,15 +282,19 @@ class FastEngine:
         return True
 
     def _waits_until(self, start_s: float) -> float:
-        """Return the total wait time, corrected for passes that are still running.
+        """Return the cumulative wait time at `start_s`, adjusted so that two snapshots can be compared.
 
-        A pass is counted only when it ends, and its start time can differ between otherwise equal states.
+        `self.waits` includes only finished passes. The elapsed time of running passes is added, because it can differ
+        between otherwise equal states.
         """
         begun = [stage.begun_s / len(stage.clock) - start_s for stage in self._running if stage.layers]
         return self.waits - sum(begun)
 
     def _view(self, start_s: float) -> bytes:
-        """Serialize the clocks and queues relative to `start_s`, and which links carry a background transfer."""
+        """Return a key for detecting repeated simulator states.
+
+        The key holds the clocks and link queues relative to `start_s`, and which links carry a background transfer.
+        """
         queue, background = self.links.free
         clocks = np.array([stage.clock for stage in self._running])
         return b"".join(
@@ -301,7 +306,10 @@ class FastEngine:
         )
 
     def _skippable_periods(self, start_s: float, period_s: float) -> int:
-        """Return how many periods can be skipped before a background transfer ends and frees bandwidth."""
+        """Return how many repetitions of length `period_s` can be skipped before a background transfer ends.
+
+        The end of a transfer frees bandwidth, so events stop repeating there.
+        """
         queue, background = self.links.free
         shared = background[background > start_s]
         if not shared.size:

@@ -12,7 +12,10 @@ from moe_fragment.planning.simulator.passes import LayerExchange, Pass, PassDire
 
 
 def overlap_passes(stage: dict[PassDirection, Pass], parts: int) -> dict[PassDirection, Pass]:
-    """Return passes whose sequential time equals that of running forward and backward overlapped in `parts` chunks."""
+    """Adjust a stage's passes to model forward/backward overlap with `parts` chunks per micro-batch.
+
+    Simulating the returned passes one after the other takes as long as running the original passes overlapped.
+    """
     exchanges = [exchange for work in stage.values() for exchange in work.exchanges]
     layer = Work(
         tuple(part for exchange in exchanges for part in exchange.before.then(exchange.overlapped).parts)

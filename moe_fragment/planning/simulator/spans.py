@@ -65,7 +65,10 @@ def _cluster_spans(simulator: Simulator, earlier: StepState, now_s: float) -> li
 
 
 def _link_spans(simulator: Simulator, earlier: StepState, queued: np.ndarray) -> list[Span]:
-    """Return the busiest link's span. At the step's end, blocking transfers finish and background ones start."""
+    """Return the time span in which the busiest link transmits for the step that was just simulated.
+
+    A blocking transfer is drawn as finishing at the end of the step, and a background transfer as starting there.
+    """
     links, end_s = simulator.links, float(simulator.now.mean())
     busy = (links.sent - earlier.sent) / links.rate
     link = np.unravel_index(int(busy.argmax()), busy.shape)

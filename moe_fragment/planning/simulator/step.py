@@ -24,7 +24,7 @@ from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
 from moe_fragment.settings.strategies import STRATEGIES
 
 COMMIT_VOTE_BYTES = 40
-"""Payload of a commit vote per rail: a status and four numbers."""
+"""Bytes per rail of a commit vote, the message by which clusters agree to apply a step (a status and four numbers)."""
 _WGRAD_SPAN = "experts: weight gradients"
 
 
@@ -84,7 +84,8 @@ class Simulator:
         ]
         """For each separately synced group (trunk, replicated experts), the exchanges that reduce one fragment."""
         self._work_s = [work_s(candidate, part, fleet) for part in fragments]
-        """Gateway compute time per synced group. Simulated before the transfer, although some of it comes later."""
+        """Gateway compute time to sync one fragment of each parameter group (trunk, replicated experts). The simulator
+        places all of it before the transfer, although in training some of it follows the transfer."""
 
     def view(self) -> bytes:
         """Serialize the clocks, queues and in-flight transfers relative to now. Equal states evolve identically."""
@@ -97,7 +98,7 @@ class Simulator:
         return StepState(self.now, self.links.sent.copy(), dict(self.waits))
 
     def repeat(self, since: StepState, times: int) -> None:
-        """Fast-forward by repeating `times` times everything that has happened since the snapshot `since`."""
+        """Fast-forward the simulation by replaying the interval from the snapshot `since` until now, `times` times."""
         later = times * (self.now - since.now)
         self.now = self.now + later
         if not self.independent:  # Clusters in lockstep advance equally, and so do their queues.
@@ -200,7 +201,7 @@ class Simulator:
         self.waits["exchange"] += cached[3] / len(self.traffic.layers)
 
     def _run_delayed_wgrad(self, exchanges: bool, begun: np.ndarray) -> np.ndarray | float:
-        """Account for the step's delayed weight gradients, and return each cluster's remaining seconds of them."""
+        """Simulate the step's delayed weight gradients. Return each cluster's seconds of work left after backward."""
         if not self.candidate.defer:
             return 0.0
         before = self.now

@@ -19,7 +19,7 @@ SUM_S, ROUND_S = 6e-9, 19e-9
 """Single-thread gateway seconds per parameter for a gradient all-reduce and for an outer step. Fitted on 8.4
 million parameters in two local processes, and checked by `benchmarks.planning.predicted`."""
 ENCODE_S, DECODE_S = 7e-9, 3e-9
-"""Additional gateway seconds per parameter to encode a contribution and to decode one. Fitted like `SUM_S`."""
+"""Extra gateway seconds per parameter to encode and to decode one cluster's update. Fitted like `SUM_S`."""
 
 
 def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
@@ -36,7 +36,10 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
 
 
 def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | np.ndarray]:
-    """Return the payload of each exchange in a reduction of `size` fp32 bytes, per peer or as [source, target]."""
+    """Return the bytes sent in each communication round of an all-reduce of `size` bytes of fp32 values.
+
+    Each entry is either one size that applies to every peer, or a [source, target] matrix.
+    """
     if candidate.strategy == "pipeline":  # The first and last cluster all-reduce a tied embedding.
         ends = np.zeros((clusters, clusters))
         ends[0, -1] = ends[-1, 0] = size / 2

@@ -36,7 +36,7 @@ class LayerTraffic:
     own_rows_s: np.ndarray
     """Compute time of local experts on local tokens."""
     guest_rows_s: np.ndarray
-    """Expert compute time for received tokens, or with fetched weights."""
+    """Expert compute time for tokens received from other clusters, or for local tokens on fetched remote experts."""
     home_rows_s: np.ndarray
     """Expert compute time in a step with local routing."""
     ends_s: np.ndarray
