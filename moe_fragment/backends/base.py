@@ -48,7 +48,7 @@ class Backend(ABC):
     times: StageTimes | None = None
     """Pipeline timings of the last `run`; None without a pipeline."""
     shared: Shared | None = None
-    """The trunk parameters replicated in a cross-cluster pipeline; None if every cluster holds the whole trunk."""
+    """The trunk parameters that several clusters of a cross-cluster pipeline hold; None without such a pipeline."""
     max_grad_norm: float | None = None
     """Gradient clipping threshold taken over from the user's DeepSpeed engine. The caller must apply it."""
     lr_scheduler: Any = None

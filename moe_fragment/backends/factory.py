@@ -26,7 +26,8 @@ def wrap(model: nn.Module, optimizer: Any = None, *, accumulation: int | None = 
         raise ValueError(f"accumulation must be at least 1, got {accumulation}.")
     if _is_from(model, "deepspeed.runtime.pipe"):
         raise ValueError(
-            "DeepSpeed's PipelineEngine is not supported in a script. Use ZeRO, or a recipe with pipeline.stages."
+            "DeepSpeed's PipelineEngine is not supported in a custom training loop. "
+            "Use ZeRO, or a recipe with pipeline.stages."
         )
     module = _find_fragmented(model)
     if _is_from(model, "deepspeed."):
@@ -55,7 +56,8 @@ def _find_fragmented(model: nn.Module) -> Any:
         raise ValueError("FSDP is not supported. Use DeepSpeed ZeRO-3 to shard the model inside a cluster.")
     if module.fragmented.parallel is not None:
         raise ValueError(
-            "Expert parallelism inside a cluster is not supported in a script. Disable it, or use a recipe."
+            "Expert parallelism inside a cluster is not supported in a custom training loop. "
+            "Disable it, or use a recipe."
         )
     submodules = dict(module.named_modules())
     for layer in module.fragmented.layers:

@@ -106,7 +106,7 @@ class IntegrityMonitor:
         return read
 
     def observe(self) -> torch.Tensor:
-        """Return the step's observations as this rank's row of an fp64 [ranks, 5] tensor; other rows are zero."""
+        """Return an fp64 [ranks, 5] tensor with this rank's integrity measurements of the step; other rows are zero."""
         self._verify_checksums()  # a skipped step has not verified them yet
         local = [self._read_s, *self._bigrams.surprise(self._batches), self._rate, len(self._changes)]
         self._read_s, self._batches, self._rate = 0.0, (), math.nan
@@ -138,7 +138,10 @@ class IntegrityMonitor:
         return [change for rank in self._fabric.cluster_gather(local) for change in rank]
 
     def recompute(self, batch: Batch) -> None:
-        """Compute the loss of a batch that all ranks share. Call it inside the commit scope of an evaluation."""
+        """Compute the loss of the same batch on every rank, to detect faulty hardware.
+
+        Call this method during an evaluation, inside `Fabric.commit_scope`.
+        """
         tokens, cross_entropy = self._engine.evaluate([batch])
         self._recomputed = cross_entropy / tokens if tokens else math.nan
 

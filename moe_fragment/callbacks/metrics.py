@@ -41,7 +41,7 @@ class Measurements:
 
 
 def remote_fraction(steps: Sequence[Measurements]) -> float:
-    """Return the fraction of (token, expert) pairs in `steps` that other clusters computed."""
+    """Return the fraction of token-to-expert assignments in `steps` that went to experts on other clusters."""
     remote, local = (sum(step.scalars[name] for step in steps) for name in ("remote_pairs", "local_pairs"))
     return remote / (remote + local) if remote + local else 0.0
 

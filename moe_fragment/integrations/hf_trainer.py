@@ -30,9 +30,9 @@ _UNSUPPORTED = {
     "fp16": "clusters do not share a loss scale, so use bf16",
     "torch_compile": "turn it off",
     "auto_find_batch_size": "set per_device_train_batch_size, which must be equal on all clusters",
-    "load_best_model_at_end": "clusters could choose different checkpoints, so load it after training",
+    "load_best_model_at_end": "clusters could choose different checkpoints, so load the best one after training",
     "push_to_hub": "every cluster would push, so upload the model after training",
-    "ignore_data_skip": "the fleet always resumes at its data position",
+    "ignore_data_skip": "the fleet always resumes from its saved data position",
     "restore_callback_states_from_checkpoint": "fleet checkpoints do not include callback states",
 }
 """Training arguments that must be off, each with the reason or the alternative."""
@@ -102,11 +102,13 @@ class FleetTrainerMixin(Trainer):
             raise ConfigError("EarlyStoppingCallback could stop clusters at different steps; remove it")
         if args.save_strategy == "best" or args.lr_scheduler_type == "greedy":
             raise ConfigError(
-                "metrics differ between clusters, so save_strategy and lr_scheduler_type cannot use them"
+                "save_strategy='best' and lr_scheduler_type='greedy' are not supported, because metrics differ "
+                "between clusters; choose values that do not depend on a metric"
             )
         if (args.eval_strategy != "no" or args.eval_on_start) and not self._can_evaluate:
             raise ConfigError(
-                f"the Trainer's evaluation needs {_WHOLE_MODEL}; set both, or eval_strategy='no'"
+                f"the Trainer's evaluation needs {_WHOLE_MODEL}; set both in the fleet's configuration, "
+                "or pass eval_strategy='no'"
             )
         if args.world_size != self.fleet.world.size:
             raise ConfigError(
@@ -241,8 +243,8 @@ class FleetTrainerMixin(Trainer):
         if not is_last and (self.control.should_training_stop or self.control.should_epoch_stop):
             self.fleet.save_checkpoint()
             raise ConfigError(
-                f"a Trainer callback asked to stop at step {state.global_step}, which one cluster cannot decide; the "
-                "step is saved. Remove the callback, or lower max_steps on all clusters"
+                f"a Trainer callback asked to stop at step {state.global_step}, but a cluster cannot stop alone; this "
+                "step was saved. Remove the callback, or lower max_steps on all clusters"
             )
         if ends_epoch and not is_last:
             self._fire("on_epoch_begin")
@@ -263,7 +265,7 @@ class FleetTrainerMixin(Trainer):
 
 
 class _TrainerHistory:
-    """The part of `TrainerState` that does not follow from the step and the training arguments."""
+    """Checkpoints the `TrainerState` fields that cannot be recomputed from the step and the training arguments."""
 
     _FIELDS = ("log_history", "total_flos", "num_input_tokens_seen", "best_metric", "best_global_step")
 

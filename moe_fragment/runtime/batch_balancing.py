@@ -23,7 +23,7 @@ _MIN_STEPS = 4
 _CONFIRM_STEPS, _NOISE_LEVEL = 12, 0.25
 """A relative speed change below `_NOISE_LEVEL` may be noise, and is reported only after `_CONFIRM_STEPS` steps."""
 _MIN_SAVING = 0.08
-"""Fraction of the step time that a new batch split must save."""
+"""The batch is rebalanced only if that shortens a step by at least this fraction."""
 
 
 class BatchBalancer:

@@ -109,7 +109,7 @@ class TrainLoop:
             self.back_up()
 
     def steps(self) -> Iterator[Step]:
-        """Yield the attempts of all remaining steps. The state is saved before a `FleetError` propagates."""
+        """Yield each remaining step, and again for each retry. The state is saved before a `FleetError` propagates."""
         self._is_running = True
         try:
             yield from self.policy.run(self._remaining_steps)
@@ -129,7 +129,7 @@ class TrainLoop:
         """Log a warning if the caller left `steps` early and completed steps will be lost. Not collective."""
         if self._is_running and self.progress.step and not self.is_saved:
             log.warning(
-                "the training loop ended after step %d, which is not saved; to leave it on purpose, call "
+                "the training loop ended after step %d, which is not saved; to exit the loop early, call "
                 "fleet.save_checkpoint() first",
                 self.progress.step,
             )
@@ -225,7 +225,7 @@ class TrainLoop:
         self._check_outer_steps(step.syncs)
 
     def _pass_step(self) -> None:
-        """Advance without training while this cluster is still receiving the trunk under DiLoCo."""
+        """Count a step without training, while this rejoining cluster still receives the trunk's weights (DiLoCo)."""
         self.progress.step += 1
         self.executor.catch_up.wait_for_donor(self.progress.step)
         readers = self._fabric.contributing
@@ -234,7 +234,7 @@ class TrainLoop:
         self._check_outer_steps(syncs)
 
     def _update_progress(self, readers: Sequence[int], syncs: Sequence[SyncReport]) -> None:
-        """Advance the data position of every cluster. It can be rewound until an outer step covers that data."""
+        """Advance every cluster's data position. If a cluster is lost before its next outer step, this is undone."""
         config, fabric, progress = self._config, self._fabric, self.progress
         self.policy.record_lost_clusters(progress.step - 1)
         consumed, shares = progress.consumed_by, self.balancer.shares(readers)
@@ -289,11 +289,11 @@ class TrainLoop:
             raise ConfigError(f"experts.exchange: local: {error}") from None
 
     def _finish_catch_up(self) -> None:
-        """Finish sending weights to rejoined clusters before a checkpoint that all clusters must have."""
+        """Finish sending weights to rejoining clusters, so that every cluster can save the upcoming checkpoint."""
         self.executor.catch_up.finish(self.progress.step, self._config.fabric.max_retries)
 
     def admit(self) -> None:
-        """Admit the clusters that wait to rejoin, and restart the fleet if that requires it."""
+        """Admit the clusters that wait to rejoin, and restart the fleet if they cannot join while it runs."""
         if reason := self.policy.admit():
             self._restart(reason)
 
@@ -318,7 +318,8 @@ class TrainLoop:
     def _should_leave(self) -> bool:
         """Return whether this preempted cluster should leave now; collective over the cluster only.
 
-        Inner steps since the last outer step would be lost, so the cluster waits for the next one if it has the time.
+        Leaving discards the inner steps since the last outer step, so the cluster first waits for the next outer step
+        if the preemption deadline allows.
         """
         if not self._fabric.should_leave(alone=not self.executor.lockstep):
             return False
@@ -349,7 +350,10 @@ class TrainLoop:
             self.save(scheduled=scheduled)
 
     def save(self, *, scheduled: bool = True) -> None:
-        """Save, back up and log a checkpoint unless the state is incomplete; collective over the cluster only."""
+        """Save, back up and log a checkpoint; collective over the cluster only.
+
+        Nothing is saved while the model does not match the current step, as during a rollback or a rejoin.
+        """
         if not self.policy.has_valid_state or self._rank.cluster_index not in self._fabric.contributing:
             return
         started_s, step = time.monotonic(), self.progress.step

@@ -12,10 +12,10 @@ from moe_fragment.sync.sharded_state import ShardedState
 
 
 class LearningRateControl:
-    """Drives a scheduler object, or a function from the step index to the learning rate.
+    """Sets each step's learning rate from a scheduler object or from a function of the step index.
 
-    A scheduler is advanced from step 0 rather than checkpointed, because a cluster that rejoins is at a step that none
-    of its checkpoints has.
+    The scheduler is not checkpointed but fast-forwarded from step 0, because a rejoining cluster continues at the
+    fleet's current step, for which it has no checkpoint.
     """
 
     def __init__(self, schedule: Any, shards: ShardedState) -> None:

@@ -287,7 +287,7 @@ class FleetManager:
         return self._loop.steps()
 
     def single_step(self) -> Iterator[Step]:
-        """Yield the attempts of the next step only, without rejoins, evaluation or checkpoints."""
+        """Yield only the next step, and again for each retry. No rejoin, evaluation or checkpoint takes place."""
         return self._loop.attempts()
 
     def save_checkpoint(self) -> None:
@@ -307,9 +307,10 @@ class FleetManager:
         self._loop.save_requested = True
 
     def local_work(self, *, loading: bool = False) -> AbstractContextManager[None]:
-        """Keep peers from timing out, for up to `fabric.load_timeout`, during slow work between steps. Not collective.
+        """Return a context for slow work between steps, during which other clusters do not time out. Not collective.
 
-        Set `loading` if the work may hold Python's GIL for seconds, as loading a model does.
+        They wait for up to `fabric.load_timeout`. Set `loading` if the work may hold Python's GIL for seconds, as
+        loading a model does.
         """
         return self.fabric.busy(self.config.fabric.load_timeout_s, loading=loading)
 
@@ -322,14 +323,14 @@ class FleetManager:
         return self.fabric.should_stop(alone=not self._loop.executor.lockstep)
 
     def request_restart(self, reason: str) -> None:
-        """Announce this cluster to a running fleet without training, and ask its launcher for a restart."""
+        """Tell a running fleet that this cluster wants to join, then ask this cluster's launcher to restart it."""
         self.fabric.join()
         if self.rank.is_first:
             make_directory(self.directory)
             request_restart(self.directory, reason)
 
     def wait_for_peers(self) -> None:
-        """Wait in `Callback.evaluate` until all clusters of an asynchronous strategy have reached this step."""
+        """With asynchronous sync, wait until all clusters have reached this step. Call it from `Callback.evaluate`."""
         self._loop.outer.wait_for_peers()
 
     def check_arithmetic(self, batch: Batch) -> None:

@@ -58,7 +58,7 @@ class StepReport:
     cluster_loss: float = math.nan
     reason: str = ""
     step_s: float = 0.0
-    """Wall-clock duration of the step on this rank. The wait times below are also per rank."""
+    """Wall-clock duration of the step on this rank. The `*_wait_s` and `wan_hidden_s` fields are also per rank."""
     wan_wait_s: float = 0.0
     wan_hidden_s: float = 0.0
     local_wait_s: float = 0.0
@@ -91,7 +91,7 @@ class StepTotals:
 
 
 class StepExecutor:
-    """Synchronizes, votes on, clips and applies the gradients that a back end computes.
+    """Runs optimizer steps: synchronizes gradients, votes on whether to apply them, then clips and applies them.
 
     Args:
         expected_tokens: approximate tokens per step in the fleet. It scales gradients until the exact count is known.
@@ -137,15 +137,17 @@ class StepExecutor:
 
             self._overlapped_reduce = OverlappedReducer(engine, self.sync.buckets, self.sync.send_bucket)
         self.lockstep = exchange_tokens or self.sync.reduces_gradients
-        """Whether all clusters vote on every step."""
+        """Whether all clusters take each step together, and vote on whether to apply it."""
         self.catch_up = build_catch_up(self.sync)
         self.budget: TrafficBudget | None = None
         """The limit on cross-cluster dispatch traffic, or None if there is no limit."""
         self._holders = expert_holders(self.shards)
         pinned = {name for name, holders in self._holders.items() if holders != fabric.all_clusters}
         self._norm_shards: list[Shard] = []
-        """The experts and pipeline layers that this cluster adds to the global gradient norm. Each is counted once, by
-        the first live cluster that holds it."""
+        """Shards of the experts and pipeline layers that this cluster adds to the global gradient norm.
+
+        Each is counted once, by the first live cluster that holds it.
+        """
         self._present: tuple[int, ...] = ()
         """The live clusters for which `_norm_shards` was computed."""
         self._pinned = [shard for shard in self.shards.shards if shard.name in pinned]
@@ -174,7 +176,7 @@ class StepExecutor:
 
     @contextmanager
     def open_step(self, number: int) -> Iterator[StepTotals]:
-        """Open an attempt at step `number`, whose block runs all forward and backward passes.
+        """Context manager for one attempt at step `number`. Run all forward and backward passes inside it.
 
         Raises:
             FleetError: the rendezvous with the other clusters failed.
@@ -277,10 +279,10 @@ class StepExecutor:
         return gradient.mul_(width) if is_mean else gradient
 
     def _sync_and_measure(self, number: int) -> tuple[list[torch.Tensor], float, float]:
-        """Reduce the gradients, and return them with the squared norms of the trunk and this rank's experts.
+        """Reduce the gradients; return them and the squared gradient norms of the trunk and of this rank's experts.
 
-        With parameter sync, fully replicated experts count as trunk. Expert gradients are completed during the trunk's
-        transfer, so that the link does not wait for them.
+        With parameter sync such as DiLoCo, fully replicated experts count as trunk. Expert gradients are finalized
+        while the trunk's gradients are in transit, so that they do not delay that transfer.
         """
         flats = [
             self._summed_gradient(flat) if flat in self._trunk_flats else master[:0]

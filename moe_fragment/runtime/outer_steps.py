@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class OuterSteps:
-    """Drives the sync strategy between steps; collective over the fleet. `admit` lets waiting clusters rejoin."""
+    """Runs cross-cluster synchronization between optimizer steps; collective over the fleet.
+
+    `admit` is a callback that lets waiting clusters rejoin.
+    """
 
     def __init__(self, fleet: FleetManager, executor: StepExecutor, admit: Callable[[], object]) -> None:
         self._fleet, self._executor, self._admit = fleet, executor, admit

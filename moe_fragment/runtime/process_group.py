@@ -48,11 +48,11 @@ class WorldError(ConfigError):
 
 @dataclass
 class World:
-    """A process's cluster, its rank in that cluster, the cluster's size and the coordinator's address.
+    """Identifies this process: its cluster, its rank there, the cluster's size and the coordinator's address.
 
-    If one launcher runs the fleet, `store` connects all its `ranks`, `hosts` says whether this process serves the
-    store, and `hosted` is the coordinator that it runs, if any. `address` is this host's address in the cluster's
-    `outer_network`, if that is set.
+    Four fields apply if one launcher starts the whole fleet: `store` connects all processes, `ranks` is their number,
+    `hosts` says whether this process serves the store, and `hosted` is the coordinator that this process runs, if any.
+    `address` is this host's address in the cluster's `outer_network`, if that is set.
     """
 
     cluster: str

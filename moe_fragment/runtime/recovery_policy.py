@@ -29,7 +29,7 @@ class RecoveryPolicy(ABC):
     """Restores the state of a `TrainLoop` and handles its membership changes."""
 
     has_valid_state = True
-    """Whether the model matches the loop's progress, so that it may be saved."""
+    """Whether the model's state corresponds to the loop's step count, so that a checkpoint may be saved."""
 
     def __init__(self, loop: TrainLoop) -> None:
         self._loop, self._fleet, self._fabric = loop, loop.fleet, loop.fleet.fabric
@@ -48,7 +48,7 @@ class RecoveryPolicy(ABC):
         return steps()
 
     def cluster_report(self, report: StepReport) -> StepReport:
-        """Return the step report as this cluster logs it."""
+        """Adapt a step report for this cluster's log. By default, the report is returned unchanged."""
         return report
 
     def record_lost_clusters(self, step: int) -> None:
@@ -114,7 +114,7 @@ class ContinuePolicy(RecoveryPolicy):
         return self._rejoin.rollback_reason
 
     def _send_state(self, joining: Sequence[int], step: int) -> None:
-        """Give rejoining clusters the state of `step`, which an asynchronous cluster may already have passed."""
+        """Send rejoining clusters the training state for `step`. With asynchronous sync, the sender may be ahead."""
         loop, names = self._loop, [self._fabric.names[cluster] for cluster in joining]
         subject = f"cluster {' and '.join(names)}"
         try:
@@ -172,7 +172,7 @@ class RollbackPolicy(RecoveryPolicy):
         return ""
 
     def cluster_report(self, report: StepReport) -> StepReport:
-        """Give every stage the loss, which only the last one computes, and an equal part of the tokens."""
+        """Return the report with the pipeline's loss (computed by its last stage) and an equal share of its tokens."""
         parts = split_batch(report.tokens, [1] * len(report.contributors))
         return replace(
             report,

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def shared_settings(config: FleetConfig) -> dict[str, Any]:
-    """Return the settings and package versions that clusters compare on joining, keyed by their name in an error."""
+    """Return the settings and package versions that must be equal on all clusters, keyed by display name."""
     settings = {}
     for key, value in config.facts().items():
         path = key.removeprefix("recipe ")
@@ -45,7 +45,7 @@ def check_arguments(
     for name, value in state.items():
         if value is scheduler:
             raise ConfigError(
-                f"FleetManager.prepare: the manager restores lr_scheduler; remove {name!r} from state"
+                f"FleetManager.prepare: the manager restores lr_scheduler itself; remove {name!r} from state"
             )
     is_source = isinstance(data, DataLoader) or (hasattr(data, "read") and hasattr(data, "fingerprint"))
     is_schedule = callable(scheduler) or hasattr(scheduler, "step")
@@ -59,7 +59,7 @@ def check_arguments(
 
 
 def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:
-    """Wrap a user's model and optimizer. A refusal becomes a `ConfigError`, so that the launcher does not retry."""
+    """Wrap a user's model and optimizer. If unsupported, raise `ConfigError`, which the launcher does not retry."""
     try:
         return model if isinstance(model, Backend) else wrap(model, optimizer, accumulation=accumulation)
     except ValueError as error:

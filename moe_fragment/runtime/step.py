@@ -76,7 +76,7 @@ class Step:
 
     @property
     def loss(self) -> float:
-        """Mean loss per token over all clusters that voted on this step; NaN until the block has ended."""
+        """Mean loss per token over the clusters that took this step together; NaN until `with step:` has exited."""
         return self.report.loss
 
     def __enter__(self) -> Step:

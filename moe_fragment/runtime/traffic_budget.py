@@ -31,7 +31,7 @@ _MAX_RATIO = 10.0
 _PAYBACK_STEPS = 10
 """Number of steps over which excess traffic is compensated."""
 _DEBT_BOUNDS = (-1.0, 5.0)
-"""Bounds of the accumulated excess traffic, in multiples of the per-step budget. Steps thus target 50-110 % of it."""
+"""Bounds of the accumulated excess traffic, in per-step budgets. They keep a step's target at 50-110 % of budget."""
 
 
 class TrafficBudget:
@@ -51,13 +51,13 @@ class TrafficBudget:
         fragmented.enable_token_dropping(self._dropper)
         self._sent_before: dict[int, int] = {}
         self._began_s: deque[float] = deque(maxlen=config.exchange_every + 1)
-        """Start times of the steps of one `exchange_every` period, whose dispatch step is slower than the rest."""
+        """Start times of recent steps. They span an `exchange_every` period, since dispatching steps take longer."""
         self._over_budget: tuple[str, ...] = ()
         """Cluster pairs that exceed their budget even at the highest threshold."""
         self._reported: tuple[str, ...] = ()
 
     def threshold(self, cluster: int) -> float:
-        """Return the minimum score for dispatching a token from this cluster to `cluster`."""
+        """Return the score below which this cluster drops a token's dispatch to the experts of `cluster`."""
         return self._progress.prices.get(self._pair(self._fabric.cluster, cluster), 0.0)
 
     def _pair(self, one: int, other: int) -> str:

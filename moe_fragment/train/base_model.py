@@ -1,4 +1,4 @@
-"""Ties a run to its base model.
+"""Records and checks which pretrained base model a run fine-tunes.
 
 Checkpoints omit frozen weights, and exports copy from the base whatever training did not change. A run is therefore
 valid only with the base weights and the LoRA and freezing settings that it started with.
@@ -46,7 +46,7 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
 
 
 def has_checkpoint(recipe: Recipe) -> bool:
-    """Return whether `open_base` finds a checkpoint on this host to take the revision and `legacy_layout` from."""
+    """Return whether the run has a checkpoint on this host, which fixes the base's revision and `legacy_layout`."""
     return any(_latest_manifests(recipe))
 
 
@@ -58,7 +58,8 @@ def check_same_base(recipe: Recipe, base: Pretrained | None) -> None:
     for path, manifest in _latest_manifests(recipe):
         if difference := _difference(manifest.base, recipe.model, base):
             raise CheckpointError(
-                f"{path}: was trained with {difference}; restore the original, or set another `name` to start a new run"
+                f"{path}: was trained with {difference}; restore the original model settings and weights, "
+                "or set another `name` to start a new run"
             )
 
 
@@ -83,7 +84,7 @@ def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained
 
 
 def _settings(lora: dict[str, Any] | None, freeze: list[str]) -> dict[str, Any]:
-    """Return the settings that define the meaning of a checkpoint's tensors. Dropout and the order of lists do not."""
+    """Return the LoRA and freezing settings that must not change on resume, ignoring dropout and list order."""
     settings: dict[str, Any] = {"lora": "off" if lora is None else "on", "freeze": freeze}
     settings |= {f"lora.{field}": value for field, value in (lora or {}).items() if field != "lora_dropout"}
     return {

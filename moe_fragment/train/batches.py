@@ -33,7 +33,7 @@ class RecipeBatches:
         return [data.collate(data.sequences(start + first, end - first)) for first, end in ranges]
 
     def _read_global_batch(self, micro_batches: int) -> list[Batch]:
-        """Read the shares of all clusters in order, as every stage of a cross-cluster pipeline must."""
+        """Read the whole global batch, because every stage of a cross-cluster pipeline processes all of it."""
         fleet, progress = self._fleet, self._fleet.progress
         sequences = torch.cat(
             [

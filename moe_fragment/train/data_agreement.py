@@ -90,7 +90,7 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
 
 
 def record_data(recipe: Recipe, data: ClusterData) -> None:
-    """Save the result of `agree_on_data` for the launcher, and for later starts at which a cluster is absent."""
+    """Save the agreed data fingerprints and step count, for the launcher and for restarts with a cluster missing."""
     if recipe.train.epochs or data.is_site_local:
         record = DataRecord(domains=data.records, steps=recipe.train.steps, settings=step_settings(recipe))
         if recipe.train.epochs:

@@ -52,7 +52,10 @@ class HeldOutEvaluator(Callback):
 
 
 def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: int) -> int:
-    """Return the sequences per forward: at most the smallest training micro-batch, unless more fit `_SMALL_LOGITS`."""
+    """Return the number of sequences per evaluation forward, at most `_MAX_BATCH`.
+
+    This is the smallest training micro-batch size of any cluster, or more if the logits stay within `_SMALL_LOGITS`.
+    """
     trained = min(
         math.ceil(batch / (recipe.train.accumulation * max(1, count)))
         # In a cross-cluster pipeline, which sizes its own batches, the count of another cluster can be 0.
@@ -131,10 +134,10 @@ def evaluate(
 def _assign(
     groups: Sequence[HeldOut], sizes: Sequence[int], fabric: Fabric, replicas: Sequence[int], replica: int
 ) -> tuple[torch.Tensor, int]:
-    """Return this rank's sequences, and an upper bound on the number that any rank has.
+    """Return the held-out sequences that this rank evaluates, and an upper bound on their number on any rank.
 
-    Sequences go round-robin to the ranks that have them. Each rank then sees every domain of its cluster, which matters
-    where trunk replicas differ.
+    Each group is dealt round-robin to the ranks of the clusters that hold it. Every rank thus evaluates every domain of
+    its cluster, which matters when the trunk's weights differ between clusters.
     """
     local, counts = [groups[0].sequences[:0]], [0] * len(replicas)
     for group, size in zip(groups, sizes, strict=True):

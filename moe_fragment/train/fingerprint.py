@@ -1,4 +1,4 @@
-"""Names the data fingerprints that clusters compare before they train together."""
+"""Labels the data fingerprints that clusters compare before training, so that a mismatch gives a clear error."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _REVISION_HINT = (
 
 
 def joining_facts(recipe: Recipe, data: Mapping[str, str]) -> dict[str, Any]:
-    """Return the data fingerprints that clusters compare on joining, keyed by their name in an error message."""
+    """Return the data fingerprints that must be equal on all clusters, keyed by the label shown on a mismatch."""
     hints = {
         f"data.domains.{name}": " (the built-in corpus depends on Python's version)"
         if domain.source == "builtin"

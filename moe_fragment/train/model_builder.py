@@ -114,7 +114,7 @@ def build_meta_model(configuration: Any, attention: str) -> Any:
             f"{reason}"
         ) from None
     experts_of(plain)  # report unsupported experts first, since eager attention would not help
-    raise ConfigError(f"model.attention: {attention}: {reason}; use eager")
+    raise ConfigError(f"model.attention: {attention}: {reason}; set `model.attention: eager`")
 
 
 def check_model(recipe: Recipe, topology: Topology) -> None:

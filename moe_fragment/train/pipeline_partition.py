@@ -57,9 +57,10 @@ class ClusterProfile:
 def agree_on_partition(
     model: Any, weights: Weights | None, recipe: Recipe, fabric: Fabric
 ) -> tuple[ClusterPartition, str]:
-    """Return the partition of the unsharded `model`, and a memory warning if any; collective over the fleet.
+    """Assign `model`'s layers to clusters; return the partition and any memory warning. Collective over the fleet.
 
-    A rejoining cluster gets the profiles from the fleet's start. If they lack this cluster, `NoLayersError` is raised.
+    A rejoining cluster reuses the layer costs measured when the fleet started. Raises `NoLayersError` if the fleet
+    started without this cluster.
     """
     local = None
     if fabric.local_rank == 0 and not fabric.is_late_joiner:
@@ -137,7 +138,7 @@ def choose_partition(
 
 
 class _Search:
-    """Searches over partitions, each represented by its boundaries in decoder layers."""
+    """Searches for the best split of decoder layers over clusters. A split is a list of layer boundaries."""
 
     def __init__(self, profiles: Sequence[ClusterProfile], recipe: Recipe, layers: int) -> None:
         self._profiles, self._layers, self._micro_batches = profiles, layers, recipe.train.accumulation
@@ -150,7 +151,7 @@ class _Search:
             default=(0, {}),
         )
         self.fixed: list[int] | None = None
-        """Boundaries fixed by the recipe or else by the latest checkpoint, if they match the current clusters."""
+        """Layer boundaries from the recipe, or else the latest checkpoint; None if neither suits these clusters."""
         for given in (stored, recipe.given_layers or {}):
             counts = [given.get(name, 0) for name in self.names]
             if sum(counts) == layers and all(map(operator.ge, counts, self._stages_C)):
@@ -212,7 +213,7 @@ class _Search:
 
 
 def _warmup_for_link(recipe: Recipe, pair: tuple[str, str], period_s: float, hidden_size: int) -> int:
-    """Return the number of extra warm-up micro-batches that hide the link between two adjacent clusters."""
+    """Return the number of extra warm-up micro-batches that hide the transfer time between two adjacent clusters."""
     assert recipe.chain is not None
     topology = recipe.fleet()
     outbound, inbound = topology.link(*pair), topology.link(*reversed(pair))

@@ -23,7 +23,7 @@ from moe_fragment.run_directory import (
 
 
 def replay(fleet: FleetManager, run_step: Callable[[], object]) -> None:
-    """Train up to the replayed step. Then either save and stop, or run that step and the next."""
+    """Train through the step to replay and one more. With `stop_before`, save and stop just before that step."""
     train = fleet.config.train
     assert train.replay is not None
     last = train.replay.step - 1 if train.replay.stop_before else min(train.replay.step + 1, train.steps)

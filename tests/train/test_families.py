@@ -47,7 +47,8 @@ def test_unsupported_family_is_refused(family: str) -> None:
 
 def test_unsupported_attention_names_the_field() -> None:
     with pytest.raises(
-        ConfigError, match=r"^model\.attention: sdpa: GptOssForCausalLM does not .*; use eager$"
+        ConfigError,
+        match=r"^model\.attention: sdpa: GptOssForCausalLM does not .*; set `model\.attention: eager`$",
     ):
         build_meta_model(small("gpt_oss"), "sdpa")
 

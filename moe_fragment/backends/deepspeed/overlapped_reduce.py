@@ -45,7 +45,7 @@ class OverlappedReducer:
         self._unsent: deque[tuple[int, set[str]]] = deque()
         """The index of each unsent bucket, with the parameters whose final gradient is still missing."""
         self._exchanges = 0
-        """Number of token exchanges that the first MoE layer has yet to finish sending in the last backward."""
+        """Token-gradient sends still due from the first MoE layer in the last backward. Buckets wait for these."""
         parameters = dict(engine.module.named_parameters())
         for part, total in zip(parts, self._sums, strict=True):
             for name, start in part.vector.starts.items():
@@ -55,7 +55,7 @@ class OverlappedReducer:
 
     @contextmanager
     def sending(self, step: int) -> Iterator[None]:
-        """Send buckets while the micro-batches of `step` run in this context, and the remaining ones on exit."""
+        """Wrap the micro-batches of `step`: send each gradient bucket once complete, and any leftovers on exit."""
         for total in self._sums:
             total.zero_()
         self._step = step

@@ -104,7 +104,10 @@ class ZeroShards(ShardedState):
                 flats[index].copy_(on_device[index])
 
     def _layout(self) -> Iterator[tuple[int, tuple[Any, int, int, int]]]:
-        """Yield (buffer index, (parameter, offset in the parameter, element count, position in the buffer))."""
+        """Yield the location of each parameter slice that this rank holds in ZeRO's flat buffers.
+
+        Each item is (buffer index, (parameter, offset in the parameter, element count, position in the buffer)).
+        """
         zero = self.zero
         if self._kind == "zero3":
             for flat, group in enumerate(zero.fp16_groups):
@@ -170,7 +173,9 @@ class ZeroShards(ShardedState):
             [part.reshape(-1).to(master.dtype) for part in self.zero.averaged_gradients[flat]]
         )
         if gradient.numel() != master.numel():
-            raise RuntimeError(f"gradient buffer {flat} has {gradient.numel()} elements of {master.numel()}")
+            raise RuntimeError(
+                f"gradient buffer {flat} has {gradient.numel()} elements, expected {master.numel()}"
+            )
         return gradient
 
     def _zero_gradients(self) -> list[torch.Tensor]:

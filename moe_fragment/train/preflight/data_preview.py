@@ -134,7 +134,7 @@ def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedToke
 
 
 def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
-    """Describe a domain that is not worth tokenizing for a preview; return None for supervised data."""
+    """Return why the preview does not tokenize this domain, or None for supervised data, which it does tokenize."""
     config, plain = recipe.data, "plain text, with a loss on every token"
     domain, paths = config.domains[name], config.paths(name, cluster)
     if domain.source == "builtin":

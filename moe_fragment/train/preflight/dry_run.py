@@ -61,7 +61,8 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         notes.append(f"traffic and memory are not predicted: {error}")
     if prediction is not None and (full := prediction.fits(fleet)):
         notes.append(
-            f"the run does not fit the memory of {' and '.join(full)}; use `moe-fragment plan` to find one that does"
+            f"the run does not fit the memory of {' and '.join(full)}; "
+            "use `moe-fragment plan` to find a configuration that fits"
         )
     if guessed:
         notes.append(

@@ -114,7 +114,11 @@ def _links(fabric: Fabric) -> dict[str, dict[str, Any]]:
 
 
 def _measure_link(rail: Rail, cluster: int, clusters: int, source: int, target: int) -> list[float]:
-    """Measure one link. Return `[round-trip time, *seconds per size, *connections per size]` on the source, else []."""
+    """Measure the link from cluster `source` to cluster `target`.
+
+    On `source`, return the round-trip time, then the transfer time for each of `_SIZES`, then the number of connections
+    used for each size. Other clusters return an empty list.
+    """
     empty = torch.empty(0, dtype=torch.uint8)
     times = []
     for size in (*[0] * _PINGS, *_SIZES):

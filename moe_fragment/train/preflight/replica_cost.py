@@ -22,7 +22,8 @@ def estimate_replica_cost(recipe: Recipe) -> CopyCost:
     """
     if recipe.sync.is_pairwise:
         raise ConfigError(
-            f"{recipe.name}: sync.rounds: one round per sync does not work with expert replicas; leave out --copies"
+            f"{recipe.name}: sync.rounds: one round per sync does not work with expert replicas; "
+            "set `sync.rounds: all`, or leave out --copies"
         )
     job, topology = job_from_recipe(recipe), recipe.fleet()
     candidate, parameters = candidate_of(recipe, job), count(job.model).one_expert

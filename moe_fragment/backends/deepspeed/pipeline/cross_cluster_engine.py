@@ -89,7 +89,7 @@ class CrossClusterPipelineEngine(PipelineClusterEngine):
         backward = engine._INSTRUCTION_MAP[BackwardPass]
 
         def backward_buffered_loss(engine: Any, buffer_id: int) -> None:
-            """Backpropagate this micro-batch's loss. On a last stage, DeepSpeed would use the newest forward's."""
+            """Backpropagate the loss in `buffer_id`, not the most recent loss, which DeepSpeed's last stage uses."""
             engine.loss = engine.pipe_buffers["outputs"][buffer_id]
             backward(engine, buffer_id=buffer_id)
 

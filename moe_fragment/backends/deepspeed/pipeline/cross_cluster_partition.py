@@ -17,7 +17,7 @@ class ClusterPartition:
     layers: tuple[int, ...]
     """Number of decoder layers on each cluster."""
     behind: tuple[int, ...]
-    """Number of warm-up micro-batches that each cluster's last stage runs to cover the later stages and links."""
+    """Number of warm-up micro-batches that keep each cluster's last stage busy until its first gradient returns."""
 
     def held(self, cluster: int) -> range:
         """Return the indices of a cluster's decoder layers."""
@@ -64,5 +64,8 @@ class ClusterPartition:
 
 
 def to_pipeline_layers(held: range, layers: int) -> range:
-    """Convert decoder layer indices to pipeline layer indices, adding the embedding or norm and head at the ends."""
+    """Convert a range of decoder layers to pipeline layer indices.
+
+    A range with the first decoder layer gains the embedding, and a range with the last gains the final norm and head.
+    """
     return range(held.start + 1 if held.start else 0, held.stop + (1 if held.stop < layers else 3))

@@ -67,7 +67,7 @@ class ClusterBoundary:
         self.sends = self._next is not None and stage.high == layers.stop
         """Whether this rank sends its output activations to another cluster."""
         self.behind = partition.behind[partition.members.index(fabric.cluster)]
-        """Number of warm-up micro-batches that cover the stages and links after this cluster."""
+        """Number of warm-up micro-batches that keep this cluster busy until the next cluster returns a gradient."""
         self._batches: Sequence[Batch] = ()
         self._layouts: list[VectorLayout] = []
         """The wire layout of activations and, during training, of gradients."""

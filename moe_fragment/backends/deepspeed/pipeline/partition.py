@@ -109,8 +109,8 @@ def _describe_layers(layers: Sequence[PipelineLayer]) -> str:
 def _import_partitioners() -> tuple[Callable[[list[int], int], list[int]], Callable[[int, int], list[int]]]:
     """Import DeepSpeed's two partition functions without writing to standard output.
 
-    Validating a recipe may be the first import of DeepSpeed, which logs its accelerator and binds its logger to
-    standard output, where a command prints its result.
+    On first import, DeepSpeed logs its accelerator and binds its logger to standard output. That would corrupt the
+    output of a command that only validates a recipe.
     """
     disabled = logging.root.manager.disable
     logging.disable(logging.WARNING)
