@@ -27,7 +27,7 @@ for words in ([], *([name] for name in names)):
     assert "Usage:" in result.output
     assert f"\\n    {' '.join(['moe-fragment', *words])}" in result.output, f"no example: {result.output}"
     assert max(map(len, result.output.splitlines())) <= 80
-    assert words or "...\\n" not in result.output.partition("Commands:")[2], "a first line is too long for the list"
+    assert words or "...\\n" not in result.output.partition("Commands:")[2], "a command's summary is truncated"
 print(names, [name for name in ("torch", "transformers", "deepspeed", "datasets", "pandas") if name in sys.modules])
 """
 
@@ -43,7 +43,7 @@ def main(
     return ended.value.code, out, err
 
 
-def test_help_of_every_command_needs_nothing_heavy() -> None:
+def test_help_imports_no_heavy_dependencies() -> None:
     result = subprocess.run(
         [sys.executable, "-c", HELP], capture_output=True, text=True, timeout=scale_timeout(60)
     )
@@ -77,7 +77,7 @@ def test_shells_complete_names_and_runs(tmp_path: Path, typed: str, completed: l
     assert (result.stdout.split(), result.stderr) == (completed, "")
 
 
-def test_bad_usage_ends_with_code_2(
+def test_bad_usage_exits_with_code_2(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     for words, message in (
@@ -95,7 +95,7 @@ def test_bad_usage_ends_with_code_2(
         assert message in " ".join(err.split()), err
 
 
-def test_report_writes_a_page(
+def test_report_writes_html(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     """The page goes to the run directory or to FILE.html. A missing plotting library gives a one-line error."""

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-import moe_fragment.train.model_builder  # noqa: F401 (transformers' log goes where standard error is when it is imported)
+import moe_fragment.train.model_builder  # noqa: F401 (transformers must bind its logger to stderr before capsys starts)
 from moe_fragment import cli
 from moe_fragment.launch import fleet
 from moe_fragment.schema import ConfigError
@@ -48,7 +48,7 @@ def refuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
         assert (ended.value.code, out) == (2, ""), err
         assert not (tmp_path / "run").exists()
         assert err.endswith("\n")
-        assert err.count("\n") == 1, "one sentence, one line"
+        assert err.count("\n") == 1, "the error must be a single line"
         return err[:-1].replace(str(tmp_path), "HERE")
 
     return refuse
@@ -94,15 +94,15 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     "unknown section": ({"tarin": {}}, "tarin: unknown field, did you mean 'train'?"),
     "unknown field": ({"train": {"step": 3}}, "train.step: unknown field, did you mean 'steps'?"),
     "missing section": ({"topology": None}, "topology: required, but not given"),
-    "name of a path": ({"name": "../x"}, "name: expected letters, digits"),
+    "name is a path": ({"name": "../x"}, "name: expected letters, digits"),
     "no steps": ({"train": {"steps": 0}}, "train.steps: expected at least 1, got 0"),
-    "half a step": ({"train": {"steps": 1.5}}, "train.steps: expected a whole number, got 1.5"),
-    "negative rate": (
+    "fractional steps": ({"train": {"steps": 1.5}}, "train.steps: expected a whole number, got 1.5"),
+    "negative learning rate": (
         {"train": {"learning_rate": -1}},
         "train.learning_rate: expected more than 0.0, got -1",
     ),
-    "infinite rate": ({"train": {"learning_rate": float("inf")}}, "train.learning_rate: "),
-    "rate below its end": (
+    "infinite learning rate": ({"train": {"learning_rate": float("inf")}}, "train.learning_rate: "),
+    "learning rate below its minimum": (
         {"train": {"learning_rate": 0.1, "min_learning_rate": 0.2}},
         "train.min_learning_rate: expected at most learning_rate = 0.1",
     ),
@@ -115,13 +115,13 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         {"train": {"shares": {"ada": -1, "bob": 1}}},
         "train.shares.ada: expected at least 0.0, got -1",
     ),
-    "share of nobody": (
+    "share of unknown cluster": (
         {"train": {"shares": {"ada": 1, "bob": 1, "cyd": 1}}},
         "train.shares.cyd: unknown cluster, expected one of ada, bob",
     ),
     "share missing": ({"train": {"shares": {"ada": 1}}}, "train.shares.bob: required, but not given"),
     "no shares": ({"train": {"shares": {"ada": 0, "bob": 0}}}, "train.shares: expected at least one share above 0"),
-    "mixture of nobody": (
+    "mixture of unknown cluster": (
         {"data": {"mixture": {"cyd": {"text": 1}}}},
         "data.mixture.cyd: unknown cluster, expected one of ada, bob",
     ),
@@ -135,7 +135,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "no unit": ({"topology": topology(links=[{**LINK, "rtt": 20}])}, "topology.links[0].rtt: expected a"),
     "missing link": ({"topology": topology(links=[])}, "topology.links: "),
-    "name twice": (
+    "duplicate cluster name": (
         {"topology": topology(clusters=[{"name": "ada", "processes": 1}] * 2)},
         "topology.clusters",
     ),
@@ -148,11 +148,11 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         {"experts": {"exchange": "smoke"}},
         "experts.exchange: expected 'tokens', 'weights' or 'local', got 'smoke'",
     ),
-    "unknown rows": (
+    "unknown dispatch quantization": (
         {"experts": {"rows": "tiny"}},
         "experts.dispatch_quantization: expected 'none', 'int8_bf16', 'int8' or 'int4_int8', got 'tiny'",
     ),
-    "rows that stay": (
+    "dispatch quantization with local routing": (
         {"experts": {"rows": "half", "exchange": "local"}},
         "experts.dispatch_quantization: has no effect with exchange: local, which dispatches no tokens",
     ),
@@ -176,7 +176,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         zero(zero_optimization=1),
         "deepspeed: zero_optimization: expected a mapping of fields, got 1",
     ),
-    "DeepSpeed for nobody": (
+    "DeepSpeed config of unknown cluster": (
         {"deepspeed": {**zero()["deepspeed"], "clusters": {"cyd": {"zero_optimization": {"stage": 1}}}}},
         "deepspeed.clusters.cyd: unknown cluster, expected one of ada, bob",
     ),
@@ -205,12 +205,12 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         zero(bf16={"enabled": True, "bf16_master_weights_and_grads": True}),
         "deepspeed: bf16.bf16_master_weights_and_grads: true is not supported; remove it, master weights",
     ),
-    "foreign weights with the byte tokenizer": (
+    "pretrained weights with the byte tokenizer": (
         {"model": {"pretrained": "./nowhere", "config": {}}, "data": {"tokenizer": "bytes"}},
         "data.tokenizer: bytes does not fit model.pretrained",
     ),
     "DeepSpeed without a configuration": ({"deepspeed": {}}, "deepspeed.config: required, but not given"),
-    "weights that are not there": (
+    "missing pretrained weights": (
         {"model": {"pretrained": "./nowhere", "config": {}}, "data": {"tokenizer": "./nowhere"}},
         "model.pretrained: './nowhere' cannot be loaded",
     ),
@@ -225,19 +225,19 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         {"sync": {"strategy": "local_sgd", "overlap": 2}},
         "sync.overlap: has no effect with strategy local_sgd",
     ),
-    "tokens between steps": (
+    "token dispatch with asynchronous sync": (
         {"sync": {"strategy": "decoupled"}},
         "experts.exchange: needs all clusters at the same step, but sync.strategy: decoupled is asynchronous",
     ),
-    "a batch for clusters at different steps": (
+    "fixed global batch with asynchronous sync": (
         {"sync": {"strategy": "decoupled"}, "experts": {"exchange": "local"}, "train": {"keep_batch": True}},
         "train.keep_global_batch_size: needs all clusters at the same step",
     ),
-    "nothing to do apart": (
+    "idle cluster with local routing": (
         {"sync": {"strategy": "diloco"}, "experts": {"exchange": "local"}, "train": {"shares": {"ada": 1, "bob": 0}}},
         "train.shares: cluster bob gets 0 sequences per step",
     ),
-    "too few experts at home": (
+    "too few local experts": (
         {
             "experts": {"exchange": "local"},
             "model": {"architecture": "moe_fragment", "config": {"num_experts": 6}},
@@ -245,7 +245,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         },
         "placement: cluster bob holds 1 experts of layer 0, but each token chooses",
     ),
-    "too few experts at home between exchanges": (
+    "too few local experts with periodic dispatch": (
         {
             "experts": {"exchange_every": 4},
             "model": {"architecture": "moe_fragment", "config": {"num_experts": 6}},
@@ -253,15 +253,15 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         },
         "placement: cluster bob holds 1 experts of layer 0, but each token chooses",
     ),
-    "exchanges of tokens that stay": (
+    "periodic dispatch with local routing": (
         {"experts": {"exchange": "local", "exchange_every": 4}},
         "experts.exchange_every: has no effect with exchange: local, which dispatches no tokens",
     ),
-    "preferred experts of tokens that stay": (
+    "locality bias with local routing": (
         {"experts": {"exchange": "local", "home_bias": 1}},
         "experts.locality_bias: has no effect with exchange: local, which dispatches no tokens",
     ),
-    "preferred experts of a stock model": (
+    "locality bias with a stock model": (
         {"experts": {"home_bias": 1}, "model": {"architecture": "qwen3_moe", "config": {"num_experts": 6}}},
         "experts.locality_bias needs a FragmentMoe model, got Qwen3MoeForCausalLM",
     ),
@@ -269,23 +269,23 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         {"model": {"config": {"num_experts": 8, "num_experts_per_tok": 3, "n_group": 4}}},
         "model.config: FragmentMoeConfig.topk_group: 1 of 4 groups have fewer experts than num_experts_per_tok 3",
     ),
-    "exchanges of clusters at different steps": (
+    "periodic dispatch with asynchronous sync": (
         {"sync": {"strategy": "decoupled"}, "experts": {"exchange_every": 4}},
         "experts.exchange: needs all clusters at the same step, but sync.strategy: decoupled is asynchronous",
     ),
-    "other stages": (
+    "mismatched stage counts": (
         piped({"pipeline": {"stages": 1}}),
         "deepspeed: pipeline.stages: 1 on cluster bob, 2 on cluster ada; a layer must be on the same stage of all",
     ),
-    "other cut": (
+    "mismatched partitions": (
         piped({"pipeline": {"stages": 2, "partition": [3, 2]}}),
         "deepspeed: pipeline.partition: [3, 2] on cluster bob, parameters on cluster ada; a layer must be on the same",
     ),
-    "ranks that stages cannot share": (
+    "ranks not divisible by stages": (
         piped(processes=3),
         "deepspeed: pipeline.stages: expected a divisor of the 3 ranks of cluster bob, got 2",
     ),
-    "rails that stages cannot share": (
+    "rails not divisible by stages": (
         piped(rails=1),
         "topology.rails: expected a multiple of the 2 stages (pipeline.stages), got 1",
     ),
@@ -293,14 +293,14 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         piped({"zero_optimization": {"stage": 3}}),
         "deepspeed.clusters.bob: zero_optimization.stage: expected 0 or 1 with DeepSpeed's pipeline engine, got 3",
     ),
-    "half a stage": (piped(stages=1.5), "deepspeed: pipeline.stages: expected a positive integer, got 1.5"),
+    "fractional stages": (piped(stages=1.5), "deepspeed: pipeline.stages: expected a positive integer, got 1.5"),
     "misspelt stages": (piped(stage=2), "deepspeed: pipeline.stage: unknown key, did you mean 'stages'?"),
-    "no such cut": (piped(partition="random"), "deepspeed: pipeline.partition: expected parameters, uniform, "),
-    "layers of three stages": (
+    "bad partition": (piped(partition="random"), "deepspeed: pipeline.partition: expected parameters, uniform, "),
+    "partition with wrong stage count": (
         piped(partition=[1, 2, 2]),
         "deepspeed: pipeline.partition: expected the number of layers of each of the 2 stages, each at least 1, got",
     ),
-    "layers of another model": (
+    "partition with wrong layer count": (
         piped(partition=[1, 2]),
         "deepspeed: pipeline.partition: expected 5 layers in all (embedding, 2 decoder layers, norm, head), got 3",
     ),
@@ -315,43 +315,43 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         },
         "deepspeed: pipeline.stages: stage 5 would have none of the model's 5 layers",
     ),
-    "recomputation twice": (
+    "activation checkpointing in DeepSpeed": (
         piped(activation_checkpoint_interval=1),
         "deepspeed: pipeline.activation_checkpoint_interval: 1 is not supported; set model.activation_checkpointing",
     ),
-    "shares of a stage": (
+    "more expert shares than ranks in a stage": (
         {**piped(), "experts": {"local_parallel": {"ada": [1, 1]}}},
         "experts.expert_parallel.ada: expected a share for each of the stage's 1 ranks, got 2",
     ),
-    "gradients through a store": (
+    "all-reduce over an object store": (
         {"fabric": {"through": "s3://bucket/x"}, "experts": {"exchange": "local"}},
         "fabric.object_store: too slow to reduce gradients in every step (sync.strategy: allreduce); choose a",
     ),
-    "tokens through a store": (
+    "token dispatch over an object store": (
         {"fabric": {"through": "s3://bucket/x"}, "sync": {"strategy": "diloco"}},
         "fabric.object_store: too slow for token dispatch; set experts.exchange: local",
     ),
-    "a store with emulated links": (
+    "object store with emulated links": (
         {**OBJECT_STORE, "fabric": {"through": "s3://bucket/x", "emulate": True}},
         "fabric.emulate: has no effect with fabric.object_store, where clusters do not connect",
     ),
-    "a store and a coordinator": (
+    "object store with a coordinator": (
         {**OBJECT_STORE, "topology": topology(coordinator="here:1")},
         "topology.coordinator: has no effect with fabric.object_store, where clusters do not connect",
     ),
-    "a store nowhere": ({"fabric": {"through": ""}}, "fabric.object_store: "),
-    "expert nowhere": (
+    "empty object store path": ({"fabric": {"through": ""}}, "fabric.object_store: "),
+    "unplaced expert": (
         {"placement": {"policy": "manual", "table": {"ada": "0-3", "bob": [5]}}},
         "placement.table",
     ),
 }  # fmt: skip
 WHOLE = {"topology", "placement", "deepspeed", "model"}
-"""Sections that a row replaces instead of changing."""
+"""Recipe sections that a case in `BAD` replaces entirely instead of merging into."""
 
 
 @pytest.mark.parametrize("what", BAD)
 def test_bad_recipe_gives_one_line_error(refuse: Any, what: str) -> None:
-    """Exit code 2, the file, the field and what was expected; before any process starts."""
+    """The CLI exits with code 2 before any process starts, naming the file, the field and the expected value."""
     changes, message = BAD[what]
     assert refuse(changes).startswith(f"moe-fragment: HERE/recipe.yaml: {message}")
 
@@ -416,10 +416,10 @@ def test_bad_recipe_is_refused_within_seconds(tmp_path: Path) -> None:
 
 
 def test_stored_recipe_comparison_ignores_formatting(tmp_path: Path) -> None:
-    """Earlier versions kept `1e-2` of a command line as it was typed."""
+    """Earlier versions stored command-line values such as `1e-2` verbatim."""
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(recipe_for(tmp_path, name="1e3")))
-    assert "name: 1e3\n" in path.read_text(), "which is a number"
+    assert "name: 1e3\n" in path.read_text(), "unquoted, so it is parsed as a number"
     with pytest.raises(ConfigError, match="name: expected text, got 1000.0"):
         Recipe.load(path)
     recipe = Recipe.load(path, ["name='1e3'", "train.learning_rate=1e-2"])
@@ -454,7 +454,7 @@ def test_object_store_has_longer_default_timeouts(tmp_path: Path) -> None:
     assert Recipe.from_dict(recipe).facts() == found.facts()
 
 
-def test_facts_omit_site_specific_settings(tmp_path: Path) -> None:
+def test_cross_cluster_recipe_check_ignores_site_specific_settings(tmp_path: Path) -> None:
     """Paths are not compared, because each cluster has its own file system."""
     facts = {}
     for home in ("one", "other"):
@@ -467,7 +467,7 @@ def test_facts_omit_site_specific_settings(tmp_path: Path) -> None:
     assert facts["one"]["recipe topology"] == [["ada", "bob"], [2, 1], 1]
 
 
-def test_clusters_may_plan_with_different_figures(tmp_path: Path) -> None:
+def test_prices_and_measurements_may_differ_between_clusters(tmp_path: Path) -> None:
     recipe = recipe_for(tmp_path)
     recipe["deepspeed"]["config"] = json.loads(Path(recipe["deepspeed"]["config"]).read_text())
     plain = Recipe.from_dict(recipe)

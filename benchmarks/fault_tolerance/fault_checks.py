@@ -22,11 +22,11 @@ def _steps(run: Run) -> Iterator[str]:
         before = 0
         for row in run.rows(name, "metrics"):
             if run.setting.is_asynchronous:
-                before = row.get("resume_step", before)  # the others may have been behind it
+                before = row.get("resume_step", before)  # it may rejoin at an earlier step
             if "loss" not in row:
                 continue
             if row["step"] <= before:
-                yield f"{name} has taken step {row['step']} after step {before}"
+                yield f"{name} took step {row['step']} after step {before}"
             before = row["step"]
             taken.setdefault(before, {})[name] = set(names) - set(row.get("absent", ()))
     if not taken:
@@ -65,7 +65,7 @@ def _checkpoints(run: Run) -> Iterator[str]:
         yield from _data(run, name, step, checkpoint.manifest.consumed)
     has_global_weights = (
         run.setting.merges_every and not run.setting.is_asynchronous
-    )  # asynchronous runs were finished
+    )  # asynchronous runs are trained to completion first, so their model weights are compared
     kind = "outer_weight" if has_global_weights else "weight"
     for name in saved[0].names(kind):
         if "#" in name:
@@ -76,11 +76,11 @@ def _checkpoints(run: Run) -> Iterator[str]:
             if checkpoint.holds(kind, name)
         ]
         if any(not torch.equal(copies[0], copy) for copy in copies):
-            yield f"{name} differs after step {step}"
+            yield f"{name} differs between clusters after step {step}"
 
 
 def _data(run: Run, cluster: str, last: int, consumed: int) -> Iterator[str]:
-    """Check that a cluster's effective steps read consecutive sequences up to its checkpoint's data position."""
+    """Check that a cluster's `effective_steps` read consecutive sequences up to its checkpoint's data position."""
     read = reads(run.home, cluster)
     if run.setting.is_asynchronous:
         # Only the parameter server knows which steps took effect, so just check that nothing was skipped.
@@ -91,7 +91,7 @@ def _data(run: Run, cluster: str, last: int, consumed: int) -> Iterator[str]:
     for step in effective_steps(run, cluster, last):
         numbers = read.get(step, set())  # empty during catch-up
         if numbers != set(range(due, due + len(numbers))):
-            yield f"{cluster} has read {sorted(numbers)} in step {step}, where {due} was next"
+            yield f"{cluster} read sequences {sorted(numbers)} in step {step}, expected consecutive ones from {due}"
             return
         due += len(numbers)
     if due != consumed:

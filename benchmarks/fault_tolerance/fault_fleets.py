@@ -45,7 +45,7 @@ class Setting:
     deepspeed: str = "zero1-fp32"
     sections: Mapping[str, Any] = field(default_factory=dict)
     joined: bool = False
-    """Whether each cluster is in a network of its own, started by `moe-fragment join`."""
+    """Whether each cluster is in its own network namespace, started by `moe-fragment join`."""
     disks: bool = True
     """Whether each cluster gets its own small tmpfs, which requires root."""
     steps: int = 10**6
@@ -90,7 +90,7 @@ SETTINGS = {
     "two clusters that keep their tokens, DiLoCo": Setting(
         sizes=(1, 1),
         sections={
-            # Syncs are so rare that a lost cluster may return before its peer notices.
+            # Syncs are so rare that a lost cluster may rejoin before its peer notices.
             "sync": DILOCO | {"every": 400},
             **REPLICATED,
         },
@@ -189,8 +189,8 @@ class Run(ABC):
         while not ready():
             ended = any(command.poll() is not None for command in self.commands)
             if ended or time.monotonic() > deadline:
-                how = "a command has ended" if ended else f"not within {self.setting.patience_s:g} s"
-                raise RuntimeError(f"{what}: {how}; last output:\n{self.output()[-1500:]}")
+                how = "a command exited" if ended else f"timed out after {self.setting.patience_s:g} s"
+                raise RuntimeError(f"waiting until {what}: {how}; last output:\n{self.output()[-1500:]}")
             time.sleep(0.1)
 
     def has_recovered(self, since_s: float) -> bool:
@@ -210,10 +210,10 @@ class Run(ABC):
                     command.terminate()
             psutil.wait_procs(commands, timeout=self.setting.patience_s)
         _, alive = psutil.wait_procs(self.processes(), timeout=5.0)
-        left = [f"process {process.pid} is left: {' '.join(process.cmdline())}" for process in alive]
+        left = [f"leaked process {process.pid}: {' '.join(process.cmdline())}" for process in alive]
         for process in alive:
             process.kill()
-        return left + [f"port {port} is left open" for port in sorted(ours & self._ports())]
+        return left + [f"leaked port {port}" for port in sorted(ours & self._ports())]
 
     def _ports(self) -> set[int]:
         """Return the listening ports in the clusters' namespaces or, without namespaces, of the fleet's processes."""
@@ -258,7 +258,7 @@ class Launched(Run):
 
 
 class Joined(Run):
-    """A coordinator in the first cluster's network, and `moe-fragment join` in each."""
+    """A fleet with one `moe-fragment join` per network namespace, and the coordinator in the first namespace."""
 
     def __init__(self, home: Path, setting: Setting, network: Network) -> None:
         super().__init__(home, setting, network)

@@ -77,12 +77,12 @@ def kill_coordinator(run: Run, cluster: str, rng: random.Random) -> Injection:
 
 
 def kill_donor(run: Run, cluster: str, rng: random.Random) -> Injection:
-    """Kill the cluster, then kill its donor during the rejoin."""
+    """Kill the cluster, then kill its donor (the cluster that sends it the weights) during the rejoin."""
     donors = [name for name in run.setting.names if name != cluster]
     yield from kill_cluster(run, cluster, rng)
     for name in donors:
         run.moments[name].ask(REJOIN)
-    run.until(lambda: any(run.moments[name].caught() for name in donors), "a cluster is welcomed")
+    run.until(lambda: any(run.moments[name].caught() for name in donors), "a cluster rejoins")
     for name in donors:
         if run.moments[name].forget():
             yield from kill_cluster(run, name, rng)
@@ -136,9 +136,7 @@ def fill_disk(run: Run, cluster: str, rng: random.Random) -> Injection:
     # Deleting the partial checkpoint may have freed some space.
     full = f"the disk of {run.directory / cluster} is full", "No space left on device"
     try:
-        run.until(
-            lambda: any(output in run.output() for output in full), "the cluster says that its disk is full"
-        )
+        run.until(lambda: any(output in run.output() for output in full), "the cluster reports a full disk")
         time.sleep(rng.uniform(0.0, 2.0) * run.setting.heartbeat_s)
     finally:
         ballast.unlink()

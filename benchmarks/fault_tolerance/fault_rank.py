@@ -25,12 +25,12 @@ HOME = "FAULTS_HOME"
 MODULE = "benchmarks.fault_tolerance.fault_rank"
 _STOPS_WITHIN_S = 1.0
 TOKENS, VOTE, MERGE, EVALUATION, CHECKPOINT, REJOIN = MOMENTS = (
-    "tokens travel",
-    "clusters vote",
-    "trunks come together",
-    "it evaluates",
-    "it saves",
-    "a cluster is welcomed",
+    "token all-to-all",
+    "commit vote",
+    "trunk sync",
+    "evaluation",
+    "checkpoint save",
+    "rejoin",
 )
 """The injection points at which a rank can be paused."""
 
@@ -117,7 +117,7 @@ def train() -> None:
         if at["evaluates"]:
             moment = EVALUATION
         elif channel == "heal":
-            moment = REJOIN if options.get("to") != () else ""  # only the donor pauses
+            moment = REJOIN if options.get("to") != () else ""  # only the state's sender pauses
         moments.reach(moment, rail._sequence + 1)
         return post(rail, kind, send_C, channel, *more, **options)
 
@@ -170,7 +170,7 @@ def command() -> None:
     def caught(*arguments: Any) -> list[str]:
         return [MODULE if word == "moe_fragment.train" else word for word in training(*arguments)]
 
-    setattr(processes, "rank_arguments", caught)  # noqa: B010 (before `join` takes the name)
+    setattr(processes, "rank_arguments", caught)  # noqa: B010 (before `join` imports it)
     from moe_fragment.cli import main
 
     main()

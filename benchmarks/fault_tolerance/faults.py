@@ -63,7 +63,7 @@ class InjectedFault:
     done_at_s: float = math.inf
 
     def __str__(self) -> str:
-        return f"{self.fault}: {self.cluster}{', when ' * bool(self.moment)}{self.moment}"
+        return f"{self.fault}: {self.cluster}{', during ' * bool(self.moment)}{self.moment}"
 
 
 def inject(run: Run, rng: random.Random, fault: Fault, cluster: str) -> InjectedFault:
@@ -73,7 +73,7 @@ def inject(run: Run, rng: random.Random, fault: Fault, cluster: str) -> Injected
         moment = rng.choice(_moments(run.setting))
         exchange = 1 + rng.randrange(run.setting.exchanges) if moment == TOKENS else 0
         caught = _catch(run, cluster, moment, exchange)
-        moment = moment * bool(caught) + f" (exchange {exchange})" * bool(caught and exchange)
+        moment = moment * bool(caught) + f" (number {exchange})" * bool(caught and exchange)
     injected = InjectedFault(fault.name, cluster, moment, time.time())
     say(f"  {time.strftime('%H:%M:%S')} {injected}")
     try:
@@ -196,7 +196,7 @@ def compare_losses(label: str, count: int, seed: int) -> tuple[dict[str, Any], l
     undisturbed, violations = [], []
     for each in range(SEEDS):
         loss, faults = _loss(replace(setting, seed=each), 0, random.Random(0))
-        say(f"  loss {loss:.4f} undisturbed, seed {each}")
+        say(f"  loss {loss:.4f} without faults, seed {each}")
         undisturbed.append(loss)
         violations += faults
     disturbed, faults = _loss(setting, count, random.Random(f"{seed} {label}"))
@@ -217,7 +217,7 @@ def _loss(setting: Setting, count: int, rng: random.Random) -> tuple[float, list
             campaign(run, count, 1.0, rng, injected, CONCURRENT_FAULTS)
         except RuntimeError as error:
             if run.command("").poll() != 0:  # otherwise the run just finished before the last fault
-                return math.nan, [f"after {injected[-1] if injected else 'nothing'}: {error}", *run.stop()]
+                return math.nan, [f"after {injected[-1] if injected else 'startup'}: {error}", *run.stop()]
         run.command("").wait()
         loss = run.rows(setting.names[0], "evaluations")[-1]["loss"]
         return loss, run.stop() + examine(run)
@@ -239,7 +239,7 @@ def put_to_the_test(
         try:
             campaign(run, count, gap_s, rng, injected, kinds)
         except RuntimeError as error:
-            violations.append(f"after {injected[-1] if injected else 'nothing'}: {error}")
+            violations.append(f"after {injected[-1] if injected else 'startup'}: {error}")
         violations += run.stop()
         if isinstance(run, Launched) and setting.is_asynchronous:
             violations += run.finish()
@@ -254,16 +254,16 @@ def put_to_the_test(
 
 COLUMNS = {
     "fault": "{fault}",
-    "times": "{times}",
+    "count": "{times}",
     "pause, median s": "{pause_s:.1f}",
-    "back after, s": "{back_s:.1f}",
+    "recovery, s": "{back_s:.1f}",
     "rejoin, s": "{welcome_s:.1f}",
 }
 LOSSES = {
     "fleet": "{fleet}",
     "faults": "{faults}",
-    "loss after them": "{disturbed:.4f}",
-    "without": "{twin:.4f}",
+    "loss with faults": "{disturbed:.4f}",
+    "without faults": "{twin:.4f}",
     "with other seeds": "{least:.4f} to {most:.4f}",
 }
 
@@ -287,7 +287,7 @@ def part(label: str, count: int, options: argparse.Namespace) -> dict[str, Any]:
     if options.results.exists():
         for line in options.results.read_text().splitlines():
             if key.items() <= (result := json.loads(line)).items():
-                say(f"{label}: in {options.results} already")
+                say(f"{label}: skipped, result already in {options.results}")
                 return result
     say(f"{time.strftime('%H:%M:%S')} {label}: {count} faults")
     losses: dict[str, Any] = {}
@@ -301,12 +301,12 @@ def part(label: str, count: int, options: argparse.Namespace) -> dict[str, Any]:
             rows, violations = put_to_the_test(SETTINGS[label], count, options.gap, seed, options.kinds, keep)
             say(fleet.table(COLUMNS, summary(rows)))
             if violations:
-                say(f"its logs are in {keep}")
+                say(f"logs saved to {keep}")
     except Exception:  # continue with the remaining fleets
         violations = [traceback.format_exc()]
     result = {**key, "rows": rows, **losses, "wrong": violations}
     for message in result["wrong"]:
-        say(f"WRONG: {message}")
+        say(f"VIOLATION: {message}")
     options.results.parent.mkdir(parents=True, exist_ok=True)
     with options.results.open("a") as file:
         file.write(f"{json.dumps(result)}\n")
@@ -318,7 +318,7 @@ def main() -> None:
         "faults",
         __doc__,
         """  pause      a surviving cluster's longest gap between steps at the time of the fault
-  back after the time until the affected cluster trains with the fleet again
+  recovery   the time until the affected cluster trains with the fleet again
   rejoin     a surviving cluster's longest gap between steps during the rejoin""",
     )
     labels = [*SETTINGS, *(LOSS + label for label in COMPARED)]

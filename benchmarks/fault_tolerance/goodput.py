@@ -33,7 +33,7 @@ from benchmarks.fault_tolerance.goodput_fleet import Away, Record, training
 from benchmarks.fault_tolerance.goodput_predicted import Asked, formula, simulated
 from benchmarks.fleet import say
 
-UNDISTURBED, GO_ON, STOP = "undisturbed", "the others go on", "all stop"
+UNDISTURBED, GO_ON, STOP = "no failures", "survivors continue", "all stop"
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ def by_chance(clusters: int, gap_s: float, away_s: float, seconds: float, rng: r
         while at_s < seconds:
             absences.append(Away(cluster, at_s, at_s + away_s))
             at_s += away_s + rng.expovariate(1 / gap_s)
-    return Schedule(f"by chance, every {gap_s:g} s", tuple(absences), spares=True)
+    return Schedule(f"random, mean gap {gap_s:g} s", tuple(absences), spares=True)
 
 
 def by_trace(path: Path, clusters: int, seconds: float) -> Schedule:
@@ -99,7 +99,7 @@ def play(schedule: Schedule, setting: Setting, pause_s: float, seconds: float) -
         tempfile.TemporaryDirectory(prefix="goodput-") as home,
         training(Path(home), setting, pause_s, least) as fleets,
     ):
-        say(f"{schedule.label}: {len(schedule.absences)} absences in {seconds:g} s")
+        say(f"{schedule.label}: {len(schedule.absences)} outages in {seconds:g} s")
         for label, one in fleets.items():
             one.begin(() if label == UNDISTURBED else schedule.absences, spares=schedule.spares)
         end_s = time.monotonic() + seconds
@@ -111,9 +111,9 @@ def play(schedule: Schedule, setting: Setting, pause_s: float, seconds: float) -
 
 
 COLUMNS = {
-    "clusters are lost": "{schedule}",
-    "then": "{then}",
-    "times": "{times}",
+    "outage schedule": "{schedule}",
+    "on failure": "{then}",
+    "outages": "{times}",
     "start, s": "{start_s:.1f}",
     "**goodput**": "**{goodput:.2f}**",
     "simulated": "{simulated:.2f}",
@@ -166,7 +166,7 @@ def main(words: Sequence[str] | None = None) -> None:
     parser = fleet.command_line(
         "goodput",
         __doc__,
-        """  times      the number of outages
+        """  outages    the number of outages
   start      the median time from the end of an outage until the cluster reads data again
   goodput    the tokens trained on, relative to the fleet without outages
   simulated  the goodput that `moe_fragment.planning.replay` predicts for the same outages

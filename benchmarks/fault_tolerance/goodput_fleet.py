@@ -204,7 +204,9 @@ def training(
         while not all(fleet.is_ready for fleet in fleets.values()):
             if time.monotonic() > deadline:
                 output = "\n".join(fleet.output() for fleet in fleets.values())
-                raise RuntimeError(f"not all clusters train within {PATIENCE_S:g} s; output:\n{output}")
+                raise RuntimeError(
+                    f"not all clusters started training within {PATIENCE_S:g} s; output:\n{output}"
+                )
             time.sleep(0.2)
         yield fleets
 
@@ -237,7 +239,7 @@ def _train(words: Sequence[str], secret: str, pause_s: float, log: Path) -> None
         if isinstance(module, FragmentMoeForCausalLM):
             time.sleep(pause_s)
 
-    tqdm.tqdm.set_lock(threading.RLock())  # its own would leave a semaphore behind when the rank is killed
+    tqdm.tqdm.set_lock(threading.RLock())  # tqdm's default lock leaks a semaphore when the rank is killed
     torch.set_num_threads(1)
     register_module_forward_pre_hook(compute)
     main([*words])

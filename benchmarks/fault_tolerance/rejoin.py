@@ -66,11 +66,11 @@ def _gaps(rows: list[dict[str, Any]]) -> list[float]:
 def lost_steps(run: Run, *, disk: bool) -> dict[str, Any]:
     """Kill the second cluster and measure how many steps its rejoin costs the first."""
     first, second = run.setting.names
-    run.until(lambda: run.has_recovered(time.time() - 5.0), "both train")
+    run.until(lambda: run.has_recovered(time.time() - 5.0), "both clusters train")
     begun = run.steps(first)[-1]["step"]
-    run.until(lambda: run.steps(first)[-1]["step"] > begun + 2 * _EVERY, "they have trained for a while")
+    run.until(lambda: run.steps(first)[-1]["step"] > begun + 2 * _EVERY, "the warm-up steps are done")
     if not disk:
-        run.until(lambda: latest_backup(run.directory / first, second), "the experts are copied")
+        run.until(lambda: latest_backup(run.directory / first, second), "the experts are backed up")
     usual_s = statistics.mean(_gaps(run.steps(first)[-2 * _EVERY - 1 :]))
     killed_s = time.time()
     for _ in (kill_cluster if disk else lose_disk)(run, second, random.Random(0)):
@@ -79,14 +79,14 @@ def lost_steps(run: Run, *, disk: bool) -> dict[str, Any]:
     def reads() -> list[dict[str, Any]]:
         return [row for row in run.steps(second) if row["time"] > killed_s and row["tokens"]]
 
-    run.until(reads, "it reads data again")
+    run.until(reads, "the restarted cluster reads data again")
     whole = reads()[0]["step"]
-    run.until(lambda: run.steps(first)[-1]["step"] >= whole, "the other has taken that step too")
+    run.until(lambda: run.steps(first)[-1]["step"] >= whole, "the survivor reaches the same step")
     joined = [event["step"] for event in run.rows(first, "events") if event["kind"] == "joined"][-1]
     rows = [row for row in run.steps(first) if joined <= row["step"] <= whole]
     gaps = _gaps(rows)
     return {
-        "way": "on the way" if disk else "before it begins",
+        "way": "live catch-up" if disk else "blocking restore",
         "usual_s": usual_s,
         "steps": whole - joined,
         "longest": max(gaps) / usual_s,
@@ -97,8 +97,8 @@ def lost_steps(run: Run, *, disk: bool) -> dict[str, Any]:
 COLUMNS = {
     "strategy": "{strategy}",
     "trunk transfer": "{way}",
-    "a step, s": "{usual_s:.2f}",
-    "steps until all read": "{steps}",
+    "step time, s": "{usual_s:.2f}",
+    "steps to catch up": "{steps}",
     "longest step, in steps": "{longest:.1f}",
     "lost, in steps": "{lost:.1f}",
 }

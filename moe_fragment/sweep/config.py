@@ -73,7 +73,7 @@ class SweepConfig(Section):
     @model_validator(mode="after")
     def _has_runs(self) -> SweepConfig:
         if not self.runs and not self.grid:
-            raise FieldError("runs", "expected at least one run here or a field in grid")
+            raise FieldError("runs", "the sweep is empty; add a run to `runs` or a field to `grid`")
         if (combinations := math.prod(map(len, self.grid.values()))) > 10_000:
             raise FieldError("grid", f"expected at most 10,000 combinations, got {combinations:,}")
         return self
@@ -90,7 +90,7 @@ class SweepConfig(Section):
                     raise FieldError(where, f"{dotted} is set by `seeds`; remove this override")
                 if dotted in _NAME_FIELDS:
                     raise FieldError(
-                        where, f"{dotted} is derived from the sweep's {dotted}; remove this override"
+                        where, f"the sweep sets each run's `{dotted}` itself; remove this override"
                     )
         return self
 
@@ -198,7 +198,7 @@ def _to_overrides(changes: Changes) -> Iterator[str]:
 
 
 def _check(recipe: Recipe, checked: set[str]) -> None:
-    """Validate a recipe as `launch` would, skipping model configurations that are already in `checked`."""
+    """Validate a recipe as `launch` would. The model check is skipped for configurations already in `checked`."""
     topology = recipe.fleet()
     if not topology.is_local:
         raise ConfigError(

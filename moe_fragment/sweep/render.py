@@ -56,7 +56,7 @@ def print_table(sweep: Sweep, table: SweepTable, console: Console | None = None)
 
 
 def _baseline_comparison(rows: pd.DataFrame) -> list[RichTable]:
-    """Return a table of losses relative to the first run, or an empty list if no run shares two seeds with it."""
+    """Tabulate losses relative to the first run (the baseline); return [] if no run shares at least 2 seeds with it."""
     title = Text(f"Loss above {rows['run'].iloc[0]}, paired by seed")
     rendered = RichTable(
         "run", "pairs", "mean (95 % interval)", title=title, box=SIMPLE_HEAD, padding=(0, 1, 0, 0)

@@ -105,7 +105,10 @@ class _Budgets:
 
     @classmethod
     def over(cls, curves: Sequence[pd.DataFrame]) -> _Budgets:
-        """Set step and time budgets at each quarter of the shortest run, and byte budgets at powers of ten."""
+        """Choose the budgets at which the runs' losses are compared.
+
+        Step and time budgets are at each quarter of the shortest run. Byte budgets are powers of ten.
+        """
         if not curves:
             return cls((), (), ())
         steps = min(int(frame["step"].max()) for frame in curves)

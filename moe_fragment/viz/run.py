@@ -64,7 +64,7 @@ class Run:
 
     @cached_property
     def recipe(self) -> dict[str, Any]:
-        """The resolved `recipe.yaml`, or {} if it is missing. A script's run has no model or data section."""
+        """The resolved `recipe.yaml`, or {} if missing. Runs of a custom script have no `model` or `data` section."""
         path = self._find_file("recipe.yaml")
         if path is None:
             return {}

@@ -57,7 +57,7 @@ def test_overrides_are_for_all_runs_but_name_and_out(tmp_path: Path) -> None:
 BAD: dict[str, tuple[dict[str, Any], str]] = {
     "unknown field": ({"rusn": []}, "rusn: unknown field, did you mean 'runs'?"),
     "unknown field of a run": ({"runs": [{"name": "a", "sets": {}}]}, "runs[0].sets: unknown field, did you mean 'set"),
-    "no runs": ({"runs": None}, "runs: expected at least one run here or a field in grid"),
+    "no runs": ({"runs": None}, "runs: the sweep is empty; add a run to `runs` or a field to `grid`"),
     "no values": ({"grid": {"train.steps": []}}, "grid.train.steps: expected at least 1 entry, got 0"),
     "name of a path": ({"runs": [{"name": "../x"}]}, "runs[0].name: expected letters, digits"),
     "name twice": ({"runs": [{"name": "a"}, {"name": "A"}]}, "runs: the name 'A' is used twice"),
@@ -65,8 +65,8 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     "seed below 0": ({"seeds": [-1]}, "seeds[0]: expected at least 0, got -1"),
     "seed in set": ({"set": {"model.seed": 3}}, "set: model.seed is set by `seeds`"),
     "seed in grid": ({"grid": {"train.seed": [3]}}, "grid: train.seed is set by `seeds`"),
-    "name in grid": ({"grid": {"name": ["a", "b"]}}, "grid: name is derived from the sweep's name"),
-    "out in grid": ({"grid": {"out": ["a"]}}, "grid: out is derived from the sweep's out"),
+    "name in grid": ({"grid": {"name": ["a", "b"]}}, "grid: the sweep sets each run's `name` itself"),
+    "out in grid": ({"grid": {"out": ["a"]}}, "grid: the sweep sets each run's `out` itself"),
     "name in set": ({"runs": [{"name": "a", "set": {"out": "x"}}]}, "runs.a.set: out is derived from"),
     "no recipe": ({"recipe": "nowhere.yaml"}, "run plain: HERE/nowhere.yaml: no such file"),
     "refused by the recipe": (

@@ -93,7 +93,9 @@ def test_a_click_adds_and_removes(view: CompressionView) -> None:
 
 def test_add_and_remove_by_name_and_by_directory(view: CompressionView, tmp_path: Path) -> None:
     view.remove("plain")
-    with pytest.raises(ViewError, match="plain: not shown, expected one of rare, tight, owing"):
+    with pytest.raises(
+        ViewError, match="plain: cannot remove a run that is not shown; expected one of rare, tight, owing"
+    ):
         view.remove("plain")
     view.add("plain")
     recorded = Recorded(tmp_path / "mine", clusters=2, sync={"strategy": "diloco", "every": 8})

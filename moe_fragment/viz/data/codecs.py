@@ -17,10 +17,10 @@ _PLAIN_BITS = float(read_codec(None).value_bits)
 
 @dataclass(frozen=True, kw_only=True)
 class Encoding:
-    """A summary of the codec that compresses trunk synchronization, for labels and filters."""
+    """A summary of `sync.codec`, the compression of the updates that clusters exchange, for labels and filters."""
 
     name: str
-    """Names of the stages, without options: `int4`, `topk`, `topk + sigma`; `fp32` without a codec."""
+    """The codec's compression stages without their options, such as `int4` or `topk + sigma`; `fp32` if none."""
     bits: float
     """Bits per transmitted value; NaN for an unknown format."""
     density: float = 1.0

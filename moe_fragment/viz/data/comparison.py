@@ -24,14 +24,14 @@ class RunSnapshot:
     emulated: bool
     progress: Progress
     last: Progress
-    """The last step that all clusters have recorded."""
+    """Metrics of the last step that all clusters have recorded."""
     evaluations: tuple[Floats, Floats]
     """The evaluation steps and their losses, in nats per token."""
     recipe: Mapping[str, Any]
 
     @classmethod
     def of(cls, run: RunTracker) -> RunSnapshot:
-        """Take a snapshot of a tracked run, which must have been read at least once."""
+        """Copy the current state of a `RunTracker`, which must have read its run's log at least once."""
         assert run.run is not None
         return cls(
             emulated=run.run.log.emulated,

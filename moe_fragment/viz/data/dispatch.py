@@ -20,13 +20,19 @@ METHODS = {
     "model.config.topk_group": "group-limited routing",
     "experts.rows": "quantization",
 }
-"""Label of each traffic reduction method. A run is labelled by the first field that differs from the baseline."""
+"""Label of each traffic reduction method, keyed by the recipe field that enables it.
+
+A run gets the label of the first of these fields in which it differs from the sweep's baseline run.
+"""
 _NUMERIC_COLUMNS = ("seed", "eval_loss", "bytes_per_token")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Saving:
-    """One run's dispatch traffic, loss increase (paired by seed) and method of reducing traffic (`means`)."""
+    """One run's dispatch traffic and its loss increase over the sweep's baseline run, compared seed by seed.
+
+    `means` names the method by which the run reduces traffic.
+    """
 
     name: str
     means: str
@@ -58,7 +64,7 @@ def savings(path: str | Path) -> Savings:
             raise ViewError(f"{file}: expected numbers in the column {column!r}; rerun the sweep")
     if not (losses := paired(table)):
         raise ViewError(
-            f"{file}: nothing to compare; expected the first run and another one, with two seeds in common"
+            f"{file}: nothing to compare; no run shares at least two completed seeds with the first (baseline) run"
         )
     by_run = table.groupby("run", sort=False)
     traffic, settings = by_run["bytes_per_token"].mean(), by_run.first().reindex(columns=[*METHODS]).map(str)

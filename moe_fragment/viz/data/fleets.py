@@ -17,7 +17,9 @@ LOCAL_BYTES_PER_S, LOCAL_ONE_WAY_S = 50e9, 6e-6
 def even_fleet(*, clusters: int, size: int, accelerator: str) -> Topology:
     """Build a topology of identical clusters with `size` accelerators each. Host names are placeholders."""
     if size < 1 or size % min(size, PER_NODE):
-        raise FieldError("size", f"expected up to {PER_NODE} accelerators, or a multiple of it, got {size}")
+        raise FieldError(
+            "size", f"expected 1 to {PER_NODE} accelerators or a multiple of {PER_NODE}, got {size}"
+        )
     slots = min(size, PER_NODE)
     names = [f"lab-{number}" for number in range(1, clusters + 1)]
     return Topology(

@@ -35,9 +35,9 @@ RATES: Floats = np.logspace(6, 13, 29) / 8
 TARGETS = (0.5, 0.8, 0.9, 0.95, 0.99)
 """Compute utilisation targets for the required bandwidth, as in Streaming DiLoCo (arXiv:2501.18512, table 4)."""
 STEPS_BEFORE_SYNC, TIMELINE_STEPS = 20, 40
-"""Steps shown before the sync in a timeline, and the timeline's length in units of one step's compute time."""
+"""Number of steps that a timeline chart shows before the sync, and its duration in multiples of a step's compute."""
 _COARSE_STRIDE = 2
-"""Stride through `RATES` for methods that are expensive to predict."""
+"""Sync methods that are slow to predict are evaluated at only every n-th bandwidth of `RATES`."""
 _CACHE_SIZE = 1000
 """Maximum number of cached predictions."""
 MAX_PLANS = 12
@@ -53,7 +53,7 @@ class SearchRequest:
     objective: PlanObjective = "fastest"
 
     def fleet(self) -> tuple[Fleet, tuple[str, ...]]:
-        """Return the planner's model of the fleet and notes on its sources. Raise ConfigError if it is invalid."""
+        """Return the planner's `Fleet` and notes on where its numbers come from. Raise ConfigError if invalid."""
         return fleet_of(self.topology, dtype=self.job.dtype, streams=None)
 
     def plan(self, check: Callable[[], None] = lambda: None) -> Plan:
@@ -107,7 +107,7 @@ class Comparison:
         self._cache: dict[object, Any] = {}
 
     def methods(self, job: Job, fleet: Fleet, every: int, check: Callable[[], None] | None = None) -> Methods:
-        """Predict every method that fits the job on the fleet, with a sync every `every` steps.
+        """Predict the performance of each sync method that can run `job` on `fleet`, syncing every `every` steps.
 
         Args:
             check: called often, and may raise to cancel. If None, expensive uncached predictions are skipped.
@@ -173,7 +173,7 @@ class Comparison:
 
 
 def _is_expensive(candidate: Candidate) -> bool:
-    """Return whether predicting takes seconds, as it does for pipelines with cross-cluster dispatch in each layer."""
+    """Return whether a plan takes seconds to predict, as pipelines with cross-cluster dispatch in each layer do."""
     return candidate.exchange != "local" and candidate.stages > 1
 
 
@@ -187,7 +187,10 @@ def _key(fleet: Fleet) -> object:
 
 
 def ranked(result: Plan | None, extra: Sequence[PlanRow], objective: PlanObjective) -> tuple[PlanRow, ...]:
-    """Rank the search's best plan of each kind together with the `extra` plans that it does not already cover."""
+    """Rank the best plan of each category in the search `result`, together with the `extra` plans.
+
+    An extra plan is dropped if one of those best plans has the same category and sync interval.
+    """
     kinds: dict[object, PlanRow] = {}
     for row in () if result is None else result.rows:
         kinds.setdefault(_kind(row), row)

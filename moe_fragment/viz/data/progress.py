@@ -37,7 +37,7 @@ _NAMES = (*SUMMED, "recorded", "losses", "learned", "absent")
 _BLOCK = 4096
 """Steps of WAN traffic read at a time. This bounds memory, since each step has an entry per cluster pair."""
 _MAX_LAG = 10 * MAX_POINTS
-"""Maximum steps that a cluster's log may lag before the tracker stops waiting for it."""
+"""Maximum number of steps by which one cluster's log may trail the others before `RunTracker` stops waiting for it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,13 +51,13 @@ class Progress:
     time: Floats
     """[n] Unix time at which each bin's last step was recorded."""
     elapsed_s: Floats
-    """[n] summed step times of the slowest cluster."""
+    """[bins] duration of each bin of steps in seconds, summed from the step times of the slowest cluster."""
     sums: Floats
-    """[n, C, metrics] per-cluster metric sums; select a metric with `metric`."""
+    """[bins, clusters, metrics] each metric summed over the steps of a bin. Select one with `metric`."""
     sent: Floats
-    """[n, K] payload bytes between clusters."""
+    """[bins, channels] payload bytes sent between clusters. A channel is a traffic type, such as token dispatch."""
     presence: Floats
-    """[n, C] steps that each cluster recorded in each bin. Unlike `sums`, this is never smoothed."""
+    """[bins, clusters] number of steps that each cluster logged in each bin. Unlike `sums`, this is never smoothed."""
 
     def metric(self, name: str) -> Floats:
         """Return the [bins, clusters] sums of one metric, with 0 where it was not measured."""
@@ -177,7 +177,7 @@ def ratio(numerator: Floats, denominator: Floats) -> Floats:
 def has_log(path: str | Path | Sequence[str | Path]) -> bool:
     """Return whether `path` contains log files; a run directory can exist before its log does.
 
-    The result is also True if `path` is a file, so that the reader reports that mistake.
+    The result is also True if `path` is a file, so that the caller tries to open it as a run and gets an error.
     """
     paths = [Path(item).expanduser() for item in ([path] if isinstance(path, str | Path) else path)]
     logs = [where + name for where in ("", "*/") for name in (SCHEMA_FILE, METRICS_FILE)]
@@ -192,15 +192,15 @@ class RunTracker:
         self.run: Run | None = None
         """The opened run, or None before its log appears. Loaded data is kept if the directory is deleted."""
         self.all = _EMPTY
-        """The whole run in at most `MAX_POINTS` bins."""
+        """Metrics of the whole run, summed into at most `MAX_POINTS` bins of steps."""
         self.recent = _EMPTY
-        """At least the last `MAX_POINTS` steps, with one bin per step."""
+        """Per-step metrics of at least the last `MAX_POINTS` steps."""
         self.complete = 0
         """The last step that all participating clusters have recorded."""
         self.width = 1
         """Number of steps per bin in `self.all`."""
         self._state: object = None
-        """The log's attempts and clusters at the last full read. None forces a full reload."""
+        """The run's attempts (process starts) and clusters when the log was last read in full. None forces a reload."""
 
     def refresh(self) -> bool:
         """Read new log data and return whether there was any.

@@ -212,7 +212,7 @@ def _sync(row: pd.Series) -> dict[str, Any]:
 
 
 def _others(rows: pd.DataFrame) -> dict[str, str]:
-    """Describe the settings in which each run differs from most runs, apart from `_LABELLED_FIELDS`.
+    """Describe the settings in which each run differs from the sweep's majority, ignoring `_LABELLED_FIELDS`.
 
     A `sync.*` setting is compared only among runs with the same strategy.
     """

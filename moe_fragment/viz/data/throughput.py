@@ -34,7 +34,10 @@ class RunStatus:
 
 
 def total_steps(directories: Iterable[Path]) -> int:
-    """Return the run length that a script or an epoch-based recipe recorded in its cluster directories, or 0."""
+    """Return the total number of training steps recorded in a run's cluster directories, or 0 if there is none.
+
+    Custom training scripts and epoch-based recipes record this number, because their recipe does not state it.
+    """
     return max((read_total_steps(path) or recorded_steps([path]) for path in directories), default=0)
 
 

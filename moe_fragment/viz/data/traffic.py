@@ -94,15 +94,15 @@ class History:
     remote: Floats
     """[n] fraction of (token, expert) pairs computed on a remote cluster."""
     bytes: Floats
-    """[n, C, C] payload bytes per step over each link."""
+    """[bins, source cluster, target cluster] payload bytes per step."""
     missing: npt.NDArray[np.bool_]
-    """[n, C] whether a cluster missed every step of the bin."""
+    """[bins, clusters] whether the cluster was absent from every training step in the bin."""
     overall_remote: float = math.nan
     """Fraction of (token, expert) pairs computed on a remote cluster over the whole run."""
 
 
 def history(log: RunLog, max_bins: int = MAX_POINTS) -> History:
-    """Return the remote fraction and per-link traffic over time, in at most `max_bins` points."""
+    """Return link traffic and the fraction of remote (token, expert) pairs over time, in at most `max_bins` points."""
     return TrafficAccumulator(log, max_bins).history
 
 
@@ -122,7 +122,9 @@ class TrafficAccumulator:
         self._last = np.zeros(0, dtype=np.int64)
         self._clusters = len(log.clusters)
         self._sums = np.zeros((0, 3 + self._clusters + self._clusters**2))
-        """[n, 3 + C + C * C] per bin: steps, remote pairs, all pairs, missed steps per cluster, bytes per link."""
+        """Running totals, one row per bin of steps. For C clusters the columns are: steps, remote (token, expert)
+        pairs, all pairs, steps missed by each cluster (C columns), and bytes per link (C * C columns).
+        """
         self.read(log)
 
     def read(self, log: RunLog) -> None:
@@ -151,7 +153,7 @@ class TrafficAccumulator:
 
     @property
     def history(self) -> History:
-        """The traffic time series. A last bin that is less than half full joins its predecessor to reduce noise."""
+        """The binned traffic over time. To reduce noise, a last bin under half full is merged into the previous one."""
         last, sums = self._last, self._sums
         if len(last) > 1 and sums[-1, 0] < self._width / 2:
             last, sums = np.delete(last, -2), np.vstack([sums[:-2], sums[-2:].sum(axis=0)])
@@ -177,7 +179,7 @@ class TrafficAccumulator:
 
 
 def tokens(log: RunLog, steps: Steps) -> Floats:
-    """Return each cluster's mean tokens per step that count towards the loss, over the consecutive `steps`."""
+    """Return each cluster's mean tokens per step over the consecutive `steps`, counting only tokens in the loss."""
     if not len(steps):
         return np.zeros(len(log.clusters))
     rows = _rows(log, steps)
@@ -186,6 +188,6 @@ def tokens(log: RunLog, steps: Steps) -> Floats:
 
 
 def _rows(log: RunLog, steps: Steps) -> pd.DataFrame:
-    """Return the rows of `log.steps` for a consecutive range of steps."""
+    """Return the rows of the `log.steps` table for the given consecutive training steps."""
     first, last = np.searchsorted(log.steps["step"], [steps[0], steps[-1] + 1])
     return log.steps.iloc[first:last]

@@ -77,7 +77,10 @@ def _loss_caption(runs: Sequence[SeededRun]) -> str:
 
 
 def cost(runs: Sequence[SeededRun], colours: Mapping[str, str], matching: Sequence[str]) -> Lines:
-    """Plot final loss against traffic per run. Runs without a colour are grey, and pale unless in `matching`."""
+    """Plot each run's final loss against its cross-cluster traffic.
+
+    Runs that are not in `colours` are grey if they are in `matching` (they pass the view's filters), otherwise pale.
+    """
     chosen = set(matching)
     return Lines(
         title="Final loss against traffic",

@@ -82,7 +82,7 @@ def details_table(finding: Finding, number: int) -> TableChart:
 
 
 def overview(findings: Sequence[Finding], unseen: Sequence[str]) -> TableChart:
-    """Tabulate the findings with one row each, and the diagnosis's limitations as the caption."""
+    """Tabulate the findings, one per row. The caption lists `unseen`, what the diagnosis could not check."""
     return TableChart(
         title="Findings",
         caption=" ".join(unseen),

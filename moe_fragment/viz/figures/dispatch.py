@@ -7,7 +7,7 @@ from moe_fragment.viz.data.dispatch import Saving, Savings
 from moe_fragment.viz.render import palette
 
 MAX_LOSS_PERCENT = 0.5
-"""A setting is recommended if the confidence interval of its loss increase lies below this percentage."""
+"""Largest acceptable loss increase in percent. A run is recommended if its confidence interval lies below this."""
 
 
 def trade_off(sweep: Savings, chosen: Saving | None = None) -> Lines:

@@ -32,7 +32,10 @@ def dispatch_matrix(
 
 
 def savings_by_layer(names: Sequence[str], now_L: Floats, proposed_L: Floats, *, tokens: bool = True) -> Bars:
-    """Plot cross-cluster tokens per layer and how many the proposal saves; (token, expert) pairs if not `tokens`."""
+    """Plot each layer's cross-cluster dispatch volume and how much of it the proposed expert placement saves.
+
+    The volume is counted in tokens if `tokens` is True, and in (token, expert) pairs otherwise.
+    """
     less_L = np.maximum(now_L - proposed_L, 0.0)
     colour = palette.CHANNELS["dispatch"]
     return Bars(

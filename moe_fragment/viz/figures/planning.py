@@ -165,7 +165,7 @@ def _rate(needed: float) -> str:
 
 
 def timelines(methods: Methods, every: int) -> Timeline:
-    """Plot each method's compute, waiting and activity on the busiest link around one sync."""
+    """Plot a timeline around one sync for each sync method: compute, idle time and transfers on the busiest link."""
     return Timeline(
         title=f"Timeline around a sync, H = {every}",
         lanes=tuple(methods.spans),

@@ -68,7 +68,7 @@ def loss(
 
 
 def absences(progress: Progress, clusters: Sequence[str]) -> tuple[Span, ...]:
-    """Return a shaded range per cluster outage, starting at the preceding step. `progress` must be unsmoothed."""
+    """Return a shaded range for each cluster outage, from the step before it began. `progress` must be unsmoothed."""
     spans = []
     for index, name in enumerate(clusters):
         missed = np.flatnonzero(progress.metric("absent")[:, index])
@@ -204,7 +204,7 @@ def notable(events: pd.DataFrame) -> pd.DataFrame:
 
 
 def marks(events: pd.DataFrame) -> tuple[Mark, ...]:
-    """Return chart markers for the output of `notable`: red for failures and green for recoveries."""
+    """Return chart markers for the events that `notable` selected: red for failures and green for recoveries."""
     return tuple(
         Mark(x=float(row.step), label=f"step {row.step}: {row.message}", colour=_colour(row.kind))
         for row in events.tail(_MAX_MARKS).itertuples()
@@ -218,7 +218,7 @@ def _colour(kind: str) -> str:
 
 
 def event_table(events: pd.DataFrame) -> TableChart:
-    """Tabulate the output of `notable`, newest event first."""
+    """Tabulate the non-routine events that `notable` selected, newest first."""
     last = f"; the last {_MAX_ROWS} of {len(events)}" if len(events) > _MAX_ROWS else ""
     newest = events.iloc[::-1].head(_MAX_ROWS)
     return TableChart(

@@ -27,7 +27,7 @@ _SYMMETRY_RTOL = 0.01
 _MAX_EDGES = 30
 """Maximum number of directed links on a map, enough for six clusters. More would be illegible."""
 _MAX_OWNER_MARKS = 1024
-"""Maximum number of experts over all layers for which the load heatmap marks owners."""
+"""The expert load heatmap marks each expert's cluster only if the model has at most this many experts in total."""
 
 
 def fleet_map(
@@ -108,7 +108,7 @@ def token_matrix(clusters: Sequence[str], traffic_CC: Floats, layer: str | None)
 def expert_loads(
     loads_LE: Floats, layer_names: Sequence[str], owners: Sequence[Owners], clusters: Sequence[str]
 ) -> Heatmap:
-    """Plot the load of every expert relative to a balanced load, marking its owner if there is room."""
+    """Plot each expert's load relative to a balanced load, marking the cluster that holds it if there is room."""
     marked = bool(owners) and loads_LE.size <= _MAX_OWNER_MARKS
     sole_owner = (
         [[holders[0] if len(holders) == 1 else -1 for holders in row] for row in owners] if marked else []
@@ -185,7 +185,10 @@ def _owner_caption(parts: Sequence[tuple[str, Floats, str]]) -> str:
 
 
 def _by_owner(owners: Owners, clusters: Sequence[str], experts: int) -> list[tuple[str, str, Floats]]:
-    """Group experts by owner as (label, colour, [E] mask), with one group for replicated or unknown owners."""
+    """Group experts by the cluster that holds them, returning (label, colour, mask over experts) for each group.
+
+    Experts that are replicated or whose cluster is unknown form one additional group.
+    """
     if not owners:
         return [("owner not recorded", palette.GREY, np.ones(experts, dtype=bool))]
     sole_owner = np.array([holders[0] if len(holders) == 1 else -1 for holders in owners])
@@ -285,7 +288,10 @@ def link_bytes(history: History, clusters: Sequence[str], step: int | None) -> L
 
 
 def _directions(history: History, clusters: Sequence[str]) -> list[tuple[str, Floats, npt.NDArray[np.bool_]]]:
-    """Return (label, payload, both-ends-online mask) per link direction, with one entry for a symmetric link."""
+    """Return (label, bytes per step, mask of when both clusters were online) for each direction of each link.
+
+    A link with nearly equal traffic in both directions gets a single entry.
+    """
     series = []
     for first, second in itertools.combinations(range(len(clusters)), 2):
         forward, reverse = history.bytes[:, first, second], history.bytes[:, second, first]

@@ -23,7 +23,7 @@ RECENT = 100
 _HALF, _WIDE, _LARGE = (3.9, 2.8), (7.2, 2.7), (7.2, 4.0)
 """Figure sizes in inches: half width, full width, and full width with extra height."""
 _MANY_CLUSTERS, _MANY_LAYERS = 5, 16
-"""Cluster and layer counts from which figures use the large size."""
+"""Runs with at least this many clusters or layers, respectively, get large figures."""
 _POINTS = 120
 """Target number of points per time series; more would be illegible in print."""
 _UNUSED_ID = re.compile(r' id="[A-Za-z.]+\d?_\d+"')
@@ -98,7 +98,7 @@ def routing(run: Run) -> list[Figure]:
 
 
 def outer_steps(run: Run) -> list[Figure]:
-    """Build the replica distance and compression figures; the list is empty for a run without outer steps."""
+    """Plot the distance between model replicas and the compression error; return [] for a run without outer steps."""
     trained = {run.log.name: from_run(run)}
     charts = {
         metric: compression.outer_step_metric(trained, {run.log.name: palette.INK}, metric)

@@ -12,9 +12,9 @@ from moe_fragment.viz.charts import Floats, Flow
 
 Point = tuple[float, float]
 _BEND = 0.16
-"""Offset of a link's control point relative to its length, which separates the two directions."""
+"""Curvature of a link's arrow, as Bezier control point offset over length. It keeps opposite arrows apart."""
 _END_MARGIN = 0.25
-"""Distance between a link's end and the middle of its cluster."""
+"""Gap between the end of a link's arrow and the centre of the cluster's circle on the fleet map."""
 _GAP = 0.03
 """Gap between two nodes of a flow diagram, as a fraction of the diagram's height."""
 NODE = 0.02

@@ -22,7 +22,10 @@ def cells(chart: Heatmap) -> list[list[str]]:
 
 
 def corners(chart: Heatmap, owner: int) -> tuple[Floats, Floats]:
-    """Return x and y of a marker in each heatmap cell of cluster `owner`, at the top left if cells are annotated."""
+    """Return the x and y positions of the markers on the heatmap cells whose expert is held by cluster `owner`.
+
+    If the cells show their values, each marker is in its cell's top left corner.
+    """
     places = np.argwhere(np.asarray(chart.owners) == owner).reshape(-1, 2).astype(np.float64)
     offset = 0.34 if chart.values.size <= MAX_LABELLED_CELLS else 0.0
     return places[:, 1] - offset, places[:, 0] - offset

@@ -99,7 +99,7 @@ def _colour(use: float) -> str:
 
 
 def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
-    """Add a flow diagram to a plotly figure. Plotly's own Sankey trace fades in for 0.5 s on every update."""
+    """Add a flow diagram to a plotly figure, avoiding plotly's Sankey trace, which fades in for 0.5 s per update."""
     layout |= {
         "xaxis": {"visible": False, "range": [-0.03, 1.03]},
         "yaxis": {"visible": False, "range": [1.02, -0.02]},

@@ -181,7 +181,7 @@ def _lines(chart: Lines, axes: Axes) -> None:
 
 
 def _legend(axes: Axes, below: float = 32, **options: Any) -> None:
-    """Draw a legend `below` points under the axes, in as many columns as fit."""
+    """Draw a legend under the axes, in as many columns as fit. `below` is its distance from the axes in points."""
     named = [handle.get_label() for handle in options.get("handles", ())]
     longest = max(map(len, named or axes.get_legend_handles_labels()[1]))
     columns = min(5, max(1, int(_width_chars(axes) / (longest + 6))))  # 6 characters for handle and gap

@@ -67,7 +67,7 @@ def draw_tiles(chart: Tiles, data: list[Spec], layout: Spec) -> None:
 
 
 def _category_axis(axis: Axis, every: int = 1) -> Spec:
-    """Return a categorical axis whose tick labels are `every` categories apart."""
+    """Return a categorical plotly axis that labels only every n-th category, where n is `every`."""
     return {
         "title": {"text": axis.label, "standoff": 6},
         "tickvals": list(range(0, len(axis.ticks), every)),

@@ -74,7 +74,7 @@ class BackgroundWorker(Generic[_Request, _Result]):
                 self._condition.notify_all()
 
     def _next(self) -> tuple[int, _Request] | None:
-        """Return (generation, request) once the debounce delay has passed, or None if no request is pending."""
+        """Wait out the debounce delay and return (sequence number, request), or None if no request is pending."""
         with self._condition:
             while self._request is not None:
                 generation = self._generation

@@ -38,12 +38,12 @@ class View(widgets.VBox):
     """
 
     _follower: FollowThread | None = None
-    """The live update thread. This is a class default because `close` also runs if the constructor fails."""
+    """The live update thread. The class-level default lets `close` work even if `__init__` failed early."""
     _fallback: StaticFallback | None = None
     """The static image that a saved notebook shows in place of the widget."""
 
     def __new__(cls, *args: Any, **options: Any) -> Self:
-        """Send plotly.js first, so that the browser loads it while the constructor reads the run."""
+        """Send plotly.js to the browser before `__init__`, so that it loads while `__init__` reads the run log."""
         library()
         return super().__new__(cls, *args, **options)
 
@@ -217,7 +217,9 @@ def _set_control(control: Any, name: str, value: Any) -> None:
 def remove_tag(shown: widgets.TagsInput, name: str) -> None:
     """Remove a name from a tags control. Raise ViewError if the name is not in it."""
     if name not in shown.value:
-        raise ViewError(f"{name}: not shown, expected one of {', '.join(shown.value)}")
+        raise ViewError(
+            f"{name}: cannot remove a run that is not shown; expected one of {', '.join(shown.value)}"
+        )
     shown.value = [other for other in shown.value if other != name]
 
 

@@ -32,7 +32,7 @@ _FACETS: dict[str, tuple[str, Callable[[Settings], Any]]] = {
     "density": ("density", lambda sync: sync.codec.density_label),
     "bits": ("bits per value", lambda sync: f"{sync.codec.bits:g}"),
 }
-"""For each filter control, its heading and a function that returns the filtered setting."""
+"""For each filter control, its heading and a function that reads the value to filter on from a run's `Settings`."""
 
 
 class CompressionView(View):
@@ -99,7 +99,7 @@ class CompressionView(View):
             if self.poll():
                 self.redraw()
         if missing := [name for name in names if name not in self._runs]:
-            raise ViewError(f"{missing[0]}: no such run")
+            raise ViewError(f"{missing[0]}: no such run in this view; add it with add() first")
         runs = [self._runs[name] for name in names or self._shown.value]
         return pd.DataFrame(
             {
@@ -225,7 +225,7 @@ class CompressionView(View):
         ]
 
     def _apply_filters(self, _: Any) -> None:
-        """Show the first runs that pass the filters, or the initial runs if no filter is set."""
+        """Show up to `MAX_CURVES` runs that pass the filters. With no filter set, show the initial and live runs."""
         chosen = any(control.value for control in self._facets.values())
         names = self._matching() if chosen else [*self._initial, *self._live]
         names = list(dict.fromkeys(sorted(names, key=lambda name: name not in self._live)))

@@ -22,13 +22,14 @@ from moe_fragment.viz.views.training import Training
 
 _SEEDS = ("model.seed", "data.seed", "train.seed")
 _STEP_DIVISORS = (1, 2, 5)
-"""Divisors of the sweep's step count that are offered for shorter runs."""
+"""The run lengths that the user can choose are the sweep's `train.steps` divided by each of these numbers."""
 
 
 class NewRun(widgets.VBox):
-    """Controls that train a new run from any combination of a sweep's settings, defaulting to the most common.
+    """Notebook controls that train an additional run with a sync strategy, interval and codec chosen from a sweep.
 
-    A shorter run decays its learning rate sooner, so only the end of its curve is comparable.
+    The strategy and interval default to the sweep's most common values. A run with fewer steps decays its learning
+    rate sooner, so only its final loss can be compared with the other curves.
 
     Args:
         sweep: a sweep file, or the name of a bundled sweep.
@@ -52,7 +53,9 @@ class NewRun(widgets.VBox):
         self._common: dict[str, Any] = dict(config.get("set") or {})
         steps = self._common.get("train.steps")
         if not isinstance(steps, int):
-            raise ViewError(f"{path}: set: expected train.steps, which sets the length of new runs")
+            raise ViewError(
+                f"{path}: add an integer `train.steps` under `set`; it gives the length of new runs"
+            )
         settings = [run.settings for run in runs]
         names = {item.strategy: None for item in settings}
         self._codecs = {_codec_label(item): item for item in settings}
@@ -72,7 +75,7 @@ class NewRun(widgets.VBox):
             control.observe(lambda _: self.prepare(), "value")
 
     def prepare(self) -> None:
-        """Replace `training` to match the selected settings, unless it is still running."""
+        """Recreate the `training` widget with the selected settings, unless its run is still in progress."""
         if not self.training.running and self.training.overrides != tuple(self._overrides()):
             old, self.training = self.training, self._make_training()
             old.close()
@@ -108,7 +111,7 @@ class NewRun(widgets.VBox):
 
 
 class _ObservedTraining(Training):
-    """A `Training` that calls `on_start` when it starts, and forwards `start` to its replacement if it has one.
+    """A `Training` widget that calls `on_start` on starting. Once replaced, it starts the newer widget instead.
 
     Forwarding is needed because a lagging browser may still show the old button after the settings have changed.
     """

@@ -32,7 +32,7 @@ class PlaceView(View):
         super().__init__({"layer": self._layer})
 
     def charts(self) -> dict[str, Chart]:
-        """Build both dispatch matrices on one colour scale, and the chart of savings per layer."""
+        """Chart dispatch traffic under the current and proposed placement (same colour scale) and savings per layer."""
         now, proposed, tokens = self.proposal.now, self.proposal.proposed, self.proposal.chosen
         layer, clusters = self._layer.value, self.run.clusters
         layers = slice(None) if layer == ALL_LAYERS else slice(layer, layer + 1)

@@ -188,7 +188,7 @@ class PlanView(View):
             self._controls["plan"].value = chart.names.index(key)
 
     def redraw(self) -> None:
-        """Draw the available results and start a background search for the rest."""
+        """Draw the predictions that are ready, and compute the remaining ones in the background."""
         super().redraw()
         self._request_search()
 
@@ -235,7 +235,7 @@ class PlanView(View):
                 self._search.submit((question, self.state["every"]))
 
     def _work(self, request: tuple[SearchRequest, int], check: Callable[[], None]) -> Plan | str:
-        """Run the search and the expensive method predictions. Return the plan, or an error message."""
+        """Run the plan search and the slow sync method predictions. Return the search result or an error message."""
         question, every = request
         answer = self._answer[1]
         try:
@@ -306,7 +306,7 @@ class PlanView(View):
 
 
 def _find_plan(selected: PlanRow | None, rows: Sequence[PlanRow]) -> int:
-    """Return the index of `selected` in a new ranking, falling back to the same method and then to the best plan."""
+    """Return the index of plan `selected` in `rows`; if absent, of a plan with its method, or else of the best plan."""
     for key in (attrgetter("name", "placement"), attrgetter("method", "placement")):
         for index, row in enumerate(rows):
             if selected is not None and key(row) == key(selected):

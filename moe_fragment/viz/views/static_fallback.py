@@ -19,7 +19,7 @@ _STYLE = HTML("""<span class="moe-fragment-live"></span><style>
 .jp-OutputArea-child:has(.moe-fragment-drawn, > * > .moe-fragment-training) + * { display: none; }
 </style>""")
 _DEBOUNCE_S, _MAX_DELAY_S = 3.0, 60.0
-"""The fallback is re-rendered after this many seconds without a change, or at the latest after the maximum delay."""
+"""Seconds without a change after which the static image is re-rendered, and the longest delay if changes continue."""
 
 
 class StaticFallback:

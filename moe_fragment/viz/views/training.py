@@ -75,7 +75,7 @@ class Training(widgets.VBox):
         self._thread: threading.Thread | None = None
         self._stopping = False
         self._step = 0
-        """The last step of this attempt that all participating clusters have recorded."""
+        """The last step that all participating clusters have logged since the run was last started."""
         self._fallback: StaticFallback | None = None
         self._bar = widgets.IntProgress(0, 0, max(1, self._steps), layout={"width": "300px"})
         self._start = widgets.Button(description="start", icon="play", layout={"width": "90px"})
@@ -229,7 +229,7 @@ class Training(widgets.VBox):
             self._fallback.renew()
 
     def _resend_state(self) -> None:
-        """Resend the final widget state, because a busy machine can lose a message and no later update follows."""
+        """Resend the final widget state to the browser: a message lost under load would otherwise leave it stale."""
         for part in (self._bar, self._text, self._start, self._stop):
             part.send_state()
 
