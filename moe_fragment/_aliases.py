@@ -1,4 +1,4 @@
-"""Keeps moved modules importable under the paths at which they were released."""
+"""Keeps moved modules importable under their old paths, for backward compatibility."""
 
 from __future__ import annotations
 
@@ -286,24 +286,24 @@ _MOVED = {
     "viz.views.travel": "viz.views.dispatch",
 }
 MOVED = {f"moe_fragment.{old}": f"moe_fragment.{new}" for old, new in _MOVED.items()}
-"""Released module path to current module path."""
+"""Maps the old import path of each moved module to its current path."""
 
 
 def install() -> None:
-    """Make the released paths importable. No module is imported until it is requested."""
+    """Make the old paths of moved modules importable. No module is imported until it is requested."""
     # First, or the path finder would load a second copy of each module in a moved package.
     sys.meta_path.insert(0, _AliasImporter())
 
 
 def moved_submodule(package: str, name: str) -> ModuleType:
-    """Resolve `package.name` for a package's `__getattr__`."""
+    """Import a moved submodule by its old path `package.name`. Called by the package's `__getattr__`."""
     if f"{package}.{name}" not in MOVED:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return importlib.import_module(f"{package}.{name}")
 
 
 class _AliasImporter(MetaPathFinder, Loader):
-    """Resolves a released path to the same module object as the current path."""
+    """Import hook that resolves a moved module's old path to the same module object as its current path."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

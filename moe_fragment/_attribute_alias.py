@@ -1,4 +1,4 @@
-"""Keeps renamed methods and attributes available under their released names."""
+"""Keeps renamed methods and attributes available under their old names, for backward compatibility."""
 
 from typing import Any
 

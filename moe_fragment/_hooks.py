@@ -20,7 +20,7 @@ _imported: set[str] = set()
 
 
 def install() -> None:
-    """Register with the transformers modules that are already imported, and hook the import of the rest."""
+    """Register this package's model and experts with transformers: now if it is imported, otherwise on import."""
     hooks: dict[str, Callable[[ModuleType], None]] = {
         "transformers.models.auto.configuration_auto": _register_config,
         **dict.fromkeys(_MODEL_DEPENDENCIES, _register_models_when_ready),

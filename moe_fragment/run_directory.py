@@ -178,7 +178,7 @@ def read_failed_over(run: Path) -> tuple[str, ...]:
     except (OSError, ValueError, RecursionError):
         pass
     raise ConfigError(
-        f'{path}: damaged; it lists the clusters whose experts the others have taken over, such as ["oregon"]'
+        f'{path}: damaged; expected a JSON list of the clusters whose experts have failed over, such as ["oregon"]'
     )
 
 
@@ -226,7 +226,8 @@ def is_script_finished(cluster_directory: Path) -> bool:
 
 
 def reset_script_state(cluster_directory: Path) -> None:
-    """Reset a script's step count and finished flag to 0. Deleting their files would leave stale remote copies."""
+    """Reset a training script's recorded step count and finished flag to 0. The files are overwritten, because deleting
+    them would leave stale copies on other hosts."""
     for name in (_TOTAL_STEPS, _SCRIPT_FINISHED):
         _write_number(cluster_directory / name, 0)
 
@@ -323,7 +324,7 @@ def lock_holder(run: Path) -> LockHeldError | None:
 
 
 def _lock_exclusively(file: int, directory: Path) -> None:
-    """Fail at once if a writer holds the lock, but wait briefly for the shared lock of a status check."""
+    """Lock `file`. Fail at once if another run holds the lock, but wait briefly if a status check holds it."""
     deadline_s = time.monotonic() + 5.0
     while True:
         try:

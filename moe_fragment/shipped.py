@@ -55,7 +55,9 @@ def find(named: str | Path, kind: Kind, beside: Path | None = None) -> Path:
         if not path.exists():
             from moe_fragment.schema import ConfigError  # Lazy, so that --help does not import pydantic.
 
-            raise ConfigError(f"{named}: no such file, and no shipped {kind}: {', '.join(known)}")
+            raise ConfigError(
+                f"{named}: no such file, and no shipped {kind} of that name; choose from {', '.join(known)}"
+            )
     folder = Path(_FOLDERS[kind][0])
     if named.parent == folder and named.stem in known and not path.exists():
         return known[named.stem]

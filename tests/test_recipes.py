@@ -207,7 +207,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "pretrained weights with the byte tokenizer": (
         {"model": {"pretrained": "./nowhere", "config": {}}, "data": {"tokenizer": "bytes"}},
-        "data.tokenizer: bytes does not fit model.pretrained",
+        "data.tokenizer: `bytes` cannot be used with model.pretrained",
     ),
     "DeepSpeed without a configuration": ({"deepspeed": {}}, "deepspeed.config: required, but not given"),
     "missing pretrained weights": (

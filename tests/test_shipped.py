@@ -44,10 +44,13 @@ def test_user_files_take_precedence(tmp_path: Path) -> None:
 
 def test_unknown_name_lists_shipped_names() -> None:
     known = r"chain, demo, expert-parallel, finetune, many-experts, pipeline"
-    with pytest.raises(ConfigError, match=rf"^dmo: no such file, and no shipped recipe: {known}$"):
+    with pytest.raises(
+        ConfigError, match=rf"^dmo: no such file, and no shipped recipe of that name; choose from {known}$"
+    ):
         Recipe.load("dmo")
     with pytest.raises(
-        TopologyError, match=r"^moon: no such file, and no shipped topology: campus-and-spot, "
+        TopologyError,
+        match=r"^moon: no such file, and no shipped topology of that name; choose from campus-and-spot, ",
     ):
         Topology.load("moon")
     with pytest.raises(ConfigError, match=f"^{re.escape('recipes/dmo.yaml')}: no such file$"):

@@ -76,7 +76,7 @@ def export(
     if as_json:
         print_json(summary(exported))
         return
-    usage = "plain peft loads it on {}" if adapter else "it opens as {} in plain transformers"
+    usage = "peft can load the adapter onto {}" if adapter else "transformers can load the model as {}"
     print(f"wrote step {exported.step} to {exported.path}; {usage.format(exported.architecture)}")
     if exported.needs_moe_fragment:
         print(f"  after `import moe_fragment`: {exported.why}")

@@ -131,7 +131,8 @@ def plan(
         ),
     ] = None,
     launchable: Annotated[
-        bool, typer.Option("--launchable", help="Leave out accelerators that launch cannot use.")
+        bool,
+        typer.Option("--launchable", help="Exclude accelerators that the `launch` command does not support."),
     ] = False,
     together: Annotated[
         bool, typer.Option("--together", help="Use every cluster, even if a subset would be faster.")
@@ -150,7 +151,7 @@ def plan(
         Path | None,
         typer.Option(
             metavar="RECIPE.yaml",
-            help="Write the best launchable plan as a recipe. Needs a RECIPE or a pretrained --model.",
+            help="Write a recipe for the best plan that `launch` can run. Needs a RECIPE or a pretrained --model.",
         ),
     ] = None,
     trace: Annotated[
@@ -159,7 +160,9 @@ def plan(
     ] = None,
     streams: Annotated[
         int | None,
-        typer.Option(min=1, help="TCP streams per rail and peer. Default: as many as launch opens."),
+        typer.Option(
+            min=1, help="TCP connections per rail and peer cluster. Default: the same as in training."
+        ),
     ] = None,
     mfu: Annotated[
         float | None,

@@ -25,7 +25,7 @@ def with_script(overrides: list[str] | None, script: Path | None) -> list[str]:
 
 
 class ScriptCommand(TyperCommand):
-    """A command that passes the arguments after `--` to the user's script. For a recipe they remain overrides."""
+    """A command that passes the arguments after `--` to the user's script, or as overrides if there is no script."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         count = len(args) - args.index("--") - 1 if "--" in args else 0

@@ -99,7 +99,7 @@ class Placement:
 
     @property
     def is_pinned(self) -> bool:
-        """Whether every expert of every layer has exactly one holder."""
+        """Whether no expert is replicated: every expert of every layer is on exactly one cluster."""
         # Every expert has at least one holder, so equal totals imply exactly one each.
         return all(sum(map(len, held)) == self.num_experts for held in self.layers.values())
 
@@ -230,7 +230,8 @@ def _format_experts(first: list[int], count: int) -> str:
 
 
 def splits_groups(experts: Collection[int], num_experts: int, groups: int) -> bool:
-    """Return whether `experts` covers only part of some routing group, given `groups` equal contiguous groups."""
+    """Return whether `experts` contains only part of some expert group. Group-limited routing divides the `num_experts`
+    experts into `groups` equal, contiguous groups."""
     size = num_experts // groups
     counts = Counter(expert // size for expert in experts)
     return groups > 1 and any(count < size for count in counts.values())

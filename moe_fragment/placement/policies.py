@@ -133,7 +133,9 @@ def _read_capacities(
 ) -> list[Fraction]:
     if capacities is None:
         if sizes is None:
-            raise PlacementError("capacities: required where only cluster names are given, not a topology")
+            raise PlacementError(
+                "capacities: required when `clusters` is a list of names instead of a topology"
+            )
         capacities = sizes
     if isinstance(capacities, Mapping):
         for name in (*capacities, *names):

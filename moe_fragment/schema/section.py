@@ -38,11 +38,11 @@ class Section(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     keywords: ClassVar[Mapping[str, tuple[str, ...]]] = {}
-    """Words with a special meaning in free-text fields, by field. Like `Literal` choices, they match in any case."""
+    """Reserved words of free-text fields, by field name. Like `Literal` values, they are case-insensitive."""
 
     @classmethod
     def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a copy of `data` with all choices, also those of nested sections, in their declared letter case."""
+        """Return a copy of `data` with `Literal` values, also in nested sections, in their declared letter case."""
         normalized = dict(data)
         for name, field in cls.model_fields.items():
             key = field.alias or name

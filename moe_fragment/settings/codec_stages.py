@@ -105,13 +105,13 @@ class BlockScaledOptions(ValueFormatOptions):
 
 
 class Fp8Options(BlockScaledOptions):
-    """8-bit floats with 4 significant bits and a range of 2^18; relative error 0.026 on Gaussian data."""
+    """8-bit floats with 4 significant bits and a dynamic range of 2^18; relative error 0.026 on Gaussian data."""
 
     width: ClassVar[int] = 8
 
 
 class Fp4Options(BlockScaledOptions):
-    """4-bit floats with a range of 2^7; relative error 0.195 on Gaussian data at any block size."""
+    """4-bit floats with a dynamic range of 2^7; relative error 0.195 on Gaussian data at any block size."""
 
     width: ClassVar[int] = 4
     block: Count | None = None
@@ -162,7 +162,7 @@ class SigmaOptions(ValueFormatOptions):
     width: int = Field(default=2, alias="bits", strict=True, ge=1, le=8)
     """Bits per quantized value, from 1 to 8."""
     span: float = Field(default=6.0, alias="range", gt=0, allow_inf_nan=False)
-    """Total width of the bins, in standard deviations."""
+    """Width of the range that the quantization bins cover, in standard deviations of the block."""
     block: Count | None = 4096
     """Number of values, after sparsification, that share one codebook; null uses one for the whole vector."""
 
@@ -191,7 +191,8 @@ class SigmaOptions(ValueFormatOptions):
 
 
 class PursuitOptions(ValueFormatOptions):
-    """Matching pursuit with sparse sign vectors (atoms), spent on the blocks where they reduce the loss most."""
+    """Quantization by matching pursuit: each block is approximated by a sum of sparse sign vectors (atoms). Blocks
+    whose error affects the loss most get more atoms."""
 
     uses_gradient: ClassVar[bool] = True
     level_bits: ClassVar[int] = 4
@@ -201,7 +202,7 @@ class PursuitOptions(ValueFormatOptions):
     block: Literal[32, 64, 128, 256, 512, 1024] = 64
     """Number of values that one matching-pursuit atom spans."""
     group: Literal[4, 8, 16, 32] = 8
-    """An atom stores the position and sign of the largest value in each group of this many values."""
+    """Group size within a block. A matching-pursuit atom stores the position and sign of each group's largest value."""
 
     @property
     def value_bits(self) -> int:
@@ -228,7 +229,8 @@ class PursuitOptions(ValueFormatOptions):
         return math.ceil(block_count(size, self.block) * self._per_block)
 
     def sections(self, size: int) -> list[tuple[int, int]]:
-        """Return (count, bits) of each packed array: atoms per block, their magnitudes, and signed positions."""
+        """Return (entries, bits per entry) for each of the payload's three arrays: the number of matching-pursuit atoms
+        per block, the atoms' magnitudes, and their signed positions."""
         atoms = self.atom_count(size)
         return [
             (block_count(size, self.block) + atoms, 1),
@@ -277,7 +279,7 @@ class TopKOptions(SparsifierOptions):
     @model_validator(mode="after")
     def _k_in_block(self) -> TopKOptions:
         if self.k > self.block:
-            raise FieldError("k", f"expected at most the block of {self.block}, got {self.k}")
+            raise FieldError("k", f"expected at most the block size of {self.block}, got {self.k}")
         return self
 
     @property

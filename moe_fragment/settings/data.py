@@ -15,10 +15,10 @@ from moe_fragment.schema import ConfigError, Count, FieldError, Section
 BYTES = "bytes"
 """Name of the built-in byte tokenizer."""
 BUILTIN = ("prose", "code")
-"""Domains of the built-in corpus."""
+"""Names of the datasets (domains) in the built-in corpus."""
 Weight = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 PATH_FIELDS = ("path", "files", "eval_files")
-"""Fields of a domain that may differ between sites."""
+"""The fields of `DomainConfig` that hold paths, which may differ between clusters."""
 
 
 def path_exists(pattern: str) -> bool:
@@ -50,7 +50,7 @@ class DomainConfig(Section):
     format: Literal["auto", "text", "messages", "sharegpt", "alpaca", "prompt_completion", "input_ids"] = (
         "auto"
     )
-    """Row format. Default auto: text if the rows have the text column, otherwise detected from their columns."""
+    """Row format. `auto` selects `text` if the rows have `text_column`, or infers the format from the columns."""
     text_column: str = "text"
     """Column or key that holds the text in `hub` datasets and tabular files."""
 
@@ -92,7 +92,7 @@ class DataConfig(Section):
     )
     """The datasets (domains) by name. The default is the built-in corpus, which needs no download."""
     mixture: dict[str, dict[str, Weight]] = Field(default_factory=dict)
-    """Per-cluster sampling weights, as `{cluster: {domain: weight}}`. A site needs only the domains that it lists."""
+    """Sampling weights per cluster, as `{cluster: {domain: weight}}`. A cluster needs only the datasets it lists."""
     tokenizer: str = BYTES
     """`bytes`, or a directory or hub name for `AutoTokenizer`. Default: `model.pretrained`, otherwise bytes."""
     chat_template: str | None = None
@@ -120,9 +120,12 @@ class DataConfig(Section):
         for name, domain in self.domains.items():
             if domain.source == "builtin" and name not in BUILTIN:
                 known = " and ".join(f"'{known}'" for known in BUILTIN)
-                raise FieldError(f"domains.{name}", f"the built-in corpus has {known} only; set `source`")
+                raise FieldError(
+                    f"domains.{name}",
+                    f"the built-in corpus has {known} only; for other data, set `source` to hub or files",
+                )
         if not self.mixture and not any(domain.weight for domain in self.domains.values()):
-            raise FieldError("domains", "every weight is zero")
+            raise FieldError("domains", "every weight is zero; give at least one dataset a positive weight")
         for cluster, weights in self.mixture.items():
             for name in weights:
                 if name not in self.domains:
@@ -130,7 +133,9 @@ class DataConfig(Section):
                     where = f"mixture.{cluster}.{name}"
                     raise FieldError(where, f"unknown domain, expected one of {known}")
             if weights and not any(weights.values()):
-                raise FieldError(f"mixture.{cluster}", "every weight is zero")
+                raise FieldError(
+                    f"mixture.{cluster}", "every weight is zero; give at least one dataset a positive weight"
+                )
         return self
 
     def mixtures(self, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
@@ -152,20 +157,24 @@ class DataConfig(Section):
         }
         for cluster, weights in mixtures.items():
             if cluster not in self.mixture and not any(weights.values()):
-                raise ConfigError(f"data.mixture.{cluster}: not given, and every domain's own weight is zero")
+                raise ConfigError(
+                    f"data.mixture.{cluster}: not given, and every weight in data.domains is zero"
+                )
         for name in self.domains:
             if not any(weights[name] for weights in mixtures.values()):
-                raise ConfigError(f"data.domains.{name}: no cluster gives it any weight, leave it out")
+                raise ConfigError(
+                    f"data.domains.{name}: no cluster gives it any weight; remove this dataset or raise its weight"
+                )
         return mixtures
 
     def users(self, clusters: Sequence[str]) -> dict[str, list[str]]:
-        """Return the clusters that train on each domain."""
+        """Map each dataset (domain) to the clusters that train on it."""
         mixtures = self.mixtures(clusters)
         return {name: [cluster for cluster in clusters if mixtures[cluster][name]] for name in self.domains}
 
     def readers(self, clusters: Sequence[str], *, everywhere: bool = False) -> dict[str, list[str]]:
-        """Return the clusters that open each domain: those that train on it, or all if it is built in or `everywhere`
-        is set.
+        """Map each dataset (domain) to the clusters that load it, normally those that train on it. All clusters load a
+        built-in dataset, and with `everywhere` they load every dataset.
 
         Raises:
             ConfigError: the mixture or the paths by cluster do not fit the fleet.
@@ -194,7 +203,8 @@ class DataConfig(Section):
         }
 
     def resolve(self, path: str, *, is_name: bool = False) -> str:
-        """Prefix `path` with `data_dir` if it exists only there. `is_name` leaves a possible hub name unchanged."""
+        """Return `path`, prefixed with `data_dir` if it exists only there. With `is_name`, `path` may be a Hugging Face
+        Hub name, so it is prefixed only if it starts with a dot."""
         if self.data_dir is None or (is_name and not path.startswith(".")) or path_exists(path):
             return path
         candidates = (str(Path(folder, path)) for folder in (self.data_dir, glob.escape(self.data_dir)))

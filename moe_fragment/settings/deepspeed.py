@@ -158,7 +158,8 @@ def pipeline_stages(config: Mapping[str, Any]) -> int:
 
 
 def partition_method(config: Mapping[str, Any]) -> str | list[int]:
-    """Return `pipeline.partition`: a name in `METHODS`, `type:REGEX`, or layers per stage. `best` gives the default."""
+    """Return DeepSpeed's `pipeline.partition` setting: a name in `METHODS`, `type:REGEX`, or a list of layer counts per
+    stage. The value `best` is replaced by the default method."""
     method: str | list[int] = config.get("pipeline", {}).get("partition", METHODS[0])
     return METHODS[0] if method == "best" else method
 

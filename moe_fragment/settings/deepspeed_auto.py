@@ -32,7 +32,7 @@ class ResolvedConfig:
 
     @property
     def notes(self) -> list[str]:
-        """The changes as one message for the user; empty if there are none."""
+        """A single message that tells the user how the DeepSpeed configuration was adjusted; empty if it was not."""
         return [f"DeepSpeed configuration: {'; '.join(self.changes)}"] if self.changes else []
 
 
@@ -58,7 +58,7 @@ def resolve_config(
         changes.append(f"bf16.enabled: auto selects {'bf16' if enabled else 'fp32'} because {reason}")
     if config.get("fp16", {}).get("enabled") == AUTO:
         config["fp16"]["enabled"] = False
-        changes.append("fp16.enabled: auto is false")
+        changes.append("fp16.enabled: auto resolves to false")
     changes += _resolve_sizes(config["zero_optimization"], hidden_size)
     changes += _adapt_zero(config)
     if from_recipe := [key for key in RECIPE_KEYS if config.pop(key, None) is not None]:
@@ -85,10 +85,10 @@ def _resolve_sizes(zero: dict[str, Any], hidden_size: int | None) -> Iterator[st
     for key in [key for key, value in zero.items() if value == AUTO]:
         if hidden_size is None:
             del zero[key]
-            yield f"{key}: auto follows the model's hidden size"
+            yield f"{key}: auto is derived from the model's hidden size"
         else:
             zero[key] = _AUTO_SIZES[key.removeprefix("stage3_")](hidden_size)
-            yield f"{key}: auto is {zero[key]}"
+            yield f"{key}: auto resolves to {zero[key]}"
 
 
 def _adapt_zero(config: dict[str, Any]) -> Iterator[str]:

@@ -48,7 +48,7 @@ RECIPE_KEYS = {
     "train_micro_batch_size_per_gpu": "train.global_batch_size and train.gradient_accumulation_steps",
     "gradient_accumulation_steps": "train.gradient_accumulation_steps",
 }
-"""Keys that apply to the whole fleet, and the recipe fields that set them."""
+"""DeepSpeed keys that the recipe controls for all clusters, each mapped to the recipe fields to use instead."""
 
 IGNORED_KEYS = {
     **_keys("DeepSpeed does not read it", "comms_config monitor_config"),
@@ -56,7 +56,7 @@ IGNORED_KEYS = {
     "checkpoint": "checkpoints are not written by DeepSpeed",
     "aio": "nothing is offloaded to NVMe",
 }
-"""Sections that are common in published files and cannot affect a run, with the reason."""
+"""Common DeepSpeed sections that have no effect here, each mapped to the reason that is shown to the user."""
 
 _PRECISIONS = ("fp32", "bf16", "fp16")
 _TORCH_DTYPES = ("float32", "bfloat16", "float16")
@@ -176,7 +176,8 @@ KEYS: dict[str, Any] = {
         "curriculum_learning progressive_layer_drop",
     ),
 }
-"""Each key maps to a type, a tuple of choices, a nested table, `OrAuto` or `Unsupported`."""
+"""The schema of a DeepSpeed configuration. Maps each key to a type, a tuple of choices, a nested schema, `OrAuto` or
+`Unsupported`."""
 
 _QUOTED_NUMBER = re.compile(r"(0|[1-9][0-9]{0,18})(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _EXPECTED = {

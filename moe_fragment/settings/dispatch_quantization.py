@@ -38,7 +38,7 @@ class RowFormat:
 
 @dataclass(frozen=True, kw_only=True)
 class RowFormats:
-    """The wire formats of cross-cluster dispatch and combine, as passed to the function `fragment()`."""
+    """The pair of wire formats for tokens sent to remote experts (dispatch) and for the results (combine)."""
 
     copied: RowFormat = RowFormat()
     """Format of dispatched hidden vectors, and of the gradients of the combined outputs."""
@@ -46,7 +46,7 @@ class RowFormats:
     """Format of the summed expert outputs, and of the gradients of the dispatched hidden vectors."""
 
     def row_bytes(self, width: int, item_bytes: float) -> tuple[float, float]:
-        """Return the encoded size of one vector in the `copied` format and in the `summed` format."""
+        """Return the encoded bytes of one token's vector in the dispatch (`copied`) and combine (`summed`) formats."""
         return self.copied.row_bytes(width, item_bytes), self.summed.row_bytes(width, item_bytes)
 
 
@@ -59,4 +59,4 @@ ROW_LEVELS: Mapping[RowLevel, RowFormats] = {
     "half": RowFormats(copied=_INT8, summed=_ROTATED_INT8),
     "deep": RowFormats(copied=RowFormat(bits=4, block=32, rotated=True), summed=_ROTATED_INT8),
 }
-"""The formats for each value of `experts.dispatch_quantization`, keyed by its internal spelling."""
+"""The wire formats for each value of `experts.dispatch_quantization`, keyed by the value's internal (old) name."""

@@ -66,7 +66,7 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
 
 
 def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
-    """Raise `FieldError` if a cluster's DeepSpeed engine does not support an overlap option that is on."""
+    """Raise `FieldError` if a cluster's DeepSpeed engine does not support an enabled communication overlap option."""
     for name, config in engines.items():
         zero3 = config["zero_optimization"]["stage"] == 3
         if zero3 and recipe.experts.interleave > 1:
@@ -79,9 +79,13 @@ def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
             (
                 "experts.overlap_forward_backward",
                 recipe.experts.ahead,
-                "DeepSpeed orders forward and backward",
+                "DeepSpeed controls the order of forward and backward passes",
             ),
-            ("experts.delay_wgrad", recipe.experts.defer, "DeepSpeed orders forward and backward"),
+            (
+                "experts.delay_wgrad",
+                recipe.experts.defer,
+                "DeepSpeed controls the order of forward and backward passes",
+            ),
             ("sync.overlap_grad_reduce", recipe.sync.early, "no rank has the whole trunk gradient"),
         ):
             if enabled and (zero3 or pipeline_stages(config) > 1):
@@ -109,7 +113,11 @@ def _reject_unused_fields(recipe: FleetConfig) -> None:
     for field, is_set, reason in (
         ("train.shares", recipe.train.shares == "auto", "every cluster computes all sequences"),
         ("train.keep_global_batch_size", recipe.train.keep_batch, "the batch size never changes"),
-        ("fabric.max_expert_staleness", recipe.fabric.stale_experts is not None, "all clusters roll back"),
+        (
+            "fabric.max_expert_staleness",
+            recipe.fabric.stale_experts is not None,
+            "all clusters roll back together after a failure",
+        ),
     ):
         if is_set:
             raise FieldError(field, f"has no effect with cross_cluster_pipeline, where {reason}; remove it")
@@ -132,5 +140,5 @@ def _check_cross_cluster_partition(layers: Mapping[str, int] | None, engines: En
             raise FieldError(
                 "deepspeed",
                 f"pipeline.partition: {MEASURED} finds one partition for all clusters, but with cross_cluster_pipeline "
-                "they hold different layers; use parameters or uniform",
+                "they hold different layers; set it to `parameters` or `uniform`",
             )

@@ -1,4 +1,4 @@
-"""The number of steps of a run that gives `train.epochs`.
+"""Derive a run's number of training steps from the recipe field `train.epochs`.
 
 Only the ranks can count sequences. They record the result in each cluster's run directory, where the launcher reads it.
 """
@@ -23,25 +23,25 @@ _RECORD = "data.json"
 
 
 class DataRecord(BaseModel):
-    """The contents of `data.json`: the fleet's datasets and the derived step count at the latest start."""
+    """A cluster's `data.json`, written at every start: the fleet's datasets and the step count derived from them."""
 
     domains: dict[str, DomainRecord] = {}
     steps: int = 0
     settings: list[Any] = []
-    """The `step_settings` that `steps` was computed for."""
+    """The recipe settings from which `steps` was computed, as returned by `step_settings`."""
     file_bytes: dict[str, int] = {}
     """The size of this cluster's training files, by domain."""
 
     @staticmethod
     def read(directory: Path) -> DataRecord:
-        """Read a cluster's record. A missing or damaged one is empty; the next start writes it again."""
+        """Read a cluster's `data.json`. Return an empty record if it is missing or corrupt; each start rewrites it."""
         try:
             return DataRecord.model_validate_json((directory / _RECORD).read_bytes())
         except (OSError, ValueError):
             return DataRecord()
 
     def write(self, directory: Path) -> None:
-        """Replace a cluster's record atomically."""
+        """Atomically replace `data.json` in a cluster's run directory."""
         partial = directory / f".{_RECORD}.partial"
         try:
             partial.write_text(self.model_dump_json(indent=1), encoding="utf-8")
@@ -57,7 +57,7 @@ def step_settings(recipe: Recipe) -> list[Any]:
 
 
 def recorded_at_ns(directory: Path) -> int:
-    """Return the modification time of a cluster's record, or 0 if it has none."""
+    """Return the modification time of `data.json` in a cluster's run directory, or 0 if the file is missing."""
     try:
         return (directory / _RECORD).stat().st_mtime_ns
     except OSError:
@@ -98,12 +98,12 @@ def total_steps(recipe: Recipe, cluster: str | None = None) -> int:
 
 
 def recorded_steps(directories: Iterable[Path]) -> int:
-    """Return the steps that the latest start recorded in these cluster directories, or 0 if none did."""
+    """Return the largest total step count in the `data.json` files of these directories, or 0 if there is none."""
     return max((DataRecord.read(directory).steps for directory in directories), default=0)
 
 
 def sampling_rates(recipe: Recipe) -> dict[str, dict[str, Fraction]]:
-    """Return the mean number of sequences per step, by domain and by cluster that gives the domain a weight."""
+    """Return the mean sequences sampled per step, as `{dataset: {cluster: rate}}`. Zero weights are omitted."""
     topology = recipe.fleet()
     mixtures = recipe.data.mixtures(topology.names)
     rates: dict[str, dict[str, Fraction]] = {name: {} for name in recipe.data.domains}
@@ -115,7 +115,7 @@ def sampling_rates(recipe: Recipe) -> dict[str, dict[str, Fraction]]:
 
 
 def steps_for_epochs(recipe: Recipe, sequences: Mapping[str, int]) -> int:
-    """Return the steps after which each domain, with these numbers of sequences, was read `train.epochs` times."""
+    """Return the steps needed to read every dataset `train.epochs` times. `sequences` gives each dataset's length."""
     epochs = Fraction(str(recipe.train.epochs))
     rates = _fleet_rates(recipe)
     return max(math.ceil(epochs * sequences[name] / rate) for name, rate in rates.items() if rate)
@@ -135,7 +135,7 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
         previous = recipe  # this cluster has lost its disk; the others check
     advice = (
         f"but train.epochs needs a constant value and run {recipe.name} is at step {step}; restore it, set "
-        "train.steps instead of train.epochs, or choose another name"
+        "train.steps instead of train.epochs, or choose another name for a new run"
     )
     if previous.train.batch != recipe.train.batch:
         raise ConfigError(
@@ -151,7 +151,7 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
     if step > recipe.train.steps:
         raise ConfigError(
             f"train.epochs: {recipe.train.epochs:g} ends at step {recipe.train.steps}, but run {recipe.name} is "
-            f"already at step {step}; raise it, or choose another name"
+            f"already at step {step}; raise train.epochs, or choose another name for a new run"
         )
 
 

@@ -13,8 +13,8 @@ from moe_fragment.settings.spelling import RecipeSection
 
 ExchangeMode = Literal["tokens", "weights", "local"]
 NO_OUTPUTS = (
-    "outputs is not offered: it sends as many bytes as tokens but makes every cluster compute the trunk for the whole "
-    "batch, so it was never the fastest mode; use tokens or weights"
+    "`outputs` is not supported: this mode sends as many bytes as `tokens` but makes every cluster compute the trunk "
+    "for the whole batch, so it was never the fastest in benchmarks; use `tokens` or `weights`"
 )
 
 
@@ -30,7 +30,7 @@ class PlacementConfig(RecipeSection):
     table: dict[Any, Any] | None = None
     """Expert ids by cluster, or one such mapping per layer, for policy `manual`."""
     adopted: list[str] = Field(default_factory=list)
-    """Clusters that are down for a long time. The remaining clusters also hold their experts."""
+    """Names of clusters that are down for a long time. Their experts fail over to the remaining clusters."""
 
 
 class ExpertsConfig(RecipeSection):
@@ -87,12 +87,12 @@ class ExpertsConfig(RecipeSection):
 
     @property
     def is_limited(self) -> bool:
-        """Whether a traffic budget is set."""
+        """Whether `experts.traffic_budget` or `experts.traffic_budget_fraction` limits cross-cluster token traffic."""
         return self.link_bytes is not None or self.link_share is not None
 
     @property
     def local_routing_setting(self) -> str | None:
-        """The setting that makes some or all steps route locally, as text for messages; None if no step does."""
+        """The recipe setting that restricts some or all steps to local experts, quoted for error messages, or None."""
         if self.exchange_every > 1:
             return f"experts.exchange_every: {self.exchange_every}"
         return "experts.exchange: local" if self.exchange == "local" else None

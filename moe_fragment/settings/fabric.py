@@ -42,7 +42,7 @@ class FabricConfig(RecipeSection):
     exchange_timeout_s: Duration = Field(default=60.0, alias="exchange_timeout")
     """A cross-cluster transfer fails after this long without progress. Its total duration is not limited."""
     heartbeat_timeout_s: Duration = Field(default=5.0, alias="heartbeat_timeout")
-    """A cluster whose heartbeat is older than this leaves the membership."""
+    """A cluster is dropped from the fleet after this long without a heartbeat."""
     streams: int | None = Field(default=None, ge=1, le=64)
     """Parallel TCP connections per rail and peer cluster; one connection cannot fill a high-latency link. Default:
     derived from the link's bandwidth and round-trip time, at most 16."""
@@ -55,8 +55,9 @@ class FabricConfig(RecipeSection):
     min_clusters_to_start: int | None = Field(default=None, ge=1)
     """Minimum number of clusters to start with after `join_timeout`; the rest join later. Default: all."""
     stale_experts: int | None = Field(default=None, ge=0)
-    """Maximum age, in steps, of a rejoining cluster's experts. If they are older, all clusters roll back to their
-    latest common checkpoint. Default: unlimited during training; on resume, 10 % of the steps done, at most 200."""
+    """Maximum number of steps by which a rejoining cluster's expert weights may lag behind the run. Beyond that, all
+    clusters roll back to their latest common checkpoint. Default: unlimited during training; on resume, 10 % of the
+    completed steps, at most 200."""
     adopt_after_s: Duration | None = Field(default=None, alias="adopt_after")
     """Time after losing a cluster until the survivors save, restart and take over its experts. They need an expert
     backup or access to its run directory, unless all routed experts are frozen. Default: never."""

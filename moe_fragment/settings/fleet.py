@@ -153,7 +153,8 @@ class FleetConfig(RecipeSection):
         for field in ("min_clusters", "min_clusters_to_start"):
             if (count := getattr(self.fabric, field) or 0) > len(topology.names):
                 raise FieldError(
-                    f"fabric.{field}", f"{count}, but there are {len(topology.names)} clusters; lower it"
+                    f"fabric.{field}",
+                    f"expected at most the number of clusters ({len(topology.names)}), got {count}",
                 )
         if self.fabric.through is None:
             return
@@ -198,7 +199,7 @@ class FleetConfig(RecipeSection):
 
     @property
     def given_layers(self) -> dict[str, int] | None:
-        """The configured layer count of each cluster in a cross-cluster pipeline, or None if there is none."""
+        """The layer count per cluster from `cross_cluster_pipeline.layers`, or None if no counts are given."""
         return self.chain.layers if self.chain is not None and isinstance(self.chain.layers, dict) else None
 
     @property
@@ -310,7 +311,9 @@ class FleetConfig(RecipeSection):
             raise ConfigError(f"placement.{error}") from None
         setting = self.experts.local_routing_setting
         if top_k is not None and setting is not None and (few := placement.top_k_error(top_k)):
-            raise ConfigError(f"placement: {few} of its own cluster's ({setting})")
+            raise ConfigError(
+                f"placement: {few} of its own cluster's experts ({setting}); give that cluster more experts"
+            )
         return placement
 
     def facts(self) -> dict[str, Any]:
@@ -330,14 +333,14 @@ class FleetConfig(RecipeSection):
         return facts
 
     def dump(self) -> str:
-        """Return the given fields as YAML, with files and overrides inlined.
+        """Return the fields that the user set as YAML, with referenced files and overrides inlined.
 
-        The output uses the standard spelling, unless the configuration was written entirely in the old one.
+        Renamed fields appear under their new names, unless the user wrote only old names.
         """
         return dump_yaml(self._written)
 
     def is_in(self, path: Path) -> bool:
-        """Return whether the YAML file at `path` holds this configuration, ignoring formatting and spelling."""
+        """Return whether the YAML file at `path` holds this configuration, ignoring formatting and field aliases."""
         try:
             return path.is_file() and to_standard(load_yaml(path)) == to_standard(parse_yaml(self.dump()))
         except (ConfigError, FieldError):

@@ -78,5 +78,5 @@ class ModelConfig(Section):
 
     @property
     def is_partly_frozen(self) -> bool:
-        """Whether some weights come from the pretrained model at every start, and never from a checkpoint."""
+        """Whether some weights are frozen. They are always loaded from the pretrained model, not from a checkpoint."""
         return self.lora is not None or bool(self.freeze)

@@ -21,7 +21,8 @@ Config = TypeVar("Config", bound=FleetConfig)
 
 
 def resolve_overlap(recipe: Config, engines: Engines, topology: Topology) -> Config:
-    """Turn on each overlap option that has traffic to hide, is supported, and is not set explicitly."""
+    """Resolve `train.overlap: auto`: enable each communication overlap option that is supported, would hide some
+    traffic, and was not set by the user."""
     if recipe.train.overlap != "auto" or recipe.chain is not None or len(topology.names) == 1:
         return recipe
     micro_batches = recipe.train.accumulation
@@ -48,7 +49,7 @@ def resolve_overlap(recipe: Config, engines: Engines, topology: Topology) -> Con
 
 
 def describe_overlap(recipe: FleetConfig) -> str:
-    """List the values of the four overlap options, in the syntax of overrides."""
+    """Format the four options that `train.overlap` controls as `section.field=value` text."""
     experts = recipe.experts
     return (
         f"experts.interleave={experts.interleave}, experts.overlap_forward_backward={experts.ahead}, "

@@ -108,12 +108,13 @@ class Recipe(FleetConfig):
             if replay is not None and replay.elsewhere and len(clusters) < len(topology.names):
                 raise FieldError(
                     "train.replay.rotate_clusters",
-                    f"data.domains.{name} stays on {' and '.join(clusters)}, so other "
+                    f"data.domains.{name} is available only on {' and '.join(clusters)}, so other "
                     "clusters cannot compute its batches; replay the step on the same clusters",
                 )
         if self.model.pretrained and self.data.tokenizer == BYTES:
             raise FieldError(
-                "data.tokenizer", "bytes does not fit model.pretrained; leave it out to use the model's own"
+                "data.tokenizer",
+                "`bytes` cannot be used with model.pretrained; remove this field to use the model's tokenizer",
             )
 
     def stages_of(self, cluster: str) -> int:
@@ -125,12 +126,12 @@ class Recipe(FleetConfig):
         return resolve_config(self.deepspeed, cluster, self.fleet, hidden_size).config
 
     def deepspeed_notes(self, clusters: Sequence[str], hidden_size: int) -> list[str]:
-        """Report how the configurations of these clusters were resolved, without duplicates."""
+        """Return messages, without duplicates, on how these clusters' DeepSpeed configurations were adjusted."""
         resolved = [resolve_config(self.deepspeed, name, self.fleet, hidden_size) for name in clusters]
         return list(dict.fromkeys(note for result in resolved for note in result.notes))
 
     def data_readers(self) -> dict[str, list[str]]:
-        """Return the clusters that open each data domain. In a cross-cluster pipeline, all clusters do."""
+        """Map each dataset to the clusters that load it. In a cross-cluster pipeline, all clusters load all data."""
         return self.data.readers(self.fleet().names, everywhere=self.chain is not None)
 
     def facts(self) -> dict[str, Any]:

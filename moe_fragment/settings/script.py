@@ -1,4 +1,4 @@
-"""The settings that a configuration for a user's training script must not contain, because they would be ignored."""
+"""Reject settings of the built-in trainer when a run uses the user's own training script, which would ignore them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _TRAINER_FEATURES = {
 
 
 def reject_trainer_fields(data: Mapping[str, Any]) -> None:
-    """Raise `FieldError` if a raw configuration in the internal spelling has a field that scripts cannot use."""
+    """Raise `FieldError` if `data`, a raw config with internal field names, has a field that scripts cannot use."""
     given = dict(data)
     for name, section in data.items():
         if isinstance(section, Mapping):
@@ -44,7 +44,8 @@ def reject_trainer_fields(data: Mapping[str, Any]) -> None:
                 )
     if str(given.get("experts.exchange")).lower() == "weights":
         raise FieldError(
-            "experts.exchange", "weights is not supported with a script; remove it, or use the recipe trainer"
+            "experts.exchange",
+            "`weights` is not supported with a script; remove it, or use the recipe trainer",
         )
     for path, off in _TRAINER_FEATURES.items():
         if given.get(path, off) != off:

@@ -1,4 +1,4 @@
-"""Re-exports the recipe sections under the module path at which they were released."""
+"""Re-exports the recipe section classes from their former module path, for backward compatibility."""
 
 from moe_fragment.settings.deepspeed import DeepSpeedConfig as DeepSpeedConfig
 from moe_fragment.settings.experts import NO_OUTPUTS as NO_OUTPUTS

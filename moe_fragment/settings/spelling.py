@@ -1,4 +1,4 @@
-"""The table of recipe fields and values that have two spellings.
+"""The table of renamed recipe fields and values. Each has a standard (documented) and an internal (old) spelling.
 
 Documentation, messages and shipped recipes use the standard spelling. Pydantic fields, logs and checkpoints use the
 internal spelling, under which the fields were first released. Files, overrides and constructors accept both.
@@ -40,19 +40,19 @@ FIELDS = {
     "train.replay.of": "run",
     "train.replay.elsewhere": "rotate_clusters",
 }
-"""Maps the internal dotted path of a field to the field's standard name."""
+"""Maps the internal (old) dotted path of a renamed recipe field to the field's documented name."""
 _QUANTIZATION = {"exact": "none", "safe": "int8_bf16", "half": "int8", "deep": "int4_int8"}
 VALUES = {
     "experts.rows": _QUANTIZATION,
     "chain.rows": _QUANTIZATION,
     "sync.strategy": {"teleport": "guarded_local_sgd"},
 }
-"""Maps the internal dotted path of a field to its renamed values, as `{internal: standard}`."""
+"""Maps the internal (old) dotted path of a recipe field to its renamed values, as `{old: documented}`."""
 _INTERNAL_PATHS = {path[: path.rfind(".") + 1] + name: path for path, name in FIELDS.items()}
 
 
 def internal_path(path: str) -> str:
-    """Convert a field's dotted path, such as `experts.delay_wgrad`, to the internal spelling."""
+    """Convert a recipe field's dotted path to its internal (old) name: `experts.delay_wgrad` gives `experts.defer`."""
     parts = path.split(".")
     for end in range(1, len(parts) + 1):
         prefix = ".".join(parts[:end])
@@ -61,25 +61,25 @@ def internal_path(path: str) -> str:
 
 
 def standard_path(path: str) -> str:
-    """Convert a field's dotted path, such as `experts.defer`, to the standard spelling."""
+    """Convert a recipe field's dotted path to its documented name: `experts.defer` gives `experts.delay_wgrad`."""
     parts = internal_path(path).split(".")
     return ".".join(FIELDS.get(".".join(parts[:end]), part) for end, part in enumerate(parts, 1))
 
 
 def internal_value(path: str, value: Any) -> Any:
-    """Convert a value of the field at `path` to the internal spelling."""
+    """Return the internal (old) name of a value of the recipe field at `path`, such as `half` for `int8`."""
     names = VALUES.get(internal_path(path), {})
     return next((old for old, new in names.items() if match_case(value, (old, new)) in (old, new)), value)
 
 
 def standard_value(path: str, value: Any) -> Any:
-    """Convert a value of the field at `path` to the standard spelling."""
+    """Return the documented name of a value of the recipe field at `path`, such as `int8` for `half`."""
     names = VALUES.get(internal_path(path), {})
     return names.get(internal_value(path, value), value) if isinstance(value, str) else value
 
 
 def to_internal(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Convert a raw recipe, or the section with a `prefix` such as `sync.`, to the internal spelling.
+    """Convert a raw recipe, or its section at `prefix` (such as `sync.`), to internal (old) field and value names.
 
     Raises:
         FieldError: a field is given in both spellings.
@@ -88,7 +88,7 @@ def to_internal(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def to_standard(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Convert a raw recipe, or the section with a `prefix` such as `sync.`, to the standard spelling."""
+    """Convert a raw recipe, or its section at `prefix` (such as `sync.`), to documented field and value names."""
     return _convert(data, prefix, standard_path, standard_value)
 
 
@@ -112,7 +112,7 @@ def _convert(
 
 
 def path_as_written(data: Mapping[str, Any], path: str) -> str:
-    """Spell a dotted path as the raw recipe `data` does. Names that `data` lacks stay unchanged."""
+    """Return `path` with the field names, old or new, that the raw recipe `data` uses. Other names are unchanged."""
     parts = []
     node: Any = data
     for names in zip(
@@ -125,13 +125,13 @@ def path_as_written(data: Mapping[str, Any], path: str) -> str:
 
 
 def apply_override(data: dict[str, Any], override: str) -> None:
-    """Apply `section.field=value` to a raw recipe in place, replacing the field in either spelling."""
+    """Apply `section.field=value` to a raw recipe in place, whether the field has its old or its new name."""
     path, separator, value = override.partition("=")
     override_field(data, path_as_written(data, path) + separator + value)
 
 
 class RecipeSection(Section):
-    """A recipe section that accepts both spellings and exposes the standard names as read-only attributes."""
+    """A recipe section that accepts old and new names of renamed fields. The new names are read-only attributes."""
 
     prefix: ClassVar[str] = ""
     """Internal dotted path of the section in a recipe, with a trailing dot."""
@@ -144,7 +144,7 @@ class RecipeSection(Section):
 
     @classmethod
     def _standard_attributes(cls) -> dict[str, str]:
-        """Map standard to internal attribute names. A unit suffix is kept, as in `failover_after_s`."""
+        """Map documented attribute names to internal (old) ones. A unit suffix is kept, as in `failover_after_s`."""
         return {
             FIELDS[cls.prefix + key] + name.removeprefix(key): name
             for name, field in cls.model_fields.items()
@@ -153,16 +153,16 @@ class RecipeSection(Section):
 
     @classmethod
     def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a copy of `data` in the internal spelling, with all choices in their declared letter case."""
+        """Return a copy of `data` with internal (old) names, and `Literal` values in their declared letter case."""
         return super().normalize(to_internal(data, cls.prefix))
 
     @classmethod
     def documented_name(cls, key: str) -> str:
-        """Return the standard name of the field `key`."""
+        """Return the name under which documentation and messages show the field `key`."""
         return FIELDS.get(cls.prefix + key, key)
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Copy the section without validation. `update` may use either spelling."""
+        """Copy the section without validation. `update` may use the old or the new name of a renamed field."""
         names = self._standard_attributes()
         update = {
             names.get(key, key): internal_value(self.prefix + key, value)

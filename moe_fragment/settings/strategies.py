@@ -19,7 +19,7 @@ StrategyName = Literal[
     "decoupled",
     "parameter_server",
 ]
-"""The values of `sync.strategy` in the internal spelling; each is a key of `STRATEGIES`."""
+"""The internal names of the values of `sync.strategy`; each is a key of `STRATEGIES`."""
 ALL_REDUCE: Final = "allreduce"
 """The default strategy: all-reduce the gradients over all clusters in every step."""
 
@@ -151,4 +151,4 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
         "codec": "fp4",
     },
 }
-"""Published settings of the `sync` section, by name."""
+"""The values of `sync.preset`, each mapped to the `sync` settings from the corresponding paper."""

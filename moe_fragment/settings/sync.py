@@ -19,10 +19,12 @@ if TYPE_CHECKING:
     from moe_fragment.codecs import Codec
 
 MIN_BUCKET_ELEMENTS, MAX_BUCKETS = 2**24, 8
-"""Minimum size and maximum count of `overlap_grad_reduce` buckets; each costs a round trip and a device sync."""
+"""Minimum size and maximum count of the gradient buckets of `sync.overlap_grad_reduce`. Every bucket costs a network
+round trip and a device synchronization."""
 _COMMON = {"strategy", "preset"}
 _MOMENTUM_WINDOWS = 10
-"""`outer.auto_scale` lowers the outer momentum m until the run spans this many windows of 1 / (1 - m) outer steps."""
+"""`sync.outer.auto_scale` caps the outer momentum m so that the run lasts at least this many times the momentum's
+averaging window, which is 1 / (1 - m) outer steps."""
 
 
 class OuterConfig(RecipeSection):
@@ -36,7 +38,8 @@ class OuterConfig(RecipeSection):
     nesterov: bool = True
     """Use Nesterov momentum in the outer step."""
     fit: bool = False
-    """Move the outer learning rate and momentum towards plain averaging if outer steps are few or frequent."""
+    """Scale the outer learning rate towards 1 and the outer momentum towards 0 (plain averaging) if the run has few
+    outer steps or a short sync interval."""
 
 
 class GuardConfig(Section):
@@ -47,7 +50,8 @@ class GuardConfig(Section):
     refuse: float = Field(default=0.45, gt=0, allow_inf_nan=False)
     """Relative distance above which the outer step is skipped and each cluster continues with its own replica."""
     experts: float = Field(default=4.0, gt=0, allow_inf_nan=False)
-    """Factor on both limits for expert replicas, which diverge faster because they train on different tokens."""
+    """Multiplier of the `warn` and `refuse` limits for expert replicas, which diverge faster than the trunk because
+    they train on different tokens."""
 
     @model_validator(mode="after")
     def _check_order(self) -> GuardConfig:
@@ -71,33 +75,38 @@ class SyncConfig(RecipeSection):
     fragments: Count | None = None
     """Number of trunk fragments that are synchronized in turn. Default: one per layer, at most 8."""
     overlap: int = Field(default=0, ge=0)
-    """Training steps (tau) that overlap a fragment's transfer; less than `every` / `fragments`. The default depends on
-    the strategy."""
+    """Number of steps (tau in Streaming DiLoCo) that training continues while a fragment is in transfer. Must be less
+    than `every` / `fragments`. The default depends on the strategy."""
     mix: float = Field(default=0.0, ge=0, le=1)
-    """Weight (alpha) of the local parameters when an outer step is applied. The default depends on the strategy."""
+    """Weight (alpha in Streaming DiLoCo) of the local parameters when they are blended with the result of an outer
+    step. The default depends on the strategy."""
     outer: OuterConfig = OuterConfig(learning_rate=1.0, momentum=0.0)
     """Outer optimizer of DiLoCo and the asynchronous strategies."""
     rounds: Literal["all", "one"] = "all"
-    """For butterfly: run `all` log2(clusters) pairwise rounds per sync (exact), or only `one` (gossip averaging)."""
+    """For strategy `butterfly`: `all` runs log2(clusters) rounds of pairwise exchanges per sync, which gives the exact
+    average; `one` runs a single round (gossip averaging)."""
     early: bool = False
     """Overlap the cross-cluster gradient all-reduce with the last backward pass. Costs each rank 4 bytes per trunk
     parameter, and requires ZeRO 1 or 2 without a pipeline."""
     weights: Literal["tokens", "equal"] = "tokens"
-    """Weight clusters in an outer step by the `tokens` they trained on since the previous one, or as `equal`."""
+    """How an outer step weights the clusters: by the `tokens` trained on since the last outer step, or all `equal`."""
     codec: Any = None
     """Compression of gradients or pseudo-gradients, such as `int8` or `[{topk: {k: 64}}, sigma]`. Default: fp32."""
     error_feedback: float | None = Field(default=None, ge=0, le=1)
     """Decay of the compression residual that is added to the next update. Required for codecs of 2 bits or less."""
     quorum: Count = 1
-    """For decoupled: number of clusters that must push a fragment before its outer step."""
+    """For strategy `decoupled`: number of clusters that must send their update of a fragment before its outer step."""
     grace: float = Field(default=0.5, ge=0, le=1)
-    """For decoupled: fraction of the remaining `overlap` window to wait for stragglers after reaching the quorum."""
+    """For strategy `decoupled`: how long to wait for stragglers once `quorum` clusters have sent their updates, as a
+    fraction of the remaining `overlap` window."""
     by_pace: bool = False
-    """For decoupled: apply `every` to the fastest cluster and shorten it for slower ones, so all push as often."""
+    """For strategy `decoupled`: use the sync interval `every` on the fastest cluster and shorter intervals on slower
+    ones, so that all clusters send updates equally often."""
     merge: Literal["rda", "average"] = "rda"
-    """For decoupled: `rda` (radial-directional averaging) keeps the norm of diverging updates; `average` does not."""
+    """For strategy `decoupled`: how updates are combined. `rda` (radial-directional averaging) averages norms and
+    directions separately; with a plain `average`, updates that point in different directions shrink the result."""
     staleness: Count = 4
-    """For parameter_server: number of pushes by which a cluster may lead the slowest one before it waits."""
+    """For strategy `parameter_server`: number of updates a cluster may be ahead of the slowest before it must wait."""
     divide_by: Literal["clusters", "contributors"] = "clusters"
     """Average each element of sparse updates over all `clusters`, or over the `contributors` that sent it."""
     guard: GuardConfig | None = None
@@ -161,11 +170,14 @@ class SyncConfig(RecipeSection):
         if self.outer.fit and not self.outer.momentum:
             raise FieldError("outer.auto_scale", "has no effect without outer momentum")
         if self.guard is not None and codec.sparse:
-            raise FieldError("guard", "cannot measure replica divergence with a sparse codec; remove one")
+            raise FieldError(
+                "guard",
+                "cannot measure replica divergence with a sparse codec; remove sync.guard or use a dense codec",
+            )
         if "divide_by" in self.model_fields_set and not codec.sparse:
             raise FieldError("divide_by", "has no effect without a sparsifier in the codec")
         for mode, why in (
-            (self.is_gradient, "every: 1, which sums gradients"),
+            (self.is_gradient, "every: 1, which all-reduces gradients and has no outer step"),
             (self.is_pairwise, "rounds: one, which keeps no global parameters"),
         ):
             for field in ("weights", "guard", "check_every"):

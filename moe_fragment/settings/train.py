@@ -45,13 +45,13 @@ class ReplayConfig(RecipeSection):
 
     prefix: ClassVar[str] = "train.replay."
     of: str = Field(pattern=NAME)
-    """Name of the run to replay. Its directory must be in the same `out`."""
+    """Name of the run to replay. Its run directory must be inside this recipe's `out` directory."""
     step: Count
     """Step to replay, counted from 1."""
     elsewhere: bool = False
     """Let each cluster compute the next cluster's micro-batches in the replayed step, to expose faulty hardware."""
     stop_before: bool = False
-    """Save a checkpoint and stop just before the step, so that another recipe can resume from there."""
+    """Save a checkpoint and stop just before the step to replay, so that another recipe can resume from there."""
 
 
 class TrainConfig(RecipeSection):
@@ -63,7 +63,7 @@ class TrainConfig(RecipeSection):
     steps: Count = 0  # with `epochs`, 0 until the data is counted; see `settings.epochs`
     """Optimizer steps of the whole run. Required unless `epochs` is given."""
     epochs: float | None = Field(default=None, gt=0, allow_inf_nan=False)
-    """Train until every domain has been read this many times; fractions are allowed. Default: `steps` decides."""
+    """Train until every dataset has been read this many times; fractions are allowed. An alternative to `steps`."""
     batch: Count
     """Global batch size: sequences per optimizer step, summed over all clusters."""
     shares: dict[str, Weight] | Literal["auto"] | None = None

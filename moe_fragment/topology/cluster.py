@@ -82,7 +82,8 @@ class Cluster(UnitSection):
     region: str | None = Field(default=None, min_length=1)
     """Planner only: the cloud region, as named in the link catalogue, such as ``aws:us-east-1``."""
     network: Network | None = None
-    """Planner only: the network type if ``bandwidth`` is a nominal rate; None if it is the achieved rate."""
+    """Planner only: the network type, set when ``bandwidth`` is a nominal rate. None means that ``bandwidth`` is the
+    throughput achieved in practice."""
     ranks_per_node: Count | None = None
     """Planner only: ranks per machine. Defaults to the hosts' slots, or to all ranks of a local cluster."""
     node_bytes_per_s: Annotated[float | None, rate_as("node_bandwidth")] = None
@@ -169,7 +170,7 @@ class Cluster(UnitSection):
 
     @property
     def has_native_bf16(self) -> bool:
-        """Whether the accelerator has bf16 arithmetic, judged by its name. CPUs vary, and count as lacking it."""
+        """Whether the accelerator supports bf16, judged by its name. False for CPUs, because only some support it."""
         return self.accelerator != "cpu" and not _WITHOUT_BF16.search(self.accelerator)
 
     @property

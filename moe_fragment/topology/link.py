@@ -35,7 +35,8 @@ class Link(UnitSection):
     loss: Annotated[float, fraction_as("loss")] = 0.0
     """Fraction of the packets that are lost, 0 to 1 (1 excluded)."""
     network: Network | None = None
-    """Planner only: the network type if ``bandwidth`` is a nominal rate; None if it is the achieved rate."""
+    """Planner only: the network type, set when ``bandwidth`` is a nominal rate. None means that ``bandwidth`` is the
+    throughput achieved in practice."""
     usd_per_gb: NonNegative | None = None
     """Planner only: egress price per 10^9 bytes; None if unspecified."""
     measured: MeasuredLink | None = None
@@ -84,7 +85,7 @@ def read_entry(entry: object) -> tuple[Link, ...]:
         return (Link.read(entry),)
     if "latency" in entry:
         raise FieldError(
-            "latency", "does not say round trip or one way, expected rtt, one_way or distance instead"
+            "latency", "is ambiguous (round trip or one way); use `rtt`, `one_way` or `distance` instead"
         )
     if unknown := sorted(map(str, entry.keys() - _FIELDS)):
         raise FieldError(unknown[0], f"unknown field{suggestion(unknown[0], _FIELDS)}")
@@ -114,14 +115,15 @@ def _directions(entry: Mapping[str, Any]) -> tuple[tuple[Any, Any], ...]:
     between, source, target = (entry.get(field) for field in _ENDPOINT_FIELDS)
     if between is not None:
         if source is not None or target is not None:
-            raise FieldError("between", "expected either between, or from and to, got both")
+            raise FieldError("between", "expected either `between`, or `from` and `to`, got both")
         if not isinstance(between, (list, tuple)) or len(between) != 2:
             got = len(between) if isinstance(between, (list, tuple)) else repr(between)
             raise FieldError("between", f"expected two clusters, such as [alpha, beta], got {got}")
         source, target = between
     elif source is None and target is None:
         raise FieldError(
-            "between", "expected two clusters, such as [alpha, beta] (or from and to), got nothing"
+            "between",
+            "expected two clusters, such as [alpha, beta] (or the fields `from` and `to`), got nothing",
         )
     elif source is None or target is None:
         raise FieldError("from" if source is None else "to", "required, but not given")
@@ -134,7 +136,9 @@ def _directions(entry: Mapping[str, Any]) -> tuple[tuple[Any, Any], ...]:
 def _one_way(entry: Mapping[str, Any]) -> float:
     given = [field for field in _DELAYS if entry.get(field) is not None]
     if not given:
-        raise FieldError("rtt", "expected a round trip such as '30 ms' (or one_way or distance), got nothing")
+        raise FieldError(
+            "rtt", "expected a round-trip time such as '30 ms' (or `one_way` or `distance`), got nothing"
+        )
     if len(given) > 1:
         raise FieldError(given[1], f"expected only one of {', '.join(_DELAYS)}, got {' and '.join(given)}")
     try:

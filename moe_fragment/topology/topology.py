@@ -236,7 +236,10 @@ def _read_links(entries: Sequence[Any], names: Sequence[str]) -> tuple[tuple[Lin
     links = [(f"links[{index}]", link) for index, entry in enumerate(read) for link in entry]
     for_all, egress = [index for index, entry in enumerate(entries) if is_for_all(entry)], None
     if len(for_all) > 1:
-        raise FieldError(f"links[{for_all[1]}].between", f"all was given before, in links[{for_all[0]}]")
+        raise FieldError(
+            f"links[{for_all[1]}].between",
+            f"`between: all` is already used in links[{for_all[0]}]; remove one",
+        )
     for index in for_all:
         try:
             template, egress = read_for_all(entries[index])

@@ -64,7 +64,7 @@ def test_specs(spec: Any, value_bits: int, sparse: bool, bits: float) -> None:
         ({"sigma": {"bits": 9}}, "sigma.bits: expected at most 8, got 9"),
         ({"sigma": {"range": 0}}, "sigma.range: expected more than 0.0, got 0"),
         ({"topk": {"k": 0}}, "topk.k: expected at least 1, got 0"),
-        ({"topk": {"k": 65, "block": 64}}, "topk.k: expected at most the block of 64, got 65"),
+        ({"topk": {"k": 65, "block": 64}}, "topk.k: expected at most the block size of 64, got 65"),
         ({"topk": {"block": 1}}, "topk.block: expected at least 2, got 1"),
         ({"topk": {"block": 65537}}, "topk.block: expected at most 65536, got 65537"),
         ("threshold", "threshold.rms: expected either rms or absolute, got neither"),

@@ -61,7 +61,7 @@ def test_resolved_deepspeed_values_are_reported(bed: Bed) -> None:
     assert diagnosis.can_run
     (note,) = diagnosis.notes
     assert "auto selects fp32" in note
-    assert "reduce_bucket_size: auto is 1024" in note
+    assert "reduce_bucket_size: auto resolves to 1024" in note
 
 
 def test_suggested_command_quotes_the_path(bed: Bed) -> None:

@@ -99,7 +99,10 @@ def test_manual(table: Any, layers: Any) -> None:
             "capacities: expected only with policy 'capacity', but the policy is 'even'",
         ),
         ({"table": {"alpha": "0-7"}}, "table: expected only with policy 'manual', but the policy is 'even'"),
-        ({"policy": "capacity"}, "capacities: required where only cluster names are given, not a topology"),
+        (
+            {"policy": "capacity"},
+            "capacities: required when `clusters` is a list of names instead of a topology",
+        ),
         (
             {"policy": "capacity", "capacities": (1, 2)},
             "capacities: expected one for each of 3 clusters, got 2",

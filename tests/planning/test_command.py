@@ -224,7 +224,10 @@ def test_single_remaining_cluster_is_planned(run_plan: Any, home: Path) -> None:
         ([*ARGS[2:], "--model", "GPT-9", "--topology", "fleet.yaml"], "expected a model from the catalogue"),
         ([*ARGS[2:], "--model", "none.json", "--topology", "fleet.yaml"], "none.json"),
         ([*ARGS, "--topology", "fleet.yaml", "--strategy", "hope"], "--strategy: expected one of allreduce"),
-        ([*ARGS, "--topology", "fleet.yaml", "--exchange", "outputs"], "--exchange: outputs is not offered"),
+        (
+            [*ARGS, "--topology", "fleet.yaml", "--exchange", "outputs"],
+            "--exchange: `outputs` is not supported",
+        ),
         ([*ARGS, "--topology", "fleet.yaml", "--token-rows", "few"], "rows: expected"),
         ([*ARGS, "--topology", "fleet.yaml", "--exchange", "all"], "--exchange: expected one of tokens"),
         ([*ARGS, "--topology", "fleet.yaml", "--tokens", "nan"], "tokens"),

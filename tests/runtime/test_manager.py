@@ -22,7 +22,7 @@ def script_config(**experts):
 
 
 def test_weight_exchange_is_refused():
-    with pytest.raises(ConfigError, match="experts.exchange: weights is not supported with a script"):
+    with pytest.raises(ConfigError, match="experts.exchange: `weights` is not supported with a script"):
         script_config(exchange="weights")
 
 

@@ -76,7 +76,7 @@ def test_the_launcher_reads_the_steps_that_the_ranks_recorded(path: Path) -> Non
         ("data.domains.a.files={alpha: /x}", "data.domains.a.files: expected paths for alpha, beta"),
         ("data.domains.a.files=[x, y]", "data.domains.a.files: expected a path"),
         ("data.mixture.alpha={}", "data.mixture.alpha: has no domain"),
-        ("train.replay={of: x, step: 1, elsewhere: true}", "data.domains.b stays on beta"),
+        ("train.replay={of: x, step: 1, elsewhere: true}", "data.domains.b is available only on beta"),
     ],
 )
 def test_invalid_settings_are_refused(path: Path, override: str, message: str) -> None:

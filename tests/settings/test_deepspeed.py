@@ -73,7 +73,7 @@ def test_auto_is_resolved_from_recipe_and_model() -> None:
         "stage3_param_persistence_threshold": 10_000,
     }
     (note,) = recipe.deepspeed_notes(["a", "b"], 1000)
-    assert "reduce_bucket_size: auto is 1000000" in note
+    assert "reduce_bucket_size: auto resolves to 1000000" in note
     assert "the recipe sets optimizer, scheduler, gradient_clipping" in note
     assert TRAINER["fp16"]["enabled"] == "auto", "the run directory keeps the file as it was written"
 

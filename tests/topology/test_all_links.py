@@ -41,9 +41,9 @@ def test_default_egress_applies_to_clusters_without_their_own() -> None:
 @pytest.mark.parametrize(
     ("links", "message"),
     [
-        ([ALL, ALL], r"links\[1\]\.between: all was given before, in links\[0\]"),
+        ([ALL, ALL], r"links\[1\]\.between: `between: all` is already used in links\[0\]"),
         ([OWN, {**ALL, "rtt": "25"}], r"links\[1\]\.rtt: expected a duration"),
-        ([{**ALL, "from": "a"}], r"links\[0\]\.between: expected either between, or from and to"),
+        ([{**ALL, "from": "a"}], r"links\[0\]\.between: expected either `between`, or `from` and `to`"),
         (
             [{**HOMES, "egress_bandwidth": "0 Mbit/s"}],
             r"links\[0\]\.egress_bandwidth: expected a rate above zero",

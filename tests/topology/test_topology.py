@@ -172,7 +172,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
         (
             "links.0",
             {"between": ["alpha", "beta"], "bandwidth": "5 Gbit/s", "latency": "30 ms"},
-            "links[0].latency: does not say round trip or one way, expected rtt, one_way or distance instead",
+            "links[0].latency: is ambiguous (round trip or one way); use `rtt`, `one_way` or `distance` instead",
         ),
         (
             "links.0.one_way",
@@ -184,7 +184,11 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
             "8 km",
             "links[0].distance: expected only one of rtt, one_way, distance, got rtt and",
         ),
-        ("links.0.rtt", ..., "links[0].rtt: expected a round trip such as '30 ms' (or one_way or distance)"),
+        (
+            "links.0.rtt",
+            ...,
+            "links[0].rtt: expected a round-trip time such as '30 ms' (or `one_way` or `distance`)",
+        ),
         (
             "clusters.0.latency",
             "30 us",
@@ -239,7 +243,11 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
             "links[0].between: expected two clusters, such as [alpha, beta], got 1",
         ),
         ("links.0.between", ..., "links[0].between: expected two clusters, such as [alpha, beta]"),
-        ("links.0.from", "alpha", "links[0].between: expected either between, or from and to, got both"),
+        (
+            "links.0.from",
+            "alpha",
+            "links[0].between: expected either `between`, or `from` and `to`, got both",
+        ),
         ("links.2.to", ..., "links[2].to: required, but not given"),
         ("links.2.from", ..., "links[2].from: required, but not given"),
         ("links.2.to", "beta", "links[2].to: expected two different clusters, got 'beta' twice"),
