@@ -329,7 +329,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "token dispatch over an object store": (
         {"fabric": {"through": "s3://bucket/x"}, "sync": {"strategy": "diloco"}},
-        "fabric.object_store: too slow for token dispatch; set experts.exchange: local",
+        "fabric.object_store: too slow for token dispatch; set experts.exchange: replicas",
     ),
     "object store with emulated links": (
         {**OBJECT_STORE, "fabric": {"through": "s3://bucket/x", "emulate": True}},

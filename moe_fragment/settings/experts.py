@@ -9,9 +9,14 @@ from pydantic import Field, field_validator, model_validator
 from moe_fragment.placement.policies import PolicyName
 from moe_fragment.schema import Count, FieldError, Share, Size
 from moe_fragment.settings.dispatch_quantization import RowLevel
+from moe_fragment.settings.replica_formats import ReplicaQuantization
 from moe_fragment.settings.spelling import RecipeSection
 
-ExchangeMode = Literal["tokens", "weights", "local"]
+ExchangeMode = Literal["tokens", "weights", "replicas", "local"]
+MASKING_COST = (
+    "on granite-3.1-1b-a400m, masking a quarter of the experts raised the loss from 2.50 to 4.20 and masking half to "
+    "7.89, and the gradients were unrelated to the true ones"
+)
 NO_OUTPUTS = (
     "`outputs` is not supported: this mode sends as many bytes as `tokens` but makes every cluster compute the trunk "
     "for the whole batch, so it was never the fastest in benchmarks; use `tokens` or `weights`"
@@ -38,8 +43,19 @@ class ExpertsConfig(RecipeSection):
 
     prefix: ClassVar[str] = "experts."
     exchange: ExchangeMode = "tokens"
-    """`tokens` dispatches tokens to remote experts. `weights` gathers the remote experts' weights instead. `local`
-    restricts routing to the experts of the token's own cluster. Evaluation always dispatches tokens."""
+    """`tokens` dispatches tokens to remote experts. `weights` gathers the remote experts' weights instead. `replicas`
+    computes them from frozen local copies, which their owners refresh in the background. `local` masks them, which
+    ruins a pretrained model unless every cluster holds all experts. Evaluation always dispatches tokens."""
+    replica_quantization: ReplicaQuantization = "int8"
+    """Format in which frozen replicas are stored and sent: `int8` (1.03 bytes per parameter), `int4` (0.63) or `none`
+    (the model's precision). LoRA factors and biases use `int8` instead of `int4`."""
+    replica_refresh_every: Count | None = None
+    """Steps between two updates of each frozen replica, for `exchange: replicas`. Default: `sync.every` with local
+    steps, and 10 with gradient all-reduce."""
+    on_cluster_loss: Literal["replicas", "wait", "mask"] = "replicas"
+    """What the remaining clusters do about a lost cluster's experts. `replicas` serves them from frozen copies, and
+    waits if none exists or fits in memory. `wait` saves and pauses until the cluster returns. `mask` trains on without
+    them, which ruins a pretrained model."""
     exchange_every: Count = 1
     """Use remote experts only in every n-th step, and route locally in the steps between."""
     link_bytes: Size | None = Field(default=None, ge=1)
@@ -76,7 +92,7 @@ class ExpertsConfig(RecipeSection):
     @model_validator(mode="after")
     def _check_dispatch_options(self) -> ExpertsConfig:
         unused = f"has no effect with exchange: {self.exchange}, which dispatches no tokens; remove it"
-        if self.exchange == "local" and self.exchange_every > 1:
+        if not self.uses_remote_experts and self.exchange_every > 1:
             raise FieldError("exchange_every", unused)
         for name in ("interleave", "ahead", "defer", "rows", "link_bytes", "link_share", "home_bias"):
             if self.exchange != "tokens" and getattr(self, name) != ExpertsConfig.model_fields[name].default:
@@ -84,6 +100,32 @@ class ExpertsConfig(RecipeSection):
         if self.link_bytes is not None and self.link_share is not None:
             raise FieldError("traffic_budget_fraction", "cannot be combined with traffic_budget; remove one")
         return self
+
+    @model_validator(mode="after")
+    def _check_replica_options(self) -> ExpertsConfig:
+        if self.replica_refresh_every is not None and self.exchange != "replicas":
+            raise FieldError("replica_refresh_every", "has no effect without exchange: replicas; remove it")
+        if self.on_cluster_loss != "replicas" and not self.uses_remote_experts:
+            raise FieldError(
+                "on_cluster_loss",
+                f"has no effect with exchange: {self.exchange}, where no step needs another cluster's experts; "
+                "remove it",
+            )
+        if self.replica_quantization != "int8" and (
+            self.exchange == "local" or self.on_cluster_loss != "replicas"
+        ):
+            setting = (
+                "exchange: local" if self.exchange == "local" else f"on_cluster_loss: {self.on_cluster_loss}"
+            )
+            raise FieldError(
+                "replica_quantization", f"has no effect with {setting}, which uses no replicas; remove it"
+            )
+        return self
+
+    @property
+    def uses_remote_experts(self) -> bool:
+        """Whether forward and backward passes communicate with the clusters that own the selected experts."""
+        return self.exchange in ("tokens", "weights")
 
     @property
     def is_limited(self) -> bool:

@@ -41,6 +41,7 @@ from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 
 _DEFAULT_BACKUP_FRACTION = 0.1
+_DEFAULT_REFRESH_STEPS = 10
 
 
 class FleetConfig(RecipeSection):
@@ -137,11 +138,11 @@ class FleetConfig(RecipeSection):
         batches: Sequence[float] = self.batches(topology)
         if not self.train.batch:  # A script has not provided its batch size yet.
             batches = [shares.get(name, 1) for name in topology.names]
-        if self.experts.exchange == "local" and not self.sync.is_gradient and 0 in batches:
+        if not self.experts.uses_remote_experts and not self.sync.is_gradient and 0 in batches:
             raise FieldError(
                 "train.shares",
                 f"cluster {topology.names[batches.index(0)]} gets 0 sequences per step and would be idle with "
-                "experts.exchange: local; raise its share or the global batch size",
+                f"experts.exchange: {self.experts.exchange}; raise its share or the global batch size",
             )
         return self
 
@@ -164,9 +165,9 @@ class FleetConfig(RecipeSection):
                 f"too slow to reduce gradients in every step (sync.strategy: {self.sync.strategy}); choose a strategy "
                 "with local steps, such as diloco",
             )
-        if self.experts.exchange != "local":
+        if self.experts.uses_remote_experts:
             raise FieldError(
-                "fabric.object_store", "too slow for token dispatch; set experts.exchange: local"
+                "fabric.object_store", "too slow for token dispatch; set experts.exchange: replicas"
             )
         if self.fabric.emulate or topology.coordinator is not None:
             raise FieldError(
@@ -179,7 +180,7 @@ class FleetConfig(RecipeSection):
             ("train.keep_global_batch_size", self.train.keep_batch, "remove it"),
             ("train.shares", self.train.shares == "auto", "remove auto"),
             ("fabric.failover_after", self.fabric.adopt_after_s is not None, "use placement.failed_over"),
-            ("experts.exchange", self.experts.exchange != "local", "set experts.exchange: local"),
+            ("experts.exchange", self.experts.uses_remote_experts, "set experts.exchange: replicas"),
         ):
             if needs_lockstep:
                 raise FieldError(
@@ -241,6 +242,12 @@ class FleetConfig(RecipeSection):
     def min_clusters(self) -> int:
         """The minimum number of live clusters that training needs to continue."""
         return self.fabric.min_clusters or 1
+
+    @property
+    def replica_refresh_steps(self) -> int:
+        """The number of steps between two updates of a frozen replica under `experts.exchange: replicas`."""
+        default = _DEFAULT_REFRESH_STEPS if self.sync.is_gradient else self.sync.every
+        return self.experts.replica_refresh_every or default
 
     def backup_rates(self, cluster: str) -> dict[int, float]:
         """Return the bytes per second that expert backups may use to each peer, by cluster index; empty if off."""

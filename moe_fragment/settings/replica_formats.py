@@ -1,0 +1,32 @@
+"""The formats in which frozen expert replicas are stored and sent (`experts.replica_quantization`)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+ReplicaQuantization = Literal["none", "int8", "int4"]
+HEADER_BYTES = 4
+"""Size of a block's minimum and step, which are two bf16 values."""
+
+
+@dataclass(frozen=True)
+class BlockFormat:
+    """Asymmetric integer quantization with `bits` per weight, in blocks of `block` consecutive weights."""
+
+    bits: int
+    block: int
+
+    @property
+    def block_bytes(self) -> int:
+        """The size of one block, including its header."""
+        return self.block * self.bits // 8 + HEADER_BYTES
+
+
+BLOCK_FORMATS = {"int8": BlockFormat(8, 128), "int4": BlockFormat(4, 32)}
+
+
+def replica_bytes_per_parameter(quantization: ReplicaQuantization, itemsize: int = 2) -> float:
+    """Return the bytes that one weight of a replica takes. `itemsize` is that of the model's compute dtype."""
+    layout = BLOCK_FORMATS.get(quantization)
+    return itemsize if layout is None else layout.block_bytes / layout.block
