@@ -1,6 +1,7 @@
 """The token dispatcher of an MoE layer, in named stages. Only the `token_*` stages start transfers.
 
 A slot is an expert's index among the experts of this cluster. The slot after the last marks a non-local expert.
+The slots after that sentinel are the cluster's frozen replicas.
 
 Legend: T tokens of this rank, K experts per token, D model width, E experts, C clusters, N rows sent (one per token
 and remote cluster), M rows received.
@@ -9,8 +10,8 @@ and remote cluster), M rows received.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
@@ -21,6 +22,7 @@ from moe_fragment.experts.counts import cache_exchange, cached_exchange, counts_
 from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.permutation import group_rows, wanted_rows
+from moe_fragment.experts.replicas import LayerReplicas
 from moe_fragment.experts.statistics import ExpertStatistics, in_recompute
 from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.experts.weight_gather import WeightGather
@@ -39,6 +41,8 @@ class LayerPlacement:
     local: int
     absent_E: torch.Tensor | None = None
     """Mask of the experts that no present cluster holds, or None if all experts are available."""
+    replicas: int = 0
+    """The number of frozen replicas on this cluster, or 0 if no expert is routed to them."""
 
     @staticmethod
     def of(
@@ -61,10 +65,36 @@ class LayerPlacement:
         owner_E[absent_E] = cluster
         return LayerPlacement(owner_E, slot_E, len(experts), absent_E if absent_E.any() else None)
 
+    def with_replicas(self, servers: Mapping[int, int], local: Sequence[int]) -> LayerPlacement:
+        """Return tables that route absent experts to their frozen replicas.
+
+        `servers` maps expert ids to the clusters that have the replicas, and `local` lists those on this cluster.
+        """
+        if self.absent_E is None or not servers:
+            return self
+        server_E, slot_E = torch.full_like(self.owner_E, -1), self.slot_E.clone()
+        server_E[list(servers)] = torch.tensor(list(servers.values()))
+        slot_E[list(local)] = torch.arange(len(local)) + self.local + 1
+        served_E, absent_E = self.absent_E & (server_E >= 0), self.absent_E & (server_E < 0)
+        return LayerPlacement(
+            torch.where(served_E, server_E, self.owner_E),
+            torch.where(served_E, slot_E, self.slot_E),
+            self.local,
+            absent_E if absent_E.any() else None,
+            len(local),
+        )
+
+    def split_slots(self, slots_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Split slots into indices of owned experts and indices of replicas, each with its own sentinel."""
+        replica_TK = torch.where(slots_TK > self.local, slots_TK - self.local - 1, self.replicas)
+        return slots_TK.clamp_max(self.local), replica_TK
+
     def to(self, device: torch.device) -> LayerPlacement:
         """Return the same tables on `device`."""
         absent_E = None if self.absent_E is None else self.absent_E.to(device)
-        return LayerPlacement(self.owner_E.to(device), self.slot_E.to(device), self.local, absent_E)
+        return replace(
+            self, owner_E=self.owner_E.to(device), slot_E=self.slot_E.to(device), absent_E=absent_E
+        )
 
 
 @dataclass(frozen=True)
@@ -124,6 +154,12 @@ class ExpertPath:
             self.local_path = ParallelPath(parallel, placement.local, fabric.clock)
         self.present = fabric.all_clusters
         """Indices of the clusters whose experts `placement` routes to."""
+        self.replicas: LayerReplicas | None = None
+        """The frozen replicas of remote experts on this cluster, if it has any."""
+        self.replica_servers: Mapping[int, int] = {}
+        """For each expert id with a frozen replica, the cluster that computes it while no owner is reachable."""
+        self.replicates_all = False
+        """Whether local routing computes all remote experts from `replicas` (`exchange: replicas`)."""
         self.force_backward = False
         """Whether to make the layer input require grad, so that ranks without experts join backward's collectives."""
         self.local_only = False
@@ -150,10 +186,10 @@ class ExpertPath:
         local expert for a token, which then skips the routed experts.
         """
         slots_TK = self._tables(ids_TK.device).slot_E[ids_TK]
-        local_TK = slots_TK < self.placement.local
+        local_TK = slots_TK != self.placement.local
         parts = {"work": self.work(slots_TK)}
         if counts := training and self.statistics.counts:
-            parts |= self.statistics.parts(ids_TK, local_TK, only_here=True)
+            parts |= self.statistics.parts(ids_TK, local_TK, only_here=not self.replicates_all)
         host_counts = counts_to_host(**parts)
         if counts:
             self.statistics.add(self.layer, host_counts, cluster=self.fabric.cluster)
@@ -201,6 +237,12 @@ class ExpertPath:
 
         With expert parallelism, return the tokens for each rank, followed by the pairs for each rank.
         """
+        if self.replicas is None or not self.placement.replicas:
+            return self._owned_work(slots_TK)
+        owned_TK, replica_TK = self.placement.split_slots(slots_TK)
+        return torch.cat([self._owned_work(owned_TK), self.replicas.work(replica_TK)])
+
+    def _owned_work(self, slots_TK: torch.Tensor) -> torch.Tensor:
         if self.local_path is not None:
             return self.local_path.counts(slots_TK)
         return (slots_TK < self.placement.local).sum().view(1)

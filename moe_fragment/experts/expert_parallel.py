@@ -65,11 +65,11 @@ class ParallelPath:
     def __init__(self, parallel: ExpertParallel, experts: int, clock: WaitClock) -> None:
         self._parallel = parallel
         self._clock = clock
-        self._ranks = len(parallel.shares)
+        self.ranks = len(parallel.shares)
         counts = parallel.counts(experts)
         first = sum(counts[: parallel.rank])
         self._rank_S = torch.tensor(
-            [rank for rank, count in enumerate(counts) for _ in range(count)] + [self._ranks]
+            [rank for rank, count in enumerate(counts) for _ in range(count)] + [self.ranks]
         )
         slots_S = torch.arange(experts + 1) - first
         self._slot_S = torch.where(self._rank_S == parallel.rank, slots_S, counts[parallel.rank])
@@ -83,8 +83,8 @@ class ParallelPath:
     def counts(self, slots_TK: torch.Tensor) -> torch.Tensor:
         """Count the rows sent to each rank, followed by the token-expert pairs for each rank: int64 [2R]."""
         rank_TK = self._tables_on(slots_TK.device)[0][slots_TK]
-        rows_R = wanted_rows(rank_TK, self._ranks + 1, skip=self._ranks).sum(1)[: self._ranks]
-        return torch.cat([rows_R, occurrences(rank_TK, self._ranks + 1)[: self._ranks]])
+        rows_R = wanted_rows(rank_TK, self.ranks + 1, skip=self.ranks).sum(1)[: self.ranks]
+        return torch.cat([rows_R, occurrences(rank_TK, self.ranks + 1)[: self.ranks]])
 
     def __call__(
         self,
@@ -100,8 +100,8 @@ class ParallelPath:
         """
         rank_S, slot_S = self._tables_on(slots_TK.device)
         rank_TK = rank_S[slots_TK]
-        wanted_RT = wanted_rows(rank_TK, self._ranks + 1, skip=self._ranks)
-        token_N, served_NK = group_rows(wanted_RT, rank_TK, sum(counts[: self._ranks]))
+        wanted_RT = wanted_rows(rank_TK, self.ranks + 1, skip=self.ranks)
+        token_N, served_NK = group_rows(wanted_RT, rank_TK, sum(counts[: self.ranks]))
         slots_NK = torch.where(served_NK, slots_TK[token_N], len(slot_S) - 1)
         splits = _Splits(self._parallel, counts, token_N, self._clock)
         rows_MD, weights_MK, slots_MK = _DispatchRows.apply(

@@ -9,16 +9,45 @@ Legend: P token-expert pairs, E experts, D model width, I input features, O outp
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 
+from moe_fragment.codecs.weight_quantization import dequantize
+from moe_fragment.settings.replica_formats import BlockFormat
+
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
 """Attribute names of the fused weights of a transformers experts module."""
 _RANK_ALIGNMENT = 8
 """The LoRA rank is padded to a multiple of this, because grouped matmul needs 16-byte-aligned strides."""
+
+
+@dataclass(frozen=True)
+class QuantizedWeight:
+    """A frozen weight [E, *shape], stored as one quantized payload per expert and decoded for each matmul."""
+
+    payloads: torch.Tensor
+    layout: BlockFormat
+    shape: torch.Size
+    requires_grad = False
+
+    def matmul(self, x_PI: torch.Tensor, ends_E: torch.Tensor, *, transpose: bool) -> torch.Tensor:
+        """Multiply each expert's tokens by its weight, or by the weight's transpose, outside of autograd."""
+
+        def decode(payloads: torch.Tensor) -> torch.Tensor:
+            weight = dequantize(payloads, self.layout, self.shape).to(x_PI.dtype)
+            return weight.mT if transpose else weight
+
+        if not x_PI.is_cpu:
+            return _grouped_mm(x_PI, decode(self.payloads), ends_E)
+        y_PO = x_PI.new_empty(len(x_PI), self.shape[0 if transpose else 1])
+        for payload, (start, end) in zip(self.payloads, pairwise([0, *ends_E.tolist()]), strict=True):
+            if start < end:
+                torch.mm(x_PI[start:end], decode(payload), out=y_PO[start:end])
+        return y_PO
 
 
 def factor_names(projection: str) -> tuple[str, str]:
@@ -63,8 +92,13 @@ def _grouped_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tens
     return moe._grouped_mm(x_PI, weight_EIO, ends_E)
 
 
-def _upcasting_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tensor) -> torch.Tensor:
+def _frozen_mm(
+    x_PI: torch.Tensor, weight: torch.Tensor | QuantizedWeight, ends_E: torch.Tensor, *, transpose: bool
+) -> torch.Tensor:
     """Compute a grouped matmul in the dtype of the tokens, outside of autograd."""
+    if isinstance(weight, QuantizedWeight):
+        return weight.matmul(x_PI, ends_E, transpose=transpose)
+    weight_EIO = weight.mT if transpose else weight
     if weight_EIO.dtype == x_PI.dtype or not x_PI.is_cpu:
         return _grouped_mm(x_PI, weight_EIO.to(x_PI.dtype), ends_E)
     # One expert at a time, so that the upcast weight is still in the cache when it is multiplied.
@@ -84,12 +118,20 @@ class _FrozenLinear(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, x_PI: torch.Tensor, weight: torch.Tensor, ends_E: torch.Tensor, is_transposed: bool
+        ctx: Any,
+        x_PI: torch.Tensor,
+        weight: torch.Tensor | QuantizedWeight,
+        ends_E: torch.Tensor,
+        is_transposed: bool,
     ) -> torch.Tensor:
         ctx.weight, ctx.ends_E, ctx.is_transposed = weight, ends_E, is_transposed
-        return _upcasting_mm(x_PI, weight if is_transposed else weight.mT, ends_E)
+        return _frozen_mm(x_PI, weight, ends_E, transpose=not is_transposed)
 
     @staticmethod
     def backward(ctx: Any, grad_PO: torch.Tensor) -> Any:
-        weight_EOI = ctx.weight.mT if ctx.is_transposed else ctx.weight
-        return _upcasting_mm(grad_PO.contiguous(), weight_EOI, ctx.ends_E), None, None, None
+        return (
+            _frozen_mm(grad_PO.contiguous(), ctx.weight, ctx.ends_E, transpose=ctx.is_transposed),
+            None,
+            None,
+            None,
+        )

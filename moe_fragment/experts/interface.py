@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from moe_fragment.experts.dispatcher import ExpertPath
+from moe_fragment.experts.expert_parallel import ParallelPath
 from moe_fragment.experts.frozen import frozen_experts_forward, has_frozen_weights
 from moe_fragment.experts.interleave import yield_control
 from moe_fragment.experts.permutation import true_at
@@ -48,7 +49,8 @@ def cross_cluster_experts_forward(
         slots_TK, kept_TK, work = path.keep_local(ids_TK, weights_TK, training=module.training)
         return cluster_experts(module, hidden_TD, slots_TK, kept_TK, work)
     weights_TK = path.keep_present(ids_TK, weights_TK)
-    if path.weight_gather is not None and module.training:
+    # Replicas take no weight gradients, so a layer that needs any dispatches tokens instead of gathering weights.
+    if path.weight_gather is not None and module.training and not path.replica_servers:
         return with_fetched_experts(module, hidden_TD, ids_TK, weights_TK)
     weights_TK, dropped_TK = path.drop_low_value(ids_TK, weights_TK, training=module.training)
     dispatch = path.dispatch_preprocess(ids_TK, training=module.training, out_TK=dropped_TK)
@@ -86,10 +88,22 @@ def cluster_experts(
 ) -> torch.Tensor:
     """Run this cluster's experts, given the `ExpertPath.work` counts. Collective under expert parallelism."""
     path: ExpertPath = getattr(module, ATTRIBUTE)
+
+    def run(
+        source: Any, parallel: ParallelPath | None, slots_TK: torch.Tensor, work: list[int]
+    ) -> torch.Tensor:
+        if parallel is None:
+            return experts(source, hidden_TD, slots_TK, weights_TK, *work)
+        return parallel(hidden_TD, slots_TK, weights_TK, functools.partial(experts, source), work)
+
+    replicas = path.replicas if path.placement.replicas else None
     with nullcontext() if path.delayed_wgrad is None else path.delayed_wgrad.intercept():
-        if path.local_path is None:
-            return experts(module, hidden_TD, slots_TK, weights_TK, *work)
-        return path.local_path(hidden_TD, slots_TK, weights_TK, functools.partial(experts, module), work)
+        if replicas is None:
+            return run(module, path.local_path, slots_TK, work)
+        owned_TK, replica_TK = path.placement.split_slots(slots_TK)
+        split = 1 if path.local_path is None else 2 * path.local_path.ranks
+        owned_TD = run(module, path.local_path, owned_TK, work[:split])
+    return owned_TD + run(replicas.module, replicas.local_path, replica_TK, work[split:])
 
 
 def experts(

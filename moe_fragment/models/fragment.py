@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
 from torch import nn
 
 from moe_fragment.experts import (
@@ -100,6 +101,9 @@ def fragment(
             # A cluster without experts in this layer has nothing to train; DeepSpeed cannot partition empty groups.
             trains = parameter.requires_grad and (bool(experts) or parallel is not None)
             kept = nn.Parameter(parameter.detach()[experts].clone(), requires_grad=trains)
+            fragmented.unsharded[f"{layer.name}.{attribute}"] = torch.empty(
+                parameter.shape, device="meta", requires_grad=parameter.requires_grad
+            )
             mark_replaced(parameter, f"{layer.name}.{attribute}")
             if parallel is not None:
                 del layer.module._parameters[attribute]

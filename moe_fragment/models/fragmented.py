@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import torch
@@ -17,6 +17,7 @@ from moe_fragment.experts import (
     LayerPlacement,
 )
 from moe_fragment.experts.interface import ATTRIBUTE
+from moe_fragment.experts.replicas import LayerReplicas
 from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.experts.weight_gather import Groups, WeightGather
 from moe_fragment.models.moe_layers import (
@@ -48,6 +49,8 @@ class Fragmented:
 
     If set, expert parameters are unregistered attributes, so that data parallelism does not treat them as replicas.
     """
+    unsharded: dict[str, torch.Tensor] = field(default_factory=dict, compare=False)
+    """Meta tensors with the shape and `requires_grad` that each stacked expert parameter had before sharding."""
 
     def held(self, layer: ExpertLayer) -> tuple[int, ...]:
         """Return the global ids of this rank's experts in a layer, in the order in which they are stacked."""
@@ -148,11 +151,40 @@ class Fragmented:
             if path.present == present:
                 return
             path.present = present
-            path.placement = LayerPlacement.of(
-                self.placement, layer.index, self.cluster, path.fabric.near, present
-            )
-        if self.layers:
-            self.route_locally(path.local_only)
+            self._build_tables(path)
+        self.route_locally(self.routes_locally)
+
+    def set_replicas(
+        self,
+        replicas: Mapping[int, LayerReplicas],
+        servers: Mapping[int, Mapping[int, int]],
+        *,
+        complete: bool = False,
+    ) -> None:
+        """Route tokens to frozen replicas instead of masking unreachable experts.
+
+        Args:
+            replicas: this cluster's replicas by layer index.
+            servers: the cluster that computes each replicated expert, by layer index and expert id.
+            complete: whether every cluster has replicas of all remote experts, so that local routing masks nothing.
+        """
+        for layer in self.layers:
+            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
+            path.replicas, path.replica_servers = replicas.get(layer.index), servers.get(layer.index, {})
+            path.replicates_all = complete
+            self._build_tables(path)
+        self.route_locally(self.routes_locally)
+
+    def _build_tables(self, path: ExpertPath) -> None:
+        reachable = (self.cluster,) if path.local_only and path.replicates_all else path.present
+        tables = LayerPlacement.of(self.placement, path.index, self.cluster, path.fabric.near, reachable)
+        servers = {expert: server for expert, server in path.replica_servers.items() if server in reachable}
+        path.placement = tables.with_replicas(servers, () if path.replicas is None else path.replicas.experts)
+
+    @property
+    def replicates_all(self) -> bool:
+        """Whether local routing computes remote experts from frozen replicas instead of masking them."""
+        return any(getattr(layer.module, ATTRIBUTE).replicates_all for layer in self.layers)
 
     def present_experts(self) -> torch.Tensor | None:
         """Return a mask [L, E] of the experts that present clusters hold, or None if all experts are available."""
@@ -169,7 +201,7 @@ class Fragmented:
         only within a group, because clusters may have different numbers of tokens per expert.
         """
         paths: list[ExpertPath] = [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
-        if not paths or not self.routes_locally:
+        if not paths or not self.routes_locally or self.replicates_all:
             return [self.present_experts()]
         held_CLE = torch.zeros(
             len(paths[0].present), len(paths), self.placement.num_experts, dtype=torch.bool
@@ -198,9 +230,11 @@ class Fragmented:
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
             path.local_only = local
+            if path.replicates_all:
+                self._build_tables(path)
         for layer, router in zip(self.layers if self.routers else (), self.routers, strict=True):
             held: tuple[int, ...] | None = self.placement.experts_of(layer.index, self.cluster)
-            if not local:
+            if not local or self.replicates_all:
                 absent_E = getattr(layer.module, ATTRIBUTE).placement.absent_E
                 held = None if absent_E is None else tuple((~absent_E).nonzero().flatten().tolist())
                 held = held if held and len(held) >= router.top_k else None

@@ -108,6 +108,7 @@ class RouterBalance:
         sums_LE, ranks_LE = both = torch.zeros(2, *fragmented.statistics.load_LE.shape, dtype=torch.float64)
         with fabric.commit_scope(step) as scope:
             for position, index, bias_E in entries if fabric.cluster in fabric.contributing else ():
+                ranks_LE[position] = fragmented.replicates_all
                 ranks_LE[position, list(fragmented.placement.experts_of(index, fabric.cluster))] = 1
                 sums_LE[position] = ranks_LE[position] * bias_E.cpu()
             sums_LE, ranks_LE = fabric.fleet_sum(both)

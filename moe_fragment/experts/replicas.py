@@ -1,0 +1,115 @@
+"""Frozen replicas: read-only, optionally quantized copies of experts that other clusters own.
+
+Gradients flow through a replica to its input and routing weights, but its own weights get none. Replicas are not
+parameters of the model, so the optimizer, DeepSpeed and checkpoints never see them.
+
+Legend: T tokens, K experts per token.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from moe_fragment.codecs.weight_quantization import dequantize, payload_bytes, quantize
+from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
+from moe_fragment.experts.frozen import PROJECTIONS, QuantizedWeight
+from moe_fragment.fabric import WaitClock
+from moe_fragment.settings.replica_formats import BLOCK_FORMATS, BlockFormat, ReplicaQuantization
+
+
+@dataclass(frozen=True)
+class ReplicaSpec:
+    """The shape and dtype of one parameter of an expert, and the format in which its replicas are sent and stored."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+    wire: BlockFormat | None
+    storage: BlockFormat | None
+
+    @staticmethod
+    def of(
+        attribute: str, shape: torch.Size, dtype: torch.dtype, quantization: ReplicaQuantization
+    ) -> ReplicaSpec:
+        """Choose the formats of a parameter. Biases and LoRA factors, being small, are stored unquantized."""
+        layout = BLOCK_FORMATS.get(quantization)
+        if attribute in PROJECTIONS:
+            return ReplicaSpec(shape, dtype, layout, layout)
+        return ReplicaSpec(shape, dtype, layout and BLOCK_FORMATS["int8"], None)
+
+    @property
+    def stored_bytes(self) -> int:
+        """The memory that one replica of the parameter takes."""
+        elements = self.shape.numel()
+        return (
+            elements * self.dtype.itemsize if self.storage is None else payload_bytes(elements, self.storage)
+        )
+
+    def encode(self, values: torch.Tensor) -> torch.Tensor:
+        """Return a copy of the parameter's values in the wire format."""
+        return values.to(self.dtype, copy=True) if self.wire is None else quantize(values, self.wire)
+
+
+class LayerReplicas:
+    """The frozen replicas that a cluster has in one MoE layer. They are zero until `write` fills them.
+
+    Args:
+        module: the layer's experts module, which provides the activation function and the weight layout.
+        experts: global ids of the replicated experts, the same on all ranks that run this layer.
+        specs: the format of each stacked parameter, by attribute name.
+        parallel: shards the replicas over those ranks. None if there is only one.
+    """
+
+    def __init__(
+        self,
+        module: Any,
+        experts: Sequence[int],
+        specs: Mapping[str, ReplicaSpec],
+        *,
+        device: torch.device,
+        parallel: ExpertParallel | None,
+        clock: WaitClock,
+    ) -> None:
+        self.experts, self._specs = tuple(experts), specs
+        self.held = self.experts if parallel is None else parallel.own(experts)
+        """Global ids of the replicas on this rank."""
+        self.local_path = None if parallel is None else ParallelPath(parallel, len(experts), clock)
+        self.module = copy.copy(module)
+        """An experts module whose weights are this rank's replicas."""
+        self.module.num_experts = len(self.held)
+        if isinstance(activation := getattr(module, "act_fn", None), torch.nn.Module):
+            # ZeRO-3 requires all ranks to call the same modules, but a rank may have no replica.
+            self.module.__dict__["act_fn"] = activation.forward
+        self._stacks: dict[str, torch.Tensor] = {}
+        for attribute, spec in specs.items():
+            if spec.storage is None:
+                stack = torch.zeros(len(self.held), *spec.shape, dtype=spec.dtype, device=device)
+                self.module.__dict__[attribute] = stack
+            else:
+                stack = torch.zeros(len(self.held), spec.stored_bytes, dtype=torch.uint8, device=device)
+                self.module.__dict__[attribute] = QuantizedWeight(stack, spec.storage, spec.shape)
+            self._stacks[attribute] = stack
+
+    def write(self, attribute: str, expert: int, data: torch.Tensor) -> None:
+        """Replace one parameter of a replica with floating-point values or the result of `ReplicaSpec.encode`."""
+        spec, target = self._specs[attribute], self._stacks[attribute][self.held.index(expert)]
+        data = data.to(target.device)
+        if spec.storage is not None and data.is_floating_point():
+            data = quantize(data, spec.storage)
+        elif spec.storage is None and spec.wire is not None and not data.is_floating_point():
+            data = dequantize(data, spec.wire, spec.shape)
+        target.copy_(data.reshape(target.shape))
+
+    def read(self, attribute: str, expert: int) -> torch.Tensor:
+        """Return a CPU copy of one parameter of a replica, in a form that `write` accepts."""
+        return self._stacks[attribute][self.held.index(expert)].to("cpu", copy=True)
+
+    def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
+        """Return the counts that size the computation, as `ExpertPath.work` does, given indices into `experts`."""
+        if self.local_path is not None:
+            return self.local_path.counts(slots_TK)
+        return (slots_TK < len(self.experts)).sum().view(1)

@@ -1,0 +1,92 @@
+"""The weights that all routed experts had before training, from which frozen replicas can be loaded later."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+import torch
+
+from moe_fragment.models.materialize import Weights
+from moe_fragment.models.moe_layers import expert_layers
+from moe_fragment.models.peft_support import unwrap_peft
+from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.schema import ConfigError
+
+_SAMPLE = 64
+"""The number of values per expert parameter that identify a script's pretrained weights."""
+
+
+class InitialExperts:
+    """Reads the initial values of any expert. Create it before `fragment` drops the experts of other clusters.
+
+    Args:
+        weights: the source of the expert parameters that are not kept in memory.
+        is_pretrained: whether the values come from a trained model rather than from random initialization.
+        keep: whether to keep the expert parameters that are not on the meta device in memory, until `release`.
+    """
+
+    def __init__(
+        self, model: Any, weights: Weights | None, *, is_pretrained: bool, keep: bool = True
+    ) -> None:
+        self._weights, self.is_pretrained = weights, is_pretrained
+        self._tensors = {name: stack for name, stack in _stacks(model).items() if keep and not stack.is_meta}
+
+    @staticmethod
+    def of_loaded(model: Any, *, keep: bool) -> InitialExperts:
+        """Describe a model that a script has loaded. Its pretrained files, if any, are reopened on demand."""
+        weights = _ReopenedWeights(model) if model.config.name_or_path else None
+        return InitialExperts(model, weights, is_pretrained=weights is not None, keep=keep)
+
+    @property
+    def is_available(self) -> bool:
+        """Whether there is a source to read from."""
+        return self._weights is not None or bool(self._tensors)
+
+    def read(self, name: str, experts: Sequence[int]) -> torch.Tensor:
+        """Return the given experts of a stacked parameter. Raise `ConfigError` if they cannot be read."""
+        if name in self._tensors:
+            return self._tensors[name][list(experts)]
+        values = None if self._weights is None else self._weights.read(name, experts)
+        if values is None:
+            raise ConfigError(
+                f"the initial values of {name} are unavailable, because the model was not loaded from files"
+            )
+        return values
+
+    def release(self) -> None:
+        """Free the parameters that were kept in memory."""
+        self._tensors = {}
+
+
+class _ReopenedWeights:
+    """Reads experts from the files that `from_pretrained` loaded, and checks them against samples of the model."""
+
+    def __init__(self, model: Any) -> None:
+        self._name, self._revision = model.config.name_or_path, getattr(model.config, "_commit_hash", None)
+        self._samples = {name: _sample(stack) for name, stack in _stacks(model).items() if not stack.is_meta}
+
+    @cached_property
+    def _files(self) -> Weights:
+        base = Pretrained(self._name, revision=self._revision)
+        if base.source.needs_download:
+            raise ConfigError(f"the weights of {self._name} are not in this machine's Hugging Face cache")
+        return base.open_weights()
+
+    def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
+        values, sample = self._files.read(name, rows), self._samples.get(name)
+        if values is None or sample is None or not torch.equal(_sample(values), sample[list(rows or ())]):
+            raise ConfigError(
+                f"{name} in the files of {self._name} differs from the model that the script trains"
+            )
+        return values
+
+
+def _stacks(model: Any) -> dict[str, torch.Tensor]:
+    layers = expert_layers(unwrap_peft(model))
+    return {f"{layer.name}.{name}": stack.detach() for layer in layers for name, stack in layer.stacked()}
+
+
+def _sample(stack: torch.Tensor) -> torch.Tensor:
+    return stack.flatten(1)[:, :_SAMPLE].to("cpu", torch.bfloat16, copy=True)
