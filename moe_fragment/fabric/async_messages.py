@@ -42,6 +42,11 @@ class Mailbox:
         self._channel = channel
         self._emulator = emulator
 
+    @property
+    def peers(self) -> tuple[int, ...]:
+        """The indices of the clusters to which this mailbox has a link."""
+        return tuple(self._links)
+
     def send(self, cluster: int, body: torch.Tensor) -> None:
         """Send a 1-D uint8 CPU tensor, blocking until it is written. Raise ExchangeError if the cluster is lost."""
         link = self._links[cluster]

@@ -35,6 +35,7 @@ def connect(
     adopted: Sequence[str] = (),
     side: bool = False,
     copies: Callable[[Mailbox, Sequence[int]], None] | None = None,
+    replicas: bool = False,
     stages: int = 1,
     address: str = "",
 ) -> Fabric:
@@ -49,6 +50,7 @@ def connect(
         adopted: clusters whose experts are known to have failed over. `Fabric.failed_over` is the fleet-wide union.
         side: whether to open a second set of links (the side rail) for syncs that overlap with training steps.
         copies: the expert-backup callback, `Fabric.on_backup_links`. Either all clusters pass one or none does.
+        replicas: whether to open links for the updates of frozen replicas; see `Fabric.on_replica_links`.
         stages: the number of pipeline stages in each cluster. Ranks are numbered stage by stage.
         address: this machine's address as seen by other clusters. Defaults to the address in the topology.
 
@@ -94,6 +96,7 @@ def connect(
         stage=rank // (size // stages) if stages > 1 else None,
     )
     fabric.on_backup_links = copies if fabric.local_rank == 0 else None
+    fabric.on_replica_links = Mailbox.close if replicas else None  # until the trainer takes them over
     fabric.run_on_all_ranks(
         _join, fabric, topology, config, cluster, coordinator, facts, adopted, side, address
     )
@@ -127,6 +130,7 @@ def _join(
             streams=_streams(topology, config, cluster),
             side=side,
             copies=fabric.on_backup_links is not None,
+            replicas=fabric.on_replica_links is not None,
             on_lost=fabric.abort_links,
             activity=fabric.activity,
         )
@@ -172,6 +176,7 @@ def _join(
     )
     # Transfers on the side rail can span several steps, so they get the longer join timeout.
     side_rail = make_rail(timeout_s=config.join_timeout_s, emulator=emulators[1]) if side else None
+    fabric.background_emulator = emulators[1]
     fabric.attach(main_rail, membership, keep=tuple(emulators), side=side_rail)
 
 

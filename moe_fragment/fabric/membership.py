@@ -22,9 +22,9 @@ _ADOPTED = "adopted"
 """The key, in the metadata that clusters compare at startup, that lists clusters whose experts have failed over.
 It is the only entry that may differ between clusters.
 """
-MAIN, SIDE, BACKUP = 0, 1, 2
-_LINK_KINDS = 3
-"""The number of link kinds: main (per-step traffic), side (transfers that span steps) and expert backup."""
+MAIN, SIDE, BACKUP, REPLICA = 0, 1, 2, 3
+_LINK_KINDS = 4
+"""The number of link kinds: main (per-step traffic), side (transfers that span steps), expert backup and replica."""
 
 
 class Membership:
@@ -38,6 +38,7 @@ class Membership:
         address: the cluster's configured address. The gateway listens there if it belongs to this machine.
         streams: the number of parallel connections to each cluster.
         side, copies: whether to also open side-rail links and expert-backup links.
+        replicas: whether to also open links for the updates of frozen replicas.
         on_lost: called with (cluster index, reason) when a cluster's heartbeats stop.
         activity: the progress that heartbeats report and receive.
 
@@ -59,13 +60,14 @@ class Membership:
         streams: Sequence[int],
         side: bool,
         copies: bool,
+        replicas: bool = False,
         on_lost: Callable[[int, str], None],
         activity: Activity | None = None,
     ) -> None:
         self._config, self._names, self._index, self._rail = config, names, index, rail
         self._streams = streams
         self._nccl = Nccl() if config.nccl else None
-        self._kinds = (MAIN, *(SIDE,) * side, *(BACKUP,) * copies)
+        self._kinds = (MAIN, *(SIDE,) * side, *(BACKUP,) * copies, *(REPLICA,) * replicas)
         self._election: LeaderElection | None = None
         if is_store(coordinator):
             self._election = LeaderElection(

@@ -17,10 +17,11 @@ import torch.distributed as dist
 from moe_fragment.coordination import FleetError, Quorum
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.byte_meter import ByteMeter
+from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.lanes import Lane
 from moe_fragment.fabric.listener import PeerUnreachableError
-from moe_fragment.fabric.membership import BACKUP, MAIN, SIDE, Membership, backup_partners
+from moe_fragment.fabric.membership import BACKUP, MAIN, REPLICA, SIDE, Membership, backup_partners
 from moe_fragment.fabric.rails import ExchangeError, Rail
 from moe_fragment.fabric.transfer import Transfer
 
@@ -61,6 +62,12 @@ class RendezvousClient(ClusterGroup):
         """A callback that receives a new `Mailbox` and the indices of the clusters to exchange expert backups with.
         It is called after each rendezvous.
         """
+        self.on_replica_links: Callable[[Mailbox], None] | None = None
+        """Called on gateways after each rendezvous with a new mailbox for the updates of frozen replicas."""
+        self.background_emulator: LinkEmulator | None = None
+        self._replica_mailbox: Mailbox | None = None
+        self._keeps_failure = False
+        """Whether `update_membership` has run since the last `begin_step`, which must not forget its link failure."""
         self._member: Membership | None = None
         self.present: tuple[int, ...] = self.all_clusters
         """The indices of the clusters in the current quorum, in ascending order."""
@@ -140,13 +147,24 @@ class RendezvousClient(ClusterGroup):
         Raises:
             FleetError: too few clusters remain, or the clusters are at different steps.
         """
-        self._step = step
+        keeps_failure, self._keeps_failure, self._step = self._keeps_failure, False, step
         if self._votes_to_skip:
             return
-        self.failure, self._lost = None, False
+        if self._rendezvous_due or not keeps_failure:
+            self.failure, self._lost = None, False
         if self._rendezvous_due:
             self._rendezvous({"step": step})
         self._begin_exchanges()
+
+    def update_membership(self, step: int) -> None:
+        """Run a due rendezvous now, so that `present` is that of the next commit scope. Collective over the quorum."""
+        self.begin_step(step)
+        self._keeps_failure = True
+
+    @property
+    def has_waiting_joiner(self) -> bool:
+        """Whether a commit vote has reported a cluster that still waits to be admitted."""
+        return self._joiner_waiting
 
     def _begin_exchanges(self) -> None:
         self._apply_quorum()
@@ -247,8 +265,8 @@ class RendezvousClient(ClusterGroup):
             self._rail.close()  # peers blocked on this cluster fail and join the rendezvous
         if self._side is not None and "undecided" in report and self._side_is_idle():
             self._side.close()  # a peer that completed the vote may have started a transfer there
-        if self._mailbox is not None:
-            self._mailbox.hang_up()
+        for current in filter(None, (self._mailbox, self._replica_mailbox)):
+            current.hang_up()
         result: list[Quorum] = []
         ranks = self.cluster_gather((self._unreachable, self._link_setup_failed))
         self._unreachable = sorted({name for missed, _ in ranks for name in missed})
@@ -287,6 +305,11 @@ class RendezvousClient(ClusterGroup):
                     assert self.on_backup_links is not None
                     mailbox = Mailbox(links[BACKUP], meter=self.meter, channel="heal")
                     self.on_backup_links(mailbox, backup_partners(self.cluster, tuple(reports)))
+                if self.on_replica_links is not None:
+                    self._replica_mailbox = Mailbox(
+                        links[REPLICA], meter=self.meter, emulator=self.background_emulator
+                    )
+                    self.on_replica_links(self._replica_mailbox)
             except PeerUnreachableError as error:  # the step fails like any other
                 self._unreachable, self._link_setup_failed = (
                     [self.names[cluster] for cluster in error.peers],
@@ -355,6 +378,8 @@ class RendezvousClient(ClusterGroup):
         for rail in filter(None, (self._rail, self._side)):
             for peer in self.all_clusters if cluster == self.cluster else (cluster,):
                 rail.hang_up(peer, why)
+        if self._replica_mailbox is not None:
+            self._replica_mailbox.hang_up(None if cluster == self.cluster else cluster, why)
 
     def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
         """Record the step's first communication error, and close the links so that the peers fail too.
