@@ -15,9 +15,6 @@ data:
 
 topology: topologies/two-local.yaml
 
-fabric:
-  min_clusters: 2 # save and stop if a cluster is lost, instead of training without its experts
-
 train:
   epochs: 3
   global_batch_size: 6

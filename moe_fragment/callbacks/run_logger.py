@@ -17,6 +17,7 @@ from moe_fragment.observe.layout import WEIGHTS_CHANGED
 from moe_fragment.sync import SyncReport
 
 if TYPE_CHECKING:
+    from moe_fragment.replicas.policy import ReplicaPolicy
     from moe_fragment.runtime.manager import FleetManager
     from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.runtime.step import Step
@@ -25,8 +26,8 @@ if TYPE_CHECKING:
 class RunLogger(Callback):
     """Aggregates the counters of a cluster's ranks after each step and logs them on the cluster's first rank."""
 
-    def __init__(self, fleet: FleetManager, executor: StepExecutor) -> None:
-        self.fleet, self._executor = fleet, executor
+    def __init__(self, fleet: FleetManager, executor: StepExecutor, replicas: ReplicaPolicy) -> None:
+        self.fleet, self._executor, self._replicas = fleet, executor, replicas
         self.integrity = IntegrityMonitor(executor, fleet.fabric)
         self._writer = LogWriter(fleet.directory, fleet.rank.cluster, fleet.topology.names)
         self._placement = placement = executor.engine.fragmented.placement
@@ -68,6 +69,7 @@ class RunLogger(Callback):
             observations=self.integrity.observe(),
         )
         metrics.scalars.update(self.integrity.scalars(metrics.observations, step.learning_rate))
+        metrics.scalars.update(self._replicas.scalars(number))
         for change in self.integrity.changes(metrics.observations):
             message = (
                 f"{change['weights']} of rank {change['rank']} changed outside the optimizer in step {number}; "

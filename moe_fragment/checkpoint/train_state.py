@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from moe_fragment.checkpoint.format import BaseRecord
+from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.placement import Placement
 from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.sharded_state import ShardedState
@@ -28,6 +29,8 @@ class ModelInfo:
     """Contents of the `generation_config.json` to export."""
     pipeline_layers: dict[str, int] = field(default_factory=dict)
     """Number of decoder layers by cluster name in a cross-cluster pipeline; empty otherwise."""
+    initial_experts: InitialExperts | None = None
+    """The weights of all experts before training, from which frozen replicas can be loaded."""
 
 
 @dataclass(frozen=True, kw_only=True)

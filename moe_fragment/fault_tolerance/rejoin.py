@@ -52,6 +52,8 @@ class Rejoin(Restorer):
         self._catch_up, self._name = catch_up, self._clusters[self._fabric.cluster]
         self._may_be_ahead = config.sync.is_asynchronous
         """Whether a rejoining cluster's checkpoint may be newer than the step it joins at (asynchronous sync only)."""
+        self.newcomers: Sequence[int] = ()
+        """The clusters that were admitted together with this one, including itself."""
         self.rollback_reason = ""
         """Why the fleet must restart from its last common checkpoint, or an empty string. Equal on all clusters."""
 
@@ -60,6 +62,7 @@ class Rejoin(Restorer):
         with self._loading():
             loaded_step = self._preload()
         step, newcomers = self._fabric.join()
+        self.newcomers = newcomers
         if not self._start_catch_up(step, newcomers, self._progress, loaded_step):
             self._restore_from_peers(
                 step, newcomers, self._latest_local(None if self._may_be_ahead else step)

@@ -34,6 +34,7 @@ from moe_fragment.launch.processes import (
 )
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.restart_policy import RestartPolicy
+from moe_fragment.observe.follow import is_waiting
 from moe_fragment.run_directory import (
     LockHeldError,
     RunLock,
@@ -276,6 +277,7 @@ def _run_attempt(
             config.min_clusters,
             optional=optional,
             needs_all=config.chain is not None and config.fabric.adopt_after_s is None,
+            is_waiting=lambda name: config.fabric.adopt_after_s is None and is_waiting(run / name),
             frozen_s=config.fabric.heartbeat_timeout_s,
             report=progress.note if progress else lambda _: None,
             script=script,

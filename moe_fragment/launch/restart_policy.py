@@ -29,6 +29,7 @@ class RestartPolicy:
         optional: clusters that the run can do without if they fail to start.
         needs_all: whether training pauses while a cluster is missing, as in a cross-cluster pipeline. Giving up on a
             cluster then ends the run.
+        is_waiting: returns whether the named running cluster has paused for a lost one, with the same consequence.
         frozen_s: kill a cluster if one of its processes stays suspended (SIGSTOP) this long; it is evicted by then.
         report: receives status messages.
         script: identifies the failures of a user's script that a restart would only repeat.
@@ -42,6 +43,7 @@ class RestartPolicy:
         *,
         optional: Collection[str] = (),
         needs_all: bool = False,
+        is_waiting: Callable[[str], bool] = lambda _: False,
         frozen_s: float,
         report: Callable[[str], None],
         script: ScriptAttempt | None = None,
@@ -53,7 +55,7 @@ class RestartPolicy:
             report,
         )
         self._optional, self._frozen_s = optional, frozen_s
-        self._needs_all, self._script = needs_all, script
+        self._needs_all, self._is_waiting, self._script = needs_all, is_waiting, script
         self._failed: list[Launcher] = []
         """Failed launchers that have not been restarted yet, in order of failure."""
         self._trained: set[str] = set()
@@ -108,7 +110,9 @@ class RestartPolicy:
         )
 
     def _is_required(self, name: str) -> bool:
-        return self._needs_all and name not in self._optional
+        running = (launcher for launcher in self._launchers if launcher.process.poll() is None)
+        is_awaited = any(self._is_waiting(launcher.cluster) for launcher in running)
+        return is_awaited or (self._needs_all and name not in self._optional)
 
     def _has_trained(self, launcher: Launcher) -> bool:
         """Return whether the cluster has started training during this launch, which shows that a restart can work."""

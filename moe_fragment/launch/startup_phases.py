@@ -11,6 +11,7 @@ PHASES = (
     "loading the data",
     "waiting for the other clusters",
     "building the model",
+    "receiving the expert replicas",
     "taking the first step",
 )
 """The phases before training, in order. Every rank starts in the first one."""

@@ -14,7 +14,15 @@ from pathlib import Path
 from types import NoneType
 from typing import Any
 
-from moe_fragment.observe.layout import ABSENT, EVALUATIONS_FILE, EVENTS_FILE, METRICS_FILE, SCHEMA_FILE
+from moe_fragment.observe.layout import (
+    ABSENT,
+    EVALUATIONS_FILE,
+    EVENTS_FILE,
+    METRICS_FILE,
+    REPLICAS,
+    SCHEMA_FILE,
+    WAITING,
+)
 
 _TAIL_BYTES = 1 << 16
 """Bytes read from the end of an existing log; enough to include the step that the slowest cluster has reached."""
@@ -156,6 +164,15 @@ class Follower:
                 if event["kind"] not in _ROUTINE and event["time"] >= self._since
             ]
         return messages
+
+
+def is_waiting(directory: Path) -> bool:
+    """Return whether the cluster that logs to `directory` has paused training until a lost cluster returns."""
+    events = _JsonlTail(directory / EVENTS_FILE, _FIELDS[EVENTS_FILE]).new()
+    changes = [
+        event["kind"] for event in events if event.get("kind") in (WAITING, REPLICAS, "joined", "gone")
+    ]
+    return changes[-1:] == [WAITING]
 
 
 def _loss_sum(row: dict[str, Any]) -> float:

@@ -37,6 +37,7 @@ from moe_fragment.runtime.lr_control import LearningRateControl
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
 from moe_fragment.runtime.outer_steps import OuterSteps
 from moe_fragment.runtime.recovery_policy import ContinuePolicy, RollbackPolicy
+from moe_fragment.runtime.setup import build_replica_policy
 from moe_fragment.runtime.step import BatchSource, Ranges, Step
 from moe_fragment.runtime.traffic_budget import TrafficBudget
 from moe_fragment.schema import ConfigError
@@ -71,14 +72,15 @@ class TrainLoop:
         self.fleet, self.executor, self.state, self._data, self._backup = fleet, executor, state, data, backup
         self._config, self._fabric, self._rank = fleet.config, fleet.fabric, fleet.rank
         self._lr = LearningRateControl(lr_schedule, executor.shards)
-        self.logger = RunLogger(fleet, executor)
         self.checkpointer = Checkpointer(
             fleet.directory, fleet.fabric, state, keep=fleet.config.train.keep_checkpoints
         )
         self.progress = Progress()
         self.merge_failures = OuterStepFailures(fleet.config.fabric.max_retries)
         self.policy = RollbackPolicy(self) if state.info.pipeline_layers else ContinuePolicy(self)
-        self.outer = OuterSteps(fleet, executor, self.policy.admit)
+        self.replicas = build_replica_policy(fleet, state, self.policy.report)
+        self.logger = RunLogger(fleet, executor, self.replicas)
+        self.outer = OuterSteps(fleet, executor, self.replicas, self.policy.admit)
         self.save_requested = self.has_open_step = self._is_running = False
         self._skipped_in_a_row = 0
         self._route_for_training()
@@ -87,7 +89,9 @@ class TrainLoop:
         """Start from scratch, resume or rejoin. Resources to release at the end are added to `cleanup`."""
         fleet, config, fabric = self.fleet, self._config, self._fabric
         cleanup.callback(self.checkpointer.close)
+        cleanup.callback(self.replicas.close)
         self.progress = self.policy.start()
+        self.replicas.start(self.progress, self.policy.newcomers)
         self._schedule = CheckpointSchedule(config.train, fabric)
         self.balancer = BatchBalancer(config, fleet.topology, self._rank, fabric, self.progress)
         if config.experts.is_limited and len(fabric.names) > 1:
@@ -163,6 +167,7 @@ class TrainLoop:
             return
         index, rng, attempts = self.progress.step, random_state(), self._config.fabric.max_retries + 1
         for _ in range(attempts):
+            self.policy.wait_for_experts()
             with ExitStack() as scope:  # aborts the attempt if the caller never runs it
                 step, totals = self._open_step(index, scope)
                 yield step
@@ -268,8 +273,11 @@ class TrainLoop:
         config, backend = self._config, self.executor.engine
         if self.progress.step == config.train.steps or config.sync.is_asynchronous:  # their only rendezvous
             self.outer.average_router_biases()
+        self.replicas.update(self.progress)
+        if self.skips_evaluation():
+            return
         # Evaluation routes to all experts even if training does not.
-        has_all_experts = config.experts.exchange == "local" and self.state.placement.is_fully_replicated
+        has_all_experts = not config.experts.uses_remote_experts and self.state.placement.is_fully_replicated
         backend.fragmented.route_locally(has_all_experts or config.chain is not None)
         modes = {module: module.training for module in backend.module.modules()}
         backend.module.eval()
@@ -281,8 +289,17 @@ class TrainLoop:
                 module.training = mode
             self._route_for_training()
 
+    def skips_evaluation(self) -> bool:
+        """Return whether an evaluation would be meaningless because experts are missing, and log that."""
+        if problem := self.replicas.problem:
+            message = (
+                f"step {self.progress.step} is not evaluated without a lost cluster's experts: {problem}"
+            )
+            self.fleet.log_event("not_evaluated", message)
+        return bool(problem)
+
     def _route_for_training(self) -> None:
-        is_local = self._config.experts.exchange == "local" or self._config.chain is not None
+        is_local = not self._config.experts.uses_remote_experts or self._config.chain is not None
         try:
             self.executor.engine.fragmented.route_locally(is_local)
         except ValueError as error:
@@ -295,7 +312,7 @@ class TrainLoop:
     def admit(self) -> None:
         """Admit the clusters that wait to rejoin, and restart the fleet if they cannot join while it runs."""
         if reason := self.policy.admit():
-            self._restart(reason)
+            self.restart(reason)
 
     def stop_if_requested(self) -> None:
         """Save and raise `TrainingStopped` on an interrupt, a preemption or the failover of a lost cluster."""
@@ -313,7 +330,7 @@ class TrainLoop:
             if self._rank.is_first:
                 write_failed_over(self.fleet.directory, [*self._config.placement.adopted, *lost])
             part = "experts" if self._config.chain is None else "layers"
-            self._restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
+            self.restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
 
     def _should_leave(self) -> bool:
         """Return whether this preempted cluster should leave now; collective over the cluster only.
@@ -328,7 +345,8 @@ class TrainLoop:
         )
         return urgency == NOW or self.progress.merged_by == self.progress.consumed_by
 
-    def _restart(self, reason: str) -> NoReturn:
+    def restart(self, reason: str) -> NoReturn:
+        """Save, ask the launcher to start all clusters again, and raise `TrainingStopped`."""
         self.save_once(scheduled=self.executor.lockstep)
         if self._rank.is_first:
             request_restart(self.fleet.directory, reason)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -22,6 +22,7 @@ from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
 from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.models.fragment import fragment
+from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.placement import place_model
 from moe_fragment.models.router import routers
 from moe_fragment.run_directory import (
@@ -94,6 +95,7 @@ class FleetManager:
         self.callbacks: list[Callback] = []
         self._early_events: list[tuple[str, str, dict[str, Any]]] | None = []
         self._prepared: TrainLoop | None = None
+        self._initial_experts: InitialExperts | None = None
         self._loading, self._cleanup = ExitStack(), ExitStack()
         check_cluster_list(config.run_directory, names)
         rates = config.backup_rates(name)
@@ -131,6 +133,7 @@ class FleetManager:
             adopted=config.placement.adopted,
             side=not config.sync.is_pairwise,
             copies=self._backup.meet if self._backup is not None else None,
+            replicas=config.experts.exchange == "replicas",
             # The rails of a cross-cluster pipeline belong to no stage.
             stages=self.rank.stages if config.chain is None else 1,
             address=world.address,
@@ -155,6 +158,7 @@ class FleetManager:
                 f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove it"
             )
         placement = place_model(model, self.config, self.topology)
+        self._initial_experts = InitialExperts.of_loaded(model, keep=experts.exchange == "replicas")
         return fragment(model, placement, self.fabric, rows=ROW_LEVELS[experts.rows])
 
     def prepare(
@@ -221,6 +225,7 @@ class FleetManager:
             )
             source = self._seekable(data, shard_data, data_seed) if isinstance(data, DataLoader) else data
             info = info or describe_model(backend.module)
+            info = replace(info, initial_experts=info.initial_experts or self._initial_experts)
             executor = build_executor(self, backend, info, sequence_length)
             train_state = build_state(
                 self, executor, info, tokenizer, "" if source is None else source.fingerprint
@@ -332,6 +337,7 @@ class FleetManager:
     def wait_for_peers(self) -> None:
         """With asynchronous sync, wait until all clusters have reached this step. Call it from `Callback.evaluate`."""
         self._loop.outer.wait_for_peers()
+        self._loop.replicas.update(self.progress)
 
     def check_arithmetic(self, batch: Batch) -> None:
         """Compute the same batch on all ranks during an evaluation, so that `diagnose` can detect faulty hardware."""
@@ -339,6 +345,8 @@ class FleetManager:
 
     def log_evaluation(self, loss: float, tokens: int) -> None:
         """Log the held-out loss of the current step, in nats per token; collective over the cluster only."""
+        if self._loop.skips_evaluation():  # a cluster was lost during the evaluation
+            return
         for callback in self.callbacks:
             callback.post_evaluation(loss, tokens)
 

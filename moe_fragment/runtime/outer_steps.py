@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from moe_fragment.fabric import OK, FleetError
+from moe_fragment.replicas.policy import ReplicaPolicy
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
 from moe_fragment.sync import SyncReport
 
@@ -20,14 +21,21 @@ class OuterSteps:
     `admit` is a callback that lets waiting clusters rejoin.
     """
 
-    def __init__(self, fleet: FleetManager, executor: StepExecutor, admit: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        fleet: FleetManager,
+        executor: StepExecutor,
+        replicas: ReplicaPolicy,
+        admit: Callable[[], object],
+    ) -> None:
         self._fleet, self._executor, self._admit = fleet, executor, admit
-        self._config, self._fabric = fleet.config, fleet.fabric
+        self._config, self._fabric, self._replicas = fleet.config, fleet.fabric, replicas
 
     def after_step(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
         """Run the outer steps that are due, and add their time to the step's report."""
         started_s, step, executor = time.monotonic(), self._fleet.progress.step, self._executor
         self._fabric.clock.reset()
+        self._replicas.after_step(step)
         tokens = report.cluster_tokens * (report.outcome == OK)
         if step == self._config.train.steps:
             syncs = self.final_sync(tokens)

@@ -14,6 +14,7 @@ from moe_fragment.checkpoint.retention import delete_after
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.rejoin import Rejoin
 from moe_fragment.fault_tolerance.resume import PipelineResume, Resume
+from moe_fragment.observe.layout import WAITING
 from moe_fragment.run_directory import read_failed_over, write_failed_over
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.runtime.step import Step
@@ -30,6 +31,8 @@ class RecoveryPolicy(ABC):
 
     has_valid_state = True
     """Whether the model's state corresponds to the loop's step count, so that a checkpoint may be saved."""
+    newcomers: Sequence[int] = ()
+    """If this cluster has joined a running fleet, all clusters that were admitted at that time."""
 
     def __init__(self, loop: TrainLoop) -> None:
         self._loop, self._fleet, self._fabric = loop, loop.fleet, loop.fleet.fabric
@@ -51,7 +54,16 @@ class RecoveryPolicy(ABC):
         """Adapt a step report for this cluster's log. By default, the report is returned unchanged."""
         return report
 
-    def record_lost_clusters(self, step: int) -> None:
+    def wait_for_experts(self) -> None:
+        """Block until every expert that the next step needs has an owner or a frozen replica."""
+        return
+
+    def report(self, kind: str, message: str) -> None:
+        """Log an event that follows from a membership change, after logging the change itself."""
+        self.record_lost_clusters(self._loop.progress.step)
+        self._fleet.log_event(kind, message)
+
+    def record_lost_clusters(self, step: int, consequence: str = "training continues without it") -> None:
         """Log newly lost clusters, and rewind their data position to the last completed outer step."""
         if self._fabric.present == self._present:
             return
@@ -59,7 +71,7 @@ class RecoveryPolicy(ABC):
         for cluster in self._present:
             if cluster not in self._fabric.present:
                 name = self._fabric.names[cluster]
-                self._report_lost(name, "training continues without it", step)
+                self._report_lost(name, consequence, step)
                 progress.consumed_by[name] = (
                     progress.merged_by.get(name, 0) if pushed is None else pushed[cluster]
                 )
@@ -94,16 +106,45 @@ class ContinuePolicy(RecoveryPolicy):
     def start(self) -> Progress:
         loop, config = self._loop, self._fleet.config
         self._rejoin = Rejoin(config, loop.checkpointer, self, loop.executor.catch_up)
-        return (
-            self._rejoin.join()
-            if self._fabric.is_late_joiner
-            else Resume(config, loop.checkpointer, self).run()
+        if not self._fabric.is_late_joiner:
+            return Resume(config, loop.checkpointer, self).run()
+        progress = self._rejoin.join()
+        self.newcomers = self._rejoin.newcomers
+        return progress
+
+    def wait_for_experts(self) -> None:
+        loop, fabric, step, logged = self._loop, self._fabric, self._loop.progress.step, ""
+        loop.replicas.update(loop.progress)
+        while problem := loop.replicas.problem:
+            self.record_lost_clusters(step, "training waits for it")
+            if not logged:
+                loop.save_once(scheduled=False)
+            absent = " and ".join(
+                name for index, name in enumerate(fabric.names) if index not in fabric.present
+            )
+            if (
+                message := f"saved step {step} and waiting for cluster {absent}, because {problem}"
+            ) != logged:
+                self._fleet.log_event(WAITING, logged := message)
+            time.sleep(_POLL_S)
+            with fabric.commit_scope(step) as scope:
+                scope.vote()
+            loop.stop_if_requested()
+            if fabric.has_waiting_joiner and not self._can_admit:  # only further steps could change that
+                loop.restart("a cluster has returned during an unfinished outer step or catch-up")
+            loop.admit()
+            loop.replicas.update(loop.progress)
+
+    @property
+    def _can_admit(self) -> bool:
+        """Whether a cluster may join now: neither an outer step nor another cluster's catch-up is in progress."""
+        return not (
+            self._loop.executor.sync.in_flight or self._fabric.filter_present(self._fabric.catching_up)
         )
 
     def admit(self) -> str:
         fabric, sync, progress = self._fabric, self._loop.executor.sync, self._loop.progress
-        # Joining is deferred while an outer step or another cluster's catch-up is in progress.
-        if not (sync.in_flight or fabric.filter_present(fabric.catching_up)):
+        if self._can_admit:
             is_asynchronous = self._fleet.config.sync.is_asynchronous
             step, joining = fabric.rendezvous(progress.step, apart=is_asynchronous)
             if joining:
@@ -121,8 +162,10 @@ class ContinuePolicy(RecoveryPolicy):
             self._rejoin.admit(step, joining, loop.progress)
         except FleetError as error:
             self._fabric.request_rendezvous()
+            loop.replicas.admit(step, ())
             self.log_event("not_joined", f"{subject} could not rejoin: {error}", step)
         else:
+            loop.replicas.admit(step, joining)
             self.log_event("joined", f"{subject} joined at step {step + 1}", step)
             self._report_membership(joined=names)
         self._present = tuple(sorted({*self._present, *joining}))

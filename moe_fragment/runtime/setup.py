@@ -16,8 +16,15 @@ from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
+from moe_fragment.observe.layout import MASKED
+from moe_fragment.replicas.failover import ReplicaFailover
+from moe_fragment.replicas.policy import ReplicaPolicy, Report
+from moe_fragment.replicas.refresh import ReplicaRefresh
+from moe_fragment.replicas.sources import ReplicaSources
+from moe_fragment.replicas.store import ReplicaStore
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.spelling import standard_path, standard_value
 from moe_fragment.sync.health import slow_sync_warning
@@ -122,7 +129,7 @@ def build_executor(
         clip_norm=train.clip_norm,
         sync=sync,
         defer=config.experts.defer,
-        exchange_tokens=config.experts.exchange != "local",
+        exchange_tokens=config.experts.uses_remote_experts,
         exchange_every=config.experts.exchange_every,
         router_bias_update_rate=info.router_bias_update_rate,
     )
@@ -133,6 +140,24 @@ def build_executor(
         if warning := slow_sync_warning(config.sync, fleet.topology, replicas):
             fleet.log_event("slow_sync", warning)
     return executor
+
+
+def build_replica_policy(fleet: FleetManager, state: TrainState, report: Report) -> ReplicaPolicy:
+    """Choose how frozen replicas are used, and warn if pretrained experts are masked; collective over the cluster."""
+    config, experts = fleet.config, fleet.config.experts
+    if config.chain is not None or state.placement.is_fully_replicated:
+        return ReplicaPolicy()
+    store = ReplicaStore(state.shards.engine, fleet.fabric, experts.replica_quantization, fleet.rank.stages)
+    sources = ReplicaSources(store, fleet.directory, state.info)
+    if sources.is_pretrained and experts.local_routing_setting:
+        fleet.log_event(
+            MASKED,
+            f"warning: {experts.local_routing_setting} masks the pretrained experts of other clusters; "
+            f"{MASKING_COST}. Use experts.exchange: replicas instead",
+        )
+    if experts.exchange == "replicas":
+        return ReplicaRefresh(config, store, sources, report, state.shards)
+    return ReplicaFailover(config, store, sources, report) if experts.uses_remote_experts else ReplicaPolicy()
 
 
 def build_state(

@@ -9,6 +9,7 @@ from moe_fragment.backends.deepspeed.builder import build_engine
 from moe_fragment.checkpoint.rng_state import seed_everything
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric
+from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.load_balancing import balancing_method
 from moe_fragment.models.materialize import AdaptedWeights
 from moe_fragment.models.placement import experts_of, place_model
@@ -55,6 +56,7 @@ def build_backend(
             base=None if base is None else record_base(base, recipe.model),
             generation_config=None if base is None else generation_config(base, data),
             pipeline_layers={} if partition is None else partition.by_name(topology.names),
+            initial_experts=InitialExperts(model, weights, is_pretrained=base is not None),
         )
         micro_batch_size = rank.max_micro_batch_size(
             recipe.batches(topology)[rank.cluster_index], train.accumulation

@@ -377,6 +377,7 @@ def _join(place: Place, coordinator: str, master_port: int, stages: int) -> Rank
         coordinator=coordinator,
         facts={"sizes": list(place.sizes), "stages": stages},
         side=True,
+        replicas=True,
         stages=stages,
     )
     deepspeed.utils.groups._clone_world_group()  # kept by DeepSpeed for all engines

@@ -140,9 +140,11 @@ def shared_world(rank: Rank) -> Iterator[Any]:
         """Prefix the key per attempt, because the coordinator caches some results."""
         return gather(f"life {number} {key}", value, **options)
 
-    def connect(*_: Any, adopted: Sequence[str], **__: Any) -> Any:
+    def connect(*_: Any, adopted: Sequence[str], replicas: bool, **__: Any) -> Any:
         """Replace `connect` for a fleet that is already connected."""
         fabric.failed_over = tuple(adopted)
+        if replicas:
+            fabric.request_rendezvous()  # opens new replica links
         return fabric
 
     cluster = NAMES[rank.place.cluster]
@@ -154,6 +156,7 @@ def shared_world(rank: Rank) -> Iterator[Any]:
         mock.patch.object(running, "connect", connect),
         mock.patch.object(fabric, "gather", gather_anew),
         mock.patch.object(fabric, "close"),
+        mock.patch.object(fabric, "on_replica_links", fabric.on_replica_links),
     ):
         fabric.meter.drain()
         yield world

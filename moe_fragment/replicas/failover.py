@@ -1,0 +1,209 @@
+"""Serves the experts of lost clusters from frozen replicas, so that the survivors keep training the complete model.
+
+After a membership change, each survivor reports in a commit vote how recent its source for each lost cluster is and how
+many replicas fit in its memory. All derive the same assignment from that vote, load their part, and confirm it in a
+second vote. Tokens are then dispatched to the serving clusters as they were to the owners.
+
+This cannot deadlock, because every decision depends only on the membership and on vote results, which are equal on all
+clusters. A failed vote restarts the procedure after a rendezvous.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.fabric import FAILED, OK, FleetError
+from moe_fragment.observe.layout import FAILOVER_REPLICAS, MASKED, REPLICAS
+from moe_fragment.placement import Placement
+from moe_fragment.replicas.policy import ReplicaPolicy, Report
+from moe_fragment.replicas.sources import ReplicaSources, Source
+from moe_fragment.replicas.store import ReplicaStore, Servers
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.experts import MASKING_COST
+from moe_fragment.settings.fleet import FleetConfig
+
+_NO_SOURCE = -1
+_RETRY_CALLS = 60
+"""While the fleet waits, it looks for sources and memory again after this many calls of `update`."""
+
+
+class NoReplicaError(Exception):
+    """The lost experts cannot be served from replicas. The message gives the reason."""
+
+
+class _VoteFailedError(Exception):
+    pass
+
+
+def assign_servers(
+    placement: Placement, steps: Mapping[int, Mapping[int, int]], capacities: Mapping[int, int]
+) -> tuple[Servers, int]:
+    """Assign each lost expert to the least loaded of the survivors that have its newest weights and room for it.
+
+    Args:
+        steps: for each survivor, the step of the weights that it can load, by lost cluster.
+        capacities: how many replicas per layer fit on each survivor.
+
+    Returns:
+        The assignment, and the step of the oldest weights that it uses.
+    """
+    servers: dict[int, dict[int, int]] = {}
+    used_steps = []
+    for layer, experts in _lost_experts(placement, [*steps]).items():
+        offers = {}
+        for expert, owners in experts.items():
+            newest = {
+                cluster: max(known.get(owner, _NO_SOURCE) for owner in owners)
+                for cluster, known in steps.items()
+            }
+            offers[expert] = {cluster: step for cluster, step in newest.items() if step != _NO_SOURCE}
+            if not offers[expert]:
+                raise NoReplicaError(
+                    f"no remaining cluster has a backup or checkpoint of cluster {placement.clusters[owners[0]]} "
+                    "(fabric.backup_bandwidth_fraction enables backups)"
+                )
+        servers[layer], counts = {}, dict.fromkeys(steps, 0)
+        for expert, offer in sorted(offers.items(), key=lambda item: len(item[1])):
+            fitting = [cluster for cluster in offer if counts[cluster] < capacities[cluster]]
+            if not fitting:
+                raise NoReplicaError(
+                    f"frozen replicas of {len(experts)} experts per layer do not fit in the free device memory of "
+                    f"{' and '.join(placement.clusters[cluster] for cluster in offer)} "
+                    "(experts.replica_quantization: int4 takes the least)"
+                )
+            *_, server = min((-offer[cluster], counts[cluster], cluster) for cluster in fitting)
+            servers[layer][expert] = server
+            counts[server] += 1
+            used_steps.append(offer[server])
+    return servers, min(used_steps, default=0)
+
+
+def _lost_experts(placement: Placement, present: Sequence[int]) -> dict[int, dict[int, tuple[int, ...]]]:
+    """Return the owners of the experts that no present cluster holds, by layer index and expert id."""
+    return {
+        layer: {
+            expert: placement.holders(layer, expert)
+            for expert, server in enumerate(placement.serving(layer, present[0], present=present))
+            if server < 0
+        }
+        for layer in placement.layers
+    }
+
+
+class ReplicaFailover(ReplicaPolicy):
+    """Applies `experts.on_cluster_loss` in a fleet whose steps use remote experts."""
+
+    def __init__(
+        self, config: FleetConfig, store: ReplicaStore, sources: ReplicaSources, report: Report
+    ) -> None:
+        self._config, self._store, self._sources, self._report = config, store, sources, report
+        self._fabric = store.fabric
+        self._present: tuple[int, ...] = ()
+        """The membership to which the replicas were last adapted; empty if they must be adapted again."""
+        self._found: dict[int, Source] = {}
+        self._count = self._calls = 0
+
+    def admit(self, step: int, newcomers: Sequence[int]) -> None:
+        self._present = ()  # a cluster may have restarted without ever being seen as absent
+
+    def update(self, progress: Progress) -> None:
+        fabric, failures = self._fabric, 0
+        self._calls += 1
+        if self.problem and self._calls > _RETRY_CALLS:
+            self._present = ()
+        fabric.update_membership(progress.step)
+        while fabric.present != self._present:
+            self._present, self._calls, self.problem = fabric.present, 0, ""
+            try:
+                self._adapt(progress)
+            except NoReplicaError as error:
+                self.problem, self._found = str(error), {}
+                self._drop()
+            except _VoteFailedError:
+                self._present, failures = (), failures + 1
+                if failures > self._config.fabric.max_retries:
+                    raise FleetError(
+                        f"the remaining clusters failed {failures} times to agree on frozen replicas "
+                        f"(fabric.max_retries): {fabric.failure_reason()}"
+                    ) from None
+            fabric.update_membership(progress.step)
+
+    def _adapt(self, progress: Progress) -> None:
+        experts = _lost_experts(self._store.placement, self._present)
+        lost = sorted({owner for layer in experts.values() for owners in layer.values() for owner in owners})
+        self._found = {cluster: source for cluster, source in self._found.items() if cluster in lost}
+        if not lost:
+            if self._count:
+                self._drop()
+                self._report(
+                    REPLICAS, "all experts are back with their owners, and the frozen replicas are dropped"
+                )
+        elif self._config.experts.on_cluster_loss == "wait":
+            raise NoReplicaError("experts.on_cluster_loss is wait")
+        elif self._config.experts.on_cluster_loss == "replicas":
+            with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):
+                for cluster in lost:
+                    if cluster not in self._found and (source := self._sources.find(cluster, progress)):
+                        self._found[cluster] = source
+            self._serve(progress.step, lost)
+        elif self._sources.is_pretrained:
+            self._report(
+                MASKED,
+                f"warning: the pretrained experts of cluster {self._names(lost)} are masked "
+                f"(experts.on_cluster_loss: mask); {MASKING_COST}",
+            )
+
+    def _serve(self, step: int, lost: Sequence[int]) -> None:
+        found = [self._found[cluster].step if cluster in self._found else _NO_SOURCE for cluster in lost]
+        offers = self._all_gather(step, [self._store.capacity(), *found])
+        servers, oldest = assign_servers(
+            self._store.placement,
+            {cluster: dict(zip(lost, offer[1:], strict=True)) for cluster, offer in offers.items()},
+            {cluster: offer[0] for cluster, offer in offers.items()},
+        )
+        self._count = sum(map(len, servers.values()))
+        error = self._load(servers)
+        if failed := [cluster for cluster, (flag,) in self._all_gather(step, [bool(error)]).items() if flag]:
+            raise NoReplicaError(
+                f"cluster {self._names(failed)} cannot load frozen replicas: {error or 'see its log'}"
+            )
+        serving = sorted({server for layer in servers.values() for server in layer.values()})
+        self._report(
+            REPLICAS,
+            f"the experts of cluster {self._names(lost)} are served by frozen replicas on {self._names(serving)}, "
+            f"with {self._sources.describe(oldest)}",
+        )
+
+    def _load(self, servers: Servers) -> str:
+        """Load this cluster's replicas, and return the first error of any of its ranks or an empty string."""
+        message = ""
+        with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):
+            try:
+                self._store.allocate(servers)
+                self._sources.load(self._found)
+            except (ConfigError, OSError, torch.OutOfMemoryError) as error:
+                message = str(error).partition("\n")[0]
+            self._store.measure()
+        return next(filter(None, self._fabric.cluster_gather(message)), "")
+
+    def _drop(self) -> None:
+        self._count = 0
+        self._store.allocate({})
+        self._store.measure()
+
+    def _all_gather(self, step: int, values: Sequence[int]) -> dict[int, list[int]]:
+        """Exchange integers in a commit vote, and return them by cluster index."""
+        with self._fabric.commit_scope(step) as scope:
+            vote = scope.vote(OK, values)
+        if vote.outcome == FAILED or vote.present != self._present:
+            raise _VoteFailedError
+        return {cluster: list(map(int, vote.values_CV[cluster])) for cluster in vote.present}
+
+    def _names(self, clusters: Sequence[int]) -> str:
+        return " and ".join(self._fabric.names[cluster] for cluster in clusters)
+
+    def scalars(self, step: int) -> dict[str, float]:
+        return {FAILOVER_REPLICAS: self._count, **self._store.scalars(step)} if self._count else {}

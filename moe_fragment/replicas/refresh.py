@@ -1,0 +1,229 @@
+"""Training without token traffic (`exchange: replicas`): every cluster has frozen replicas of all remote experts.
+
+With a refresh interval of H steps, owners send a different 1/H of their experts after each step, which keeps the load
+on the links even. An update is a quantized snapshot of the weights, not a difference. Errors therefore never add up,
+and a lost update needs no repair. Receivers install a snapshot exactly ceil(H / 4) steps after it was taken, so results
+do not depend on timing. Under asynchronous strategies they install it on arrival instead.
+
+Waiting for a late snapshot cannot deadlock:
+
+1. A cluster waits only for a step that it has itself completed, including that step's collectives.
+2. A peer that cannot reach that step without this cluster is in a rendezvous, which first closes the replica links.
+3. Closed links end the wait, as do missed heartbeats and a time-out.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.fabric import FleetError
+from moe_fragment.launch.startup_phases import announce_phase
+from moe_fragment.observe.layout import FAILOVER_REPLICAS, REPLICAS
+from moe_fragment.replicas.policy import ReplicaPolicy, Report
+from moe_fragment.replicas.sources import ReplicaSources
+from moe_fragment.replicas.store import ReplicaStore, locate
+from moe_fragment.replicas.transport import ReplicaChannel, Snapshot, redistribute
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.sync.sharded_state import Shard, ShardedState, is_expert
+
+_INSTALL_BYTES = 256 * 2**20
+"""The maximum size of the snapshots that a gateway hands to the other ranks at once."""
+
+
+class ReplicaRefresh(ReplicaPolicy):
+    """Publishes this cluster's experts and installs those of its peers. Construction is collective over the cluster."""
+
+    def __init__(
+        self,
+        config: FleetConfig,
+        store: ReplicaStore,
+        sources: ReplicaSources,
+        report: Report,
+        shards: ShardedState,
+    ) -> None:
+        self._config, self._store, self._sources, self._report, self._shards = (
+            config,
+            store,
+            sources,
+            report,
+            shards,
+        )
+        self._fabric, self._placement = fabric, placement = store.fabric, store.placement
+        self._interval, self._is_asynchronous = config.replica_refresh_steps, config.sync.is_asynchronous
+        self._channel = ReplicaChannel(newest_only=self._is_asynchronous)
+        fabric.on_replica_links = self._channel.connect
+        everything = set(range(placement.num_experts))
+        store.allocate(
+            {
+                layer: dict.fromkeys(sorted(everything.difference(held[fabric.cluster])), fabric.cluster)
+                for layer, held in placement.layers.items()
+            },
+            complete=True,
+        )
+        self._positions = {layer: position for position, layer in enumerate(placement.layers)}
+        owned = [shard for shard in shards.shards if is_expert(shard.name)]
+        self._by_phase: dict[int, list[Shard]] = defaultdict(list)
+        self._by_layer: dict[int, list[Shard]] = defaultdict(list)
+        for shard in owned:
+            self._by_phase[-self._index(shard.name) % self._interval].append(shard)
+            self._by_layer[locate(shard.name)[0]].append(shard)
+        self._encoder = self._ranks_of([shard.name for shard in owned if not shard.offset])
+        """The rank that quantizes each owned parameter: the one that has its first element."""
+        self._holder = self._ranks_of(store.names())
+        """The rank that stores each replica."""
+
+    def _ranks_of(self, names: list[str]) -> dict[str, int]:
+        return {name: rank for rank, part in enumerate(self._fabric.cluster_gather(names)) for name in part}
+
+    def _index(self, name: str) -> int:
+        """Return the index of a parameter's expert among the experts of all layers."""
+        layer, expert = locate(name)
+        return self._positions[layer] * self._placement.num_experts + expert
+
+    def start(self, progress: Progress, newcomers: Sequence[int]) -> None:
+        fabric, step = self._fabric, progress.step
+        announce_phase("receiving the expert replicas")
+        if not newcomers and not self._is_asynchronous:  # otherwise a rendezvous has opened the links
+            fabric.update_membership(step)
+        self.admit(step, newcomers or fabric.present)
+        with fabric.busy(self._config.fabric.load_timeout_s, loading=True):
+            fabric.run_on_all_ranks(self._wait_for_initial_transfer)
+            self._install(step)
+            self._load_remaining(progress)
+
+    def _wait_for_initial_transfer(self) -> None:
+        fabric = self._fabric
+        peers = [peer for peer in fabric.present if peer != fabric.cluster and fabric.is_gateway]
+        if missing := self._channel.wait_for_initial_transfer(peers, self._config.fabric.join_timeout_s):
+            raise FleetError(
+                f"the transfer of expert replicas from cluster {fabric.names[missing[0]]} was interrupted; start "
+                "this cluster again"
+            )
+
+    def _load_remaining(self, progress: Progress) -> None:
+        """Load what no peer has sent from disk: frozen parameters, and the experts of absent clusters."""
+        fabric, store, found = self._fabric, self._store, {}
+        unsent = [
+            name
+            for name in store.names()
+            if name not in store.steps and name.partition("#")[0] in store.trainable
+        ]
+        owners = {self._placement.holders(*locate(name))[0] for name in unsent}.difference(fabric.present)
+        for owner in sorted(set().union(*fabric.cluster_gather(owners))):
+            name = fabric.names[owner]
+            if (source := self._sources.find(owner, progress)) is None:
+                raise FleetError(
+                    f"cluster {name} is absent, and this cluster has no backup or checkpoint of its experts to load "
+                    f"frozen replicas from; start {name} as well"
+                )
+            found[owner] = source
+            self._report(
+                REPLICAS,
+                f"the frozen replicas of absent cluster {name} have {self._sources.describe(source.step)}",
+            )
+        fabric.run_on_all_ranks(self._sources.load, found)
+        self._sources.release()
+        store.measure()
+
+    def admit(self, step: int, newcomers: Sequence[int]) -> None:
+        fabric, store = self._fabric, self._store
+        relayed = defaultdict(list)
+        # One running cluster passes on its replicas of the experts whose owners are absent.
+        if fabric.cluster == next((cluster for cluster in fabric.present if cluster not in newcomers), None):
+            for name in store.names():
+                if name.partition("#")[0] in store.trainable and self._publisher(name) is None:
+                    relayed[locate(name)[0]].append(name)
+        with fabric.busy(self._config.fabric.load_timeout_s):
+            for layer in self._placement.layers if set(newcomers) - {fabric.cluster} else ():
+                snapshots = self._snapshot(self._by_layer[layer], step)
+                snapshots += [
+                    Snapshot(name, min(step, store.steps[name]), store.read(name)) for name in relayed[layer]
+                ]
+                self._publish(step, snapshots, newcomers)
+        self._channel.finish_initial_transfer(step, newcomers)
+
+    def after_step(self, step: int) -> None:
+        fabric, timeouts = self._fabric, self._config.fabric
+        if not self._sources.trains_experts or step == self._config.train.steps:
+            return
+        self._publish(step, self._snapshot(self._by_phase[step % self._interval], step), fabric.present)
+        due = step - math.ceil(self._interval / 4)
+        with fabric.busy(timeouts.join_timeout_s):
+            if not self._is_asynchronous and fabric.cluster in fabric.contributing:
+                with fabric.clock.waiting():
+                    self._channel.wait_for_step(due, fabric.contributing, timeouts.quorum_timeout_s)
+            self._install(due)
+        self._store.measure()
+
+    def _publisher(self, name: str) -> int | None:
+        """Return the cluster that sends updates of a parameter, or None if all its holders are absent."""
+        holders = self._fabric.filter_present(self._placement.holders(*locate(name)))
+        return min(holders, key=self._fabric.catching_up.__contains__, default=None)
+
+    def _snapshot(self, shards: Iterable[Shard], step: int) -> list[Snapshot]:
+        """Assemble and encode the master weights of which this rank has `shards`. Collective over the cluster."""
+        masters = self._shards.masters()
+        local = (
+            Snapshot(
+                shard.name,
+                step,
+                masters[shard.flat].detach().narrow(0, shard.position, shard.size),
+                shard.offset,
+            )
+            for shard in shards
+            if self._publisher(shard.name) == self._fabric.cluster
+        )
+        pieces = defaultdict(list)
+        for piece in sorted(
+            redistribute(self._fabric, local, self._encoder.__getitem__), key=lambda item: item.offset
+        ):
+            pieces[piece.name].append(piece.data)
+        snapshots = []
+        for name, parts in pieces.items():
+            values = torch.cat([part.to(parts[0].device) for part in parts])
+            if values.sum().isfinite():  # a faulty cluster must not spread NaN to its peers
+                snapshots.append(
+                    Snapshot(name, step, self._store.specs[name.partition("#")[0]].encode(values).cpu())
+                )
+        return snapshots
+
+    def _publish(self, step: int, snapshots: Iterable[Snapshot], peers: Sequence[int]) -> None:
+        """Hand snapshots to the gateways, which queue them for the `peers` that lack these experts."""
+        gateways, by_peer = self._fabric.gateways, defaultdict(list)
+
+        def gateway_of(name: str) -> int:  # the experts that are due in one step take different rails
+            return gateways[sum(divmod(self._index(name), self._interval)) % len(gateways)]
+
+        for snapshot in redistribute(self._fabric, snapshots, gateway_of):
+            for peer in set(peers).difference(self._placement.holders(*locate(snapshot.name))):
+                by_peer[peer].append(snapshot)
+        self._channel.publish(step, by_peer)
+
+    def _install(self, step: int) -> None:
+        """Write the received snapshots up to `step` into the replicas. Collective over the cluster."""
+        is_done = False
+        while not is_done:
+            snapshots = self._channel.take(math.inf if self._is_asynchronous else step, _INSTALL_BYTES)
+            for snapshot in redistribute(self._fabric, snapshots, self._holder.__getitem__):
+                self._store.write(snapshot.name, snapshot.data, snapshot.step)
+            is_done = bool(
+                self._fabric.cluster_min(sum(item.data.nbytes for item in snapshots) < _INSTALL_BYTES)
+            )
+
+    def scalars(self, step: int) -> dict[str, float]:
+        fabric, scalars = self._fabric, self._store.scalars(step)
+        if fabric.present != fabric.all_clusters:
+            servers = (
+                self._placement.serving(layer, fabric.cluster, present=fabric.present)
+                for layer in self._positions
+            )
+            scalars[FAILOVER_REPLICAS] = sum(layer.count(-1) for layer in servers)
+        return scalars
+
+    def close(self) -> None:
+        self._channel.close()

@@ -1,0 +1,101 @@
+"""Finds and loads the stored weights of an absent cluster's experts: its backup, its checkpoint or the base model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from moe_fragment.checkpoint.canonical_state import WEIGHT
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.checkpoint.train_state import ModelInfo
+from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.replicas.store import ReplicaStore, locate
+from moe_fragment.run_directory import saved_steps
+from moe_fragment.schema import ConfigError
+from moe_fragment.sync.sharded_state import expert_name
+
+
+@dataclass(frozen=True)
+class Source:
+    """A stored version of one cluster's experts. `path` is a checkpoint directory, or None for the initial weights."""
+
+    step: int = 0
+    path: Path | None = None
+
+
+class ReplicaSources:
+    """Fills the replicas in `store` from the files that the cluster with run directory `directory` can read."""
+
+    def __init__(self, store: ReplicaStore, directory: Path, info: ModelInfo) -> None:
+        self._store, self._fabric, self._directory = store, store.fabric, directory
+        self._initial = info.initial_experts
+        self.is_pretrained = self._initial is not None and self._initial.is_pretrained
+        self.trains_experts = any(self._fabric.cluster_gather(bool(store.trainable)))
+
+    def find(self, cluster: int, progress: Progress) -> Source | None:
+        """Return the newest usable source of an absent cluster's experts, if any. Collective over this cluster."""
+        name = self._fabric.names[cluster]
+        return self._fabric.cluster_broadcast(
+            self._find(name, progress) if self._fabric.local_rank == 0 else None
+        )
+
+    def _find(self, name: str, progress: Progress) -> Source | None:
+        if self.trains_experts and (backup := latest_backup(self._directory, name, gone=True)):
+            return Source(backup.manifest.step, backup.path)
+        if self._initial is None or not self._initial.is_available:
+            return None
+        # Random initial weights are usable only if the owner has nothing better to return with.
+        has_saved = progress.consumed_by.get(name) is not None and any(saved_steps(self._directory))
+        return Source() if self.is_pretrained or not self.trains_experts or not has_saved else None
+
+    def describe(self, step: int) -> str:
+        """Name the weights of a `Source` with this step in a message."""
+        if step:
+            return f"the weights of step {step}"
+        return "the pretrained weights" if self.is_pretrained else "the initial weights"
+
+    def load(self, sources: Mapping[int, Source]) -> None:
+        """Fill this rank's empty replicas from `sources`, by owner index. Frozen parameters come from the base model.
+
+        Raises:
+            ConfigError: a source is damaged or lacks an expert.
+        """
+        store = self._store
+        opened = {cluster: Checkpoint(source.path) for cluster, source in sources.items() if source.path}
+        for stack, spec in store.specs.items():
+            initial = []
+            for expert in store.held(stack):
+                if (name := expert_name(stack, expert)) in store.steps:
+                    continue
+                owners = store.placement.holders(*locate(name))
+                saved = [
+                    opened[owner] for owner in owners if owner in opened and opened[owner].holds(WEIGHT, name)
+                ]
+                if saved:
+                    newest = max(saved, key=lambda checkpoint: checkpoint.manifest.step)
+                    store.write(name, newest.read(WEIGHT, name, 0, spec.shape.numel()), newest.manifest.step)
+                elif (
+                    stack not in store.trainable or self.is_pretrained or Source() in map(sources.get, owners)
+                ):
+                    initial.append(expert)
+                else:
+                    raise ConfigError(
+                        f"no backup or checkpoint of cluster {self._fabric.names[owners[0]]} has {name}"
+                    )
+            if initial:
+                self._load_initial(stack, initial)
+
+    def _load_initial(self, stack: str, experts: list[int]) -> None:
+        if self._initial is None:
+            raise ConfigError(
+                f"the initial values of {stack} are unknown; shard the model with FleetManager.fragment()"
+            )
+        for expert, values in zip(experts, self._initial.read(stack, experts), strict=True):
+            self._store.write(expert_name(stack, expert), values, 0)
+
+    def release(self) -> None:
+        """Free the initial weights that were kept in host memory."""
+        if self._initial is not None:
+            self._initial.release()

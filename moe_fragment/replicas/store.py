@@ -1,0 +1,160 @@
+"""Allocates a cluster's frozen replicas, sharded over the ranks of each pipeline stage, and addresses them by name."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+
+import psutil
+import torch
+import torch.distributed as dist
+
+from moe_fragment.experts import ExpertParallel
+from moe_fragment.experts.replicas import LayerReplicas, ReplicaSpec
+from moe_fragment.fabric import Fabric
+from moe_fragment.models.moe_layers import layer_index
+from moe_fragment.observe.layout import REPLICA_AGE, REPLICA_BYTES
+from moe_fragment.settings.replica_formats import ReplicaQuantization
+from moe_fragment.sync.sharded_state import ModelHost, expert_name
+
+Servers = Mapping[int, Mapping[int, int]]
+"""The index of the cluster that serves each replicated expert, by layer index and expert id."""
+_USABLE_MEMORY = 0.8
+"""The fraction of free memory that replicas may take. The rest is left for their activations and for loading."""
+_NEVER = 2**62
+
+
+def locate(name: str) -> tuple[int, int]:
+    """Return the layer index and the expert id in a canonical name such as `model.layers.3.mlp.experts.down_proj#5`."""
+    stack, _, expert = name.partition("#")
+    return layer_index(stack), int(expert)
+
+
+class ReplicaStore:
+    """This rank's part of a cluster's frozen replicas. `stages` is the cluster's number of pipeline stages."""
+
+    def __init__(
+        self, host: ModelHost, fabric: Fabric, quantization: ReplicaQuantization, stages: int
+    ) -> None:
+        self.fabric, self.placement, self.quantization = fabric, host.fragmented.placement, quantization
+        self._fragmented, self._device, self._width = (
+            host.fragmented,
+            host.device,
+            fabric.local_ranks // stages,
+        )
+        self.specs: dict[str, ReplicaSpec] = {}
+        """The format of each stacked expert parameter in this rank's layers, by name."""
+        self.trainable: set[str] = set()
+        """The names in `specs` of the parameters that their owners train."""
+        for name, layer, parameter in self._fragmented.stacked():
+            original = self._fragmented.unsharded[name]
+            self.specs[name] = ReplicaSpec.of(
+                _attribute(name), original.shape[1:], parameter.dtype, quantization
+            )
+            if (parameter if self._fragmented.held(layer) else original).requires_grad:
+                self.trainable.add(name)
+        self.steps: dict[str, int] = {}
+        """The training step from which each replica on this rank stems, by canonical name."""
+        self._layers: dict[int, LayerReplicas] = {}
+        self._oldest_step, self._cluster_bytes = _NEVER, 0
+
+    def allocate(self, servers: Servers, *, complete: bool = False) -> None:
+        """Replace all replicas by empty ones for `servers`, and route tokens to them. Collective over the cluster.
+
+        Set `complete` if they cover all remote experts and are also used while the owners are present.
+        """
+        self._layers, self.steps = {}, {}
+        self._fragmented.set_replicas({}, {})  # frees the previous replicas first
+        local = {
+            index: [expert for expert, server in by_expert.items() if server == self.fabric.cluster]
+            for index, by_expert in servers.items()
+        }
+        parallel = self._parallel if any(local.values()) else None
+        for layer in self._fragmented.layers:
+            if experts := local.get(layer.index):
+                specs = {
+                    attribute: self.specs[f"{layer.name}.{attribute}"] for attribute, _ in layer.stacked()
+                }
+                self._layers[layer.index] = LayerReplicas(
+                    layer.module,
+                    experts,
+                    specs,
+                    device=self._device,
+                    parallel=parallel,
+                    clock=self.fabric.clock,
+                )
+        self._fragmented.set_replicas(self._layers, servers, complete=complete)
+
+    @cached_property
+    def _parallel(self) -> ExpertParallel | None:
+        if self._width == 1:
+            return None
+        stages = [
+            [*range(first, first + self._width)] for first in range(0, self.fabric.local_ranks, self._width)
+        ]
+        groups = [(dist.new_group(ranks), dist.new_group(ranks, backend="gloo")) for ranks in stages]
+        stage, rank = divmod(self.fabric.local_rank, self._width)
+        return ExpertParallel(rank, [1.0] * self._width, *groups[stage])
+
+    def held(self, stack: str) -> Sequence[int]:
+        """Return the ids of the experts whose replicas of a stacked parameter are on this rank."""
+        layer = self._layers.get(layer_index(stack))
+        return () if layer is None else layer.held
+
+    def names(self) -> list[str]:
+        """Return the canonical names of all replicated parameters on this rank."""
+        return [expert_name(stack, expert) for stack in self.specs for expert in self.held(stack)]
+
+    def write(self, name: str, data: torch.Tensor, step: int) -> None:
+        """Replace a replica with its owner's weights of `step`, given as values or in the wire format."""
+        index, expert = locate(name)
+        self._layers[index].write(_attribute(name), expert, data)
+        self.steps[name] = step
+
+    def read(self, name: str) -> torch.Tensor:
+        """Return a CPU copy of a replica in a form that `write` accepts."""
+        index, expert = locate(name)
+        return self._layers[index].read(_attribute(name), expert)
+
+    def capacity(self) -> int:
+        """Return how many replicas per layer fit in the cluster's device memory. Collective over the cluster."""
+        expert_bytes = sum(spec.stored_bytes for spec in self.specs.values())
+        room = int(_USABLE_MEMORY * self._free_bytes()) // expert_bytes if expert_bytes else _NEVER
+        return self._width * self.fabric.cluster_min(max(0, min(room, self.placement.num_experts)))
+
+    def _free_bytes(self) -> int:
+        """Return the device memory that this rank does not need for a training step without replicas."""
+        if self._device.type == "cpu":
+            return (
+                psutil.virtual_memory().available // int(os.environ.get("LOCAL_SIZE", 1)) + self._rank_bytes
+            )
+        free, _ = torch.accelerator.get_memory_info(self._device)
+        return free + torch.accelerator.memory_reserved(self._device) - self._peak_bytes
+
+    @cached_property
+    def _peak_bytes(self) -> int:
+        """The peak device memory of training. It is read only once, because later peaks include replicas."""
+        return torch.accelerator.max_memory_allocated(self._device)
+
+    @property
+    def _rank_bytes(self) -> int:
+        return sum(spec.stored_bytes * len(self.held(stack)) for stack, spec in self.specs.items())
+
+    def measure(self) -> None:
+        """Update `scalars` after replicas were allocated or written. Collective over the cluster."""
+        trained = (step for name, step in self.steps.items() if name.partition("#")[0] in self.trainable)
+        steps, sizes = zip(
+            *self.fabric.cluster_gather((min(trained, default=_NEVER), self._rank_bytes)), strict=True
+        )
+        self._oldest_step, self._cluster_bytes = min(steps), sum(sizes)
+
+    def scalars(self, step: int) -> dict[str, float]:
+        """Return the size of the cluster's replicas and their maximum age at `step`, or nothing if it has none."""
+        if not self._cluster_bytes:
+            return {}
+        return {REPLICA_BYTES: self._cluster_bytes, REPLICA_AGE: max(0, step - self._oldest_step)}
+
+
+def _attribute(name: str) -> str:
+    return name.partition("#")[0].rpartition(".")[2]
