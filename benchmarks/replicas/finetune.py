@@ -1,0 +1,186 @@
+"""Frozen replicas on the reference model: a real outage, and training without token traffic.
+
+All runs fine-tune the model and LoRA adapters of `recipes/finetune.yaml` on Python's language reference, on two
+clusters with separate directories, at a constant learning rate.
+
+* outage: beta is killed and stays away for at least a third of the steps. Alpha serves beta's experts from replicas.
+* tokens: exact token exchange without a failure, on at least as many tokens. Alpha reads the same batches as in the
+  outage, so this run also provides the complete model's loss on each of them.
+* slow, unlimited: `experts.exchange: replicas` at an emulated 100 Mbit/s and 100 ms, and without emulation.
+
+Finished runs in the output directory are reused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import yaml
+
+from benchmarks.fleet import answer, command_line, say, table
+from moe_fragment import Recipe, RunLog
+from moe_fragment.coordination import Coordinator
+
+CLUSTERS = ("alpha", "beta")
+BATCH, LENGTH, KILLED_AFTER = 2, 128, 4
+REPLICAS = {"exchange": "replicas", "replica_refresh_every": 4}
+COLUMNS = {
+    "run": "{run}",
+    "tokens": "{tokens}",
+    "held-out loss": "{loss:.4f}",
+    "against tokens": "{excess:+.2%}",
+    "s per step": "{step_s:.1f}",
+    "MB per step": "{sent_mb:.1f}",
+}
+
+
+def recipe_of(steps: int, **sections: Any) -> dict[str, Any]:
+    """Return the benchmark's recipe with further sections."""
+    recipe = yaml.safe_load(Recipe.load("finetune").dump())
+    recipe["topology"]["links"][0] |= {"bandwidth": "100 Mbit/s", "rtt": "100 ms"}
+    recipe["data"] = {
+        "domains": {"prose": {"source": "builtin"}},
+        "sequence_length": LENGTH,
+        "eval_sequences": 16,
+    }
+    recipe["train"] = {
+        "steps": steps,
+        "global_batch_size": BATCH,
+        "learning_rate": 2e-4,
+        "schedule": "constant",
+        "warmup_steps": 2,
+        "weight_decay": 0,
+        "checkpoint_every": 2,
+        "eval_every": 0,
+    }
+    return recipe | sections
+
+
+@contextlib.contextmanager
+def cluster(home: Path, name: str, address: str) -> Iterator[psutil.Popen]:
+    """Run one cluster with `moe-fragment join`, and kill all its processes when the block ends."""
+    command = [
+        Path(sys.executable).with_name("moe-fragment"),
+        "join",
+        home / "recipe.yaml",
+        f"out={home / name}",
+    ]
+    with (home / f"{name}.log").open("a") as log:
+        process = psutil.Popen(
+            [*command, "--cluster", name, "--coordinator", address],
+            stdout=log,
+            stderr=subprocess.STDOUT,
+            env={**os.environ, "OMP_NUM_THREADS": "1"},
+        )
+    try:
+        yield process
+    finally:
+        for member in [process, *process.children(recursive=True)] if process.poll() is None else ():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                member.kill()
+        process.wait()
+
+
+def wait_for_step(home: Path, step: int, *processes: psutil.Popen) -> None:
+    """Wait until alpha has logged `step`."""
+    path = home / "alpha/finetune/alpha/metrics.jsonl"
+    while not path.exists() or all(
+        json.loads(line).get("step") != step for line in path.read_text().split("\n")[:-1]
+    ):
+        if any(process.poll() is not None for process in processes):
+            raise RuntimeError(f"a cluster exited before step {step}; see the logs in {home}")
+        time.sleep(0.2)
+
+
+def train(home: Path, recipe: dict[str, Any], outage_steps: int = 0) -> RunLog:
+    """Train in `home` unless that is done, and return the logs of both clusters."""
+    if not (home / "logs").exists():
+        say(home.name)
+        shutil.rmtree(home, ignore_errors=True)
+        home.mkdir(parents=True)
+        (home / "recipe.yaml").write_text(yaml.safe_dump(recipe))
+        with (
+            contextlib.closing(Coordinator(2, host="127.0.0.1", heartbeat_timeout_s=30)) as coordinator,
+            cluster(home, "alpha", coordinator.address) as alpha,
+        ):
+            if outage_steps:
+                with cluster(home, "beta", coordinator.address) as beta:
+                    wait_for_step(home, KILLED_AFTER, alpha, beta)
+                wait_for_step(
+                    home, KILLED_AFTER + outage_steps - 1, alpha
+                )  # loading takes longer than one step
+            with cluster(home, "beta", coordinator.address) as beta:
+                if alpha.wait() or beta.wait(600):
+                    raise RuntimeError(f"the run failed; see the logs in {home}")
+        for name in CLUSTERS:
+            shutil.move(home / name / "finetune" / name, home / "finished" / name)
+        (home / "finished").rename(home / "logs")
+    return RunLog(home / "logs")
+
+
+def measure_outage(out: Path, steps: int) -> tuple[dict[str, RunLog], dict[str, float]]:
+    """Run the outage and its undisturbed twin. Return their logs, and the survivor's deviation during the outage."""
+    recipe = recipe_of(steps, fabric={"backup_bandwidth_fraction": 1.0})
+    outage = train(out / "outage", recipe, math.ceil(steps / 3))
+    baseline = train(out / "tokens", recipe_of(math.ceil(outage.steps["tokens"].sum() / (BATCH * LENGTH))))
+    survivor, complete = (
+        log.steps.query("cluster == 'alpha'").set_index("step") for log in (outage, baseline)
+    )
+    absent = survivor.index[survivor["failover_replicas"] > 0]
+    deviation = (survivor["loss"][absent] / complete["loss"][absent] - 1).abs()
+    return {"tokens": baseline, "outage": outage}, {
+        "absent_steps": len(absent),
+        "deviation": float(deviation.max()),
+    }
+
+
+def held_out_loss(log: RunLog) -> float:
+    """Return a run's final held-out loss."""
+    return float(log.evaluations["loss"].iloc[-1])
+
+
+def main() -> None:
+    parser = command_line("finetune", __doc__)
+    parser.add_argument(
+        "--out", type=Path, default=Path("runs/replica-benchmark"), help="directory for the runs"
+    )
+    parser.add_argument("--steps", type=int, default=30, help="steps of the run with the outage")
+    options = parser.parse_args()
+    out = options.out.resolve()
+    logs, outage = measure_outage(out, options.steps)
+    for name in ("slow", "unlimited"):
+        recipe = recipe_of(
+            int(logs["tokens"].steps["step"].max()), experts=REPLICAS, fabric={"emulate": name == "slow"}
+        )
+        logs[name] = train(out / name, recipe)
+    rows = [
+        {
+            "run": name,
+            "tokens": int(log.steps["tokens"].sum()),
+            "loss": held_out_loss(log),
+            "excess": held_out_loss(log) / held_out_loss(logs["tokens"]) - 1,
+            "step_s": float(log.steps.query("step > 1")["step_s"].mean()),
+            "sent_mb": float(log.wan["sent_bytes"].sum() / log.steps["step"].max() / 1e6),
+        }
+        for name, log in logs.items()
+    ]
+    text = (
+        f"{table(COLUMNS, rows)}\n\nBeta was absent for {outage['absent_steps']} of {options.steps} steps, in which "
+        f"alpha's loss was within {outage['deviation']:.2%} of the complete model's."
+    )
+    answer("replicas", {"rows": rows, **outage}, text, as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()
