@@ -63,6 +63,7 @@ nav:
   - Concepts:
       - concepts/architecture.md
       - concepts/dispatch.md
+      - concepts/replicas.md
       - concepts/sync.md
       - concepts/fault-tolerance.md
       - Planner:
@@ -88,6 +89,7 @@ nav:
       - benchmarks/index.md
       - benchmarks/training.md
       - benchmarks/dispatch.md
+      - benchmarks/replicas.md
       - benchmarks/sync.md
       - benchmarks/fault-tolerance.md
       - benchmarks/network.md
