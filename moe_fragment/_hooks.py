@@ -1,4 +1,4 @@
-"""Import hooks that register FragmentMoe and the `cross_cluster` experts once transformers is imported."""
+"""Import hooks that register the FragmentMoe model and the `cross_cluster` experts implementation with transformers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _imported: set[str] = set()
 
 
 def install() -> None:
-    """Register this package's model and experts with transformers: now if it is imported, otherwise on import."""
+    """Register this package's model type and its `cross_cluster` experts implementation with transformers.
+
+    If transformers has not been imported yet, registration happens when it is.
+    """
     hooks: dict[str, Callable[[ModuleType], None]] = {
         "transformers.models.auto.configuration_auto": _register_config,
         **dict.fromkeys(_MODEL_DEPENDENCIES, _register_models_when_ready),

@@ -28,7 +28,7 @@ def home() -> Path:
 
 
 def shipped(kind: Kind) -> dict[str, Path]:
-    """Return the shipped files of one kind by name, in alphabetical order."""
+    """Return the package's bundled files of one kind, such as recipes, as `{name: path}` in alphabetical order."""
     folder, suffix = _FOLDERS[kind]
     return {path.stem: path for path in sorted((home() / folder).glob(f"*{suffix}"))}
 

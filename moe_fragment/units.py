@@ -103,7 +103,7 @@ def parse_fraction(text: object) -> float:
     """Parse a percentage such as `0.1 %` into a fraction from 0 to 1."""
     value = _parse(text, _FRACTION)
     if value > 1:
-        raise UnitError(f"expected {_expected(_FRACTION)} and at most 100 %, got {_got(text)}")
+        raise UnitError(f"expected {_expected(_FRACTION)} that is at most 100 %, got {_got(text)}")
     return float(value)
 
 
@@ -208,7 +208,7 @@ def _parse(text: object, kind: str) -> Decimal:
 
 
 def _normalize_case(name: str) -> str:
-    """Return the unit that `name` spells in another letter case, unless that could confuse bits with bytes."""
+    """Correct the letter case of a unit name, unless that could confuse bits with bytes."""
     unit = _UNITS_BY_LOWER_CASE.get(name.lower(), name)
     is_symbol = unit.endswith(("B", "bps"))
     return name if is_symbol and ("B" in name) != ("B" in unit) else unit

@@ -106,7 +106,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         {"train": {"learning_rate": 0.1, "min_learning_rate": 0.2}},
         "train.min_learning_rate: expected at most learning_rate = 0.1",
     ),
-    "beta of 1": ({"train": {"betas": [0.9, 1.0]}}, "train.betas: expected two numbers from 0 up to"),
+    "beta of 1": ({"train": {"betas": [0.9, 1.0]}}, "train.betas: expected two numbers in the range [0, 1)"),
     "negative weight decay": (
         {"train": {"weight_decay": -0.1}},
         "train.weight_decay: expected at least 0.0, got -0.1",
@@ -127,7 +127,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "unknown domain": (
         {"data": {"mixture": {"ada": {"prose": 1}}}},
-        "data.mixture.ada.prose: unknown domain, expected one of text",
+        "data.mixture.ada.prose: unknown dataset, expected one of text",
     ),
     "unknown unit": (
         {"topology": topology(links=[{**LINK, "bandwidth": "1 Gbit/blink"}])},
@@ -321,7 +321,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "more expert shares than ranks in a stage": (
         {**piped(), "experts": {"local_parallel": {"ada": [1, 1]}}},
-        "experts.expert_parallel.ada: expected a share for each of the stage's 1 ranks, got 2",
+        "experts.expert_parallel.ada: expected one share of the experts for each of the stage's 1 ranks, got 2",
     ),
     "all-reduce over an object store": (
         {"fabric": {"through": "s3://bucket/x"}, "experts": {"exchange": "local"}},
@@ -329,7 +329,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "token dispatch over an object store": (
         {"fabric": {"through": "s3://bucket/x"}, "sync": {"strategy": "diloco"}},
-        "fabric.object_store: too slow for token dispatch; set experts.exchange: replicas",
+        "fabric.object_store: too slow for sending tokens to remote experts; set experts.exchange: replicas",
     ),
     "object store with emulated links": (
         {**OBJECT_STORE, "fabric": {"through": "s3://bucket/x", "emulate": True}},
@@ -362,7 +362,7 @@ def test_bad_recipe_gives_one_line_error(refuse: Any, what: str) -> None:
         ("train.steps", "override 'train.steps': expected section.field=value"),
         ("=5", "override '=5': expected section.field=value"),
         ("train.steps=[", "override train.steps: not valid YAML: '['"),
-        ("name.first=x", "override name.first: name is not a section"),
+        ("name.first=x", "override name.first: name is not a section, so it has no fields to set"),
         ("train.stepps=5", "HERE/recipe.yaml: train.stepps: unknown field, did you mean 'steps'?"),
         ("train.steps=-5", "HERE/recipe.yaml: train.steps: expected at least 1, got -5"),
         ("topology=nowhere.yaml", "nowhere.yaml: no such file"),
@@ -376,7 +376,10 @@ def test_bad_override_gives_one_line_error(refuse: Any, override: str, message: 
 def test_links_to_other_machines_are_not_emulated(refuse: Any) -> None:
     clusters = [{"name": name, "hosts": [{"host": f"{name}-1", "slots": 1}]} for name in ("ada", "bob")]
     emulated = refuse({"topology": topology(clusters=clusters), "fabric": {"emulate": True}})
-    assert "fabric.emulate: links can be emulated on one machine only, but the topology has hosts" in emulated
+    assert (
+        "fabric.emulate: links can be emulated on one machine only, but the topology lists `hosts`"
+        in emulated
+    )
 
 
 @pytest.mark.timeout(120)

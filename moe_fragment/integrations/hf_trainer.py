@@ -51,11 +51,12 @@ class FleetTrainerMixin(Trainer):
         FleetSFTTrainer(fleet=fleet, model=name, args=SFTConfig("output"), train_dataset=dataset).train()
         ```
 
-    `train` always resumes from the fleet's latest checkpoint. Each cluster writes to `output_dir/CLUSTER`. With pinned
-    experts no cluster has the whole model, so the Trainer cannot evaluate or save it; use `moe-fragment export`.
+    `train` always resumes from the fleet's latest checkpoint. Each cluster writes to `output_dir/CLUSTER`. If the
+    experts are divided among the clusters, none has the whole model, so the Trainer cannot evaluate or save it; use
+    `moe-fragment export`.
 
     Args:
-        fleet: a manager that has not been prepared.
+        fleet: a `FleetManager` whose `prepare` method has not been called.
         shard_data: whether all clusters have the same dataset and divide it. Pass False for site-local data.
 
     Raises:
@@ -120,7 +121,7 @@ class FleetTrainerMixin(Trainer):
         return super().train(**kwargs)
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate this cluster's replica, without communicating with the other clusters."""
+        """Evaluate this cluster's copy of the model, without communicating with the other clusters."""
         if not self._can_evaluate:
             raise ConfigError(
                 f"the Trainer's evaluation needs {_WHOLE_MODEL}; evaluate the exported model instead"

@@ -177,7 +177,7 @@ def override_field(data: dict[str, Any], override: str) -> None:
     for part in path:
         node = node.setdefault(part, {})
         if not isinstance(node, dict):
-            raise ConfigError(f"override {dotted}: {part} is not a section")
+            raise ConfigError(f"override {dotted}: {part} is not a section, so it has no fields to set")
     node[last] = value
 
 

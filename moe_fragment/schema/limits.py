@@ -64,7 +64,7 @@ def _check_events(events: Iterable[Any]) -> None:
         if isinstance(event, yaml.AliasEvent):
             node = anchors.get(str(event.anchor), node)
             if any(node is parent for parent in parents):
-                raise _error(event, "the value contains itself")
+                raise _error(event, "the value contains itself through a recursive YAML alias")
         elif event.anchor:
             anchors[event.anchor] = node
         total.values += node.values

@@ -100,7 +100,7 @@ class BlockScaledOptions(ValueFormatOptions):
         return self.width + (8 * SCALE_BYTES / self.block if self.block else 0)
 
     def payload_bytes(self, size: int) -> int:
-        """Return the bytes of the scales plus the packed values."""
+        """Return the encoded size of `size` values in bytes: one scale per block, plus the packed values."""
         return block_count(size, self.block) * SCALE_BYTES + packed_bytes(size, self.width)
 
 
@@ -211,7 +211,7 @@ class PursuitOptions(ValueFormatOptions):
 
     @property
     def bits(self) -> float:
-        """Average bits per value of a large vector, which is the configured budget."""
+        """Average bits per value of a large vector, as set by the `bits` option."""
         return self.rate
 
     @property
@@ -239,7 +239,7 @@ class PursuitOptions(ValueFormatOptions):
         ]
 
     def payload_bytes(self, size: int) -> int:
-        """Return the bytes of one scale plus the packed arrays that `sections` describes."""
+        """Return the encoded size of `size` values in bytes: one scale, plus the packed matching-pursuit atoms."""
         return min(size, 1) * SCALE_BYTES + sum(packed_bytes(*section) for section in self.sections(size))
 
 
@@ -254,7 +254,7 @@ class SparsifierOptions(Section):
     @property
     @abstractmethod
     def index_bits(self) -> float:
-        """Index overhead in bits per element of a large dense vector."""
+        """Average bits spent on indices, per element of a large vector before sparsification."""
 
     @abstractmethod
     def kept(self, size: int) -> int | None:
@@ -294,7 +294,7 @@ class TopKOptions(SparsifierOptions):
 
     @property
     def index_bits(self) -> float:
-        """Index overhead in bits per element of a large dense vector."""
+        """Average bits spent on indices, per element of a large vector before sparsification."""
         return self.density * self.index_width
 
     def kept_of(self, width: int) -> int:
@@ -306,12 +306,15 @@ class TopKOptions(SparsifierOptions):
         return size // self.block * self.k + self.kept_of(size % self.block)
 
     def index_bytes(self, size: int) -> int:
-        """Return the bytes of the packed indices, one per kept value."""
+        """Return the bytes needed for the indices of the values kept from a vector of `size` values."""
         return packed_bytes(self.kept(size), self.index_width)
 
 
 class ThresholdOptions(SparsifierOptions):
-    """Sparsification that keeps values whose magnitude reaches a threshold; set either `rms` or `absolute`."""
+    """Sparsification that keeps values whose magnitude reaches a threshold.
+
+    Set either `rms` (a multiple of each block's root mean square) or `absolute` (a fixed magnitude).
+    """
 
     rms: float | None = Field(default=None, gt=0, allow_inf_nan=False)
     """Threshold in multiples of the block's root mean square. On Gaussian data, 2.4 keeps one value in 61."""
@@ -324,13 +327,18 @@ class ThresholdOptions(SparsifierOptions):
     def _one_bound(self) -> ThresholdOptions:
         if (self.rms is None) == (self.absolute is None):
             raise FieldError(
-                "rms", "expected either rms or absolute, got " + ("both" if self.rms else "neither")
+                "rms",
+                "expected exactly one of the options `rms` and `absolute`, got "
+                + ("both" if self.rms else "neither"),
             )
         return self
 
     @property
     def density(self) -> float:
-        """Expected fraction of values sent for Gaussian data; 1 as an upper bound with `absolute`."""
+        """Expected fraction of values sent for Gaussian data.
+
+        With an `absolute` threshold the fraction depends on the data's scale, so the upper bound 1 is returned.
+        """
         return 1.0 if self.rms is None else math.erfc(self.rms / math.sqrt(2))
 
     @property
@@ -345,7 +353,7 @@ class ThresholdOptions(SparsifierOptions):
 
     @property
     def index_bits(self) -> float:
-        """Overhead of indices and per-block counts, in bits per element of a large dense vector."""
+        """Average bits per element of a large input vector spent on indices and each block's count of kept values."""
         return self.density * self.index_width + self.count_width / self.block
 
     def kept(self, size: int) -> None:

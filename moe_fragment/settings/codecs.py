@@ -76,7 +76,9 @@ def read_stages(spec: object, known: Mapping[str, type[Any]]) -> tuple[Any, Any]
     previous = ""
     for name, stage in (_read_stage(entry, known) for entry in entries):
         if values is not None:
-            raise FieldError(name, f"cannot follow the value format '{previous}', which must be last")
+            raise FieldError(
+                name, f"cannot follow the value format '{previous}', which must be the last codec stage"
+            )
         if isinstance(stage, ValueFormatOptions):
             values = stage
         elif sparsifier is not None:
@@ -98,7 +100,7 @@ def split_stage(entry: object) -> tuple[str, object]:
         ((name, options),) = entry.items()
     if not isinstance(name, str):
         raise ValueError(
-            f"expected a codec stage such as int8, a mapping of one to its options, or a list, got {name!r}"
+            f"expected a codec stage such as int8, a `stage: options` mapping, or a list of these, got {name!r}"
         )
     return normalize_codec_case(name), options
 

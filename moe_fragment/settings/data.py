@@ -78,12 +78,12 @@ class DomainConfig(Section):
 
     @property
     def row_format(self) -> str:
-        """The effective row format: `text` if `text_column` is set, otherwise `format`."""
+        """The format of the dataset's examples: `text` if `text_column` is set, otherwise the `format` field."""
         return "text" if "text_column" in self.model_fields_set else self.format
 
 
 class DataConfig(Section):
-    """The `data` section of a recipe."""
+    """The `data` section of a recipe: datasets, their sampling weights per cluster, and tokenization."""
 
     keywords: ClassVar = {"tokenizer": (BYTES,)}
 
@@ -122,7 +122,7 @@ class DataConfig(Section):
                 known = " and ".join(f"'{known}'" for known in BUILTIN)
                 raise FieldError(
                     f"domains.{name}",
-                    f"the built-in corpus has {known} only; for other data, set `source` to hub or files",
+                    f"the built-in corpus has the datasets {known} only; for other data, set `source` to hub or files",
                 )
         if not self.mixture and not any(domain.weight for domain in self.domains.values()):
             raise FieldError("domains", "every weight is zero; give at least one dataset a positive weight")
@@ -131,7 +131,7 @@ class DataConfig(Section):
                 if name not in self.domains:
                     known = ", ".join(self.domains)
                     where = f"mixture.{cluster}.{name}"
-                    raise FieldError(where, f"unknown domain, expected one of {known}")
+                    raise FieldError(where, f"unknown dataset, expected one of {known}")
             if weights and not any(weights.values()):
                 raise FieldError(
                     f"mixture.{cluster}", "every weight is zero; give at least one dataset a positive weight"
@@ -139,11 +139,11 @@ class DataConfig(Section):
         return self
 
     def mixtures(self, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
-        """Return the sampling weights as `{cluster: {domain: weight}}`, in configuration order.
+        """Return the sampling weights as `{cluster: {dataset: weight}}`, in configuration order.
 
         Raises:
-            ConfigError: the mixture names an unknown cluster, a cluster is left with nothing to train on, or
-                no cluster uses a domain.
+            ConfigError: `data.mixture` names an unknown cluster, a cluster is left with nothing to train on, or
+                no cluster uses one of the datasets.
         """
         for name in self.mixture:
             if name not in clusters:
@@ -158,12 +158,14 @@ class DataConfig(Section):
         for cluster, weights in mixtures.items():
             if cluster not in self.mixture and not any(weights.values()):
                 raise ConfigError(
-                    f"data.mixture.{cluster}: not given, and every weight in data.domains is zero"
+                    f"data.mixture.{cluster}: not given, and every default sampling weight in data.domains is zero; "
+                    "give this cluster at least one dataset with a positive weight"
                 )
         for name in self.domains:
             if not any(weights[name] for weights in mixtures.values()):
                 raise ConfigError(
-                    f"data.domains.{name}: no cluster gives it any weight; remove this dataset or raise its weight"
+                    f"data.domains.{name}: its sampling weight is 0 on all clusters; remove this dataset or "
+                    "raise its weight"
                 )
         return mixtures
 
@@ -187,14 +189,16 @@ class DataConfig(Section):
                 if isinstance(paths := getattr(domain, field), dict) and paths.keys() != set(readers[name]):
                     rule = "all clusters of a cross-cluster pipeline" if everywhere else "see data.mixture"
                     raise ConfigError(
-                        f"data.domains.{name}.{field}: expected paths for {', '.join(readers[name])}, which read this "
-                        f"domain ({rule}), got {', '.join(paths) or 'none'}"
+                        f"data.domains.{name}.{field}: expected paths for clusters {', '.join(readers[name])}, "
+                        f"which read this dataset ({rule}), got {', '.join(paths) or 'none'}"
                     )
         return readers
 
     def paths(self, domain: str, cluster: str) -> dict[str, str]:
-        """Return the resolved paths from which `cluster` reads `domain`, by field name, with the training data
-        first."""
+        """Return the resolved paths from which `cluster` reads the dataset named `domain`.
+
+        Keys are the dataset's path fields, such as `files` and `eval_files`. The training data comes first.
+        """
         given = {field: getattr(self.domains[domain], field) for field in PATH_FIELDS}
         return {
             field: self.resolve(path[cluster] if isinstance(path, dict) else path, is_name=field == "path")
@@ -203,8 +207,11 @@ class DataConfig(Section):
         }
 
     def resolve(self, path: str, *, is_name: bool = False) -> str:
-        """Return `path`, prefixed with `data_dir` if it exists only there. With `is_name`, `path` may be a Hugging Face
-        Hub name, so it is prefixed only if it starts with a dot."""
+        """Return `path` if it exists, otherwise `data_dir/path` if that exists, otherwise `path`.
+
+        Pass `is_name=True` if `path` may be a Hugging Face Hub name. `data_dir` is then searched only for a path that
+        starts with a dot.
+        """
         if self.data_dir is None or (is_name and not path.startswith(".")) or path_exists(path):
             return path
         candidates = (str(Path(folder, path)) for folder in (self.data_dir, glob.escape(self.data_dir)))

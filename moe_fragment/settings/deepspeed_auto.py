@@ -37,7 +37,7 @@ class ResolvedConfig:
 
 
 def written_config(section: DeepSpeedConfig, cluster: str) -> dict[str, Any]:
-    """Return a cluster's configuration as the user wrote it."""
+    """Return a cluster's DeepSpeed configuration as the user wrote it."""
     config = section.clusters.get(cluster, section.config)
     assert isinstance(config, dict), "files are inlined when the recipe is read"
     return config
@@ -48,7 +48,8 @@ def resolve_config(
 ) -> ResolvedConfig:
     """Resolve the `auto` values in one cluster's validated DeepSpeed configuration.
 
-    `fleet` is called only if the precision is `auto`. Without the model's `hidden_size`, `auto` sizes are omitted.
+    `fleet` returns the topology, and is called only if `bf16.enabled` is `auto`. ZeRO sizes set to `auto` are derived
+    from the model's `hidden_size`, and omitted if it is None.
     """
     config = normalize(written_config(section, cluster))
     changes = []
@@ -70,7 +71,7 @@ def resolve_config(
 
 
 def _choose_bf16(section: DeepSpeedConfig, topology: Topology) -> tuple[bool, str]:
-    """Choose one precision for the fleet, and give the reason."""
+    """Return whether the whole fleet trains in bf16 rather than fp32, and the reason to show to the user."""
     for name in topology.names:
         enabled = normalize(written_config(section, name)).get("bf16", {}).get("enabled", False)
         if enabled != AUTO:

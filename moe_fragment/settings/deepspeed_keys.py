@@ -192,7 +192,9 @@ _EXPECTED = {
 def validate_keys(
     section: Mapping[Any, Any], table: Mapping[str, Any] = KEYS, prefix: str = ""
 ) -> dict[str, Any]:
-    """Return a copy with choices in lower case, and without nulls, comment keys or disabled unsupported features.
+    """Check a section of a DeepSpeed configuration against the allowed keys in `table`, and return a cleaned copy.
+
+    The copy has enumerated values in lower case, and no nulls, comment keys or disabled unsupported features.
 
     Raises:
         FieldError: a key is unknown or unsupported, or its value has the wrong type.

@@ -1,4 +1,6 @@
-"""The wire formats of dispatch quantization and their sizes. `codecs.dispatch_quantization` does the encoding.
+"""Formats and sizes of the quantized token vectors that are exchanged with experts on other clusters.
+
+`codecs.dispatch_quantization` does the encoding.
 
 A token's vector (a row) crosses a link four times per layer. Dispatch forward and combine backward send copies of one
 rank's vector. Combine forward and dispatch backward send sums over a cluster's experts. Errors in the sums enter the
@@ -46,7 +48,10 @@ class RowFormats:
     """Format of the summed expert outputs, and of the gradients of the dispatched hidden vectors."""
 
     def row_bytes(self, width: int, item_bytes: float) -> tuple[float, float]:
-        """Return the encoded bytes of one token's vector in the dispatch (`copied`) and combine (`summed`) formats."""
+        """Return the encoded bytes of one token's vector as (sent to remote experts, returned by them).
+
+        Before encoding, the vector has `width` elements of `item_bytes` each.
+        """
         return self.copied.row_bytes(width, item_bytes), self.summed.row_bytes(width, item_bytes)
 
 

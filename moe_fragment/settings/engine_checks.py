@@ -28,7 +28,8 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
                 raise FieldError(
                     "deepspeed",
                     f"pipeline.{field}: {read(config)} on cluster {name}, {read(engines[first])} on cluster {first}; "
-                    "a layer must be on the same stage of all clusters to exchange tokens, so use one value",
+                    "a layer must be on the same stage of all clusters to exchange tokens, so use the same value "
+                    "on every cluster",
                 )
         if size % stages:
             raise FieldError(
@@ -46,7 +47,7 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
             group = "cluster" if stages == 1 else "stage"
             raise FieldError(
                 f"experts.expert_parallel.{name}",
-                f"expected a share for each of the {group}'s {width} ranks, got {len(shares[name])}",
+                f"expected one share of the experts for each of the {group}'s {width} ranks, got {len(shares[name])}",
             )
         if is_bf16(config) != is_bf16(engines[first]):
             raise FieldError(
@@ -72,8 +73,9 @@ def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
         if zero3 and recipe.experts.interleave > 1:
             raise FieldError(
                 "experts.interleave",
-                f"ZeRO-3 (cluster {name}) gathers a layer's weights for one part of a micro-batch at a time; use "
-                "stage 1 or 2, or raise train.gradient_accumulation_steps for smaller micro-batches",
+                f"ZeRO-3 (cluster {name}) gathers a layer's weights for one part of a micro-batch at a time, so the "
+                "parts cannot be interleaved; use stage 1 or 2, or raise train.gradient_accumulation_steps "
+                "for smaller micro-batches",
             )
         for field, enabled, reason in (
             (
@@ -133,12 +135,12 @@ def _check_cross_cluster_partition(layers: Mapping[str, int] | None, engines: En
     for name, config in engines.items():
         stages, field = pipeline_stages(config), f"cross_cluster_pipeline.layers.{name}"
         if layers is not None and name not in layers:
-            raise FieldError(field, "required, but not given")
+            raise FieldError(field, "required, because layer counts must be given for every cluster")
         if layers is not None and layers[name] < stages:
             raise FieldError(field, f"expected at least {stages} layers, one per stage, got {layers[name]}")
         if stages > 1 and partition_method(config) == MEASURED:
             raise FieldError(
                 "deepspeed",
                 f"pipeline.partition: {MEASURED} finds one partition for all clusters, but with cross_cluster_pipeline "
-                "they hold different layers; set it to `parameters` or `uniform`",
+                "the clusters hold different layers; set it to `parameters` or `uniform`",
             )

@@ -1,6 +1,7 @@
 """Derive a run's number of training steps from the recipe field `train.epochs`.
 
-Only the ranks can count sequences. They record the result in each cluster's run directory, where the launcher reads it.
+Only the training ranks know how many sequences each dataset has. They record the result in each cluster's run
+directory, where the launcher reads it.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def recorded_at_ns(directory: Path) -> int:
 
 
 def file_bytes(recipe: Recipe, cluster: str) -> dict[str, int]:
-    """Return the size of a cluster's training `files` by domain, omitting those that are not on this host."""
+    """Return the total bytes of a cluster's training files per dataset, omitting datasets that are not on this host."""
     sizes = {}
     for name, readers in recipe.data_readers().items():
         if cluster not in readers or not (pattern := recipe.data.paths(name, cluster).get("files")):
@@ -87,7 +88,8 @@ def files_changed(recipe: Recipe, cluster: str) -> bool:
 def total_steps(recipe: Recipe, cluster: str | None = None) -> int:
     """Return the steps of the whole run, or 0 if the ranks have not yet derived them from `train.epochs`.
 
-    Without `cluster`, read the newest record of any cluster, because that of an absent cluster may be stale.
+    The derived number is read from `data.json` in the run directory of `cluster`. Without `cluster`, the newest such
+    file is used, because that of a cluster that has left the run may be stale.
     """
     if recipe.train.steps:
         return recipe.train.steps
@@ -127,7 +129,8 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
     `directory` is a cluster's run directory, which still has the previous recipe. `step` is the checkpoint's step.
 
     Raises:
-        ConfigError: the earlier steps sampled a domain at another rate, or the run is already past its last step.
+        ConfigError: the number of sequences that a step takes from a dataset has changed, or the run is already past
+            its last step.
     """
     try:
         previous = recipe.from_dict(load_yaml(directory / "recipe.yaml"))
@@ -146,7 +149,7 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
         if rate != (before := previous_rates.get(name, Fraction())):
             raise ConfigError(
                 f"data.domains.{name}: its part of the batch (set by its weight, data.mixture, and train.shares or "
-                f"the cluster sizes) changed from {float(before):g} to {float(rate):g} sequences, {advice}"
+                f"the cluster sizes) changed from {float(before):g} to {float(rate):g} sequences per step, {advice}"
             )
     if step > recipe.train.steps:
         raise ConfigError(

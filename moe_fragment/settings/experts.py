@@ -118,7 +118,8 @@ class ExpertsConfig(RecipeSection):
                 "exchange: local" if self.exchange == "local" else f"on_cluster_loss: {self.on_cluster_loss}"
             )
             raise FieldError(
-                "replica_quantization", f"has no effect with {setting}, which uses no replicas; remove it"
+                "replica_quantization",
+                f"has no effect with {setting}, which uses no copies of other clusters' experts; remove it",
             )
         return self
 

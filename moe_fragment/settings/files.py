@@ -1,4 +1,4 @@
-"""Read a raw recipe: inline the files that it refers to, and apply overrides."""
+"""Read a recipe file into an unvalidated dictionary: inline the files that it refers to, and apply overrides."""
 
 from __future__ import annotations
 

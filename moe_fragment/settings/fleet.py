@@ -149,7 +149,7 @@ class FleetConfig(RecipeSection):
     def _check_fabric(self, topology: Topology) -> None:
         if self.fabric.emulate and not topology.is_local:
             raise FieldError(
-                "fabric.emulate", "links can be emulated on one machine only, but the topology has hosts"
+                "fabric.emulate", "links can be emulated on one machine only, but the topology lists `hosts`"
             )
         for field in ("min_clusters", "min_clusters_to_start"):
             if (count := getattr(self.fabric, field) or 0) > len(topology.names):
@@ -167,7 +167,8 @@ class FleetConfig(RecipeSection):
             )
         if self.experts.uses_remote_experts:
             raise FieldError(
-                "fabric.object_store", "too slow for token dispatch; set experts.exchange: replicas"
+                "fabric.object_store",
+                "too slow for sending tokens to remote experts; set experts.exchange: replicas",
             )
         if self.fabric.emulate or topology.coordinator is not None:
             raise FieldError(
@@ -191,11 +192,14 @@ class FleetConfig(RecipeSection):
 
     @property
     def stages(self) -> int:
-        """The number of pipeline stages in each cluster. Use `stages_of` in a cross-cluster pipeline."""
+        """The number of pipeline stages inside each cluster.
+
+        In a cross-cluster pipeline the number may differ between clusters, so use `stages_of` there.
+        """
         return self.stages_of(self.fleet().names[0])
 
     def stages_of(self, cluster: str) -> int:
-        """Return the number of pipeline stages inside a cluster. Scripts have no pipeline, so this is 1."""
+        """Return the number of pipeline stages inside a cluster: always 1 for a user's own training script."""
         return 1
 
     @property
@@ -245,12 +249,15 @@ class FleetConfig(RecipeSection):
 
     @property
     def replica_refresh_steps(self) -> int:
-        """The number of steps between two updates of a frozen replica under `experts.exchange: replicas`."""
+        """Steps between refreshes of a cluster's frozen copies of remote experts (`experts.exchange: replicas`)."""
         default = _DEFAULT_REFRESH_STEPS if self.sync.is_gradient else self.sync.every
         return self.experts.replica_refresh_every or default
 
     def backup_rates(self, cluster: str) -> dict[int, float]:
-        """Return the bytes per second that expert backups may use to each peer, by cluster index; empty if off."""
+        """Return the bytes per second that `cluster` may use to back up its experts to each other cluster.
+
+        Keys are cluster indices. The result is empty if backups are disabled.
+        """
         topology = self.fleet()
         share = self.fabric.copy_share
         if share is None:
@@ -267,9 +274,9 @@ class FleetConfig(RecipeSection):
     def batches(self, topology: Topology, reading: Collection[int] | None = None) -> tuple[int, ...]:
         """Split the global batch into the number of sequences per step of each cluster.
 
-        `reading` lists the indices of the clusters that read data in this step (default: all). The shares of absent
-        clusters are dropped, or redistributed with `train.keep_global_batch_size`. A cross-cluster pipeline always
-        keeps all shares.
+        `reading` lists the indices of the clusters that read data in this step (default: all). The others get 0
+        sequences, which shrinks the global batch unless `train.keep_global_batch_size` redistributes their part.
+        A cross-cluster pipeline ignores `reading`.
 
         Raises:
             ValueError: `train.shares` omits a cluster, or all shares are zero.
@@ -280,7 +287,10 @@ class FleetConfig(RecipeSection):
         else:
             missing = [name for name in topology.names if name not in shares]
             if missing:
-                raise FieldError(f"train.shares.{missing[0]}", "required, but not given")
+                raise FieldError(
+                    f"train.shares.{missing[0]}",
+                    "required, but not given; list every cluster's share of the batch",
+                )
             weights = [shares[name] for name in topology.names]
             if not any(weights):
                 raise FieldError("train.shares", f"expected at least one share above 0, got {weights}")
@@ -297,8 +307,9 @@ class FleetConfig(RecipeSection):
     ) -> Placement:
         """Assign the experts of the MoE layers with indices `layers` to clusters.
 
-        With local routing, every cluster must hold at least `top_k` experts per layer. Pass `top_k=None` for
-        transformers routers, whose selections of remote experts are dropped instead.
+        If the settings ever restrict tokens to their own cluster's experts, every cluster must hold at least `top_k`
+        experts per layer. Pass `top_k=None` to skip this check for the routers of `transformers` models, whose
+        selections of remote experts are dropped instead.
 
         Raises:
             ConfigError: the placement does not fit the model or the fleet.
@@ -324,7 +335,7 @@ class FleetConfig(RecipeSection):
         return placement
 
     def facts(self) -> dict[str, Any]:
-        """Return the settings that must be equal on all clusters, keyed by `recipe <section>.<field>`.
+        """Return the settings that must be equal on all clusters, with keys such as `recipe train.steps`.
 
         Paths, addresses, trackers and the script may differ between sites. `placement.failed_over` is omitted because a
         rejoining cluster learns it from its peers.

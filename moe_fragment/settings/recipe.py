@@ -53,7 +53,8 @@ class Recipe(FleetConfig):
         if isinstance(data, Mapping) and data.get("script") is not None:
             raise FieldError(
                 "script",
-                "this operation needs a recipe for the built-in trainer; run a script with launch or join",
+                "this operation needs a recipe for the built-in trainer; run your own training script with "
+                "`moe-fragment launch` or `moe-fragment join`",
             )
         return data
 
@@ -102,7 +103,7 @@ class Recipe(FleetConfig):
         for cluster, weights in self.data.mixture.items():
             if not weights and not (isinstance(shares, dict) and shares.get(cluster) == 0):
                 raise ConfigError(
-                    f"data.mixture.{cluster}: has no domain; add one, or set train.shares.{cluster}: 0"
+                    f"data.mixture.{cluster}: lists no dataset; add one, or set train.shares.{cluster}: 0"
                 )
         for name, clusters in readers.items():
             if replay is not None and replay.elsewhere and len(clusters) < len(topology.names):

@@ -19,7 +19,7 @@ class BlockFormat:
 
     @property
     def block_bytes(self) -> int:
-        """The size of one block, including its header."""
+        """The bytes of one block of quantized weights, including the header with its minimum and step size."""
         return self.block * self.bits // 8 + HEADER_BYTES
 
 
@@ -27,6 +27,9 @@ BLOCK_FORMATS = {"int8": BlockFormat(8, 128), "int4": BlockFormat(4, 32)}
 
 
 def replica_bytes_per_parameter(quantization: ReplicaQuantization, itemsize: int = 2) -> float:
-    """Return the bytes that one weight of a replica takes. `itemsize` is that of the model's compute dtype."""
+    """Return the bytes per weight of a frozen copy of another cluster's expert.
+
+    `itemsize` is the number of bytes per element of the model's compute dtype.
+    """
     layout = BLOCK_FORMATS.get(quantization)
     return itemsize if layout is None else layout.block_bytes / layout.block

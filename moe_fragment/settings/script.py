@@ -45,10 +45,11 @@ def reject_trainer_fields(data: Mapping[str, Any]) -> None:
     if str(given.get("experts.exchange")).lower() == "weights":
         raise FieldError(
             "experts.exchange",
-            "`weights` is not supported with a script; remove it, or use the recipe trainer",
+            "`weights` is not supported with a script; remove this setting, or use the built-in trainer",
         )
     for path, off in _TRAINER_FEATURES.items():
         if given.get(path, off) != off:
             raise FieldError(
-                standard_path(path), "is not supported with a script; remove it, or use the recipe trainer"
+                standard_path(path),
+                "is not supported with a script; remove this setting, or use the built-in trainer",
             )

@@ -67,13 +67,19 @@ def standard_path(path: str) -> str:
 
 
 def internal_value(path: str, value: Any) -> Any:
-    """Return the internal (old) name of a value of the recipe field at `path`, such as `half` for `int8`."""
+    """Translate a value of the recipe field at `path` from its documented name to its internal (old) name.
+
+    For example, the dispatch quantization format documented as `int8` is called `half` internally.
+    """
     names = VALUES.get(internal_path(path), {})
     return next((old for old, new in names.items() if match_case(value, (old, new)) in (old, new)), value)
 
 
 def standard_value(path: str, value: Any) -> Any:
-    """Return the documented name of a value of the recipe field at `path`, such as `int8` for `half`."""
+    """Translate a value of the recipe field at `path` from its internal (old) name to its documented name.
+
+    For example, the dispatch quantization format called `half` internally is documented as `int8`.
+    """
     names = VALUES.get(internal_path(path), {})
     return names.get(internal_value(path, value), value) if isinstance(value, str) else value
 
@@ -112,7 +118,10 @@ def _convert(
 
 
 def path_as_written(data: Mapping[str, Any], path: str) -> str:
-    """Return `path` with the field names, old or new, that the raw recipe `data` uses. Other names are unchanged."""
+    """Spell the dotted field name `path` as the user did in the recipe `data`.
+
+    A renamed field may appear there under its old or its new name. Parts that `data` lacks are unchanged.
+    """
     parts = []
     node: Any = data
     for names in zip(

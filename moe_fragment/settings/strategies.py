@@ -1,4 +1,4 @@
-"""The table of trunk sync strategies, shared by the trainer, the planner and the views.
+"""The table of trunk sync strategies, shared by the trainer, the planner and the visualizations.
 
 Published results and the planner's search space are in `moe_fragment.planning`.
 """

@@ -137,7 +137,8 @@ class SyncConfig(RecipeSection):
             given = _merge_defaults(PRESETS[name], given)
             if given["strategy"] != PRESETS[name]["strategy"]:
                 raise FieldError(
-                    "strategy", f"preset {name} requires {PRESETS[name]['strategy']}; remove one"
+                    "strategy",
+                    f"preset {name} requires {PRESETS[name]['strategy']}; remove sync.strategy or sync.preset",
                 )
         strategy = given.get("strategy", ALL_REDUCE)
         if not isinstance(strategy, str) or strategy not in STRATEGIES:
@@ -163,7 +164,8 @@ class SyncConfig(RecipeSection):
         if codec.value_bits <= 2 and self.error_feedback is None:
             raise FieldError(
                 "error_feedback",
-                "required with two bits or less per value, or training degrades badly; 0.95 is a common choice",
+                "required with two bits or less per value in sync.codec, or training degrades badly; "
+                "0.95 is a common choice",
             )
         if codec.lossless and self.error_feedback is not None:
             raise FieldError("error_feedback", "has no effect without a lossy codec; remove it")
@@ -185,7 +187,8 @@ class SyncConfig(RecipeSection):
                     raise FieldError(self.documented_name(field), f"has no effect with {why}")
         if self.early and not self.is_gradient:
             raise FieldError(
-                "overlap_grad_reduce", "has no effect without a gradient all-reduce (every: 1, rounds: all)"
+                "overlap_grad_reduce",
+                "has no effect without a gradient all-reduce, which needs sync.every: 1 and sync.rounds: all",
             )
         overlap_steps = self.overlap * (self.fragments or 1)
         if self.overlap and not self.is_asynchronous and overlap_steps >= self.every:
@@ -197,8 +200,9 @@ class SyncConfig(RecipeSection):
         return self
 
     def fitted(self, steps: int, inner_momentum: float) -> SyncConfig:
-        """Return a copy with `outer.auto_scale` applied for a run of `steps` steps.
+        """Return a copy with the outer momentum and learning rate adapted to a run of `steps` steps.
 
+        This applies only with `outer.auto_scale`. It lowers the momentum and moves the learning rate towards 1.
         Momentum m averages over 1 / (1 - m) outer steps, so a short run would carry its first, large updates to the
         end. With a short sync interval, it would also reapply updates that the inner optimizer's momentum still holds.
         """

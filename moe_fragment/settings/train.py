@@ -129,14 +129,14 @@ class TrainConfig(RecipeSection):
 
     @property
     def is_diagnostic(self) -> bool:
-        """Whether the run only profiles or replays, and therefore finishes without a final step and checkpoint."""
+        """Whether the run only profiles, or repeats a step of another run, and so has no final step or checkpoint."""
         return self.only_measure or self.replay is not None
 
     @field_validator("betas")
     @classmethod
     def _check_betas(cls, value: tuple[float, float]) -> tuple[float, float]:
         if not all(0 <= beta < 1 for beta in value):
-            raise ValueError(f"expected two numbers from 0 up to, not including, 1, got {list(value)}")
+            raise ValueError(f"expected two numbers in the range [0, 1), got {list(value)}")
         return value
 
     @field_validator("tensorboard")

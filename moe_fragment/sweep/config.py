@@ -198,7 +198,10 @@ def _to_overrides(changes: Changes) -> Iterator[str]:
 
 
 def _check(recipe: Recipe, checked: set[str]) -> None:
-    """Validate a recipe as `launch` would. The model check is skipped for configurations already in `checked`."""
+    """Validate a recipe as `moe-fragment launch` would.
+
+    `checked` collects the configurations whose model was validated, so that each is validated only once.
+    """
     topology = recipe.fleet()
     if not topology.is_local:
         raise ConfigError(

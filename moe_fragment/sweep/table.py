@@ -1,8 +1,9 @@
 """Sweep results computed from the run logs: one row per run and seed, plus the loss curves.
 
-All runs are evaluated on the same held-out text. Loss at a fixed budget is interpolated linearly between evaluations; a
-run that ends below a byte budget keeps its final loss. Bytes are training payload summed over clusters. Seconds are the
-wall-clock step times of the slowest cluster, including syncs. Neither includes evaluation or startup.
+All runs are evaluated on the same held-out text. They are compared by their loss after a fixed number of steps, seconds
+or bytes sent, interpolated linearly between evaluations; a run that sends fewer bytes in total keeps its final loss.
+Bytes are training payload summed over clusters. Seconds are the wall-clock step times of the slowest cluster, including
+syncs. Neither includes evaluation or startup.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ class SweepTable:
         rows: one row per run and seed. `status` marks runs that failed or have not run.
         curves: `run`, `seed`, `step`, `wan_bytes`, `seconds` and `eval_loss` for each evaluation of a complete run.
         merges: `run`, `seed`, `step`, `trunk_distance`, `trunk_cosine`, `codec_error`, `error_feedback_norm` and
-            `refused` for each outer step of a complete run. Fragments that finish in the same step share a row.
+            `refused` for each outer step of a complete run. They give the relative distance between trunk replicas,
+            the mean cosine of their updates, the compression error and residual relative to the update, and whether
+            the update was rejected. Trunk fragments whose sync finishes in the same step share a row.
     """
 
     rows: pd.DataFrame
@@ -50,7 +53,7 @@ class SweepTable:
     merges: pd.DataFrame
 
     def write(self, directory: Path) -> None:
-        """Write `table.csv`, `curves.csv` and `merges.csv`."""
+        """Write `table.csv` (one row per run and seed), `curves.csv` (evaluations) and `merges.csv` (outer steps)."""
         directory.mkdir(parents=True, exist_ok=True)
         for name, frame in ((TABLE_FILE, self.rows), (CURVES_FILE, self.curves), (MERGES_FILE, self.merges)):
             frame.to_csv(directory / name, index=False, float_format="%.6g")
@@ -97,7 +100,7 @@ def _stacked(
 
 @dataclass(frozen=True)
 class _Budgets:
-    """The step, byte and time budgets at which the runs of a sweep are compared."""
+    """The step counts, bytes sent and training times at which the losses of a sweep's runs are compared."""
 
     steps: Sequence[int]
     wan_bytes: Sequence[float]
@@ -105,9 +108,9 @@ class _Budgets:
 
     @classmethod
     def over(cls, curves: Sequence[pd.DataFrame]) -> _Budgets:
-        """Choose the budgets at which the runs' losses are compared.
+        """Choose the step counts, training times and amounts of traffic at which the runs' losses are compared.
 
-        Step and time budgets are at each quarter of the shortest run. Byte budgets are powers of ten.
+        Steps and times are at each quarter of the shortest run. Traffic is in bytes, at powers of ten.
         """
         if not curves:
             return cls((), (), ())
@@ -122,7 +125,7 @@ class _Budgets:
         )
 
     def losses(self, frame: pd.DataFrame) -> dict[str, float]:
-        """Return a run's evaluation loss at every budget, keyed by column name."""
+        """Return a run's evaluation loss after fixed steps, bytes and seconds, with keys like `loss_at_100_steps`."""
         result = {f"loss_at_{budget}_steps": loss_at(frame, "step", budget) for budget in self.steps}
         result |= {
             f"loss_at_{budget / 1e6:g}_MB": loss_at(frame, "wan_bytes", budget) for budget in self.wan_bytes
@@ -132,7 +135,10 @@ class _Budgets:
 
 
 def loss_at(frame: pd.DataFrame, axis: str, budget: float) -> float:
-    """Interpolate the loss where `axis` equals `budget`: NaN before the first evaluation, constant after the last."""
+    """Interpolate a run's evaluation loss where column `axis` (steps, bytes or seconds) equals `budget`.
+
+    The result is NaN before the first evaluation, and the final loss after the last.
+    """
     kept = frame.drop_duplicates(axis, keep="last")
     return float(np.interp(budget, kept[axis], kept["eval_loss"], left=math.nan))
 
@@ -197,7 +203,8 @@ def _measured(job: SweepJob, log: RunLog) -> dict[str, Any]:
 def plain_bytes_per_step(job: SweepJob) -> float:
     """Return the fleet-wide bytes per step of an uncompressed fp32 all-reduce of all replicated parameters.
 
-    A ring over h clusters sends each value 2 (h - 1) times. The result is 0 if the final checkpoint is missing.
+    A ring over h clusters sends each value 2 (h - 1) times. Parameter counts are read from the job's final checkpoint;
+    the result is 0 if it is missing.
     """
     replica_sizes: dict[str, list[int]] = {}
     for cluster in job.recipe.fleet().names:

@@ -49,7 +49,7 @@ def test_specs(spec: Any, value_bits: int, sparse: bool, bits: float) -> None:
     [
         ("int5", "int5: unknown codec stage, did you mean 'int8'?"),
         ("zip", "zip: unknown codec stage, expected one of bf16, fp16, fp32,"),
-        (8, "expected a codec stage such as int8, a mapping of one to its options, or a list, got 8"),
+        (8, "expected a codec stage such as int8, a `stage: options` mapping, or a list of these, got 8"),
         ([["int8"]], "expected a codec stage such as int8"),
         ({8: {}}, "expected a codec stage such as int8"),
         ([], "expected at least one codec stage, got an empty list"),
@@ -67,17 +67,20 @@ def test_specs(spec: Any, value_bits: int, sparse: bool, bits: float) -> None:
         ({"topk": {"k": 65, "block": 64}}, "topk.k: expected at most the block size of 64, got 65"),
         ({"topk": {"block": 1}}, "topk.block: expected at least 2, got 1"),
         ({"topk": {"block": 65537}}, "topk.block: expected at most 65536, got 65537"),
-        ("threshold", "threshold.rms: expected either rms or absolute, got neither"),
+        ("threshold", "threshold.rms: expected exactly one of the options `rms` and `absolute`, got neither"),
         (
             {"threshold": {"rms": 2, "absolute": 1}},
-            "threshold.rms: expected either rms or absolute, got both",
+            "threshold.rms: expected exactly one of the options `rms` and `absolute`, got both",
         ),
         (
             ["topk", {"threshold": {"rms": 2}}],
             "threshold: is a second sparsifier after 'topk'; remove one",
         ),
-        (["int8", "topk"], "topk: cannot follow the value format 'int8', which must be last"),
-        (["topk", "int8", "int4"], "int4: cannot follow the value format 'int8', which must be last"),
+        (["int8", "topk"], "topk: cannot follow the value format 'int8', which must be the last codec stage"),
+        (
+            ["topk", "int8", "int4"],
+            "int4: cannot follow the value format 'int8', which must be the last codec stage",
+        ),
     ],
     ids=str,
 )

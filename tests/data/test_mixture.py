@@ -168,7 +168,10 @@ FILES = {"source": "files", "files": "x"}
 @pytest.mark.parametrize(
     ("section", "message"),
     [
-        ({"domains": {"poems": {}}}, "data.domains.poems: the built-in corpus has 'prose' and 'code' only"),
+        (
+            {"domains": {"poems": {}}},
+            "data.domains.poems: the built-in corpus has the datasets 'prose' and 'code' only",
+        ),
         ({"domains": {}}, "data.domains: expected at least 1"),
         ({"domains": {"x": {"source": "hub"}}}, "data.domains.x.path: required with source 'hub'"),
         ({"domains": {"x": {"source": "files"}}}, "data.domains.x.files: required with source 'files'"),
@@ -181,7 +184,7 @@ FILES = {"source": "files", "files": "x"}
         ({"domains": {"x": FILES | {"weight": float("inf")}}}, "data.domains.x.weight: "),
         (
             {"mixture": {"oslo": {"poems": 1}}},
-            "data.mixture.oslo.poems: unknown domain, expected one of prose",
+            "data.mixture.oslo.poems: unknown dataset, expected one of prose",
         ),
         ({"mixture": {"oslo": {"prose": 0}}}, "data.mixture.oslo: every weight is zero"),
         ({"mixture": {"oslo": {"prose": -1}}}, "data.mixture.oslo.prose: expected at least 0"),
@@ -202,7 +205,7 @@ def test_a_mixture_must_fit_the_fleet(corpus: Path) -> None:
     ):
         make_config(corpus, mixture={"rome": {"up": 1}}).mixtures(CLUSTERS)
     only_up = {cluster: {"up": 1} for cluster in CLUSTERS}
-    with pytest.raises(ValueError, match=r"data\.domains\.down: no cluster gives it any weight"):
+    with pytest.raises(ValueError, match=r"data\.domains\.down: its sampling weight is 0 on all clusters"):
         make_config(corpus, mixture=only_up).mixtures(CLUSTERS)
     silent = {n: {"source": "files", "files": "x", "weight": 0} for n in ("up", "down")}
     with pytest.raises(ValueError, match=r"data\.mixture\.oslo: not given"):

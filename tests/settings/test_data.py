@@ -73,9 +73,9 @@ def test_the_launcher_reads_the_steps_that_the_ranks_recorded(path: Path) -> Non
     [
         ("train={batch: 8}", "train.steps: required, but not given; set it or train.epochs"),
         ("train={batch: 8, steps: 1, epochs: 1}", "train.epochs: expected only one of steps and epochs"),
-        ("data.domains.a.files={alpha: /x}", "data.domains.a.files: expected paths for alpha, beta"),
+        ("data.domains.a.files={alpha: /x}", "data.domains.a.files: expected paths for clusters alpha, beta"),
         ("data.domains.a.files=[x, y]", "data.domains.a.files: expected a path"),
-        ("data.mixture.alpha={}", "data.mixture.alpha: has no domain"),
+        ("data.mixture.alpha={}", "data.mixture.alpha: lists no dataset"),
         ("train.replay={of: x, step: 1, elsewhere: true}", "data.domains.b is available only on beta"),
     ],
 )
