@@ -114,7 +114,11 @@ def join_with_another_recipe(run: Run, cluster: str, rng: random.Random) -> Inje
     run.command(cluster).terminate()
     yield None
     run.command(cluster).wait(run.setting.patience_s)
-    _refused(run, run.join(cluster, "train.learning_rate=2e-3"), "train.learning_rate: 0.002 against 0.001")
+    _refused(
+        run,
+        run.join(cluster, "train.learning_rate=2e-3"),
+        f"train.learning_rate: 0.002 on {cluster}, 0.001 on ",
+    )
     run.begin(cluster)
 
 

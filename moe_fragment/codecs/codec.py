@@ -112,7 +112,8 @@ class Codec(CodecConfig):
         for name, tensor in (("total", total), ("counts", counts)):
             if tensor is not None and (tensor.dtype != torch.float32 or tensor.shape != (total.numel(),)):
                 raise ValueError(
-                    f"{name}: expected fp32 [{total.numel()}], got {tensor.dtype} {list(tensor.shape)}"
+                    f"{name}: expected an fp32 tensor of shape [{total.numel()}], "
+                    f"got {tensor.dtype} of shape {list(tensor.shape)}"
                 )
         payload = _bytes(payload).to(total.device)
         if self.sparsifier is None:

@@ -84,7 +84,7 @@ class _Coder(Protocol):
 
 
 class _Floats:
-    """Sends hidden vectors unchanged, or as bf16 if the wire format has fewer bits than their dtype."""
+    """Sends hidden vectors as floats: in their own dtype, or downcast if bf16 is requested and is narrower."""
 
     def __init__(self, form: RowFormat, width: int, dtype: torch.dtype) -> None:
         narrows = form.bits is not None and 8 * dtype.itemsize > form.bits

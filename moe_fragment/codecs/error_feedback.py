@@ -29,18 +29,22 @@ class ErrorFeedback:
 
     @property
     def state(self) -> torch.Tensor:
-        """The committed residual, fp32 [n]. Later rounds overwrite this tensor."""
+        """The accumulated compression error as of the last `commit`, fp32 [n]. Later syncs overwrite this tensor."""
         return self._residual
 
     @torch.no_grad()
     def load(self, state: torch.Tensor) -> None:
-        """Restore the residual and discard any pending round. Raise ValueError on a wrong size or non-finite value."""
+        """Restore the residual from `state`, discarding the result of any uncommitted `encode`.
+
+        Raises:
+            ValueError: `state` has the wrong size or a non-finite value.
+        """
         self.pending = state  # validates before the residual changes
         self.commit()
 
     @property
     def pending(self) -> torch.Tensor | None:
-        """The residual that takes effect if the current round commits, fp32 [n]; None between rounds."""
+        """The residual from the last `encode`, fp32 [n], until it is committed or discarded; otherwise None."""
         return self._next if self._pending else None
 
     @pending.setter
@@ -51,7 +55,7 @@ class ErrorFeedback:
             return
         if state.shape != self._residual.shape:
             raise ValueError(
-                f"error-feedback residual: expected {len(self._residual)} values, got {list(state.shape)}"
+                f"error-feedback residual: expected {len(self._residual)} values, got shape {list(state.shape)}"
             )
         self._next.copy_(state.detach())
         check_finite(self._next, "cannot load an error-feedback residual that contains NaN or infinity")
@@ -63,16 +67,17 @@ class ErrorFeedback:
     ) -> torch.Tensor:
         """Encode `decay * residual + delta` with `codec`. The residual does not change until `commit`.
 
-        `delta` may have any shape, and the codec may change between rounds. `seed` and `gradient` go to the codec.
+        `delta` may have any shape, and the codec may change between calls. `seed` and `gradient` go to the codec.
 
         Raises:
-            NonFiniteError: the sum contains NaN or infinity. No round is pending afterwards.
+            NonFiniteError: the sum contains NaN or infinity. There is then nothing to commit.
             ValueError: `delta` has the wrong number of elements.
         """
         self.discard()
         if delta.numel() != len(self._residual):
             raise ValueError(
-                f"error-feedback delta: expected {len(self._residual)} values, got {delta.numel()}"
+                f"error-feedback delta: expected {len(self._residual)} values, got {delta.numel()}; "
+                "the update to encode must have the same size as the residual"
             )
         torch.mul(self._residual, self.decay, out=self._next)
         self._next.view(delta.shape).add_(delta)

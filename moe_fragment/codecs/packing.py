@@ -15,7 +15,7 @@ from moe_fragment.codecs.staging import HostCopy, to_device
 
 @dataclass(frozen=True)
 class RowLayout:
-    """The byte layout of a packed row, given as the (width, dtype) of each column."""
+    """The byte layout of one token's packed data (a row), given as the (width, dtype) of each field (a column)."""
 
     columns: tuple[tuple[int, torch.dtype], ...]
 

@@ -14,7 +14,7 @@ def global_indices(offsets: torch.Tensor, block_of: torch.Tensor, block: int, si
     coordinates = block_of * block + offsets
     if len(coordinates) and (offsets.amax() >= block or coordinates[-1] >= size):
         raise ValueError(
-            f"corrupt payload: an index is beyond its block of {block} or the vector of {size} values"
+            f"corrupt payload: an index is beyond its block of {block} values or the vector of {size} values"
         )
     if (coordinates.diff() <= 0).any():
         raise ValueError("corrupt payload: the indices are not strictly increasing")

@@ -1,7 +1,8 @@
 """Block-wise integer quantization of weights, the storage and wire format of frozen expert replicas.
 
 Each weight is rounded to the nearest of 2^bits levels between its block's minimum and maximum. A payload holds the bf16
-minimum and step of every block, followed by the codes. With 4 bits, a block's first half is in the low nibbles.
+minimum and the level spacing of every block, followed by the codes. With 4 bits, a block's first half is in the low
+nibbles.
 
 Legend: B blocks, W weights per block.
 """

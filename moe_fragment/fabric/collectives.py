@@ -12,7 +12,7 @@ Cost per cluster, for n participants and a vector of S bytes:
 | all-gather | (n - 1) S | 1 |
 | butterfly, n = 2^m | m S | m |
 | butterfly, other n | at most (1 + floor(log2 n)) S | 2 + floor(log2 n) |
-| mixing round | S | 1 |
+| one round of gossip averaging | S | 1 |
 """
 
 from __future__ import annotations
@@ -168,10 +168,10 @@ def _fold(
     *,
     back: bool,
 ) -> None:
-    """Reduce a butterfly all-reduce to `power` participants, a power of two, or undo that step if `back` is True.
+    """Shrink a butterfly all-reduce to `power` participants, a power of two, or undo that step if `back` is True.
 
-    Each cluster at position `power + i` sends its vector to position i, which adds it to its own. With `back`,
-    position i sends the final sum to position `power + i`.
+    Each cluster at position `power + i` of `among` sends its vector to position i, which adds it to its own. With
+    `back`, position i sends the final sum to position `power + i`.
     """
     extra = len(among) - power
     if position is None or extra <= position < power:

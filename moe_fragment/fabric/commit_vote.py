@@ -54,19 +54,26 @@ class CommitVoter(RendezvousClient):
     """Whether the fleet has been told to stop. Identical on all ranks in the quorum."""
 
     def commit_scope(self, step: int, *, apart: bool = False) -> CommitScope:
-        """Return a context manager for cross-cluster work that ends in a commit vote. Collective over the quorum.
+        """Return a context manager for cross-cluster work that ends in a commit vote.
+
+        Collective over all clusters currently in the fleet.
 
         Entering it calls `begin_step(step)`, or `begin_async(step)` if `apart` allows clusters to be at different
-        steps. Either raises FleetError if no quorum can be formed.
+        steps. Either raises FleetError if the clusters cannot continue, for example because too few remain.
         """
         return CommitScope(self, step, apart=apart)
 
     def local_commit_scope(self) -> CommitScope:
-        """Return a commit scope in which only this cluster's ranks vote, for steps without cross-cluster traffic."""
+        """Return a context manager in which only this cluster's ranks vote on whether to commit a step.
+
+        Use it for steps without cross-cluster traffic.
+        """
         return LocalCommitScope(self, self._step, apart=False)
 
     def vote(self, outcome: int, values: list[float]) -> VoteResult:
-        """Vote on whether to commit the current step, and return the common result. Collective over the quorum.
+        """Vote on whether to commit the current step, and return the common result.
+
+        Collective over all clusters currently in the fleet.
 
         The vote is sent over every rail, so a broken link on any rail is detected. If the vote is interrupted:
 
@@ -115,7 +122,8 @@ class CommitVoter(RendezvousClient):
     def _run_vote(self, local_outcome: int, values: list[float]) -> tuple[list[list[float]] | None, bool]:
         """Exchange commit votes once, and return (every cluster's vote, whether the exchange must be repeated).
 
-        The votes are None if no cluster received all of them.
+        `values` are numbers, such as metrics, to send with this cluster's vote. The returned votes are None if no
+        cluster received all of them.
         """
         self._vote_count += 1
         rows = self._submit(self._exchange_votes, local_outcome, values).wait()
@@ -184,7 +192,8 @@ class CommitVoter(RendezvousClient):
     def should_stop(self, *, alone: bool) -> bool:
         """Return whether the fleet has been told to save and exit, as of the last commit vote.
 
-        With `alone`, also check for a request since that vote. The call is then collective over this cluster.
+        Set `alone` if clusters do not vote together at every step, to also check for a stop request since that vote.
+        The call is then collective over this cluster.
         """
         if (
             alone
@@ -196,16 +205,18 @@ class CommitVoter(RendezvousClient):
     def should_leave(self, *, alone: bool) -> bool:
         """Return whether this cluster must save and leave the fleet, as of the last commit vote.
 
-        With `alone`, also check for a preemption since that vote. The call is then collective over this cluster.
+        Set `alone` if clusters do not vote together at every step, to also check for a preemption since that vote. The
+        call is then collective over this cluster.
         """
         if alone and self.cluster_min(int(not self.is_preempted())) == 0:
             self._should_leave = True
         return self._should_leave
 
     def commit(self, ok: bool) -> bool:
-        """Return `ok`. If it is False, also schedule a rendezvous to rebuild the links before the next exchange.
+        """Take note of whether cross-cluster work succeeded (`ok`), and return `ok`.
 
-        All ranks of the cluster must pass the same value.
+        A failure schedules a rendezvous, which rebuilds the links before the next exchange. All ranks of the cluster
+        must pass the same value.
         """
         if not ok:
             self.request_rendezvous()
@@ -247,14 +258,18 @@ class CommitScope:
         return self._fabric.present
 
     def vote(self, outcome: int = OK, values: Sequence[float] = ()) -> VoteResult:
-        """Vote with this rank's `outcome` and all-gather `values`. A scope may hold several consecutive votes."""
+        """Vote on whether to commit the work in this `with` block, and return the result common to all clusters.
+
+        `outcome` is this rank's `OK`, `OVERFLOW` or `FAILED`. `values`, such as metrics, are all-gathered across
+        clusters with the vote. A block may hold several consecutive votes.
+        """
         return self._fabric.vote(outcome, [*values])
 
     decide = Alias("vote")
 
 
 class LocalCommitScope(CommitScope):
-    """A commit scope in which only the ranks of one cluster vote. Use `Fabric.local_commit_scope`."""
+    """A context manager for work that one cluster commits or discards on its own. Use `Fabric.local_commit_scope`."""
 
     def __enter__(self) -> CommitScope:
         return self
@@ -264,7 +279,10 @@ class LocalCommitScope(CommitScope):
         return (self._fabric.cluster,)
 
     def vote(self, outcome: int = OK, values: Sequence[float] = ()) -> VoteResult:
-        """Return the worst outcome among this cluster's ranks. The result holds only this cluster's `values`."""
+        """Return the worst outcome among this cluster's ranks. The result holds only this cluster's `values`.
+
+        From best to worst, the outcomes are `OK`, `OVERFLOW` (skip the step) and `FAILED` (retry it).
+        """
         rows = [[0.0] * len(values)] * self._fabric.clusters
         rows[self._fabric.cluster] = [*values]
         return VoteResult(self._fabric.cluster_min(outcome), rows, self.present)

@@ -1,10 +1,10 @@
 """Emulates slow links on one machine by delaying each message as the topology's link would.
 
-A directed link is a FIFO queue with a bandwidth and a latency; the side rail has a second queue that shares the
-bandwidth. The sender reserves `bytes / rate` at the end of the queue, adds the one-way latency and jitter, and
-stamps the message with its delivery time. The bytes move at full speed and the receiver waits for that time, so
-computation overlaps with communication as on a real link. Processes share the queues through a memory-mapped file
-and rely on a common `time.monotonic()`, so all must run on one machine.
+A directed link is a FIFO queue with a bandwidth and a latency; syncs that overlap with training have a second queue
+that shares the bandwidth. The sender reserves `bytes / rate` at the end of the queue, adds the one-way latency and
+jitter, and stamps the message with its delivery time. The bytes move at full speed and the receiver waits for that
+time, so computation overlaps with communication as on a real link. Processes share the queues through a memory-mapped
+file and rely on a common `time.monotonic()`, so all must run on one machine.
 
 Packet loss drops no data but caps the rate at MSS / RTT * sqrt(3/2) / sqrt(loss), following Mathis et al., "The
 macroscopic behavior of the TCP congestion avoidance algorithm" (1997).

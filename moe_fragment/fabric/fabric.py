@@ -98,16 +98,22 @@ class Fabric(CommitVoter):
     def attach(
         self, rail: Rail, member: Membership, keep: tuple[Any, ...] = (), side: Rail | None = None
     ) -> None:
-        """Make this rank the gateway of `rail`. Objects in `keep`, such as link emulators, live until `close`."""
+        """Make this rank the gateway of `rail`. Objects in `keep`, such as link emulators, live until `close`.
+
+        `member` is the gateway's registration with the coordinator. `side` is an optional second set of links, for
+        syncs that overlap with training steps.
+        """
         self._rail, self._side, self._member, self._keep = rail, side, member, keep
         self._routes.rail = rail
 
     def open_route(
         self, rows: torch.Tensor | HostCopy, sent_C: list[int], channel: str = "dispatch", where: str = ""
     ) -> Transfer[tuple[Route, torch.Tensor]]:
-        """Start an all-to-all of `rows`: uint8 [sum(sent_C), b], grouped by destination cluster.
+        """Start dispatching tokens in an all-to-all that sends `sent_C[c]` of them to each cluster c.
 
-        The transfer returns a reusable `Route` and the received rows. `where` labels the route in error messages.
+        `rows` is uint8 [sum(sent_C), bytes per token], grouped by destination. The transfer returns a `Route`, which
+        lets `forward` and `reverse` reuse the token counts, and the received rows. `where` is a prefix for error
+        messages, such as the layer's name.
         """
         if self.stage is not None:
             where = f"stage {self.stage}, {where}"
@@ -126,7 +132,10 @@ class Fabric(CommitVoter):
         return self._start_on_route(self._routes.forward, route, rows, channel)
 
     def reverse(self, route: Route, rows: torch.Tensor | HostCopy, channel: str) -> Transfer[torch.Tensor]:
-        """Start returning results to the tokens' source ranks: uint8 [route.arrived, b] in, [route.sent, b] out."""
+        """Start returning results, such as expert outputs, to the ranks that dispatched the tokens.
+
+        `rows` is uint8 [route.arrived, b], with b bytes per token. The transfer returns uint8 [route.sent, b].
+        """
         return self._start_on_route(self._routes.reverse, route, rows, channel)
 
     def _start_on_route(
@@ -183,8 +192,9 @@ class Fabric(CommitVoter):
         """Start the collective `act(rail, cluster, clusters, *arguments)` in the background. Gateways only.
 
         The transfer returns (succeeded, result), and a failure discards the current step. If `side_step` is given, the
-        collective instead runs on the side rail, tagged with that step number. It may then span several steps, and
-        its failure affects none of them. `begin_step` must have been called first.
+        collective instead runs on the second set of links, opened by `connect(side=True)`, and is tagged with that step
+        number. It may then span several steps, and its failure affects none of them. `begin_step` must have been called
+        first.
         """
         if side_step is None:
             return self._submit(self._collective, act, arguments)
@@ -197,9 +207,9 @@ class Fabric(CommitVoter):
     def overlapped_collective(
         self, act: Callable[..., T], *arguments: Any
     ) -> Transfer[tuple[bool, T | None]]:
-        """Like `collective`, but use the second set of links (the side rail) to overlap with token transfers.
+        """Start the collective `act(rail, cluster, clusters, *arguments)` in the background. Gateways only.
 
-        If the collective fails, the current step is discarded.
+        It uses a second set of links, so it overlaps with token transfers. If it fails, the current step is discarded.
         """
         if self._pending_quorum is not None:  # see `collective`
             return self._submit(lambda: (False, None))
@@ -258,10 +268,11 @@ class Fabric(CommitVoter):
             return False, None
 
     def mailbox(self, channel: str = "trunk", *, outlasts: bool = False) -> Mailbox:
-        """Return a `Mailbox` for point-to-point messages over the side rail (the second set of links). Gateways only.
+        """Return a `Mailbox` for point-to-point messages to other clusters. Gateways only.
 
-        The side rail then carries no collectives, and any previous mailbox must no longer be in use. Traffic is counted
-        under `channel`. The next rendezvous shuts the mailbox down unless `outlasts` is True.
+        The mailbox takes over the second set of links, opened by `connect(side=True)`, which then carries no
+        collectives. Any previous mailbox must no longer be in use. Traffic is counted under `channel`. The next
+        rendezvous shuts the mailbox down unless `outlasts` is True.
         """
         assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
         self._side.begin_step(self._step)
@@ -270,7 +281,9 @@ class Fabric(CommitVoter):
         return mailbox
 
     def fleet_sum(self, values: torch.Tensor) -> torch.Tensor:
-        """Sum a small CPU tensor over all ranks of the fleet, using rail 0. Collective over the quorum.
+        """Sum a small CPU tensor over all ranks of the fleet, using rail 0.
+
+        Collective over all clusters currently in the fleet.
 
         The result is bit-identical on all ranks. After a failure it is undefined, and the step is discarded.
         """

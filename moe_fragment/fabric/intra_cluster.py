@@ -28,7 +28,8 @@ class ClusterGroup:
     def busy(self, limit_s: float, *, loading: bool = False) -> Iterator[None]:
         """Keep other clusters from timing out during local work, for at most `limit_s` seconds. Not collective.
 
-        With `loading`, the coordinator also tolerates late heartbeats. See `Activity`.
+        Set `loading` while reading a model or checkpoint, which can hold the GIL. The coordinator then also tolerates
+        late heartbeats. See `Activity`.
         """
         # Only the first rank knows when the cluster is itself waiting for the coordinator.
         with (

@@ -40,7 +40,7 @@ class LaneLayout:
 
     @property
     def gateway(self) -> int:
-        """The local rank of the gateway, which communicates with other clusters for all `members`."""
+        """The local rank of the gateway, which communicates with other clusters for all ranks in this group."""
         return self.members[0]
 
 
@@ -91,7 +91,10 @@ class Lane:
         return data.tolist()
 
     def gather(self, rows: torch.Tensor, counts: list[int]) -> list[torch.Tensor]:
-        """Gather uint8 [counts[i], b] from each member i. Return the list on the gateway, and [] on other ranks."""
+        """Gather `rows` on the gateway from all ranks that use it. Return the list there, and [] on other ranks.
+
+        The i-th rank passes uint8 [counts[i], bytes per token].
+        """
         if self.size == 1:
             return [rows]
         if not self.is_gateway:
@@ -110,7 +113,10 @@ class Lane:
         return parts
 
     def scatter(self, parts: list[torch.Tensor], count: int, row_bytes: int) -> torch.Tensor:
-        """Send the gateway's `parts[i]` to member i, and return this rank's part, uint8 [count, row_bytes]."""
+        """Send `parts[i]` from the gateway to the i-th rank that uses it.
+
+        Return this rank's part, uint8 [count, row_bytes].
+        """
         if self.size == 1:
             return parts[0]
         if not self.is_gateway:

@@ -109,7 +109,7 @@ class Listener:
             enable_keepalive(connection, self._heartbeat_s)
             with self._changed:
                 if self._closed:
-                    raise ConnectionError("the listener is closed")
+                    raise ConnectionError("this gateway has stopped accepting connections")
                 if (earlier := self._arrived.pop(key, None)) is not None:
                     earlier.close()
                 self._arrived[key] = connection
@@ -130,10 +130,10 @@ class Listener:
         timeout_s: float,
         suspects: Collection[int] = (),
     ) -> dict[int, dict[int, socket.socket]]:
-        """Connect to the other gateways of a quorum, and return the sockets by cluster index and slot.
+        """Connect to the other gateways after a rendezvous, and return the sockets by cluster and connection id.
 
         Args:
-            quorum_id: the quorum's number. Connections for earlier quorums are discarded.
+            quorum_id: the number of the rendezvous. Connections for earlier ones are discarded.
             cluster: this cluster's index.
             addresses: each peer's listener address.
             slots: the ids of the connections to open with each peer. Both ends must pass the same ids.
@@ -184,7 +184,7 @@ class Listener:
         return sockets
 
     def mark_absent(self, peer: int, reason: str, quorum_id: int) -> None:
-        """Stop waiting for `peer` to connect for this quorum. Thread-safe."""
+        """Stop waiting for `peer` to connect after rendezvous number `quorum_id`. Thread-safe."""
         with self._changed:
             self._absent[peer] = quorum_id, reason
             self._changed.notify_all()
@@ -214,7 +214,9 @@ class Listener:
                 # A listener opens before its address is published, so a refusal means that it has closed permanently.
                 final = isinstance(error, (AuthenticationError, ConnectionRefusedError))
                 if final or self._is_absent(peer, key[0]) or time.monotonic() + _RETRY_S > deadline:
-                    raise FleetError(f"{address} cannot be reached: {error.strerror or error}") from None
+                    raise FleetError(
+                        f"the gateway at {address} cannot be reached: {error.strerror or error}"
+                    ) from None
                 time.sleep(_RETRY_S)
 
     def _open_socket(self, address: str, timeout_s: float) -> socket.socket:

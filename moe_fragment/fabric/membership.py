@@ -28,7 +28,7 @@ _LINK_KINDS = 4
 
 
 class Membership:
-    """Registers a gateway with the coordinator on construction, and opens its links for each quorum.
+    """Registers a gateway with the coordinator on construction, and opens its links after each rendezvous.
 
     Args:
         coordinator: `host:port`, or the fleet's folder in an object store.
@@ -37,10 +37,10 @@ class Membership:
         attempt: an id shared by all gateways of one launch of this cluster.
         address: the cluster's configured address. The gateway listens there if it belongs to this machine.
         streams: the number of parallel connections to each cluster.
-        side, copies: whether to also open side-rail links and expert-backup links.
+        side, copies: whether to also open links for overlapped trunk syncs, and links for expert backups.
         replicas: whether to also open links for the updates of frozen replicas.
         on_lost: called with (cluster index, reason) when a cluster's heartbeats stop.
-        activity: the progress that heartbeats report and receive.
+        activity: tracks when this gateway and its peers last made progress, which heartbeats relay.
 
     Raises:
         FleetError: the coordinator does not respond, or rejects this cluster.
@@ -102,7 +102,10 @@ class Membership:
             raise
 
     def connect(self, quorum: Quorum) -> dict[int, dict[int, Link]]:
-        """Open links to the quorum's clusters, keyed by link kind and cluster index, or raise PeerUnreachableError."""
+        """Open links to the clusters that took part in a rendezvous (`quorum`), or raise PeerUnreachableError.
+
+        Return the links by purpose (`MAIN`, `SIDE`, `BACKUP` or `REPLICA`) and then by cluster index.
+        """
         addresses = {
             peer: quorum.addresses[name][self._rail]
             for peer, name in enumerate(self._names)
@@ -236,7 +239,9 @@ def join_fleet(
     for other in (peer for peer in names if peer in reports and peer != name):
         for fact, ours in facts.items():
             if (theirs := reports[other].get(fact)) != ours:
-                raise FleetError(f"clusters {name} and {other} differ in {fact}: {ours!r} against {theirs!r}")
+                raise FleetError(
+                    f"clusters {name} and {other} differ in {fact}: {ours!r} on {name}, {theirs!r} on {other}"
+                )
     known = {peer for report in reports.values() for peer in report[_ADOPTED]}
     return tuple(peer for peer in names if peer in reports), tuple(peer for peer in names if peer in known)
 

@@ -54,7 +54,7 @@ class Nccl:
             self.device = torch.device("cuda", torch.cuda.current_device())
 
     def pair(self, store: dist.Store, rank: int) -> Any:
-        """Create a two-rank NCCL communicator whose failure does not terminate the process."""
+        """Join a new two-rank NCCL communicator as `rank` (0 or 1). Its failure does not terminate the process."""
         before = os.environ.get(_ERROR_HANDLING_ENV)
         os.environ[_ERROR_HANDLING_ENV] = "0"  # torch has no argument for it
         try:
@@ -115,7 +115,10 @@ class NcclLink(Link):
         self._uses_nccl = True
 
     def _start_worker(self, transfer: Callable[[torch.Tensor], None]) -> SimpleQueue[torch.Tensor | None]:
-        """Start a thread that calls `transfer` on each queued message body, and return its queue. None stops it."""
+        """Start a thread that calls `transfer` on each queued message body, and return its queue.
+
+        Put None in the queue to stop the thread.
+        """
         bodies: SimpleQueue[torch.Tensor | None] = SimpleQueue()
 
         def run() -> None:

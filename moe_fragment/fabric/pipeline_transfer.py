@@ -31,8 +31,8 @@ _CHANNEL = "dispatch"
 class _PipelineTransfer(ABC):
     """A one-way transfer of a sequence of micro-batches to or from cluster `peer`.
 
-    Every rank of both clusters must create an instance. `rows_MR` holds the row count per micro-batch and local rank.
-    Each micro-batch's total must match the peer's.
+    Every rank of both clusters must create an instance. `rows_MR[m][r]` is the number of tokens that local rank r holds
+    in micro-batch m, each of `row_bytes` bytes. Each micro-batch's total must match the peer's.
     """
 
     _TAG = 0
@@ -65,7 +65,11 @@ class _PipelineTransfer(ABC):
             raise self._error
 
     def _row_counts(self, index: int) -> tuple[dict[int, int], dict[int, int]]:
-        """Return the row counts that this rank exchanges with each gateway and, if it is a gateway, with each rank."""
+        """Return how many tokens of micro-batch `index` this rank exchanges with each rank of its cluster.
+
+        Both dicts are keyed by local rank. The first splits this rank's own tokens by the gateway that carries them.
+        The second splits the tokens that this rank carries as a gateway, if any, by the rank that owns them.
+        """
         gateways, rank = self._fabric.gateways, self._fabric.local_rank
         ranks = dict(enumerate(pairwise([0, *accumulate(self._rows_MR[index])])))
         total = sum(self._rows_MR[index])

@@ -183,8 +183,8 @@ class Rail:
     def send_to(self, cluster: int, number: int, data: torch.Tensor, channel: str) -> None:
         """Send the step's `number`-th point-to-point message (contiguous uint8, CPU) to `cluster`.
 
-        This must precede the step's first exchange. For each peer, one thread may send while another receives, and
-        either may block for a whole step. A lost peer or a timeout raises ExchangeError.
+        This must precede the step's first all-to-all on this rail. For each peer, one thread may send while another
+        receives, and either may block for a whole step. A lost peer or a timeout raises ExchangeError.
         """
         self.send(self._put("handover", number, {cluster: data}, channel, self._patience_s))
 
@@ -221,7 +221,8 @@ class Rail:
         def validate(link: Link, frame: Frame) -> None:
             if not frame.agrees(header):
                 raise ExchangeError(
-                    f"cluster {link.name} is at {self._describe(frame)}, this cluster at {self._describe(header)}"
+                    f"the clusters are out of sync: cluster {link.name} is at {self._describe(frame)}, "
+                    f"this cluster at {self._describe(header)}"
                 )
             if expect_C is not None and frame.size != expect_C[receiving[link]]:
                 raise ExchangeError(
@@ -261,7 +262,7 @@ class Rail:
             raise ExchangeError(f"{prefix}{error}", lost=error.lost, silent=error.silent) from None
         except ValueError as error:
             raise ExchangeError(
-                f"received an invalid frame in {self._describe(posted.frame)}: {error}"
+                f"received an invalid message header in {self._describe(posted.frame)}: {error}"
             ) from None
 
     def _emulate_delay(self, wait_s: float) -> None:

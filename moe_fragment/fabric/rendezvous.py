@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 class RendezvousClient(ClusterGroup):
-    """The base class of `Fabric` that tracks the quorum and rebuilds the links when it changes."""
+    """The base class of `Fabric` that tracks which clusters are in the fleet and reconnects them after a change."""
 
     def __init__(
         self,
@@ -121,16 +121,16 @@ class RendezvousClient(ClusterGroup):
 
     @property
     def all_clusters(self) -> tuple[int, ...]:
-        """The indices of all clusters in the topology, whether or not they are in the quorum."""
+        """The indices of all clusters in the topology, including those that are lost or have not joined yet."""
         return tuple(range(self.clusters))
 
     @property
     def contributing(self) -> tuple[int, ...]:
-        """The indices of the clusters that train on data: those in the quorum that are not still catching up."""
+        """The indices of the clusters that train on data: the fleet's members, except those still catching up."""
         return tuple(cluster for cluster in self.present if cluster not in self.catching_up)
 
     def filter_present(self, clusters: Sequence[int]) -> tuple[int, ...]:
-        """Return the indices in `clusters` that belong to the current quorum."""
+        """Return those of the given cluster indices whose clusters are currently in the fleet."""
         return tuple(cluster for cluster in clusters if cluster in self.present)
 
     @property
@@ -142,7 +142,9 @@ class RendezvousClient(ClusterGroup):
         """Do nothing. Kept for backward compatibility; every exchange carries its own step number."""
 
     def begin_step(self, step: int) -> None:
-        """Start `step`, running a rendezvous first if one is due after a failure. Collective over the quorum.
+        """Start `step`, running a rendezvous first if one is due after a failure.
+
+        Collective over all clusters currently in the fleet.
 
         Raises:
             FleetError: too few clusters remain, or the clusters are at different steps.
@@ -157,13 +159,16 @@ class RendezvousClient(ClusterGroup):
         self._begin_exchanges()
 
     def update_membership(self, step: int) -> None:
-        """Run a due rendezvous now, so that `present` is that of the next commit scope. Collective over the quorum."""
+        """Run any pending rendezvous now, so that `self.present` lists the clusters that will take part in `step`.
+
+        Collective over all clusters currently in the fleet.
+        """
         self.begin_step(step)
         self._keeps_failure = True
 
     @property
     def has_waiting_joiner(self) -> bool:
-        """Whether a commit vote has reported a cluster that still waits to be admitted."""
+        """Whether a cluster is still waiting to join the fleet, as reported during a commit vote."""
         return self._joiner_waiting
 
     def _begin_exchanges(self) -> None:
@@ -179,7 +184,9 @@ class RendezvousClient(ClusterGroup):
             (self.present, self.lost_clusters), self._pending_quorum = self._pending_quorum, None
 
     def rendezvous(self, step: int, *, apart: bool = False) -> tuple[int, tuple[int, ...]]:
-        """Rendezvous before `step` if a cluster failed or is waiting to join. Collective over the quorum.
+        """Rendezvous before `step` if a cluster failed or is waiting to join.
+
+        Collective over all clusters currently in the fleet.
 
         Set `apart` in asynchronous training, where clusters may be at different steps and no commit vote reports
         membership changes. If `has_new_quorum` is then true, call `begin_async` next.
@@ -221,7 +228,9 @@ class RendezvousClient(ClusterGroup):
         return self._rendezvous_due or self.has_new_quorum
 
     def begin_async(self, step: int) -> None:
-        """Start a phase in which clusters train asynchronously, each at its own step. Collective over the quorum.
+        """Start a phase in which clusters train asynchronously, each at its own step.
+
+        Collective over all clusters currently in the fleet.
 
         This runs a rendezvous unless one has just completed, and raises FleetError if too few clusters remain.
         """
@@ -349,7 +358,8 @@ class RendezvousClient(ClusterGroup):
         Args:
             key: a unique name for this exchange.
             kept: keep the result, so that late or restarted clusters receive the values originally submitted.
-            among: the clusters whose ranks all call this, in the order of the result. Defaults to the quorum.
+            among: the clusters whose ranks all call this, in the order of the result. Defaults to all clusters
+                currently in the fleet.
 
         Raises:
             FleetError: a cluster did not respond within the join timeout.
@@ -382,7 +392,7 @@ class RendezvousClient(ClusterGroup):
             self._replica_mailbox.hang_up(None if cluster == self.cluster else cluster, why)
 
     def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
-        """Record the step's first communication error, and close the links so that the peers fail too.
+        """Record the step's first communication error, and close the links so that peers stop waiting.
 
         `lost` tells the peers that the step is certain to be discarded. Pass False if they may already have received
         this cluster's vote to commit.

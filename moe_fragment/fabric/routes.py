@@ -3,9 +3,9 @@
 Dispatch opens a route and combine reverses it. In the backward pass, output gradients travel to the experts and input
 gradients come back. Receivers infer the number of rows (dispatched tokens) from the size of the first message.
 
-Why this cannot deadlock: in a transfer, (1) the lane's ranks all-gather their counts, (2) the gateway gathers their
-rows, (3) the gateways exchange rows, (4) the gateway broadcasts the received counts and (5) scatters the rows. Every
-rank runs steps 1, 2, 4 and 5 even if step 3 fails: a failure yields no rows or zeros, never an exception.
+Why this cannot deadlock: in a transfer, (1) the ranks that share a gateway all-gather their counts, (2) the gateway
+gathers their rows, (3) the gateways exchange rows, (4) the gateway broadcasts the received counts and (5) scatters the
+rows. Every rank runs steps 1, 2, 4 and 5 even if step 3 fails: a failure yields no rows or zeros, never an exception.
 
 A transfer is a generator that yields in step 3, once its messages are queued. The rest can run on another thread
 while this thread starts the next transfer.
@@ -33,7 +33,10 @@ The first phase queues the messages and yields a function that sends them (or No
 
 @dataclass
 class Route:
-    """The row counts of one token dispatch. `sent_C` and `arrived_C` are this rank's counts per peer cluster."""
+    """Records how many tokens one dispatch moved, so that expert outputs and gradients can follow the same path.
+
+    `sent_C[c]` and `arrived_C[c]` count the tokens that this rank sent to and received from cluster c.
+    """
 
     sent_C: list[int]
     arrived_C: list[int] = field(default_factory=list)
@@ -54,7 +57,7 @@ class Route:
         return sum(self.arrived_C)
 
     def with_label(self, error: ExchangeError) -> ExchangeError:
-        """Prefix the error message with the label `where`, unless a peer has already labeled the error."""
+        """Prefix the error with this dispatch's label, such as its layer, unless a peer has already labeled it."""
         if not self.where or error.lost:
             return error
         return ExchangeError(f"{self.where}: {error}", silent=error.silent)
@@ -86,7 +89,10 @@ class RouteTable:
     def open(
         self, rows: torch.Tensor, sent_C: list[int], channel: str, where: str = ""
     ) -> TwoPhase[tuple[Route, torch.Tensor]]:
-        """Dispatch `rows` (uint8 [sum(sent_C), b], grouped by destination) on a new route labeled `where`.
+        """Dispatch `sent_C[c]` tokens to each cluster c, and record the counts in a new `Route` for later transfers.
+
+        `rows` is uint8 [sum(sent_C), b], with b bytes per token, grouped by destination. `where` is a prefix for error
+        messages, such as the layer's name.
 
         Returns:
             The route and the received rows, uint8 [route.arrived, b], grouped by source cluster.
@@ -95,7 +101,10 @@ class RouteTable:
         return route, (yield from self._forward(route, rows, channel, opening=True))
 
     def forward(self, route: Route, rows: torch.Tensor, channel: str) -> TwoPhase[torch.Tensor]:
-        """Send more data in the direction of an earlier dispatch: uint8 [route.sent, b] in, [route.arrived, b] out."""
+        """Send more data in the direction of an earlier dispatch: uint8 [route.sent, b] in, [route.arrived, b] out.
+
+        Each row holds the b bytes of one token.
+        """
         return self._forward(route, rows, channel, opening=False)
 
     def _forward(
@@ -125,7 +134,7 @@ class RouteTable:
     def _post(
         self, route: Route, kind: str, send_C: list[torch.Tensor], channel: str
     ) -> PostedExchange | None:
-        """Queue one outgoing buffer per cluster on the rail. Return None if the route or the step has failed."""
+        """Queue one outgoing buffer per cluster on the rail. Return None if this dispatch or the step failed."""
         if route.failed or not self._healthy():
             return None
         assert self.rail is not None
@@ -145,7 +154,10 @@ class RouteTable:
     def _collect(
         self, route: Route, posted: PostedExchange, expect_C: list[int] | None
     ) -> list[torch.Tensor] | None:
-        """Return the buffer received from each cluster, or None if the exchange fails."""
+        """Return the buffer received from each cluster, or None if the exchange fails.
+
+        `expect_C` holds the number of bytes expected from each cluster, if known.
+        """
         assert self.rail is not None
         try:
             return self.rail.collect(posted, expect_C)
@@ -188,7 +200,7 @@ class RouteTable:
     def reverse(self, route: Route, rows: torch.Tensor, channel: str) -> TwoPhase[torch.Tensor]:
         """Return results to their senders, in dispatch order: uint8 [route.arrived, b] in, [route.sent, b] out.
 
-        A failed exchange produces zeros.
+        Each row holds the b bytes of one token. A failed exchange produces zeros.
         """
         row_bytes = rows.shape[1]
         shares = [

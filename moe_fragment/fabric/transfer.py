@@ -69,7 +69,7 @@ class WaitClock:
     """Waits whose device events are not yet resolved: (start, end, transfer duration or None if intra-cluster)."""
 
     def reset(self) -> WaitClock:
-        """Return the accumulated times and reset them to zero. Synchronizes with the recorded device events."""
+        """Return the accumulated communication times and zero them. Waits for the recorded device events."""
         for before, after, duration_s in self._queued:
             self._record(before.seconds_to(after), duration_s)
         self._queued.clear()
@@ -78,7 +78,10 @@ class WaitClock:
         return counted
 
     def wait(self, future: Future[tuple[T, float]]) -> T:
-        """Wait for a future of (result, duration), record its exposed and hidden time, and return the result."""
+        """Wait for a transfer's future of (result, duration in seconds), and return the result.
+
+        Time spent stalled is recorded as exposed, and the rest of the duration as hidden behind computation.
+        """
         # Queue one item at a time. Queuing all of them would delay the kernels that follow the wait.
         before = Timestamp(self.device)
         while self.filler and not future.done():
@@ -125,7 +128,10 @@ class Transfer(Generic[T]):
         return self._future.done()
 
     def wait(self) -> T:
-        """Block until the transfer finishes and return its result. A link failure does not raise."""
+        """Block until the transfer finishes and return its result.
+
+        A link failure does not raise. The result is then empty, zero-filled or marked as failed.
+        """
         return self._clock.wait(self._future)
 
     is_through = Alias("done")

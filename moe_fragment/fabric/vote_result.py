@@ -10,7 +10,10 @@ OK, OVERFLOW, FAILED = 2, 1, 0
 
 @dataclass(frozen=True)
 class VoteResult:
-    """The fleet's decision on whether to commit a step: the worst outcome reported by any cluster."""
+    """The fleet's decision on whether to commit a step: the worst outcome reported by any cluster.
+
+    From best to worst, the outcomes are `OK`, `OVERFLOW` (skip the step) and `FAILED` (retry it).
+    """
 
     outcome: int
     values_CV: list[list[float]]

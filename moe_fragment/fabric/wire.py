@@ -37,9 +37,9 @@ class Frame:
         """Parse the header at the start of `data`. Raise ValueError if it is invalid."""
         magic, step, sequence, kind, size, deliver_at_s = _LAYOUT.unpack_from(data)
         if magic != _MAGIC:
-            raise ValueError("the message does not start with a moe_fragment frame")
+            raise ValueError("the message does not start with a moe_fragment header")
         if not 0 <= size <= MAX_MESSAGE_BYTES:
-            raise ValueError(f"the frame announces an invalid payload size of {size} bytes")
+            raise ValueError(f"the message header announces an invalid payload size of {size} bytes")
         return Frame(step, sequence, kind, size, deliver_at_s)
 
     def agrees(self, other: Frame) -> bool:

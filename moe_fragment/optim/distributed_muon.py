@@ -24,7 +24,10 @@ ROUND_ELEMENTS = 2**22
 
 
 class MatrixShard(NamedTuple):
-    """Locates a shard: elements [offset, offset + size) of matrix `name` start at `position` in flat buffer `flat`."""
+    """Locates this rank's shard of a matrix in its list of 1-D buffers.
+
+    Elements [offset, offset + size) of the flattened matrix `name` start at index `position` of buffer number `flat`.
+    """
 
     name: str
     offset: int
@@ -99,7 +102,10 @@ class DistributedMuon:
 
     @torch.no_grad()
     def orthogonalize(self, flats: Sequence[torch.Tensor]) -> None:
-        """Replace the momentum in `flats` with Muon's orthogonalized updates. Collective over the group."""
+        """Replace the momentum in `flats` with Muon's orthogonalized updates. Collective over the group.
+
+        `flats` are the 1-D buffers that hold this rank's shards of the matrices.
+        """
         for owners in self._rounds:
             self._orthogonalize_sharded(flats, owners)
         self._orthogonalize_local(

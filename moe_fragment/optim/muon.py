@@ -116,7 +116,7 @@ class MuonAdamW(AdamW):
         """Update the Muon groups and the AdamW groups.
 
         Raises:
-            RuntimeError: a Muon gradient has not been prepared, so the step would be plain gradient descent.
+            RuntimeError: a Muon gradient skipped `add_momentum`, so the step would be plain gradient descent.
         """
         groups = self.param_groups
         muon = [
@@ -129,7 +129,8 @@ class MuonAdamW(AdamW):
                 self._prepare_unsharded(parameter, self.unsharded_layouts[index])
             if id(parameter) not in self._prepared:
                 raise RuntimeError(
-                    "Muon needs whole matrices. Under ZeRO, call ShardedState.set_gradients before each step."
+                    "Muon needs whole matrices to orthogonalize, but this gradient was not gathered and "
+                    "orthogonalized. Under ZeRO, call ShardedState.set_gradients before each step."
                 )
             self._prepared.remove(id(parameter))
             parameter.mul_(1 - group["lr"] * group["weight_decay"])

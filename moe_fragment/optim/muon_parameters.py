@@ -23,7 +23,7 @@ _GATED = ("gate_up_proj", "input_linear")
 
 @dataclass(frozen=True)
 class MatrixLayout:
-    """Describes how to view one flattened parameter as one or two matrices of equal shape."""
+    """Describes how to view a flattened parameter as one matrix, or as two for a fused gate and up projection."""
 
     shape: tuple[int, int, int]
     """The 3-D shape in which the parameter's elements are stored."""
@@ -41,7 +41,11 @@ class MatrixLayout:
 
 
 def find_muon_matrices(model: nn.Module, fragmented: Fragmented) -> dict[str, MatrixLayout]:
-    """Return the layout of each Muon parameter by name (per expert for a stack). Call before ZeRO-3 partitions them."""
+    """Return how to view each parameter that Muon updates as matrices, by parameter name.
+
+    For a parameter that stacks several experts, the layout describes one expert. Call this before ZeRO-3 partitions the
+    parameters.
+    """
     layouts = {}
     for name, module, weight in _linear_weights(model):
         rows, columns = weight.shape
@@ -69,7 +73,10 @@ def _is_in_decoder_layer(name: str) -> bool:
 
 
 def _split(rows: int, columns: int, *, gated: bool, experts: Any = None) -> MatrixLayout:
-    """Describe a weight as one matrix or, if `gated`, as two with concatenated or interleaved outputs."""
+    """Describe a weight as one matrix or, if it fuses the gate and up projections (`gated`), as two.
+
+    The `experts` module tells whether the outputs of the two projections are concatenated or interleaved.
+    """
     if not gated:
         return MatrixLayout((1, rows, columns), 0)
     concatenated = getattr(experts, "is_concatenated", True)

@@ -39,7 +39,7 @@ class StateLayout:
         return moments | {"step": torch.as_tensor(state.get("step", 1))}
 
     def to_state(self, moments: Mapping[str, torch.Tensor], parameter: torch.Tensor) -> dict[str, Any]:
-        """Return the optimizer state that wraps `moments`, or the initial state if `moments` is empty."""
+        """Build `optimizer.state[parameter]` from views of `moments`, or the initial state if `moments` is empty."""
         moments = moments or {
             kind: torch.full_like(parameter, value) for kind, value in (self.initial or {}).items()
         }
@@ -58,7 +58,9 @@ MUON_LAYOUT = StateLayout({"exp_avg": "exp_avg"}, ADAM_LAYOUT.step)
 def inspect_optimizer(
     optimizer: torch.optim.Optimizer, device: torch.device
 ) -> tuple[str, list[StateLayout]]:
-    """Return the optimizer's name for checkpoints and each parameter group's state layout, leaving it unchanged.
+    """Return the optimizer's name for checkpoints and each parameter group's state layout.
+
+    A layout describes how to save and restore a parameter's optimizer state. The optimizer is not modified.
 
     Raises:
         ValueError: the optimizer is not elementwise, or has state that a checkpoint would lose.
@@ -71,8 +73,9 @@ def inspect_optimizer(
             error if isinstance(error, _UnsupportedError) else f"a trial step on a copy failed ({error!r})"
         )
         raise ValueError(
-            f"The optimizer {name} is not supported: {cause}. Checkpoints and rejoin need an elementwise optimizer "
-            f"with at most two fp32 values per element; use one such as AdamW (without amsgrad), SGD or RMSprop."
+            f"The optimizer {name} is not supported: {cause}. Saving checkpoints and restoring clusters that rejoin "
+            "require an elementwise optimizer with at most two fp32 state tensors per parameter; "
+            "use one such as AdamW (without amsgrad), SGD or RMSprop."
         ) from error
     if "adam" in name.lower() and all(layout.keys == ADAM_LAYOUT.keys for layout in layouts):
         return "adamw", layouts  # Adam's variants can resume from each other's moments
@@ -109,7 +112,7 @@ def _probe(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], device: t
     resumed.step()
     if not torch.allclose(row, matrix[0], rtol=1e-6, atol=1e-5):
         raise _UnsupportedError(
-            "the update of one element depends on other elements or on state outside optimizer.state"
+            "the update of one parameter element depends on other elements or on state outside optimizer.state"
         )
     return layout
 
@@ -131,9 +134,13 @@ def _assign_keys(state: Mapping[str, Any]) -> dict[str, str]:
     keys = sorted(key for key, value in state.items() if key != "step" and value is not None)
     for key in keys:
         if getattr(state[key], "shape", ()) != _PROBE_SHAPE or state[key].dtype != torch.float32:
-            raise _UnsupportedError(f"the optimizer state {key!r} is not one fp32 value per element")
+            raise _UnsupportedError(
+                f"the optimizer state {key!r} is not an fp32 tensor of its parameter's shape"
+            )
     if len(keys) > 2:
-        raise _UnsupportedError(f"the optimizer keeps {len(keys)} values per element ({', '.join(keys)})")
+        raise _UnsupportedError(
+            f"the optimizer keeps {len(keys)} values per element of a parameter ({', '.join(keys)})"
+        )
     momentum = [key for key in keys if key in ("exp_avg", "momentum_buffer")]
     kinds = ("exp_avg", "exp_avg_sq") if momentum else ("exp_avg_sq", "exp_avg")
     return dict(zip(kinds, dict.fromkeys([*momentum, *keys]), strict=False))

@@ -98,7 +98,9 @@ def test_out_of_range_or_duplicate_indices_are_rejected() -> None:
     indices = [*range(32)] * 3 + [0, 1, 2, 4]
     number = sum(index << 5 * place for place, index in enumerate(indices))
     tail = torch.tensor(list(number.to_bytes(63, "little")), dtype=torch.uint8)
-    assert_rejected(short, torch.cat([whole, tail]), "beyond its block of 32 or the vector of 100 values")
+    assert_rejected(
+        short, torch.cat([whole, tail]), "beyond its block of 32 values or the vector of 100 values"
+    )
 
 
 def test_counts_that_exceed_the_payload_are_rejected() -> None:
@@ -112,9 +114,11 @@ def test_counts_that_exceed_the_payload_are_rejected() -> None:
 def test_mismatched_accumulators_are_rejected() -> None:
     codec = parse_codec("int8")
     payload = payload_of(codec)
-    with pytest.raises(ValueError, match=r"total: expected fp32 \[100\], got torch.bfloat16"):
+    with pytest.raises(
+        ValueError, match=r"total: expected an fp32 tensor of shape \[100\], got torch.bfloat16"
+    ):
         codec.add(payload, torch.zeros(100, dtype=torch.bfloat16))
-    with pytest.raises(ValueError, match=r"counts: expected fp32 \[100\]"):
+    with pytest.raises(ValueError, match=r"counts: expected an fp32 tensor of shape \[100\]"):
         codec.add(payload, torch.zeros(100), counts=torch.zeros(99))
     with pytest.raises(ValueError, match="expected 107 bytes for 103 values, got 104"):
         codec.add(payload, torch.zeros(103))

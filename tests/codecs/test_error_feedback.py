@@ -104,7 +104,7 @@ def test_invalid_arguments_are_rejected() -> None:
         ErrorFeedback(4, 1.5)
     with pytest.raises(ValueError, match="delta: expected 4 values, got 3"):
         feedback.encode(parse_codec("int8"), torch.zeros(3))
-    with pytest.raises(ValueError, match=r"residual: expected 4 values, got \[5\]"):
+    with pytest.raises(ValueError, match=r"residual: expected 4 values, got shape \[5\]"):
         feedback.load(torch.zeros(5))
     with pytest.raises(ValueError, match="NaN or infinity"):
         feedback.load(torch.full((4,), torch.inf))

@@ -38,8 +38,8 @@ def test_clusters_that_agree_start() -> None:
 def test_config_mismatch_reports_both_values() -> None:
     errors = join_all({"ada": {"recipe": "x", "torch": "2.13"}, "bob": {"recipe": "x", "torch": "2.12"}})
     assert list(map(str, errors)) == [
-        "clusters ada and bob differ in torch: '2.13' against '2.12'",
-        "clusters bob and ada differ in torch: '2.12' against '2.13'",
+        "clusters ada and bob differ in torch: '2.13' on ada, '2.12' on bob",
+        "clusters bob and ada differ in torch: '2.12' on bob, '2.13' on ada",
     ]
 
 

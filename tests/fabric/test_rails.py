@@ -127,7 +127,7 @@ def test_invalid_frame_is_reported() -> None:
     ends_of(clusters[1]).tamper(lambda message: bytes(len(message)))
     (reason, first), (_, second) = together(clusters, exchange_and_vote)
     assert (first, second) == (FAILED, FAILED)
-    assert "received an invalid frame in exchange 1 (dispatch) of step 7" in reason
+    assert "received an invalid message header in exchange 1 (dispatch) of step 7" in reason
 
 
 def test_a_lost_message_fails_within_the_timeout() -> None:

@@ -21,7 +21,7 @@ def test_decode_is_the_inverse_of_encode(step: int, sequence: int, kind: int, si
 
 
 def test_invalid_headers_are_rejected() -> None:
-    with pytest.raises(ValueError, match="does not start with a moe_fragment frame"):
+    with pytest.raises(ValueError, match="does not start with a moe_fragment header"):
         Frame.decode(bytes(FRAME_BYTES))
     with pytest.raises(ValueError, match=f"invalid payload size of {MAX_MESSAGE_BYTES + 1} bytes"):
         Frame.decode(Frame(1, 2, 0, MAX_MESSAGE_BYTES + 1).encode())

@@ -23,7 +23,10 @@ class Fp4(ValueFormat, Fp4Options):
     """Four bits per value, covering 7 powers of two. The relative error on Gaussian data is 0.195 at any block size."""
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """Encode each value as a sign bit (8) plus an exponent code e: 0 for zero, else `block scale * 2**(e - 7)`."""
+        """Encode each value in four bits: the sign in the highest bit, and an exponent code e in the other three.
+
+        The magnitude is zero if e is 0, and `block scale * 2**(e - 7)` otherwise.
+        """
         size, device = len(values), values.device
         scaled = scratch.get("scaled", size, torch.float32, device)
         scales = values.new_empty(block_count(size, self.block), 1)

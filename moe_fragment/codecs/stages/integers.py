@@ -24,7 +24,7 @@ from moe_fragment.settings.codec_stages import (
 
 class _Integer(ValueFormat, IntegerOptions):
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """Quantize each block, and offset the signed levels to unsigned codes from 0 to `2 * levels`."""
+        """Quantize each block to integers in [-levels, levels], and add `self.levels` to store them unsigned."""
         size, device, levels = len(values), values.device, self.levels
         scaled = scratch.get("scaled", size, torch.float32, device)
         codes = scratch.get("codes", size, torch.uint8, device)
@@ -50,7 +50,9 @@ class _Integer(ValueFormat, IntegerOptions):
         codes = scratch.get("codes", len(out), torch.uint8, out.device)
         unpack(payload[split:], self.width, codes, scratch)
         if len(codes) and codes.amax() > 2 * self.levels:
-            raise ValueError(f"corrupt payload: found an int{self.width} code above {2 * self.levels}")
+            raise ValueError(
+                f"corrupt payload: found an int{self.width} code above {2 * self.levels}, the largest valid code"
+            )
         out.copy_(codes).sub_(self.levels)
         for scale_B1, out_BW in by_block(self.block, scales, out):
             out_BW.mul_(scale_B1)

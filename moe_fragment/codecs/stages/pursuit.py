@@ -88,7 +88,8 @@ class Pursuit(ValueFormat, PursuitOptions):
         count_B = ends_B.diff(prepend=ends_B.new_tensor([-1])) - 1
         if len(ends_B) != blocks or tally[-1] or count_B.max() > self.depth:
             raise ValueError(
-                f"corrupt payload: its per-block counts do not match {len(level_S)} atoms in {blocks} blocks"
+                f"corrupt payload: its per-block counts of sparse sign vectors are invalid; expected {len(level_S)} "
+                f"vectors in {blocks} blocks, with at most {self.depth} per block"
             )
         value_SG = out.new_tensor(_LEVELS)[level_S.long(), None] * (2.0 * (code_SG & 1) - 1)
         index_SG = (code_SG >> 1) + torch.arange(0, self.block, self.group, device=out.device)
@@ -102,7 +103,10 @@ class Pursuit(ValueFormat, PursuitOptions):
         torch.mul(total[:size], largest, out=out).clamp_(-_LARGEST, _LARGEST)
 
     def _blocks(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return `vector / absmax`, zero-padded and reshaped to [blocks, groups, values per group], and `absmax`."""
+        """Divide `vector` by its largest magnitude, and return the result and that magnitude.
+
+        The result is zero-padded and split into blocks, and each block into groups: [blocks, groups, values per group].
+        """
         blocks = block_count(len(vector), self.block)
         padded = scratch.get("left", blocks * self.block, torch.float32, vector.device)
         largest = torch.stack(vector.aminmax()).abs().max()

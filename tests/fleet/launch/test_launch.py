@@ -334,8 +334,8 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
     messages = {
         "alone": f"cluster bob did not join within {scale_timeout(8):g} s (fabric.join_timeout); "
         "1 of 2 clusters are connected",
-        "ada": "clusters ada and bob differ in recipe train.learning_rate: 0.01 against 0.5",
-        "bob": "clusters bob and ada differ in recipe train.learning_rate: 0.5 against 0.01",
+        "ada": "clusters ada and bob differ in recipe train.learning_rate: 0.01 on ada, 0.5 on bob",
+        "bob": "clusters bob and ada differ in recipe train.learning_rate: 0.5 on bob, 0.01 on ada",
         "coordinator": f"the coordinator cannot listen on port {port}",
         "together": f"port {port} of 127.0.0.1 is taken, perhaps by another run; give the deepspeed launcher another "
         "--master_port",
